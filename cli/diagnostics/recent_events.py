@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
+from danube_raft.wire.status import SLOW_LEADER_PHRASE
 
 from ..output import format_duration
 from .election_log import merge_election_events
@@ -43,7 +44,7 @@ def check_elections(survey: Survey) -> list[Finding]:
         else ""
     )
     text = f"{format_duration(cause.age_ms)} ago, {cause.text}{count_text}"
-    if "handed over" in cause.text:
+    if "handed over" in cause.text and SLOW_LEADER_PHRASE not in cause.text:
         return [Finding(NOTE, text)]
     return [
         Finding(

@@ -7,12 +7,16 @@
   closes or is refused (`RaftState.lose_leader_contact`). If only that link has failed, Pre-Vote makes this harmless,
   because the other nodes are still in contact with the leader and reject the request.
 - The target of a leadership transfer skips Pre-Vote. If that election fails, the next round starts with Pre-Vote again.
-- Replies are recorded per voter, and are cleared at the start of each round.
-- A candidate holds its RequestVote messages until its own vote is durable, and counts that vote only then. No election
-  timer runs in the meantime, so a slow disk does not drive up the term either.
+- A candidate holds its RequestVote messages until its own vote is durable, and counts that vote only then.
 - After a lost election or a split vote, the node retries in `retry_min_ms` to `retry_max_ms`. If no voter rejected it,
   the voters may merely be slow, so the delay doubles each time, up to an election timeout.
 - A sole voter campaigns immediately. A node with a stalled disk does not campaign.
+
+Elections converge at any disk latency, because no timeout has to cover an fsync:
+
+- While a node persists a vote, it neither campaigns nor grants pre-votes. Its timer starts when the vote is durable.
+  A candidate that waits for slow voters therefore cannot start another term, and neither can they.
+- A candidate that has timed out still counts the votes of its term during the following Pre-Vote rounds.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ def tick_follower(state: RaftState) -> None:
     state.leader_id = 0
     if not state.can_campaign():
         state.election_at = NEVER  # restarted by a leader's message, or when this node may campaign
-    elif state.writes.is_stalled(state.now, state.config.election_max_ms):
+    elif state.pending_vote_seq or state.writes.is_stalled(state.now, state.config.election_max_ms):
         state.election_at = state.now + state.random_election_backoff_ms()
     else:
         become_pre_candidate(state)
@@ -50,13 +54,16 @@ def tick_candidate(state: RaftState) -> None:
     become_pre_candidate(state)
 
 
-def on_durable(state: RaftState) -> None:
-    """Count the candidate's own vote once it is durable, and start the timer, because the requests are sent now."""
-    if state.node_id not in state.votes and state.writes.durable_seq >= state.vote_write_seq:
+def on_vote_durable(state: RaftState) -> None:
+    """Start the timer, because the vote or the requests for votes are sent now. A candidate counts its own vote."""
+    state.pending_vote_seq = 0
+    if state.role == CANDIDATE:
         state.votes[state.node_id] = True
         backoff_ms = state.random_election_backoff_ms() << min(state.timed_out_elections, 8)
         state.election_at = state.now + min(backoff_ms, state.config.election_max_ms)
         _count_votes(state)
+    elif not state.leader_id:
+        state.election_at = max(state.election_at, state.now + state.election_timeout_ms)
 
 
 def campaign_if_sole_voter(state: RaftState) -> None:
@@ -84,7 +91,7 @@ def become_pre_candidate(state: RaftState) -> None:
     assert state.can_campaign()
     state.role = PRE_CANDIDATE
     state.leader_id = 0
-    state.votes = {state.node_id: True}
+    state.pre_votes = {state.node_id: True}
     state.election_at = state.now + state.random_election_backoff_ms()
     request = peer.RequestPreVote(state.term + 1, state.log.last_index, state.log.last_term)
     for voter in state.membership.other_voters(state.node_id):
@@ -100,7 +107,6 @@ def become_candidate(state: RaftState, is_transfer: bool = False) -> None:
     state.election_at = NEVER
     state.forget_leader_log()
     state.set_hard_state(state.term + 1, state.node_id)
-    state.vote_write_seq = state.writes.durability_barrier_seq
     request = peer.RequestVote(state.log.last_index, state.log.last_term, is_transfer)
     for voter in state.membership.other_voters(state.node_id):
         state.send_when_durable(voter, request)
@@ -112,7 +118,7 @@ def become_candidate(state: RaftState, is_transfer: bool = False) -> None:
 def on_pre_vote_reply(state: RaftState, header: peer.Header, message: peer.PreVoteReply) -> None:
     """Count a pre-vote for the next term. A reply about any other term is stale."""
     if message.next_term == state.term + 1:
-        state.votes[header.sender] = message.granted
+        state.pre_votes[header.sender] = message.granted
         _count_pre_votes(state)
 
 
@@ -124,8 +130,15 @@ def on_vote_reply(state: RaftState, header: peer.Header, message: peer.VoteReply
     _count_votes(state)
 
 
+def on_late_vote_reply(state: RaftState, header: peer.Header, message: peer.VoteReply) -> None:
+    """Count a vote at a pre-candidate, unless it has restarted or been a follower since it requested the vote."""
+    if state.node_id in state.votes:
+        state.votes[header.sender] = message.granted
+        _count_votes(state)
+
+
 def _count_pre_votes(state: RaftState) -> None:
-    if quorum.tally(state.membership.voters, state.membership.outgoing, state.votes) == quorum.WON:
+    if quorum.tally(state.membership.voters, state.membership.outgoing, state.pre_votes) == quorum.WON:
         become_candidate(state)
 
 

@@ -8,7 +8,8 @@ in its log.
   may be ahead of the leader that the cluster followed, so a node adopts a newer leader's time even if that moves its
   own clock backward.
 - Stamps never decrease along a log, so time never goes backward in the state machines.
-- The wall clock has no effect. Cluster time does not advance while there is no leader.
+- The wall clock has no effect. Cluster time does not advance while there is no leader, or while the leader's disk has
+  stalled, because clients may then be unable to renew their leases.
 - If two calls on the leader are further apart than the minimum election timeout, the gap counts as zero, so a process
   pause expires no leases. A leader therefore reads the clock at least once per heartbeat, even if it has no peers.
 """
@@ -19,12 +20,12 @@ from __future__ import annotations
 class ClusterClock:
     """This node's view of cluster time, in ms."""
 
-    __slots__ = ("_is_running", "_last_read_at", "_max_read_gap_ms", "_term", "time_ms")
+    __slots__ = ("_is_running", "_last_read_at", "_max_read_gap_ms", "_term", "is_paused", "time_ms")
 
     def __init__(self, time_ms: int, max_read_gap_ms: int) -> None:
         self.time_ms = time_ms
         self._max_read_gap_ms = max_read_gap_ms
-        self._is_running = False
+        self._is_running = self.is_paused = False
         self._last_read_at = 0
         self._term = 0
         """Term of the leader that `time_ms` is from."""
@@ -40,7 +41,7 @@ class ClusterClock:
         """Start the clock: this node leads `term`, with a log that ends with stamp `last_stamp_ms`."""
         self._term = term
         self.time_ms = max(self.time_ms, last_stamp_ms)
-        self._is_running = True
+        self._is_running, self.is_paused = True, False
         self._last_read_at = now
 
     def stop(self) -> None:
@@ -51,7 +52,7 @@ class ClusterClock:
         """Cluster time at monotonic `now`. Each call advances the clock, which the gap rule relies on."""
         if self._is_running:
             gap_ms = now - self._last_read_at
-            if gap_ms <= self._max_read_gap_ms:
+            if gap_ms <= self._max_read_gap_ms and not self.is_paused:
                 self.time_ms += gap_ms
             self._last_read_at = now
         return self.time_ms

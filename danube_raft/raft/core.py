@@ -138,11 +138,11 @@ class Core:
         if state.leader_state is not None:
             membership_change.set_joining(state, state.leader_state, node_id, is_joining=is_joining)
 
-    def transfer_leadership(self, target_id: int, now: int) -> Rejection | None:
+    def transfer_leadership(self, target_id: int, now: int, cause: str = "") -> Rejection | None:
         """Transfer leadership to voter `target_id`. Returns None if the transfer has started or is already in progress.
 
         If `target_id` is 0, the most up-to-date voter that is not low on disk space is chosen. The leader rejects
-        proposals during the transfer, and aborts it after the minimum election timeout.
+        proposals during the transfer, and aborts it after the minimum election timeout. `cause` is as in TimeoutNow.
         """
         state = self._state
         state.advance_time(now)
@@ -150,7 +150,7 @@ class Core:
             return Rejection("not-leader" if state.leader_id else "no-leader", state.leader_id)
         # A leader that is low on disk space transfers only to a voter that has reported enough space.
         target_id = target_id or transfer.pick_target(state, include_unreported=not state.low_space)
-        return transfer.start(state, target_id)
+        return transfer.start(state, target_id, cause)
 
     def read_index(self, read_id: ReadId, now: int, requester_term: int = 0) -> None:
         """Request the index that a linearizable read must wait for. The reply is in `Output.read_results`.
@@ -171,15 +171,15 @@ class Core:
         """Report that all writes up to `write_seq` are on disk."""
         state = self._state
         state.advance_time(now)
-        state.messages += state.writes.ack(write_seq)
+        state.messages += state.writes.ack(write_seq, now)
         if state.pending_snapshot is not None:
             state.finish_install(write_seq)
         state.log.evict(state.writes.durable_index, state.delivery.delivered_index)
+        if 0 < state.pending_vote_seq <= write_seq:
+            candidate.on_vote_durable(state)
         if state.role == LEADER:
             leader.advance_commit(state)
-        elif state.role == CANDIDATE:
-            candidate.on_durable(state)
-        else:
+        elif state.role != CANDIDATE:
             if state.offer_index > state.commit_index:
                 commit_offer.commit_offered_entries(state)
             candidate.campaign_if_sole_voter(state)
@@ -392,6 +392,22 @@ class Core:
         """The target of this leader's leadership transfer, or 0."""
         leader_state = self._state.leader_state
         return 0 if leader_state is None or leader_state.transfer is None else leader_state.transfer.target
+
+    @property
+    def recent_transfer_cause(self) -> str:
+        """Why this node has recently started a leadership transfer, as in TimeoutNow."""
+        recent_transfer = self._state.recent_transfer()
+        return "" if recent_transfer is None else recent_transfer.cause
+
+    @property
+    def can_campaign(self) -> bool:
+        """Whether this node may start an election."""
+        return self._state.can_campaign()
+
+    def successor_disk_latency_ms(self, node_id: int) -> int:
+        """On a leader: the disk latency of voter `node_id`, or of a quorum without this node if that is higher."""
+        state = self._state
+        return max(state.as_leader.peers[node_id].disk_latency_ms, transfer.disk_latency_without_leader(state))
 
     @property
     def has_unissued_write(self) -> bool:

@@ -42,7 +42,7 @@ MESSAGE_HANDLERS: dict[str, dict[type[peer.Message], Handler]] = {
         peer.RequestPreVote: follower.on_request_pre_vote,
         peer.PreVoteReply: candidate.on_pre_vote_reply,
         peer.RequestVote: follower.on_request_vote,
-        peer.VoteReply: _ignore,
+        peer.VoteReply: candidate.on_late_vote_reply,
         peer.AppendEntries: candidate.on_append_entries,
         peer.AppendReply: _ignore,
         peer.Heartbeat: candidate.on_heartbeat,

@@ -91,6 +91,7 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
         state.memory_capacity_bytes,
         supports_chunks=True,
         received_index=state.verified_index if has_receipt else 0,
+        disk_latency_ms=state.writes.latency_ms(state.now),
     )
     state.send(header.sender, reply)
 
@@ -104,7 +105,7 @@ def follow_unverified(state: RaftState, leader_id: int, message: peer.AppendEntr
         reply = peer.HeartbeatReply(
             message.round, 0, 0, not state.passive, state.low_space, message.time_ms, supports_chunks=True
         )
-        state.send(leader_id, reply)
+        state.send(leader_id, reply._replace(disk_latency_ms=state.writes.latency_ms(state.now)))
 
 
 def _append_entries(state: RaftState, entries: tuple[Entry, ...]) -> None:
@@ -159,8 +160,13 @@ def on_request_vote(state: RaftState, header: peer.Header, message: peer.Request
     is_up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
     if not (can_vote and is_up_to_date and not state.passive):
         state.send(header.sender, peer.VoteReply(False))
+        if message.transfer and can_vote and state.recent_transfer() is None:
+            # The leader has left, and its target may be unable to win, so do not wait for an election timeout.
+            state.election_at = min(state.election_at, state.now + state.random_election_backoff_ms())
         return
     if state.vote == 0:
+        # A pre-vote that is still in flight must not make this node abandon the term in which it votes.
+        state.become_follower(state.term, 0)
         state.set_hard_state(state.term, header.sender)
     if state.election_at != NEVER:
         state.election_at = state.now + state.election_timeout_ms
@@ -172,6 +178,7 @@ def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.Req
     granted = (
         message.next_term > state.term
         and not state.passive
+        and not state.pending_vote_seq
         and not state.has_active_leader()
         and state.log.is_up_to_date(message.last_index, message.last_term)
     )

@@ -15,9 +15,10 @@ See §5.3 and §5.4 of the Raft paper, and §6.4 of the Raft dissertation.
 - A ReadIndex round is sent only to the quorum that replied first to an earlier round. If it is still unconfirmed a few
   ms later, it is also sent to the other peers. This affects only which peers receive the heartbeat; a round still
   requires replies from a quorum.
-- The leader steps down if it has not heard from a quorum of voters for an election timeout (CheckQuorum), or if its own
-  disk has stalled for as long. Otherwise a partitioned or stalled leader could prevent the other nodes from electing a
-  new leader.
+- The leader steps down if it has not heard from a quorum of voters for an election timeout (CheckQuorum). Otherwise a
+  partitioned leader could prevent the other nodes from electing a new leader.
+- If its disk has stalled for as long, it leaves only if the other voters have a quorum with much faster disks. An
+  election on disks that are all slow would only add several fsyncs to the outage.
 - It counts only replies of its own term (`Core.step` checks that) that come from members.
 """
 
@@ -39,6 +40,8 @@ MAX_SEND_DELAY_MS = 5
 """The longest deferral of entries and of the commit index for a peer on which nothing is waiting for them."""
 MAX_DEFERRED_ENTRIES = 64
 """A peer that lags by more entries than this receives them immediately."""
+MIN_DISK_LATENCY_RATIO = 4
+"""A stalled leader leaves for disks that are this many times faster. On equal disks, writes take 1 to 3 fsyncs."""
 
 
 def become_leader(state: RaftState) -> None:
@@ -46,7 +49,7 @@ def become_leader(state: RaftState) -> None:
     state.role = LEADER
     state.leader_id = state.node_id
     state.election_at = NEVER
-    state.timed_out_elections = 0
+    state.timed_out_elections, state.last_transfer = 0, None
     term_start_index = state.log.last_index + 1
     peer_ids = state.membership.peer_ids(state.node_id)
     # The AppendEntries with the no-op announces this leader, so the first heartbeat can wait.
@@ -103,12 +106,16 @@ def _complete_read(state: RaftState, leader_state: LeaderState, read_id: ReadId,
 
 
 def tick(state: RaftState) -> None:
-    """Send heartbeats. Step down if the local disk has stalled or a quorum has stopped replying."""
+    """Send heartbeats. Leave if a quorum has stopped replying, or if only the local disk has stalled."""
     leader_state = state.as_leader
     if state.now < leader_state.heartbeat_at:
         return
     timeout_ms = state.config.election_max_ms
-    if state.writes.is_stalled(state.now, timeout_ms) or state.now - last_quorum_contact_at(state) > timeout_ms:
+    if state.now - last_quorum_contact_at(state) > timeout_ms:
+        state.become_follower(state.term, 0)
+        return
+    is_stalled = state.clock.is_paused = state.writes.is_stalled(state.now, timeout_ms)
+    if is_stalled and _have_peers_faster_disks(state) and not _transfer_once_per_stall(state, leader_state):
         state.become_follower(state.term, 0)
         return
     # ReadIndex rounds do not postpone this timer. Otherwise a partitioned leader would never step down under a steady
@@ -117,6 +124,19 @@ def tick(state: RaftState) -> None:
     leader_state.read_quorum = None
     _send_heartbeats(state, leader_state, leader_state.peers)
     transfer.tick(state, leader_state)
+
+
+def _have_peers_faster_disks(state: RaftState) -> bool:
+    stall_ms = state.now - state.writes.inflight[0].issued_at
+    return stall_ms > MIN_DISK_LATENCY_RATIO * transfer.disk_latency_without_leader(state)
+
+
+def _transfer_once_per_stall(state: RaftState, leader_state: LeaderState) -> bool:
+    """Return whether a transfer is in progress. It fails if its target needs anything from the stalled disk."""
+    if leader_state.stalled_after_seq != state.writes.durable_seq:
+        leader_state.stalled_after_seq = state.writes.durable_seq
+        transfer.start(state, transfer.pick_target(state, include_unreported=True), peer.STALLED_DISK)
+    return leader_state.transfer is not None and state.now < leader_state.transfer.deadline
 
 
 def advance_commit(state: RaftState) -> None:
@@ -191,7 +211,7 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
     _record_peer_liveness(state, progress, message.counted)
     if message.counted:
         progress.read_round = max(progress.read_round, message.round)
-    progress.low_space = message.low_space
+    progress.low_space, progress.disk_latency_ms = message.low_space, message.disk_latency_ms
     if message.match_index < state.log.purged_index or state.log.matches(message.match_index, message.match_term):
         _handle_ack(state, progress, message.match_index, message.counted)
         if 0 < message.received_index <= state.log.last_index:

@@ -29,6 +29,7 @@ class PeerProgress:
 
     __slots__ = (
         "awaited_index",
+        "disk_latency_ms",
         "inflight",
         "inflight_bytes",
         "low_space",
@@ -77,6 +78,8 @@ class PeerProgress:
         """When the last probe was sent. Keeps ReadIndex heartbeats from multiplying the probes."""
         self.low_space: bool | None = None
         """Whether the peer's disk is nearly full, by its last report; None: no report in this term yet."""
+        self.disk_latency_ms = 0
+        """As in the peer's last `HeartbeatReply`."""
 
     def can_send(self, max_messages: int, max_bytes: int) -> bool:
         """Whether an AppendEntries with entries may be sent now."""

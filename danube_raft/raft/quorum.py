@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from danube_raft.config import NEVER
+
 WON = "won"
 LOST = "lost"
 PENDING = "open"
@@ -25,6 +27,11 @@ def quorum_value(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], valu
         if outgoing_voters
         else new_voters_majority_value
     )
+
+
+def quorum_latency(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], latencies: Mapping[int, int]) -> int:
+    """The lowest latency within which a quorum responds. A voter without a latency responds NEVER."""
+    return NEVER - quorum_value(voters, outgoing_voters, {node: NEVER - each for node, each in latencies.items()})
 
 
 def tally(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], votes: Mapping[int, bool]) -> str:

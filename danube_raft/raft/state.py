@@ -72,6 +72,8 @@ class LeadershipTransfer(NamedTuple):
 
     target: int
     deadline: int
+    cause: str
+    """As in `peer.TimeoutNow`."""
 
 
 class LeaderState:
@@ -101,6 +103,8 @@ class LeaderState:
         not postpone the check.
         """
         self.transfer: LeadershipTransfer | None = None
+        self.stalled_after_seq = -1
+        """The last durable write before the disk stall for which a transfer was last attempted."""
         self.joining_nodes: set[int] = set()
         """Nodes outside the configuration that are catching up before they become members."""
         self.has_pending_change = True
@@ -119,7 +123,7 @@ class LeaderState:
 class RaftState:
     """The state of one node's core."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 -- one statement per field, and one per description
         self,
         node_id: int,
         config: Config,
@@ -156,6 +160,8 @@ class RaftState:
         self.messages: list[PeerMessage] = []
         self.read_results: list[tuple[ReadId, int]] = []
         self.leader_state: LeaderState | None = None
+        self.last_transfer: LeadershipTransfer | None = None
+        """The last transfer of this node's last leadership, even if either has ended."""
         self.lost_acks: list[tuple[int, int]] = []
         """(node, index) for each member that has lost acknowledged entries. Reported in the next output."""
         self.pending_snapshot: PendingSnapshot | None = None
@@ -171,8 +177,11 @@ class RaftState:
         self.leader_contact_at = now
         self.leader_commit = 0
         self.election_at = NEVER
+        self.pre_votes: dict[int, bool] = {}
         self.votes: dict[int, bool] = {}
-        self.vote_write_seq = 0
+        """The votes for this node in this term. They outlast the start of the next Pre-Vote round."""
+        self.pending_vote_seq = 0
+        """The write that makes this node's last vote durable, or 0 if it is."""
         self.timed_out_elections = 0
         self.election_timeout_ms = 0
         self.restart_election_timer()
@@ -280,6 +289,7 @@ class RaftState:
         elif self.role == LEADER:
             self.restart_election_timer()
         self.role = FOLLOWER
+        self.votes = {}
         self.leader_id = leader_id
         self.leader_low_space = False
 
@@ -296,6 +306,8 @@ class RaftState:
         self.term = term
         self.vote = vote
         self.writes.set_hard_state(HardState(term, vote))
+        if vote:
+            self.pending_vote_seq = self.writes.durability_barrier_seq
 
     def can_campaign(self) -> bool:
         """Whether this node may start an election."""
@@ -305,6 +317,11 @@ class RaftState:
             and self.pending_snapshot is None
             and self.membership.can_campaign(self.node_id, self.commit_index)
         )
+
+    def recent_transfer(self) -> LeadershipTransfer | None:
+        """The transfer that this node has started, if it may be the reason for a new term now."""
+        transfer = self.last_transfer
+        return transfer if transfer and self.now < transfer.deadline + self.config.election_max_ms else None
 
     def _clear_leader_state(self) -> None:
         if self.leader_state is not None:

@@ -3,6 +3,8 @@
 - During a transfer, the leader rejects proposals so that its log stops growing, and continues to replicate. Once the
   target has the whole log on disk, the leader sends it TimeoutNow. The target then campaigns immediately, without
   Pre-Vote. Its RequestVote is marked `transfer`, so voters process it even though they are in contact with a leader.
+- A leader with a slow network or CPU sends TimeoutNow at once, because each round trip prolongs the fault, and the
+  others have a quorum without it. If the target lacks entries, a voter that has them rejects it and campaigns instead.
 - TimeoutNow may be lost, so the leader resends it with every heartbeat. A delayed TimeoutNow is ignored in a newer
   term. In the same term, it only starts an election that could have happened anyway.
 - After the minimum election timeout, the leader aborts the transfer and accepts proposals again. It confirms reads
@@ -17,6 +19,7 @@
 
 from __future__ import annotations
 
+from danube_raft.raft import quorum
 from danube_raft.raft.output import Rejection
 from danube_raft.raft.progress import REPLICATE, SNAPSHOT
 from danube_raft.raft.state import LeadershipTransfer, LeaderState, RaftState
@@ -25,8 +28,8 @@ from danube_raft.wire import peer
 TRANSFERRING = "transferring"
 
 
-def start(state: RaftState, target_id: int) -> Rejection | None:
-    """Start a transfer to `target_id`.
+def start(state: RaftState, target_id: int, cause: str = "") -> Rejection | None:
+    """Start a transfer to `target_id`. `cause` is as in `peer.TimeoutNow`.
 
     Rejected as unfit, or as transferring if a transfer to another node is in progress.
     """
@@ -37,7 +40,8 @@ def start(state: RaftState, target_id: int) -> Rejection | None:
         )
     if not _is_eligible_transfer_target(state, leader_state, target_id):
         return Rejection("unfit", 0)
-    leader_state.transfer = LeadershipTransfer(target_id, state.now + state.config.election_min_ms)
+    deadline = state.now + state.config.election_min_ms
+    leader_state.transfer = state.last_transfer = LeadershipTransfer(target_id, deadline, cause)
     maybe_send_timeout_now(state, leader_state)
     return None
 
@@ -67,11 +71,24 @@ def pick_target(state: RaftState, *, include_unreported: bool) -> int:
     )
 
 
+def disk_latency_without_leader(state: RaftState) -> int:
+    """The latency within which the other voters persist an entry on a quorum; NEVER if too few of them respond."""
+    latencies = {
+        peer_id: progress.disk_latency_ms
+        for peer_id, progress in state.as_leader.peers.items()
+        if state.now - progress.replied_at <= state.config.election_max_ms
+    }
+    return quorum.quorum_latency(state.membership.voters, state.membership.outgoing, latencies)
+
+
 def maybe_send_timeout_now(state: RaftState, leader_state: LeaderState) -> None:
-    """Send TimeoutNow to the target if it has the whole log on disk."""
+    """Send TimeoutNow to the target if it has the whole log on disk, or if this leader is too slow to wait for that."""
     transfer = leader_state.transfer
-    if transfer is not None and leader_state.peers[transfer.target].quorum_match_index == state.log.last_index:
-        state.send(transfer.target, peer.TimeoutNow())
+    if transfer is not None and (
+        transfer.cause in (peer.SLOW_NETWORK, peer.SLOW_CPU)
+        or leader_state.peers[transfer.target].quorum_match_index == state.log.last_index
+    ):
+        state.send(transfer.target, peer.TimeoutNow(transfer.cause))
 
 
 def on_ack(state: RaftState, leader_state: LeaderState, sender: int) -> None:

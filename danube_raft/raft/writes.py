@@ -49,6 +49,8 @@ class LogWrites:
     """The next write, the writes in progress, and the held messages."""
 
     __slots__ = (
+        "_acked_at",
+        "_acked_write_issued_at",
         "_hard_state",
         "_pending_bytes",
         "_pending_entries",
@@ -69,6 +71,8 @@ class LogWrites:
         self.inflight: deque[InflightWrite] = deque()
         self.held_messages: deque[HeldMessage] = deque()
         self.unacked_bytes = 0
+        self._acked_at = self._acked_write_issued_at = 0
+        """When the last ack arrived, and when the oldest write that it covered was issued."""
         self._pending_entries: list[Entry] = []
         self._pending_bytes = 0
         self._truncate_from = 0
@@ -161,10 +165,11 @@ class LogWrites:
         self.inflight = deque(write._replace(last_index=index) for write in self.inflight)
         self.durable_index = index
 
-    def ack(self, seq: int) -> list[PeerMessage]:
+    def ack(self, seq: int, now: int) -> list[PeerMessage]:
         """All writes up to `seq` are durable. Returns the messages that were held for them."""
         assert self.durable_seq < seq <= self.seq, "each issued write must be acknowledged once, in order"
         inflight = self.inflight
+        self._acked_at, self._acked_write_issued_at = now, inflight[0].issued_at
         last_index = self.durable_index
         while inflight and inflight[0].seq <= seq:
             write = inflight.popleft()
@@ -188,8 +193,13 @@ class LogWrites:
         return released_messages
 
     def is_stalled(self, now: int, timeout_ms: int) -> bool:
-        """Whether the disk has not acknowledged the oldest write `timeout_ms` after it was due."""
-        return bool(self.inflight) and now - self.inflight[0].due_at > timeout_ms
+        """Whether the disk has acknowledged nothing for `timeout_ms`, although a write was due."""
+        return bool(self.inflight) and now - max(self.inflight[0].due_at, self._acked_at) > timeout_ms
+
+    def latency_ms(self, now: int) -> int:
+        """How long the last write took, or the oldest write in flight has taken so far, whichever is longer."""
+        last_latency_ms = self._acked_at - self._acked_write_issued_at
+        return max(last_latency_ms, now - self.inflight[0].issued_at) if self.inflight else last_latency_ms
 
 
 def _supersedes(newer: PeerMessage, older: PeerMessage) -> bool:

@@ -76,3 +76,5 @@ COUNTER_JUMPS: Final = 6
 """A recovery also advances the counters that are created later (`new_counter_value`), and `advance_counter` exists."""
 CHUNKED_MESSAGES: Final = 6
 """No member needs a frame above `peer_frame_max_bytes` (`node/consensus/chunk_support.py`)."""
+LATENCY_REPORTS: Final = 6
+"""Every member accepts the messages with which a slow leader finds a successor (`node/consensus/slow_leader.py`)."""

@@ -159,7 +159,7 @@ class HeartbeatReply(NamedTuple):
     `supports_chunks` is as in Heartbeat.
 
     `received_index` is a receipt, or 0: the sender's log matches up to there, but is not durable that far. It serves
-    only flow control.
+    only flow control. `disk_latency_ms` is the duration of the sender's last or pending write.
     """
 
     round: int
@@ -171,6 +171,7 @@ class HeartbeatReply(NamedTuple):
     memory_capacity_bytes: int = 0
     supports_chunks: bool = False
     received_index: int = 0
+    disk_latency_ms: int = 0
 
 
 class CompareLog(NamedTuple):
@@ -232,8 +233,17 @@ class AskSnapshot(NamedTuple):
     index: int  # type: ignore[assignment]  # a field, not tuple.index
 
 
+OPERATOR_REQUEST = "operator"
+STALLED_DISK = "disk"
+SLOW_NETWORK = "network"
+SLOW_CPU = "cpu"
+
+
 class TimeoutNow(NamedTuple):
     """The leader transfers leadership to the receiver, which starts an election immediately."""
+
+    cause: str = ""
+    """One of the four constants above, or empty for any other cause."""
 
 
 class ForwardBatch(NamedTuple):
@@ -399,12 +409,37 @@ class ReportReply(NamedTuple):
     report: bytes
 
 
+# ---------------------------------------------------------------- a slow leader
+
+
+class MeasureLatency(NamedTuple):
+    """The leader suspects that it is slow. For a few seconds, the receiver pings the other voters and reports."""
+
+
+class LatencyReport(NamedTuple):
+    """The sender can become the leader, and reaches a quorum without the current leader within `latency_ms`."""
+
+    latency_ms: int
+
+
+class Ping(NamedTuple):
+    """Request an echo of `time_ms`, which is on the sender's clock."""
+
+    time_ms: int
+
+
+class PingReply(NamedTuple):
+    """Reply to a Ping."""
+
+    time_ms: int
+
+
 Message = (
     RequestPreVote | PreVoteReply | RequestVote | VoteReply | AppendEntries | AppendReply | Heartbeat | HeartbeatReply
     | SnapshotChunk | SnapshotChunkReply | TimeoutNow | ForwardBatch | ForwardRejected | ForwardReadIndex
     | ForwardReadReply | GetNodeInfo | NodeInfo | PrepareInit | PrepareInitReply | AskSnapshot
     | Invite | Join | LaterBoot | AskLeader | LeaderReply | CompareLog | CompareLogReply
-    | ReportRequest | ReportReply
+    | ReportRequest | ReportReply | MeasureLatency | LatencyReport | Ping | PingReply
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire, so add new classes only at the end."""
 

@@ -374,6 +374,10 @@ class QuotaStatus(TypedDict):
 # ---------------------------------------------------------------- diagnostics
 
 
+SLOW_LEADER_PHRASE = "because it was slow"
+"""Marks a line in `elections` about a transfer that a fault has caused."""
+
+
 class ConsensusDiagnostics(TypedDict, total=False):
     """The part of `diagnostics` that consensus provides. Rows are sorted oldest first."""
 

@@ -319,11 +319,9 @@ class Script:
         entries = fields.pop("entries", None)
         fields.pop("boot_nonce", None)
         assert fields.pop("supports_chunks", True), "the receiver would raise its frame limit"
-        for field in ("offer_index", "received_index"):
-            if not fields.get(field):
-                fields.pop(field, None)
         # Unusual values are printed only when they occur.
-        for field in ("low_space", "low_space_node_ids", "memory_capacity_bytes", "memory_node_id", "is_memory_full"):
+        space_fields = ("low_space", "low_space_node_ids", "memory_capacity_bytes", "memory_node_id", "is_memory_full")
+        for field in (*space_fields, "offer_index", "received_index", "disk_latency_ms", "cause"):
             if not fields.get(field):
                 fields.pop(field, None)
         text = " ".join(f"{key}={value}" for key, value in fields.items())

@@ -9,6 +9,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.sessions import Sessions
 from danube_raft.node.consensus.handler import Consensus
 from danube_raft.node.kv_server.handler import KvServer
+from danube_raft.wire.peer import OPERATOR_REQUEST
 
 
 class ObservedKvServer(KvServer):
@@ -31,7 +32,8 @@ class ObservedConsensus(Consensus):
 
     def transfer_leadership(self, target_id, now):
         """Request a leadership transfer. Returns whether the transfer has started."""
-        return self._state.core is not None and self._state.core.transfer_leadership(target_id, now) is None
+        core = self._state.core
+        return core is not None and core.transfer_leadership(target_id, now, OPERATOR_REQUEST) is None
 
 
 class ObservedSessions(Sessions):

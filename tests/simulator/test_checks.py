@@ -249,10 +249,9 @@ def test_step_down_check_detects_partitioned_or_stalled_leader(violation, has_qu
         report_fact(facts.WriteIssued(1, local.Write(2, 0, (), None)))
     with pytest.raises(Violation, match=f"1300 ms after .*{violation}"):
         for now[0] in range(0, 2_000 * MS, 50 * MS):
-            if has_quorum_contact:
-                report_fact(
-                    facts.MessageReceived(1, now[0], peer.Header(77, 2, 1, 1, 1), peer.HeartbeatReply(1, 0, 0, True))
-                )
+            for sender in (2, 3) if has_quorum_contact else ():
+                header = peer.Header(77, sender, 1, 1, 1)
+                report_fact(facts.MessageReceived(1, now[0], header, peer.HeartbeatReply(1, 0, 0, True)))
             report_fact(facts.MessageSent(peer.Header(77, 1, 2, 1, 1), peer.Heartbeat(1, 0, 0)))
 
 

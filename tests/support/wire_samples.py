@@ -42,6 +42,10 @@ PEER: list[peer.Message] = [
     peer.CompareLogReply(6, TERM_STARTS, 10, b"c"),
     peer.ReportRequest((7, 2, 5), "status"),
     peer.ReportReply((7, 2, 5), b"\x81\xa4term\x03"),
+    peer.MeasureLatency(),
+    peer.LatencyReport(3),
+    peer.Ping(1_000),
+    peer.PingReply(1_000),
 ]
 
 LEASE = 3

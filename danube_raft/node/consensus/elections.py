@@ -8,6 +8,7 @@ lines of all nodes.
 
 Every release of `doctor` matches two phrases in these lines, so the phrases must not change: "handed
 over" marks a deliberate transfer, and "this node" is replaced with the node's name and starts the winner's line.
+Since 0.6.0, it also matches `SLOW_LEADER_PHRASE`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from danube_raft.node.histogram import Histogram
 from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration
-from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
+from danube_raft.wire.status import SLOW_LEADER_PHRASE, ConsensusDiagnostics, ConsensusStatus
 
 MAX_RECENT_EVENTS = 20
 """The number of lines that `diagnostics` returns."""
@@ -31,6 +32,11 @@ MAX_LEADER_CHANGE_CAUSE_AGE_MS = 3_000
 """A pause or a transfer may explain a change that follows within this time."""
 MAX_ROUND_TRIP_SAMPLES = 20
 """The number of round-trip times kept per peer, which covers the last three seconds."""
+_SLOW_LEADER_REASONS = {
+    peer.STALLED_DISK: f" {SLOW_LEADER_PHRASE}: its disk has stalled",
+    peer.SLOW_NETWORK: f" {SLOW_LEADER_PHRASE}: its network delays or loses packets",
+    peer.SLOW_CPU: f" {SLOW_LEADER_PHRASE}: its process was paused or starved of CPU",
+}
 
 log = logging.getLogger("danube_raft.consensus")
 
@@ -95,8 +101,9 @@ class Elections(Collaborator):
             isinstance(message, peer.RequestVote) and message.transfer and header.term > self._term
         )
         if is_transfer and self._leader_id != self._node_id:
+            reason = _SLOW_LEADER_REASONS.get(message.cause, "") if isinstance(message, peer.TimeoutNow) else ""
             self._last_leader_transfer = _LeaderChangeCause(
-                now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership"
+                now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership{reason}"
             )
         elif is_transfer:
             self._last_leader_transfer = _LeaderChangeCause(
@@ -154,6 +161,8 @@ class Elections(Collaborator):
         was_leader = self._leader_id == self._node_id
         # A transfer ends with a newer term. A voter that steps down within its term has another reason.
         has_transfer_failed = was_leader and core.term == self._term and self._node_id in core.configuration.voters
+        if was_leader and core.recent_transfer_cause in _SLOW_LEADER_REASONS and not has_transfer_failed:
+            return f"it handed over leadership{_SLOW_LEADER_REASONS[core.recent_transfer_cause]}"
         if now - self._last_leader_transfer.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS and not has_transfer_failed:
             return self._last_leader_transfer.description
         was_paused = now - self._last_process_pause.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS

@@ -54,6 +54,7 @@ from danube_raft.node.consensus.memory_capacity import MemoryCapacities
 from danube_raft.node.consensus.peer_boots import PeerBoots
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.consensus.report_relay import ReportRelay
+from danube_raft.node.consensus.slow_leader import FollowerLatency, SlowLeader
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.node.handler import (
     CONSENSUS,
@@ -145,6 +146,7 @@ class Consensus(Handler):
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._boot_nonce, self._on_member_message, snapshots.on_leader_change)
         self._history_responder = HistoryResponder(state, self._data_losses)
+        follower_latency = FollowerLatency(state)
         # This order is also the order of the messages that the hooks send.
         self._collaborators: tuple[Collaborator, ...] = (
             self._forwarding,
@@ -152,6 +154,8 @@ class Consensus(Handler):
             member_changes,
             elections,
             RoundTrips(),
+            SlowLeader(state, nodes.describe_node, follower_latency.hold_off),
+            follower_latency,
             ChunkSupport(state),
             MemoryCapacities(state.identity.node_id),
             # Must follow `MemoryCapacities`, whose result it passes to the kv-server.

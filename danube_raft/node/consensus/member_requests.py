@@ -176,7 +176,7 @@ class MemberRequests(Collaborator):
                 raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
             if member.node_id == self._state.identity.node_id:
                 return build_progress(member.node_id, member.raft_addr, "")
-        rejection = core.transfer_leadership(member.node_id if node and member else 0, now)
+        rejection = core.transfer_leadership(member.node_id if node and member else 0, now, peer.OPERATOR_REQUEST)
         if rejection is not None and rejection.reason == TRANSFERRING:
             if self._state.identity.node_id not in core.configuration.voters:
                 raise NoLeader(LEADER_LEAVING_MESSAGE)  # its removal or demotion has started that transfer

@@ -263,6 +263,13 @@ def test_crash_after_leadership_transfer_is_reported_as_election_cause(healthy_s
     assert "the connection was closed (2 elections" in problems_and_warnings(healthy_survey)[0].text
 
 
+def test_transfer_by_slow_leader_is_a_warning_with_node_and_cause(healthy_survey):
+    text = "lost leadership in term 2: it handed over leadership because it was slow: its disk has stalled"
+    healthy_survey.nodes[0].diagnostics["elections"] = [(1_000, 2, "lost", f"this node {text}")]
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert finding.text.endswith(f"{healthy_survey.nodes[0].name} {text}")
+
+
 def test_endpoint_of_another_cluster_is_reported(run, live_node, tmp_path):
     with embedded_node(tmp_path / "data") as other_node:
         result = run("doctor", "--endpoints", f"{live_node.endpoint},{other_node.endpoint}")

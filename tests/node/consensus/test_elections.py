@@ -117,6 +117,13 @@ def test_election_log_ignores_late_leadership_transfer_message(follower):
     assert logged_cause(follower, "elected").startswith("N3 was silent")
 
 
+def test_successor_logs_why_the_leader_was_slow(follower):
+    follower.receive_from_peer(1, peer.TimeoutNow(peer.SLOW_NETWORK))
+    follower.receive_from_peer(3, peer.VoteReply(True), term=3)
+    expected = "N1 handed over leadership because it was slow: its network delays or loses packets"
+    assert logged_cause(follower, "elected") == expected
+
+
 def test_step_down_log_blames_hung_fsync_rather_than_process_pause(leader):
     leader.is_disk_stalled = True
     leader.receive(KV, local.Propose(1, b"batch"))

@@ -1,5 +1,6 @@
 """A leader that is partitioned from a quorum, or whose disk hangs, steps down in bounded time (CheckQuorum, Raft
-dissertation §6.2). Until it does, no failover can happen.
+dissertation §6.2). Until it does, no failover can happen. A hung disk counts only while the other voters have a quorum
+that responds, and whose disks are fast.
 
 The check runs whenever a leader sends a heartbeat, or attempts to. The bound is two maximum election timeouts plus one
 heartbeat interval: one timeout to detect the failure, and one because detection may run late. The time restarts after a
@@ -43,6 +44,9 @@ class _LeaderQuorumContactTimes:
         """Time before this moment does not count towards the bound."""
         self.last_heartbeat_at = elected_at
         self.last_contact_at = {}
+        self.last_counted_reply_at = {}
+        self.lacked_successor_at = elected_at
+        """When the other voters last had no responsive quorum with fast disks."""
         self.voter_set = None
         """The configuration that has been active since `timeout_started_at`."""
 
@@ -59,6 +63,9 @@ class LeaderStepsDown:
             MAX_STEP_DOWN_ELECTION_TIMEOUTS * timings.election_max_ms + timings.heartbeat_ms
         ) * MS
         self._pause_threshold_us = PAUSED_AFTER_MISSED_HEARTBEATS * timings.heartbeat_ms * MS
+        self._fast_write_us = timings.election_max_ms * MS // 4
+        self._slow_write_synced_at = {}
+        """By node whose last fsync has completed a slow write: the time of that fsync."""
         self._contacts_by_leader = {}
         self._pending_writes = {}
         """Writes that are not on the disk yet: when each was issued, by node."""
@@ -68,7 +75,11 @@ class LeaderStepsDown:
         if isinstance(fact, WriteIssued):
             self._pending_writes.setdefault(fact.node, {})[fact.write.seq] = self._now()
         elif isinstance(fact, WriteSynced):
-            self._pending_writes.get(fact.node, {}).pop(fact.write.seq, None)
+            now = self._now()
+            if now - self._pending_writes.get(fact.node, {}).pop(fact.write.seq, now) > self._fast_write_us:
+                self._slow_write_synced_at[fact.node] = now
+            elif self._slow_write_synced_at.get(fact.node) != now:
+                self._slow_write_synced_at.pop(fact.node, None)
         elif isinstance(fact, NodeBooted):
             self._pending_writes.pop(fact.node, None)
             self._contacts_by_leader.pop(fact.node, None)
@@ -86,6 +97,15 @@ class LeaderStepsDown:
         leader_contacts = self._contacts_by_leader.get(fact.node)
         if leader_contacts is not None and fact.header.term == self._view.replicas[fact.node].term:
             leader_contacts.last_contact_at[fact.header.sender] = fact.received_at
+            if isinstance(fact.message, peer.HeartbeatReply) and fact.message.counted:
+                leader_contacts.last_counted_reply_at[fact.header.sender] = fact.received_at
+
+    def _oldest_write_at(self, node):
+        return min(self._pending_writes.get(node, {}).values(), default=self._now())
+
+    def _has_fast_disk(self, node):
+        is_waiting = self._now() - self._oldest_write_at(node) > self._fast_write_us
+        return not is_waiting and node not in self._slow_write_synced_at
 
     def _check_step_down_deadline(self, node):
         leader_contacts, now = self._contacts_by_leader.get(node), self._now()
@@ -102,8 +122,13 @@ class LeaderStepsDown:
             raise Violation(
                 f"node {node} is still leader {self._format_age(quorum_contact_at)} after a quorum was last heard"
             )
-        oldest_write_at = min(self._pending_writes.get(node, {}).values(), default=now)
-        if now - max(leader_contacts.timeout_started_at, oldest_write_at) > self._step_down_limit_us:
+        replies = leader_contacts.last_counted_reply_at
+        fast_replies = {peer_id: at for peer_id, at in replies.items() if self._has_fast_disk(peer_id)}
+        if now - voter_set.quorum_value(fast_replies) > self._pause_threshold_us:
+            leader_contacts.lacked_successor_at = now
+        oldest_write_at = self._oldest_write_at(node)
+        counted_from = max(leader_contacts.timeout_started_at, leader_contacts.lacked_successor_at, oldest_write_at)
+        if now - max(counted_from, self._slow_write_synced_at.get(node, 0)) > self._step_down_limit_us:
             raise Violation(
                 f"node {node} is still leader {self._format_age(oldest_write_at)} after an unfinished disk write began"
             )

@@ -1,0 +1,84 @@
+"""No timeout of an election has to cover an fsync, and a leader leaves only for faster disks."""
+
+import pytest
+
+from danube_raft.wire import peer
+
+from .cluster import Cluster, cluster_with_leader
+
+LONG_FSYNC_MS = 10_000
+
+
+@pytest.mark.parametrize("slow_node_id", [1, 2], ids=["candidate", "voter"])
+def test_election_takes_one_term_however_slow_a_vote_is(slow_node_id):
+    cluster = Cluster()
+    cluster.down_nodes, cluster.stalled_disks = {3}, {slow_node_id}
+    cluster.fire_timer(1)
+    cluster.settle()
+    cluster.run(LONG_FSYNC_MS)
+    cluster.stalled_disks.clear()
+    cluster.settle()
+    assert cluster.leaders == {2: 1}
+
+
+def test_voter_starts_its_timeout_when_its_vote_is_durable():
+    cluster = Cluster()
+    cluster.down_nodes, cluster.stalled_disks = {1, 3}, {2}
+    cluster.inject(2, 1, 2, peer.RequestVote(1, 1, False))
+    cluster.run(1_500)
+    assert cluster[2].role == "follower"
+    cluster.stalled_disks.clear()
+    cluster.run(900)
+    assert cluster[2].role == "follower"
+    cluster.run(200)
+    assert cluster[2].role == "pre-candidate"
+
+
+def test_pre_candidate_that_votes_ignores_its_late_pre_votes():
+    cluster = Cluster()
+    cluster.fire_timer(2)
+    assert cluster.inject(2, 1, 1, peer.RequestVote(1, 1, False)) == [(1, peer.VoteReply(True))]
+    cluster.inject(2, 3, 1, peer.PreVoteReply(2, True))
+    assert (cluster[2].role, cluster[2].term) == ("follower", 1)
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_duplicate_votes_do_not_elect_a_former_leader_again(has_restarted):
+    cluster = cluster_with_leader()
+    cluster.down_nodes = {2, 3}
+    if has_restarted:
+        cluster.boot(1)
+    cluster.run(4_000)
+    for voter in (2, 3):
+        cluster.inject(1, voter, 2, peer.VoteReply(True))
+    assert (cluster[1].role, cluster[1].term) == ("pre-candidate", 2)
+
+
+@pytest.mark.parametrize(("stalled_disks", "down_nodes"), [({1, 2, 3}, set()), ({1, 2}, set()), ({1}, {3})])
+def test_stalled_leader_stays_if_the_others_cannot_commit_either(stalled_disks, down_nodes):
+    cluster = cluster_with_leader()
+    cluster.stalled_disks, cluster.down_nodes = stalled_disks, down_nodes
+    cluster.propose(1)
+    cluster.run(LONG_FSYNC_MS)
+    assert (cluster[1].role, cluster[1].term) == ("leader", 2)
+    assert cluster[1].cluster_time(cluster.now) < 3_000, "leases expire although they cannot be renewed"
+
+
+def test_stalled_leader_transfers_to_faster_disks_without_a_timeout():
+    cluster = cluster_with_leader()
+    cluster.stalled_disks = {1}
+    cluster.propose(1)
+    cluster.run(2_200)
+    assert cluster.leaders == {2: 1, 3: 2}
+
+
+def test_voter_with_more_entries_replaces_the_target_of_a_slow_leader():
+    cluster = cluster_with_leader()
+    cluster.cut_links = {(1, 2)}
+    cluster.propose(1)
+    cluster.settle()
+    cluster.cut_links.clear()
+    assert cluster[1].transfer_leadership(2, cluster.now, peer.SLOW_NETWORK) is None
+    cluster.process_output(cluster.world.nodes[1])
+    cluster.run(300)
+    assert cluster.leaders == {2: 1, 4: 3}
