@@ -33,6 +33,7 @@ class Link:
     __slots__ = (
         "clogged_frames",
         "disconnect_count",
+        "draw_delay_us",
         "drop_chance",
         "duplicate_chance",
         "in_flight",
@@ -57,6 +58,8 @@ class Link:
         self.is_cut = self.is_down = False
         self.drop_chance = self.duplicate_chance = self.reorder_chance = 0.0
         self.max_extra_delay_us = 0
+        self.draw_delay_us = None
+        """If set, returns an additional delay for each frame."""
         self.is_clogged = False
 
 
@@ -110,6 +113,8 @@ class Network:
 
     def _transmit(self, link, receiver, frame, lane):
         latency_us = self._latency_us + self._rng.expovariate(1 / self._latency_us) / 2
+        if link.draw_delay_us is not None:
+            latency_us += link.draw_delay_us()
         if link.max_extra_delay_us:
             latency_us += self._rng.randrange(link.max_extra_delay_us)
             self.counts["delayed"] += 1

@@ -22,6 +22,7 @@ from tests.simulator.reverted_disk import EFFECTS as REVERT_EFFECTS
 from tests.simulator.reverted_disk import RevertedDiskSimulation
 from tests.simulator.settings import MAX_NODES, Options
 from tests.simulator.simulation import Simulation
+from tests.simulator.slowness import SlownessSimulation
 from tests.simulator.snapshot_faults import SNAPSHOT_RECEIVE_STEPS
 from tests.simulator.snapshot_steps import SNAPSHOT_STEPS
 
@@ -30,6 +31,8 @@ REVERTED_DISK_SEED_INTERVAL = 3
 """Every third seed also simulates a reverted disk. The number is odd, so that the workers share those seeds."""
 COPIED_DISKS_SEED_INTERVAL = 9
 """Every ninth seed also simulates copies of disks. These seeds revert no disk."""
+SLOWNESS_SEED_INTERVAL = 3
+"""Another third of the seeds also checks progress during lasting slowness."""
 CPU_LIMIT_S = 60.0
 """CPU time at one virtual instant after which a simulation is hung. Each virtual second adds one for the checks."""
 
@@ -104,6 +107,8 @@ def _choose_scenario(options):
         return None
     if options.seed % REVERTED_DISK_SEED_INTERVAL == 0:
         return RevertedDiskSimulation
+    if (options.seed - 1) % SLOWNESS_SEED_INTERVAL == 0:
+        return SlownessSimulation
     return CopiedDisksSimulation if (options.seed + 1) % COPIED_DISKS_SEED_INTERVAL == 0 else None
 
 

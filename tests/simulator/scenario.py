@@ -1,4 +1,4 @@
-"""The base of the scripted simulations, in which several histories exist: a cluster, and clients that create keys."""
+"""The base of the scripted simulations: a cluster, and clients that create keys."""
 
 import random
 from collections import Counter
@@ -51,7 +51,7 @@ class Scenario:
         self._rng = self._make_rng("scenario")
         self.schedule, self.trace, self.effects = Schedule(), Trace(print_trace_line), Counter()
         node_ids = tuple(range(1, self._rng.choice((3, 3, 5)) + 1))
-        self._config = choose_config(self._rng, len(node_ids))
+        self._config = self._choose_config(len(node_ids))
         self._bootstrap_record = BootstrapRecord(
             CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(make_member, node_ids, node_ids)))), 1
         )
@@ -66,7 +66,7 @@ class Scenario:
             self.schedule,
             self.trace,
             self._network,
-            report_fact=lambda fact: self._history_checker.report_fact(fact),  # noqa: PLW0108 -- the checks need the nodes, which need this
+            report_fact=self._report_fact,
             send_to_client=self._deliver_response,
             node_id_at=self._network_id_at,
             on_node_stopped=lambda _node_id: None,
@@ -83,6 +83,12 @@ class Scenario:
 
     def _make_rng(self, stream_name):
         return random.Random(f"{self._seed}/{self.name}/{stream_name}")
+
+    def _choose_config(self, node_count):
+        return choose_config(self._rng, node_count)
+
+    def _report_fact(self, fact):
+        self._history_checker.report_fact(fact)
 
     def _find_node(self, network_id):
         return self._fleet.nodes[network_id]
