@@ -70,7 +70,7 @@ KINDS = {
         faults.restart_on_slow_disks,
         ALL_DISKS,
         (400,),
-        duration_factor=1.5,
+        duration_factor=2,
     ),
     "healthy": Kind("no fault", faults.do_nothing, CONTROL),
     "saturated": Kind(
