@@ -94,6 +94,21 @@ async def test_lease_ttl_counts_from_sending_of_renewal():
         assert lease.left_ms <= 2_700
 
 
+async def test_renewal_does_not_wait_for_its_predecessor():
+    store, sent_ops = SlowStore(), []
+
+    async def send(request, **_):
+        sent_ops.append(request.op)
+        if len(sent_ops) > 1:
+            store.renewed.set()
+        await store.renewed.wait()
+
+    store._send = send
+    async with async_lease.AsyncLease(store, 3_000):
+        await store.renewed.wait()
+    assert sent_ops[:2] == ["lease_keep_alive"] * 2
+
+
 def test_revoked_lease_becomes_lost(danube_store):
     with (
         pytest.raises(errors.LeaseNotFound, match="it expired or was revoked"),

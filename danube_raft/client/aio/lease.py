@@ -253,10 +253,18 @@ class AsyncLease(AsyncManagedResource):
             self._mark_lost(self._report_unexpected_error(error).message)
 
     async def _keep_alive(self) -> None:
-        delay_ms = self._ttl_ms / RENEWALS_PER_TTL
-        while True:
-            await asyncio.sleep(delay_ms / 1_000)
-            started_at = now_ms()
+        """Start renewals at a fixed rate. If each waited for its predecessor, a slow disk would count twice."""
+        started_at = self._renewed_at
+        async with asyncio.TaskGroup() as renewals:
+            while True:
+                await asyncio.sleep((started_at + self._ttl_ms / RENEWALS_PER_TTL - now_ms()) / 1_000)
+                started_at = now_ms()
+                renewals.create_task(self._run_background_task(self._renew_with_retries), name="danube-raft-renewal")
+
+    async def _renew_with_retries(self) -> None:
+        """Renew the lease once. Errors are retried until the next renewal starts."""
+        next_renewal_at = now_ms() + self._ttl_ms / RENEWALS_PER_TTL
+        while (started_at := now_ms()) < next_renewal_at:
             try:
                 await self._renew()
             except DanubeRaftError as error:
@@ -265,15 +273,13 @@ class AsyncLease(AsyncManagedResource):
                     self._mark_expired()
                     return
                 # Retry quickly, because little time remains.
-                delay_ms = min(RETRY_BACKOFF_MIN_MS, self._ttl_ms / RENEWALS_PER_TTL)
+                await asyncio.sleep(RETRY_BACKOFF_MIN_MS / 1_000)
                 continue
-            if self.state is State.LOST:
-                self._update_state()
-                return
-            self._last_error, self._timer_lag_ms, self._state_timer_due_at = None, 0.0, math.inf
-            self._renewed_at = started_at
+            if self.state is not State.LOST:
+                self._last_error, self._timer_lag_ms, self._state_timer_due_at = None, 0.0, math.inf
+                self._renewed_at = max(self._renewed_at, started_at)
             self._update_state()
-            delay_ms = max(0.0, started_at + self._ttl_ms / RENEWALS_PER_TTL - now_ms())
+            return
 
     async def _renew(self) -> None:
         # A later response would be useless. This timeout also leaves time to fail over from a frozen node.
