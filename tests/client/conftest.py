@@ -7,13 +7,20 @@ from blocking_store import BlockingStore, LoopThread
 from fake_node import FakeNode
 
 from danube_raft import MetadataStore
-from danube_raft.client.core import call, endpoints, watch_connection
+from danube_raft.client.core import call, endpoints, hedging, watch_check, watch_connection
 
 
 @pytest.fixture(autouse=True)
 def short_attempt_timeout(monkeypatch):
     """Fail over after 250 ms. A test that an unexpected retry would break uses `long_attempt_timeout`."""
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
+
+
+@pytest.fixture(autouse=True)
+def disabled_hedging(monkeypatch):
+    """Send no hedges or watch checks, which would take the steps of a fake node's script on a slow machine."""
+    monkeypatch.setattr(hedging, "MAX_BUDGET", 0)
+    monkeypatch.setattr(watch_check, "CHECK_INTERVAL_MS", 600_000)
 
 
 @pytest.fixture

@@ -118,7 +118,7 @@ class Client:
 
     def _schedule_wakeup(self, call):
         self._timer_generation += 1
-        wake_at = max(round(call.wait_until * MS) + 1, self._schedule.now)
+        wake_at = max(round(min(call.wait_until, call.hedge_at) * MS) + 1, self._schedule.now)
         self._schedule.at(wake_at, self._send_next_attempt_or_wait, self._timer_generation)
 
     def _send_next_attempt_or_wait(self, timer_generation):
@@ -131,9 +131,17 @@ class Client:
             self._fail(error)
             return
         if attempt is None:
+            if self._now_ms() >= call.hedge_at:
+                self._send_hedge(call)
             self._schedule_wakeup(call)
         else:
             self._send_attempt(self._timer_generation, attempt)
+
+    def _send_hedge(self, call):
+        hedge = call.start_hedge(self._now_ms())
+        if hedge is not None and self._send_request(self.number, hedge.endpoint, hedge.body):
+            self.operations[-1].attempts += 1
+            call.on_hedge_sent(self._now_ms())
 
     def _send_attempt(self, timer_generation, attempt):
         call = self._call

@@ -7,6 +7,8 @@ so they behave identically.
 
 - If a connection is refused or lost, the request fails over to the next endpoint immediately. If an endpoint does not
   respond, it fails over after at most 1 s. Retries continue until the deadline.
+- A slow first attempt is hedged (`hedging.py`). At `hedge_at`, the caller calls `start_hedge`, and `on_hedge_sent` if
+  it sends the hedge before the next attempt. A hedge may complete the call, but its failure causes no retry or error.
 - All attempts of a write carry the same serial, so the nodes deduplicate them.
 - Each attempt has its own request ID, which identifies late replies. A late success completes the call. A late
   rejection settles only its own attempt.
@@ -18,11 +20,13 @@ so they behave identically.
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple, cast
 
 from danube_raft import errors
 from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.hedging import MAX_HEDGED_REQUEST_BYTES, has_omitted_records
 from danube_raft.client.core.large_request import LIMIT_ERRORS, LargeRequest
 from danube_raft.client.core.session import ClientSession
 from danube_raft.net import describe_dns_failures
@@ -116,14 +120,18 @@ class Call:
         "_endpoints",
         "_has_side_effects",
         "_has_started",
+        "_hedge_endpoint_index",
+        "_hedge_request_id",
+        "_initial_endpoint_index",
         "_large_request",
         "_last_error",
         "_last_progress_at",
-        "_leader_endpoint_index",
+        "_latency_class",
         "_lock_wait_deadline",
         "_node_specific_failovers",
         "_op",
         "_port_failure",
+        "_sent_at_by_request_id",
         "_serial",
         "_session",
         "_single_attempt",
@@ -131,6 +139,7 @@ class Call:
         "_timeout_ms",
         "_unsettled_request_ids",
         "cluster_id",
+        "hedge_at",
         "is_write",
         "node_id",
         "result",
@@ -138,7 +147,7 @@ class Call:
         "wait_until",
     )  # fmt: skip
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 -- only fields and their documentation
         self,
         session: ClientSession,
         endpoints: Endpoints,
@@ -162,6 +171,8 @@ class Call:
         self.cluster_id = cluster_id
         """The cluster that the request is for, or 0 if it is not known yet."""
         self.wait_until = now
+        self.hedge_at = math.inf
+        """When to call `start_hedge`."""
         self.is_write = wire.needs_deduplication_serial(op)
         self._has_side_effects = self.is_write or OPERATIONS[op].kind == WRITE or op == "change_members"
         self._session, self._endpoints = session, endpoints
@@ -190,9 +201,13 @@ class Call:
             if op == "members"
             else endpoints.select_initial_index(self.is_write, is_idle, now)
         )
-        starts_at_leader = self._endpoint_index != endpoints.preferred_index
-        self._leader_endpoint_index = self._endpoint_index if starts_at_leader else None
-        """Index of the leader's endpoint, if the request starts there instead of at the preferred endpoint."""
+        self._initial_endpoint_index = self._endpoint_index
+        self._latency_class = (
+            None if single_attempt or len(endpoints.addresses) == 1 else endpoints.hedging.classify(op, consistency)
+        )
+        """None if the request is never hedged."""
+        self._hedge_request_id = self._hedge_endpoint_index = 0
+        self._sent_at_by_request_id: dict[int, float] = {}
         self._endpoint_by_request_id: dict[int, int] = {}
         """The endpoint index of every attempt that was sent, by request ID."""
         self._unsettled_request_ids: tuple[int, ...] = ()
@@ -226,7 +241,7 @@ class Call:
         if self.cluster_id:
             self._check_cluster_id(self.cluster_id)
         if self._current_request_id:
-            self._current_request_id = 0
+            self._current_request_id, self.hedge_at = 0, math.inf
             self._rotate_endpoint()
         if (
             self.is_write
@@ -242,7 +257,9 @@ class Call:
         self._endpoint_index = endpoint_index
         self._current_request_id = self._session.next_request_id()
         connect_deadline = min(now + self._endpoints.connect_timeout_ms, self._deadline)
-        body = self._encode_request(now)
+        body = self._encode_request(self._current_request_id, now)
+        if len(body) > MAX_HEDGED_REQUEST_BYTES or self._large_request is not None:
+            self._latency_class = None
         if (large_request := self._large_request) is not None:
             if endpoint_index != large_request.admitting_endpoint_index:
                 large_request.query_ids.append(self._current_request_id)
@@ -260,6 +277,30 @@ class Call:
             self._unsettled_request_ids += (self._current_request_id,)
             timeout_ms = self._large_attempt_timeout_ms(now)
         self.wait_until = min(max(now, self._lock_wait_deadline) + timeout_ms, self._deadline)
+        if self._latency_class is not None and not self._sent_at_by_request_id:
+            self.hedge_at = now + self._endpoints.hedging.select_delay_ms(self._latency_class, now)
+        self._sent_at_by_request_id[self._current_request_id] = now
+
+    def start_hedge(self, now: float) -> Attempt | None:
+        """Return the hedge to send, if any. Requires `now` ≥ `hedge_at`, and moves `hedge_at` past `now`."""
+        self.hedge_at = math.inf
+        is_abandoned = self._claim is not None and not self._claim.is_active
+        if now >= self.wait_until or is_abandoned or self.cluster_id != self._session.cluster_id:
+            return None
+        endpoint_index = self._endpoints.reserve_hedge(self._endpoint_index, now)
+        if endpoint_index is None:
+            # By the time the attempt is twice as old, another request's hedge may have found a faster node.
+            self.hedge_at = 2 * now - self._sent_at_by_request_id[self._current_request_id]
+            return None
+        self._hedge_endpoint_index, self._hedge_request_id = endpoint_index, self._session.next_request_id()
+        body = self._encode_request(self._hedge_request_id, now)
+        return Attempt(self._endpoints.addresses[endpoint_index], body, self.wait_until, self._hedge_request_id)
+
+    def on_hedge_sent(self, now: float) -> None:
+        """Record that the hedge was sent."""
+        self._endpoint_by_request_id[self._hedge_request_id] = self._hedge_endpoint_index
+        self._sent_at_by_request_id[self._hedge_request_id] = now
+        self._unsettled_request_ids += (self._hedge_request_id,)
 
     def _large_attempt_timeout_ms(self, now: float) -> float:
         """A large request can take seconds, and each retry would add as much work. Its node has just responded."""
@@ -317,18 +358,19 @@ class Call:
                     self._on_node_limits(self._large_request, reply, now)
                 return
             self._check_cluster_id(reply[wire.REPLY_CLUSTER_ID])
+            if self._hedge_request_id and self._should_await_full_result(reply):
+                return
             self.cluster_id = reply[wire.REPLY_CLUSTER_ID]
             self.result = reply[wire.REPLY_RESULT :]
             self.revision = reply[wire.REPLY_REVISION]
             self.node_id = reply[wire.REPLY_NODE_ID]
             endpoint_index = self._endpoint_by_request_id[request_id]
             self._endpoints.record_success(
-                endpoint_index,
-                endpoint_index == self._leader_endpoint_index,
-                self.is_write,
-                now - self._started_at,
-                now,
+                endpoint_index, self._initial_endpoint_index, self.is_write, now - self._started_at, now
             )
+            if self._latency_class is not None:
+                latency_ms = now - self._sent_at_by_request_id[request_id]
+                self._endpoints.hedging.record_latency(self._latency_class, latency_ms)
             if self._op not in _CLUSTER_AGNOSTIC_OPS:
                 self._session.revisions.observe(self.cluster_id, self.revision)
             return
@@ -336,6 +378,14 @@ class Call:
             # The next attempt of a `lock` reports the newest revision that the client has seen.
             self._session.observe(reply[wire.REPLY_CLUSTER_ID], reply[wire.REPLY_REVISION])
         self._on_error_reply(request_id, decode_error(reply), now)
+
+    def _should_await_full_result(self, reply: wire.WireReply) -> bool:
+        """Whether a hedged write lacks records that its other attempt will return. A retry ends the wait."""
+        return (
+            self.is_write
+            and self._hedge_request_id == max(self._endpoint_by_request_id)
+            and has_omitted_records(self._op, self._args, reply[wire.REPLY_RESULT :])
+        )
 
     def _on_node_limits(self, large_request: LargeRequest, reply: wire.WireReply, now: float) -> None:
         """Send a large request to the node that has reported its limits, or reject the attempt on the node's behalf."""
@@ -364,7 +414,7 @@ class Call:
             raise errors.Uncertain(f"{message}; it may have been applied in the old cluster")
         raise errors.ClusterIdMismatch(message)
 
-    def _encode_request(self, now: float) -> bytes:
+    def _encode_request(self, request_id: int, now: float) -> bytes:
         remaining_ms = self._deadline - now
         # A response to a read is not needed after the attempt times out. A write may be acknowledged until shortly
         # before the deadline, because a late success completes the call.
@@ -391,7 +441,7 @@ class Call:
         header = (
             wire.VERSION,
             self._op,
-            self._current_request_id,
+            request_id,
             round(remaining_ms) or 1,
             self._consistency,
             session_token,
@@ -421,6 +471,8 @@ class Call:
             self._backoff_ms = BACKOFF_MIN_MS
             # Wait for the next progress report instead of also sending the request to another node.
             self._attempt_timeout_ms = DELETE_PROGRESS_INTERVAL_MS + ATTEMPT_TIMEOUT_MS
+        if request_id == self._hedge_request_id:
+            return
         if self.is_write and isinstance(error, _DETERMINISTIC_ERRORS) and not self._is_node_specific_error(error):
             self._unsettled_request_ids = ()
         if request_id != self._current_request_id:
@@ -476,7 +528,7 @@ class Call:
         )
 
     def _schedule_retry(self, now: float, delay_ms: float) -> None:
-        self._current_request_id = 0
+        self._current_request_id, self.hedge_at = 0, math.inf
         self.wait_until = min(now + delay_ms, self._deadline)
 
     def _rotate_endpoint(self) -> None:

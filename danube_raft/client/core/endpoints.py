@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from danube_raft.client.core.hedging import Hedging
 from danube_raft.errors import InvalidArgument
 from danube_raft.net import is_unix_endpoint
 
@@ -45,7 +46,7 @@ class Endpoints:
         """The configured endpoints, followed by those of discovered members."""
         self.configured_endpoint_count = len(addresses)
         self.preferred_index = 0
-        """Index of the preferred endpoint, which is the one that responded last."""
+        """Index of the preferred endpoint, which changes when another endpoint serves a request in its place."""
         self.leader_index: int | None = None
         """Index of the leader's endpoint at the last discovery. In an idle cluster, writes are fastest there."""
         self.index_by_node_id: dict[int, int] = {}
@@ -62,6 +63,11 @@ class Endpoints:
         self._retry_state_by_index: dict[int, tuple[float, int]] = {}
         """By endpoint index: the time of the next retry, and the backoff after it."""
         self._next_member_discovery_at = 0.0
+        self.hedging = Hedging()
+        self.last_watch_checks: dict[str, tuple[float, int]] = {}
+        """By address: the time and request ID of the last successful check of any watch (`watch_check.py`)."""
+        self.last_watch_wake_at = 0.0
+        """The latest time to which a watch has postponed its check."""
 
     def is_discovery_due(self, now: float) -> bool:
         """Whether member discovery is due. A new client first waits for a full interval."""
@@ -120,18 +126,28 @@ class Endpoints:
             return self.leader_index
         return self.preferred_index
 
-    def record_success(
-        self, index: int, was_routed_to_leader: bool, is_write: bool, latency_ms: float, now: float
-    ) -> None:
-        """Record that the endpoint at `index` served a request.
+    def reserve_hedge(self, slow_index: int, now: float) -> int | None:
+        """Return the endpoint for the hedge of a request that waits at `slow_index`, or None if it must not be sent."""
+        is_in_use = slow_index in (self.preferred_index, self.leader_index)
+        endpoint_count = len(self.addresses)
+        if not self.hedging.try_spend(now, is_paced=is_in_use):
+            return None
+        if not is_in_use:
+            return self.preferred_index
+        # An endpoint that is marked down takes its turn too, because nothing else would notice its recovery.
+        return (slow_index + 1 + (self.hedging.hedge_count - 1) % (endpoint_count - 1)) % endpoint_count
 
-        `was_routed_to_leader` means that it was chosen only because it is the leader.
+    def record_success(self, index: int, initial_index: int, is_write: bool, latency_ms: float, now: float) -> None:
+        """Record that the endpoint at `index` served a request that had started at `initial_index`.
+
+        A late response from an endpoint that the client has left does not move the client back.
         """
         if is_write:
             self._last_write_latency_ms = latency_ms
-        if not was_routed_to_leader:
+        if index != initial_index:
+            self.deprioritize(initial_index)
             self.preferred_index = index
-        elif is_write:
+        elif is_write and index == self.leader_index:
             self._read_from_leader_until = now + READ_FROM_LEADER_WINDOW_MS
 
     def next_available_index(self, index: int, now: float) -> int | None:

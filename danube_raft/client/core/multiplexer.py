@@ -42,6 +42,7 @@ class PendingCall:
         "due_at",
         "endpoint",
         "error",
+        "hedge_queue",
         "is_parked",
         "on_done",
         "queue",
@@ -60,6 +61,8 @@ class PendingCall:
         """The endpoint of the last attempt."""
         self.queue: dict[PendingCall, bytes] | None = None
         """The queue in which that attempt waits to be sent."""
+        self.hedge_queue: dict[PendingCall, bytes] | None = None
+        """The queue in which the hedge waits to be sent. A call is in at most one queue."""
         self.is_parked = False
         """Whether the connection was lost, and the owner has yet to report the cause."""
         self.due_at = math.inf
@@ -119,9 +122,13 @@ class Multiplexer:
             now = now_ms()
             for pending in frame:
                 del queue[pending]
-                pending.queue = None
-                pending.call.on_sent(now)
-                self._schedule_timer(pending, pending.call.wait_until)
+                call = pending.call
+                if pending.hedge_queue is None:
+                    call.on_sent(now)
+                else:
+                    call.on_hedge_sent(now)
+                pending.queue = pending.hedge_queue = None
+                self._schedule_timer(pending, min(call.wait_until, call.hedge_at))
 
     def receive(self, link: Link) -> bool:
         """Process the replies that have arrived on a link. Returns whether none is left."""
@@ -207,8 +214,12 @@ class Multiplexer:
             self._complete_call(pending, error)
             return
         if attempt is None:
-            self._schedule_timer(pending, call.wait_until)
+            if now >= call.hedge_at:
+                self._queue_hedge(pending, now)
+            self._schedule_timer(pending, min(call.wait_until, call.hedge_at))
             return
+        if pending.hedge_queue is not None:
+            self._dequeue(pending)
         endpoint, body, connect_deadline, request_id = attempt
         try:
             self._ensure_link(endpoint)
@@ -221,6 +232,19 @@ class Multiplexer:
         pending.queue = self.queues.setdefault(endpoint, {})
         pending.queue[pending] = body
         self._schedule_timer(pending, connect_deadline)
+
+    def _queue_hedge(self, pending: PendingCall, now: float) -> None:
+        hedge = pending.call.start_hedge(now)
+        if hedge is None:
+            return
+        try:
+            self._ensure_link(hedge.endpoint)
+        except Rejected:
+            return
+        self._calls_by_request_id[hedge.request_id] = pending
+        pending.request_ids.append(hedge.request_id)
+        pending.hedge_queue = self.queues.setdefault(hedge.endpoint, {})
+        pending.hedge_queue[pending] = hedge.body
 
     def _on_unreachable(self, pending: PendingCall, now: float, failure: HandshakeFailure) -> None:
         try:
@@ -240,6 +264,9 @@ class Multiplexer:
         if pending.queue is not None:
             pending.queue.pop(pending, None)
             pending.queue = None
+        elif pending.hedge_queue is not None:
+            pending.hedge_queue.pop(pending, None)
+            pending.hedge_queue = None
 
     def _complete_call(self, pending: PendingCall, error: DanubeRaftError | None) -> None:
         self.cancel(pending)

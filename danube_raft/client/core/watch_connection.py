@@ -3,7 +3,7 @@
 `watch_protocol.py` interprets frames and tracks the position, and this module connects it to a socket. Methods that may
 wait are generators of `Steps`. `Watch` drives them from a thread and `AsyncWatch` from a task, so both behave
 identically: if the connection is lost or the node stops responding, the watch resumes on the next endpoint, at the
-first revision that it has not received.
+first revision that it has not received. It also moves if its node lags (`watch_check.py`).
 
 Only one I/O thread or task may run the steps at a time. Any other may set `closed`, and must then wake the I/O thread
 or task, whose steps return no further events.
@@ -18,11 +18,12 @@ import zmq
 from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS
 from danube_raft.client.core.endpoints import CONNECT_TIMEOUT_MS, Endpoints
 from danube_raft.client.core.link import ITEMS_PER_YIELD, YIELD_TO_LOOP, Connect, Link, Steps, Wait, now_ms
+from danube_raft.client.core.watch_check import WatchCheck
 from danube_raft.client.core.watch_protocol import WatchProtocol
 from danube_raft.client.record import Event
 from danube_raft.errors import ClusterIdMismatch
 from danube_raft.wire import codec
-from danube_raft.wire.client import unpack_replies
+from danube_raft.wire.client import REPLY_REQUEST_ID, unpack_replies
 from danube_raft.wire.records import WireEvent
 
 CANCEL_LINGER_MS = 200
@@ -38,6 +39,7 @@ class WatchConnection:
         self._open_link = connect
         self._protocol = protocol
         self._endpoints = endpoints
+        self._check = WatchCheck(connect, protocol, endpoints)
         self._endpoint_index = endpoints.preferred_index
         self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         """The next connect timeout. It doubles after a timeout, to allow for a distant node or DNS server."""
@@ -109,6 +111,7 @@ class WatchConnection:
 
     def release(self) -> None:
         """Cancel the watch at its node and close the sockets. No steps may run any more."""
+        self._check.close_hedge()
         if self._link is not None:
             is_cancel_sent = self._protocol.connected and self._link.send(self._protocol.cancel())
             self._link.close(CANCEL_LINGER_MS if is_cancel_sent else 0)
@@ -176,6 +179,7 @@ class WatchConnection:
         If the steps are abandoned while connecting, the next steps reuse the link. Otherwise a caller with a short
         timeout could never connect to a distant node.
         """
+        self._check.close_hedge()
         if self._link is not None and not self._connect_deadline:
             self._link.close()
             self._link = None
@@ -197,17 +201,35 @@ class WatchConnection:
             self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         elif not link.is_lost:
             self._connect_timeout_ms = min(2 * self._connect_timeout_ms, ATTEMPT_TIMEOUT_MS)
+        self._check.restart(now_ms())
         if not link.is_connected or not link.send(self._protocol.subscribe(now_ms())):
             diagnose_handshake = link.prepare_diagnosis()
             auth_failure = (yield diagnose_handshake).auth_failure if diagnose_handshake else ""
             self._protocol.on_disconnect(now_ms(), auth_failure)
 
     def _poll_link(self, link: Link, deadline: float | None) -> Steps[None]:
-        yield Wait(_cap_at_deadline(self._protocol.next_timer_at(), deadline), link)
+        yield Wait(_cap_at_deadline(min(self._protocol.next_timer_at(), self._check.wake_at), deadline), link)
         is_lost = link.is_lost
         yield from self._drain_link(link)
         now = now_ms()
         if self._protocol.connected and (is_lost or self._protocol.has_timed_out(now) or not self.send_due_requests()):
+            self._protocol.on_disconnect(now)
+        if now >= self._check.wake_at and self._protocol.connected and not link.is_ready(zmq.POLLIN):
+            faster_link = self._check.advance(link, now)
+            if faster_link is not None:
+                self._move(link, faster_link, now)
+
+    def _move(self, slow_link: Link, faster_link: Link, now: float) -> None:
+        """Resume on another link. Requests leave the slow node too, because a session read there may be outdated."""
+        self._link = faster_link
+        slow_link.close()
+        for index, address in enumerate(self._endpoints.addresses):
+            if address == slow_link.endpoint:
+                self._endpoints.deprioritize(index)
+            elif address == faster_link.endpoint:
+                self._endpoint_index = index + 1
+        self._check.restart(now)
+        if not faster_link.send(self._protocol.subscribe(now)):
             self._protocol.on_disconnect(now)
 
     def _drain_link(self, link: Link) -> Steps[None]:
@@ -220,6 +242,8 @@ class WatchConnection:
             unaccounted_frame_bytes = len(body)
             try:
                 for reply in unpack_replies(body):
+                    if reply[REPLY_REQUEST_ID] == self._check.request_id:
+                        self._check.on_reply(reply, link.endpoint, now_ms())
                     unaccounted_frame_bytes = protocol.receive(reply, unaccounted_frame_bytes, now_ms())
             except codec.Malformed:
                 protocol.on_disconnect(now_ms())

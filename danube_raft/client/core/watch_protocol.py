@@ -17,11 +17,18 @@ from collections.abc import Sequence
 from typing import NamedTuple, TypedDict
 
 from danube_raft import errors
-from danube_raft.client.core.call import MAX_AUTH_FAILURES, NODE_SPECIFIC_ERRORS, RETRYABLE_ERRORS, decode_error
+from danube_raft.client.core.call import (
+    ATTEMPT_TIMEOUT_MS,
+    MAX_AUTH_FAILURES,
+    NODE_SPECIFIC_ERRORS,
+    RETRYABLE_ERRORS,
+    decode_error,
+)
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.value import Codec
 from danube_raft.wire import client as wire
 from danube_raft.wire.declarations import EmptyResult, Operation
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, WireEvent
 from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, WatchKeyOp, WatchOp, WatchProgressOp
@@ -141,9 +148,10 @@ class WatchProtocol:
         """Whether the node has replied since the watch connected."""
         self.retry_at = now
         self.codec = codec
+        self.allows_lag = options.consistency == wire.STALE
         self._session = session
         self._options = options
-        self._cluster_id = cluster_id
+        self.cluster_id = cluster_id
         self._endpoint_count = endpoint_count
         self._disconnect_count = 0
         """The number of lost connections since a node of the watch's cluster last replied."""
@@ -191,6 +199,19 @@ class WatchProtocol:
     def expedite_progress_request(self) -> None:
         """Request the next progress mark early, because the caller is waiting for it."""
         self._next_probe_at = min(self._next_probe_at, self._last_probe_at + FAST_PROGRESS_POLL_INTERVAL_MS)
+
+    def build_check(self) -> tuple[int, bytes]:
+        """Return the ID and the body of a read that a lagging node cannot complete (`watch_check.py`)."""
+        request_id = self._session.next_request_id()
+        return request_id, wire.pack_operation(EMPTY_RANGE_READ, request_id, ATTEMPT_TIMEOUT_MS, wire.LINEARIZABLE)
+
+    def build_hedged_check(self) -> bytes:
+        """Return a check for another node, which also fails if that node has compacted the watch's position."""
+        token = self._session.token
+        # A watch may start at a future revision.
+        revision = max(1, min(self.next_revision - 1, 0 if token is None else token.revision))
+        op = EMPTY_RANGE_READ._replace(revision=revision)
+        return wire.pack_operation(op, self._session.next_request_id(), ATTEMPT_TIMEOUT_MS, wire.LINEARIZABLE)
 
     def cancel(self) -> bytes:
         """Return the request that cancels the subscription."""
@@ -241,7 +262,7 @@ class WatchProtocol:
         if request_id != self._watch_id and request_id not in self._control_request_ids:
             return size_bytes
         cluster_id = reply[wire.REPLY_CLUSTER_ID]
-        if self._cluster_id and cluster_id != self._cluster_id:
+        if self.cluster_id and cluster_id != self.cluster_id:
             self._on_wrong_cluster(cluster_id, now)
             return size_bytes
         if reply[wire.REPLY_STATUS] != wire.STATUS_OK:
@@ -253,7 +274,7 @@ class WatchProtocol:
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
         if request_id != self._watch_id or self.error is not None:
             return size_bytes
-        self._cluster_id = cluster_id
+        self.cluster_id = cluster_id
         frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
         self._is_awaiting_events = isinstance(frame, wire.ProgressFrame) and frame.revision < reply[wire.REPLY_REVISION]
         if isinstance(frame, wire.EventsFrame):
@@ -292,9 +313,9 @@ class WatchProtocol:
         """Disconnect from a node of another cluster. The watch fails once all endpoints have been tried."""
         if self.connected:
             self.on_disconnect(now)
-        if self._disconnect_count > self._endpoint_count or self._session.cluster_id not in (0, self._cluster_id):
+        if self._disconnect_count > self._endpoint_count or self._session.cluster_id not in (0, self.cluster_id):
             self.error = errors.ClusterIdMismatch(
-                f"the watch of cluster {self._cluster_id} reached cluster {cluster_id}, where its revisions are not "
+                f"the watch of cluster {self.cluster_id} reached cluster {cluster_id}, where its revisions are not "
                 "valid: list and watch again"
             )
 
@@ -338,4 +359,4 @@ class WatchProtocol:
     def _advance_past_revision(self, revision: int) -> None:
         if revision >= self.next_revision:
             self.next_revision = revision + 1
-            self._session.observe(self._cluster_id, revision)
+            self._session.observe(self.cluster_id, revision)

@@ -157,7 +157,22 @@ class Channel:
                     call.on_sent(now_ms())
                 else:
                     self._on_unreachable(attempt.endpoint, call)
-            self._poll_replies(call)
+            elif now_ms() >= call.hedge_at and (hedge := call.start_hedge(now_ms())) is not None:
+                self._send_hedge(call, hedge)
+                continue
+            self._poll_replies(call, self._poller)
+
+    def _send_hedge(self, call: Call, hedge: Attempt) -> None:
+        """Send a hedge once it has a connection, unless the first attempt ends before that."""
+        try:
+            self.ensure_link(hedge.endpoint)
+        except Rejected:
+            return
+        while call.result is None and now_ms() < call.wait_until and (link := self._links.get(hedge.endpoint)):
+            if link.is_connected and link.send(hedge.body):
+                call.on_hedge_sent(now_ms())
+                return
+            self._poll_replies(call, self._build_poller(self._links, connecting_link=link))
 
     def _send(self, attempt: Attempt) -> bool:
         """Send a request. Returns False if the connection is refused, or not established in time."""
@@ -187,27 +202,30 @@ class Channel:
             link.close()
 
     def _set_links(self, links: dict[str, Link]) -> None:
+        self._links, self._poller = links, self._build_poller(links)
+
+    def _build_poller(self, links: dict[str, Link], connecting_link: Link | None = None) -> zmq.Poller:
         poller = new_poller()
         if self._wake_fd is not None:
             poller.register(self._wake_fd, zmq.POLLIN)
         for link in links.values():
-            poller.register(link.socket, zmq.POLLIN)
+            poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if link is connecting_link else zmq.POLLIN)
             poller.register(link.monitor, zmq.POLLIN)
-        self._links, self._poller = links, poller
+        return poller
 
-    def _poll_replies(self, call: Call) -> None:
+    def _poll_replies(self, call: Call, poller: zmq.Poller) -> None:
         """Wait for replies, at most until the call has something else to do, and pass them to the call."""
-        remaining_ms = poll_timeout_ms(call.wait_until - now_ms())
-        if not self._poller.sockets:
+        remaining_ms = poll_timeout_ms(min(call.wait_until, call.hedge_at) - now_ms())
+        if not poller.sockets:
             # Without sockets, the poller would return at once.
             time.sleep(remaining_ms / 1000)
-        ready_sockets = dict(self._poller.poll(remaining_ms))
+        ready_sockets = dict(poller.poll(remaining_ms))
         if self._wake_fd in ready_sockets:
             raise call.classify_local_error(Rejected("the request was interrupted"))
         for link in list(self._links.values()):
             # Replies that arrived before the connection was lost still count.
             if link.socket in ready_sockets or link.monitor in ready_sockets:
-                self._receive(link, call, link.socket in ready_sockets)
+                self._receive(link, call, ready_sockets.get(link.socket) == zmq.POLLIN)
             if link.monitor in ready_sockets:
                 self._on_unreachable(link.endpoint, call)
 

@@ -111,7 +111,7 @@ def test_late_success_of_earlier_attempt_completes_call():
     driver.send()
     driver.reply(first, 0, 4, 1, None)
     assert driver.call.result == (4, 1, None)
-    assert driver.endpoints.preferred_index == 0
+    assert driver.endpoints.preferred_index == 1, "the client does not return to the slow node"
 
 
 def test_reply_to_other_request_is_ignored():
@@ -686,7 +686,7 @@ def test_member_discovery_queries_preferred_endpoint():
 def test_client_under_load_writes_to_preferred_endpoint_instead_of_leader():
     endpoints = endpoints_with_leader(1)
     assert route_request(endpoints, "put", 0, is_idle=False) == 0
-    endpoints.record_success(0, False, True, 30, 0)
+    endpoints.record_success(0, 0, True, 30, 0)
     assert route_request(endpoints, "put", 0) == 0, "the last write took 30 ms"
     assert route_request(endpoints, "put", 0) == 1, "the last write took 2 ms"
 

@@ -1,0 +1,150 @@
+"""When a slow request is also sent to a second node (Dean and Barroso, "The Tail at Scale", 2013). No I/O.
+
+- The *hedge delay* is a multiple of the mean latency of similar requests, so distance, load and slow disks on all nodes
+  raise it.
+- Hedges are paced, because one hedge is enough to find a faster node. Only the requests that still wait at a node that
+  the client has left are hedged without pacing.
+- A budget bounds all hedges: hedges ≤ MAX_BUDGET + responses / RESPONSES_PER_HEDGE + time / BUDGET_INTERVAL_MS.
+- A mean would also adapt to a slow node. The delay is therefore *held* for some seconds after a hedge, and an
+  occasional *comparison* hedges a request after the minimum delay.
+
+Threads share this state without a lock. A lost update costs or saves one hedge, and never affects an outcome.
+"""
+
+from __future__ import annotations
+
+import math
+
+from danube_raft.wire.client import LINEARIZABLE
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.key_operations import DeleteOp, PutOp, PutWithTtlOp
+from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.transactions import TxnOp
+
+DELAY_MIN_MS = 50
+"""A client moves only to a node that is faster by at least this much, which prevents flapping."""
+SCAN_DELAY_MIN_MS = 150
+"""Leaves time for a full page, because the size of a response is unknown in advance."""
+INITIAL_DELAY_MS = 250
+DELAY_FACTOR = 3
+SAMPLE_WEIGHT = 1 / 8
+MAX_HEDGED_REQUEST_BYTES = 64 << 10
+
+HEDGE_INTERVAL_MS = 500
+HOLD_MS = 5_000
+"""A slow leader slows all nodes, so no hedge wins before it has been replaced. The hold outlasts that."""
+COMPARISON_INTERVAL_MS = 10_000
+COMPARISON_INTERVAL_RESPONSES = 300
+"""A comparison is due when both intervals have passed since the last hedge, and before the first hedge."""
+
+MAX_BUDGET = 20
+PACED_RESERVE = HOLD_MS // HEDGE_INTERVAL_MS
+"""The part of the budget that only paced hedges may use."""
+RESPONSES_PER_HEDGE = 200
+BUDGET_INTERVAL_MS = 10_000
+"""The budget also grows with time, for clients that send few requests."""
+
+_WRITES = (
+    "put", "put_with_ttl", "delete", "compare_and_swap", "allocate_id", "advance_counter", "txn",
+    "lease_grant", "lease_keep_alive", "lease_time_to_live",
+)  # fmt: skip
+_SCANS = ("range", "get_children", "get_bulk", "read_txn")
+# Operations that block, describe one node or do unbounded work are not hedged.
+
+
+class LatencyClass:
+    """Requests that take a similar time."""
+
+    __slots__ = ("held_delay_ms", "held_until", "mean_ms", "min_delay_ms")
+
+    def __init__(self, min_delay_ms: float) -> None:
+        self.min_delay_ms = min_delay_ms
+        self.mean_ms: float | None = None
+        self.held_delay_ms = 0.0
+        self.held_until = -math.inf
+
+    @property
+    def delay_ms(self) -> float:
+        """The hedge delay that follows from the mean."""
+        return INITIAL_DELAY_MS if self.mean_ms is None else max(self.min_delay_ms, DELAY_FACTOR * self.mean_ms)
+
+    def hold_delay(self, now: float) -> None:
+        """Keep the delay from rising. Once the latency has doubled, further hedges do not extend the hold."""
+        if now >= self.held_until:
+            self.held_delay_ms = self.delay_ms
+        if self.mean_ms is not None and self.delay_ms <= 2 * self.held_delay_ms:
+            self.held_until = now + HOLD_MS
+
+
+class Hedging:
+    """The latencies and the hedge budget of one client."""
+
+    def __init__(self) -> None:
+        self.hedge_count = 0
+        writes, local_reads, self._quorum_reads = (LatencyClass(DELAY_MIN_MS) for _ in range(3))
+        scans = LatencyClass(SCAN_DELAY_MIN_MS)
+        self._classes = (writes, local_reads, self._quorum_reads, scans)
+        self._class_by_op = {
+            "get": local_reads,
+            "members": self._quorum_reads,
+            **dict.fromkeys(_WRITES, writes),
+            **dict.fromkeys(_SCANS, scans),
+        }
+        self._last_hedge_at = -math.inf
+        self._budget_after_hedge = 0.0
+        self._responses_since_hedge = COMPARISON_INTERVAL_RESPONSES
+
+    def classify(self, op: str, consistency: str | None) -> LatencyClass | None:
+        """Return the class of a request, or None if it is never hedged."""
+        return self._quorum_reads if consistency == LINEARIZABLE and op == "get" else self._class_by_op.get(op)
+
+    def select_delay_ms(self, latency_class: LatencyClass, now: float) -> float:
+        """Return the hedge delay of a request that is sent now."""
+        if (
+            self._responses_since_hedge >= COMPARISON_INTERVAL_RESPONSES
+            and now - self._last_hedge_at >= COMPARISON_INTERVAL_MS
+            and latency_class.mean_ms is not None
+        ):
+            return latency_class.min_delay_ms
+        if now < latency_class.held_until:
+            return min(latency_class.delay_ms, latency_class.held_delay_ms)
+        return latency_class.delay_ms
+
+    def record_latency(self, latency_class: LatencyClass, latency_ms: float) -> None:
+        """Record how long the successful attempt of a request took."""
+        mean_ms = latency_class.mean_ms
+        latency_class.mean_ms = latency_ms if mean_ms is None else mean_ms + SAMPLE_WEIGHT * (latency_ms - mean_ms)
+        self._responses_since_hedge += 1
+
+    def try_spend(self, now: float, is_paced: bool) -> bool:
+        """Count a hedge, if the budget and the pacing allow it."""
+        elapsed_ms = now - self._last_hedge_at
+        earned_hedges = self._responses_since_hedge / RESPONSES_PER_HEDGE + elapsed_ms / BUDGET_INTERVAL_MS
+        budget = min(self._budget_after_hedge + earned_hedges, MAX_BUDGET) - 1
+        if budget < (0 if is_paced else PACED_RESERVE) or (is_paced and elapsed_ms < HEDGE_INTERVAL_MS):
+            return False
+        self._budget_after_hedge, self._last_hedge_at, self._responses_since_hedge = budget, now, 0
+        self.hedge_count += 1
+        for latency_class in self._classes:
+            latency_class.hold_delay(now)
+        return True
+
+
+def has_omitted_records(op_name: str, args: WireArray, values: WireArray) -> bool:
+    """Whether the result of a write lacks records that were too large to cache for a duplicate (`kv/sessions.py`).
+
+    `compare_and_swap` reads such a record again (`comparison.py`).
+    """
+    if op_name == "txn":
+        return TxnOp.read_result(values).step_results is None
+    op = OPERATIONS[op_name].parse(args)
+    if isinstance(op, PutOp) and op.prev:
+        put_result = op.read_result(values)
+        return put_result.previous is None and put_result.version > 1
+    if isinstance(op, PutWithTtlOp) and op.prev:
+        ttl_result = op.read_result(values)
+        return ttl_result.previous is None and (ttl_result.version > 1 or ttl_result.renewed)
+    if isinstance(op, DeleteOp) and op.prev:
+        delete_result = op.read_result(values)
+        return delete_result.previous is None and delete_result.removed_count > 0
+    return False

@@ -1,0 +1,265 @@
+"""Hedged requests in virtual time: the real multiplexer and calls, against a model of three nodes."""
+
+import heapq
+import itertools
+import math
+import random
+from collections import deque
+from functools import partial
+
+import pytest
+from seeds import series
+
+from danube_raft import errors
+from danube_raft.client.core import hedging, multiplexer
+from danube_raft.client.core.call import Call
+from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.session import ClientSession
+from danube_raft.wire import client as wire
+from danube_raft.wire import codec
+
+ADDRESSES = A, B, C = "a:1", "b:1", "c:1"
+CLUSTER_ID = 9
+ONSET_MS = 3_000
+
+
+@pytest.fixture(autouse=True)
+def short_attempt_timeout():
+    """Override the fixture to keep the default timeout."""
+
+
+@pytest.fixture(autouse=True)
+def disabled_hedging():
+    """Override the fixture to enable hedging."""
+
+
+class ModelLink:
+    def __init__(self, world, endpoint):
+        self.world, self.endpoint, self.is_connected, self.inbox = world, endpoint, True, deque()
+
+    def send(self, body):
+        for fields in codec.unpack_stream(body):
+            self.world.sent_to.append(self.endpoint)
+            self.world.serve(self.endpoint, fields)
+        return True
+
+    def receive(self):
+        return self.inbox.popleft() if self.inbox else None
+
+
+class World:
+    """One client. A test sets `latency_ms(endpoint)`, or replaces `serve`."""
+
+    def __init__(self):
+        self.now = 0.0
+        self.session, self.endpoints = ClientSession(rng=random.Random(0)), Endpoints(ADDRESSES)
+        self.session.select_cluster(CLUSTER_ID)
+        self.links = {address: ModelLink(self, address) for address in ADDRESSES}
+        self.multiplexer = multiplexer.Multiplexer(lambda _: None)
+        self.sent_to, self.calls, self.latency_by_start = [], [], {}
+        self._events, self._order = [], itertools.count()
+
+    @property
+    def hedge_count(self):
+        return self.endpoints.hedging.hedge_count
+
+    def after(self, delay_ms, action, *args):
+        heapq.heappush(self._events, (self.now + delay_ms, next(self._order), partial(action, *args)))
+
+    def serve(self, endpoint, request):
+        self.reply(self.latency_ms(endpoint), endpoint, request, 0, 1, 1, None)
+
+    def reply(self, delay_ms, endpoint, request, status, *result):
+        body = codec.pack((wire.VERSION, request[wire.REQUEST_ID], status, CLUSTER_ID, 1, 1, 1, *result))
+        self.after(delay_ms, self.links[endpoint].inbox.append, body)
+
+    def start(self, op="put", args=("/k", b"v"), timeout_ms=5_000):
+        started_at, is_idle = self.now, not self.multiplexer.pending_calls
+        call = Call(self.session, self.endpoints, op, args, self.now, timeout_ms, is_idle=is_idle)
+
+        def on_done(_):
+            call.close()
+            self.latency_by_start[started_at] = self.now - started_at
+
+        self.calls.append(multiplexer.PendingCall(call, on_done))
+        self.multiplexer.start(self.calls[-1], self.now)
+
+    def run(self, put_count=0, interval_ms=33):
+        for number in range(put_count):
+            self.after(number * interval_ms, self.start)
+        while self.now < math.inf:
+            while self._events and self._events[0][0] <= self.now:
+                heapq.heappop(self._events)[2]()
+            for link in self.links.values():
+                self.multiplexer.receive(link)
+            self.multiplexer.expire(self.now)
+            for link in self.links.values():
+                self.multiplexer.flush(link)
+            self.now = min(self.multiplexer.wake_at, self._events[0][0] if self._events else math.inf)
+
+    def max_latency_ms(self, since=0):
+        return max(latency_ms for started_at, latency_ms in self.latency_by_start.items() if started_at >= since)
+
+
+@pytest.fixture
+def world(monkeypatch):
+    world = World()
+    monkeypatch.setattr(multiplexer, "now_ms", lambda: world.now)
+    return world
+
+
+@pytest.mark.parametrize("slow_ms", [120, 900, math.inf])
+@pytest.mark.parametrize("leader_index", [None, 0, 1])
+@pytest.mark.parametrize("slow_endpoint", [A, B])
+def test_client_leaves_slow_node_and_stays_away(world, slow_endpoint, leader_index, slow_ms):
+    world.endpoints.leader_index = leader_index
+    world.latency_ms = lambda endpoint: slow_ms if endpoint == slow_endpoint and world.now > ONSET_MS else 5
+    world.run(200)
+    assert world.max_latency_ms() < 60
+    assert world.hedge_count <= 2
+    assert slow_endpoint not in world.sent_to[100:]
+
+
+def test_late_response_does_not_move_client_back(world):
+    world.latency_ms = {A: 900, B: 5}.get
+    world.start("status", ())
+    world.run(1)
+    assert world.endpoints.preferred_index == 1
+
+
+@pytest.mark.parametrize("slow_ms", [120, 240, 900, math.inf])
+def test_client_leaves_node_that_was_slow_from_the_start(world, slow_ms):
+    world.latency_ms = lambda endpoint: slow_ms if endpoint == A else 5
+    world.run(100)
+    assert world.max_latency_ms() < 300
+    assert world.max_latency_ms(since=350) == 5
+
+
+@pytest.mark.parametrize("transfer_ms", [1_000, 3_000, 4_000])
+def test_client_leaves_slow_leader_after_its_replacement(world, transfer_ms):
+    replaced_at = ONSET_MS + transfer_ms
+    world.latency_ms = lambda endpoint: (
+        600 if world.now > ONSET_MS and (endpoint == A or world.now < replaced_at) else 5
+    )
+    world.run(300)
+    assert world.max_latency_ms(since=replaced_at + 600) == 5
+
+
+@pytest.mark.parametrize("mean_ms", [5, 60, 180, 600])
+def test_equally_slow_nodes_get_under_one_percent_of_hedges(world, mean_ms):
+    rng = random.Random(1)
+    world.latency_ms = lambda _: mean_ms + rng.uniform(0, 40)
+    world.run(1_500)
+    assert world.hedge_count < 15
+    assert world.endpoints.preferred_index == 0
+
+
+def test_budget_bounds_hedges_under_erratic_latency(world):
+    rng = random.Random(1)
+    world.latency_ms = lambda _: 900 if rng.random() < 0.2 else 5
+    world.run(2_000)
+    earned_hedges = 2_000 / hedging.RESPONSES_PER_HEDGE + 67_000 / hedging.BUDGET_INTERVAL_MS
+    assert hedging.MAX_BUDGET < world.hedge_count <= hedging.MAX_BUDGET + earned_hedges
+
+
+@pytest.mark.parametrize(
+    ("op", "args"), [("put", ("/k", bytes(100_000))), ("lock", ("/l", 1, 500)), ("delete_prefix", ("/",))]
+)
+def test_large_and_blocking_requests_are_not_hedged(world, op, args):
+    world.latency_ms = lambda _: 900
+    world.start(op, args)
+    world.run()
+    assert world.sent_to == [A]
+
+
+def test_write_is_not_hedged_in_another_cluster(world):
+    world.latency_ms = lambda _: math.inf
+    world.after(10, world.session.select_cluster, CLUSTER_ID + 1)
+    world.run(1)
+    assert world.sent_to == [A]
+
+
+RECORD = ("/k", b"large", 1, 1, 1, 0, 0)
+
+
+@pytest.mark.parametrize("first_attempt_ms", [900, math.inf])
+@pytest.mark.parametrize(
+    ("op", "args", "result"),
+    [
+        ("put", ("/k", b"v", True), (2, 2, RECORD)),
+        ("put_with_ttl", ("/k", b"v", 1_000, True), (1, 1, RECORD, True)),
+        ("delete", ("/k", True), (1, RECORD)),
+        ("txn", ((), (("get", "/k"),), ()), (True, ((RECORD,),))),
+    ],
+)
+def test_hedged_write_waits_for_records_that_duplicate_lacks(world, op, args, result, first_attempt_ms):
+    cached_result = tuple(None if type(field) is tuple else field for field in result)
+    world.serve = lambda endpoint, request: (
+        world.reply(first_attempt_ms, A, request, 0, *result)
+        if endpoint == A
+        else world.reply(5, endpoint, request, 0, *cached_result)
+    )
+    world.start(op, args)
+    world.run()
+    assert world.hedge_count == 1
+    assert world.calls[0].call.result == (result if first_attempt_ms < math.inf else cached_result)
+
+
+def test_hedge_rejection_does_not_settle_first_attempt(world):
+    """A node of an older release may reject an argument that the first node accepts."""
+    world.serve = lambda endpoint, request: world.reply(
+        math.inf if endpoint == A else 5,
+        endpoint,
+        request,
+        (errors.InvalidArgument if len(world.sent_to) == 2 else errors.NoLeader).code,
+        "",
+        None,
+    )
+    world.run(1)
+    assert isinstance(world.calls[0].error, errors.Uncertain)
+
+
+@pytest.mark.parametrize("seed", series(5, long=300))
+def test_hedged_writes_apply_once_and_rejected_writes_never(world, monkeypatch, seed):
+    """Attempts are delayed, lost, rejected or applied long after their call has ended, and connections come and go."""
+    monkeypatch.setattr(hedging, "MAX_BUDGET", 1_000)
+    monkeypatch.setattr(hedging, "HEDGE_INTERVAL_MS", 0)
+    monkeypatch.setattr(hedging, "DELAY_FACTOR", 0)
+    rng, applied_keys, reply_by_serial = random.Random(seed), [], {}
+
+    def draw_delay_ms():
+        return rng.choice((5, 5, 5, 100, 100, 400, 8_000, math.inf)) * rng.uniform(0.1, 1)
+
+    def execute(endpoint, request):
+        serial = request[wire.SERIAL]
+        if rng.random() < 0.6:
+            reply = (rng.choice((errors.NoLeader, errors.NoSpace, errors.PermissionDenied)).code, "", None)
+        elif serial in reply_by_serial:
+            reply = reply_by_serial[serial]
+        elif rng.random() < 0.2:
+            reply = reply_by_serial[serial] = (errors.LeaseNotFound.code, "", None)
+        else:
+            applied_keys.append(request[wire.ARGS])
+            reply = reply_by_serial[serial] = (0, len(applied_keys), 1, None)
+        world.reply(draw_delay_ms(), endpoint, request, *reply)
+
+    def disconnect(link):
+        link.is_connected = False
+        world.multiplexer.resume(world.multiplexer.park(link.endpoint))
+        world.after(rng.uniform(0, 400), setattr, link, "is_connected", True)
+
+    world.serve = lambda endpoint, request: world.after(draw_delay_ms(), execute, endpoint, request)
+    for number in range(400):
+        world.after(number * 50, world.start, "put", (f"/{number}", b""), rng.choice((300, 1_000, 5_000)))
+    for _ in range(20):
+        world.after(rng.uniform(0, 20_000), disconnect, world.links[rng.choice(ADDRESSES)])
+    world.run()
+
+    assert len(set(applied_keys)) == len(applied_keys)
+    for number, pending in enumerate(world.calls):
+        if pending.error is None:
+            assert applied_keys[pending.call.result[0] - 1] == f"/{number}"
+        elif isinstance(pending.error, errors.Rejected):
+            assert f"/{number}" not in applied_keys
+    assert world.hedge_count > 100
+    assert not any(world.multiplexer.queues.values())
