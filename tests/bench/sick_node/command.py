@@ -77,6 +77,8 @@ def main(arguments: Sequence[str]) -> int:
         parser.error("--seconds, --warm-up, --rate and --rounds must be at least 1")
     if RELEASE in options.stores and "rust" in options.clients and not options.rust_program:
         parser.error("the Rust client of a release needs --rust-program; or select other clients with --clients")
+    if options.rust_program and not options.rust_program.is_file():
+        parser.error(f"--rust-program {options.rust_program}: no such file")
     if os.geteuid() or not shutil.which("ip"):
         parser.error("creating network namespaces requires root and the ip command")
     results = Results(options.record, seconds=options.seconds)
