@@ -209,9 +209,10 @@ async def next_iteration():
 class FakeNodeCall:
     """A gRPC call to a port whose node is simulated by the test."""
 
-    def __init__(self, path, metadata=None):
+    def __init__(self, path, metadata=None, has_leader=True):
         self.link = FakeLink()
         self.router = front.EtcdRouter(self.link, has_cluster_key=False)
+        self.router.leader_changed(has_leader)
         self.client = Client(self.router.serve)
         self.method = messages.METHODS[path]
         headers = dict(REQUEST) | {":path": path} | (metadata or {})

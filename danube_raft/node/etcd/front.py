@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
+from time import monotonic
 from typing import Final
 
 from danube_raft.grpc.call import GrpcCall, Rpc, Status
@@ -33,6 +34,7 @@ from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import FetchMetrics, serve_metrics
 from danube_raft.node.etcd.monitoring import serve_monitoring
 from danube_raft.node.etcd.node_link import NodeLink
+from danube_raft.node.etcd.redirects import Redirects
 from danube_raft.node.etcd.request_limits import max_message_bytes
 from danube_raft.node.etcd.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.node.etcd.snapshot import SnapshotCalls
@@ -118,14 +120,24 @@ class EtcdRouter:
         """Empty if all hosts are allowed."""
         self._callers = Callers(link, has_cluster_key)
         self._health_service = Health()
+        txn_service: Service = partial(txn.txn, max_txn_ops=link.config.max_txn_ops)
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
             **AuthService().handlers,
-            "/etcdserverpb.KV/Txn": partial(serve_unary, partial(txn.txn, max_txn_ops=link.config.max_txn_ops)),
+            "/etcdserverpb.KV/Txn": partial(serve_unary, txn_service),
             "/etcdserverpb.Lease/LeaseKeepAlive": lease.KeepAliveCalls().serve,
             "/etcdserverpb.Maintenance/Snapshot": SnapshotCalls().serve,
             "/grpc.health.v1.Health/Check": partial(serve_unary, self._health_service.check),
             "/grpc.health.v1.Health/Watch": self._health_service.watch,
+        }
+        self._redirects = Redirects()
+        self._leaderless_handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
+            **self._handlers,
+            **{
+                path: partial(self._redirects.serve, service)
+                for path, service in {**UNARY_METHODS, "/etcdserverpb.KV/Txn": txn_service}.items()
+                if path.startswith(("/etcdserverpb.KV/", "/etcdserverpb.Lease/"))
+            },
         }
         self._health_check_client = Client(link, INTERNAL_SUPERUSER)
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
@@ -151,7 +163,8 @@ class EtcdRouter:
             method = METHODS[path]
             call = GrpcCall(exchange, method.decode)
             if fields.get(REQUIRE_LEADER_HEADER) != "true" or self._admit_call_needing_leader(call, method):
-                self._handlers[path](call, self._callers.client_for_request(exchange))
+                handlers = self._handlers if self.has_leader else self._leaderless_handlers
+                handlers[path](call, self._callers.client_for_request(exchange))
         else:
             self._serve_non_grpc_path(exchange, path)
 
@@ -250,6 +263,8 @@ class EtcdRouter:
 
     def leader_changed(self, has_leader: bool) -> None:
         """Record whether the node has a leader."""
+        if self.has_leader and not has_leader:
+            self._redirects.election_ends_at = monotonic() + LEADERLESS_GRACE_S
         self.has_leader = has_leader
         self._health_service.set_serving(has_leader)
         if has_leader and self._leaderless_timer is not None:
