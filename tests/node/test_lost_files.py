@@ -184,7 +184,7 @@ def test_snapshot_from_memory_has_entries_that_were_never_stored(cluster):
     victim = cluster.nodes[leader.node_id % 3 + 1]
     victim.paused.add(LOG)
     assert cluster.call(victim, "put", "/new", b"1")[0] == 0
-    cluster.advance(20)
+    cluster.advance(FILE_CHECK_INTERVAL_MS)
     victim.run_shell("rm -r data/log")
     victim.paused.clear()
     cluster.settle()

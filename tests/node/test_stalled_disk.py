@@ -51,6 +51,7 @@ def test_former_leader_serves_under_the_next_leader():
     put_keys(cluster, stalled, 3)
     cluster.await_leader(other_than=stalled.node_id)
     put_keys(cluster, stalled, 10, LARGE_VALUE)
+    assert resume_disk_and_compare_outlines(stalled, 5)
 
 
 def test_receipts_do_not_complete_a_quorum():
@@ -100,9 +101,10 @@ def test_follower_at_its_limit_sends_clients_away_until_it_catches_up(limit, mon
     assert not fault_reasons(stalled.status())
 
 
-def resume_disk_and_compare_outlines(node, rng):
+def resume_disk_and_compare_outlines(node, offset):
+    """Return the outline from memory, with the chain `offset` entries after the durable index, if there is one."""
     state = node.consensus._state
-    request = local.GetOutline(0, 0, rng.randint(state.core.durable_index - 1, state.core.last_index + 1))
+    request = local.GetOutline(0, 0, state.core.durable_index + offset)
     outline = state.log_hashes.build_outline(state.core, request)
     node.paused.clear()
     while node.step(LOG):
@@ -112,6 +114,7 @@ def resume_disk_and_compare_outlines(node, rng):
         None,
         (*request, pack_term_starts(disk.term_starts), disk.last.index, disk.chain_at(request.index)),
     )
+    return outline
 
 
 @pytest.mark.parametrize("seed", series(2, long=100))
@@ -137,7 +140,7 @@ def test_acknowledged_writes_survive_power_loss_during_random_stalls(seed):
                 node.paused.clear()
                 node.power_loss()
             else:
-                resume_disk_and_compare_outlines(node, rng)
+                resume_disk_and_compare_outlines(node, rng.randint(-1, 5))
         cluster.partitioned = {rng.choice(nodes).node_id}
         leader = cluster.await_leader()
         cluster.partitioned.clear()
