@@ -12,7 +12,7 @@
   the voters may merely be slow, so the delay doubles each time, up to an election timeout.
 - A sole voter campaigns immediately. A node with a stalled disk does not campaign.
 
-Elections converge at any disk latency, because no timeout has to cover an fsync:
+No timeout has to cover an fsync:
 
 - While a node persists a vote, it neither campaigns nor grants pre-votes. Its timer starts when the vote is durable.
   A candidate that waits for slow voters therefore cannot start another term, and neither can they.
