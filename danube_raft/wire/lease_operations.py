@@ -84,6 +84,21 @@ class LeaseTimeToLiveOp(
         return tuple(result) if self.keys else result[:-1]
 
 
+class LeaseConfirmResult(NamedTuple):
+    """A lower bound on the time until the lease expires."""
+
+    remaining_ms: int
+
+
+class LeaseConfirmOp(Operation[LeaseConfirmResult], name="lease_confirm", kind=READ, requires=permissions.ANY_WRITER):
+    """Confirm a lease without the log (`node/kv_server/lease_confirmation.py`).
+
+    Result: milliseconds for which the lease cannot expire, counted from when the request was sent; 0 if unknown.
+    """
+
+    lease: LeaseArg
+
+
 class LeaseRow(NamedTuple):
     """One lease in the result of `lease_list`."""
 

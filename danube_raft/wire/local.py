@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, get_args
 from danube_raft.wire import codec, features
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.entry import Entry, HardState
+from danube_raft.wire.peer import UNKNOWN_TIME
 from danube_raft.wire.status import SupervisorDiagnostics
 
 # ---------------------------------------------------------------- kv-server → consensus
@@ -180,10 +181,15 @@ class TransferLeadershipReply(NamedTuple):
 
 
 class ReadReady(NamedTuple):
-    """Read `id` may be served when `index` is applied. Index -1: no leader could be confirmed."""
+    """Read `id` may be served when `index` is applied. Index -1: no leader could be confirmed.
+
+    `time_ms` and `commit_index` are the leader's, as in `peer.ForwardReadReply`.
+    """
 
     id: int
     index: int  # type: ignore[assignment]  # a field, not tuple.index
+    time_ms: int = UNKNOWN_TIME
+    commit_index: int = 0
 
 
 class Role(NamedTuple):

@@ -269,11 +269,19 @@ class ForwardReadIndex(NamedTuple):
     """Whether the request confirms the leader of its term for this read, as a counted HeartbeatReply would."""
 
 
+UNKNOWN_TIME = -1
+
+
 class ForwardReadReply(NamedTuple):
-    """Reply to a ForwardReadIndex: the read index, or -1 if the sender is not the leader."""
+    """Reply to a ForwardReadIndex: the read index, or -1 if the sender is not the leader.
+
+    Since 0.6.0, a leader adds its current cluster time and commit index.
+    """
 
     id: tuple[int, int, int]
     index: int  # type: ignore[assignment]  # a field, not tuple.index
+    time_ms: int = UNKNOWN_TIME
+    commit_index: int = 0
 
 
 # ---------------------------------------------------------------- requests with a reply on the same connection

@@ -78,11 +78,12 @@ class SlowStore:
 
     async def _send(self, request, cluster_id, timeout_ms=None):
         assert cluster_id == 9
-        if request.op == "lease_revoke":
-            return
+        if request.op != "lease_keep_alive":
+            return 0
         assert timeout_ms == 2_000, "a later response would be useless"
         await asyncio.wait([asyncio.create_task(asyncio.to_thread(select.select, [], [], [], 0.3))])
         self.renewed.set()
+        return (3_000,)
 
 
 async def test_lease_ttl_counts_from_sending_of_renewal():
@@ -99,14 +100,15 @@ async def test_renewal_does_not_wait_for_its_predecessor():
 
     async def send(request, **_):
         sent_ops.append(request.op)
-        if len(sent_ops) > 1:
+        if len(sent_ops) > 2:
             store.renewed.set()
         await store.renewed.wait()
+        return 0
 
     store._send = send
     async with async_lease.AsyncLease(store, 3_000):
         await store.renewed.wait()
-    assert sent_ops[:2] == ["lease_keep_alive"] * 2
+    assert sent_ops[:3] == ["lease_keep_alive", "lease_confirm", "lease_keep_alive"]
 
 
 def test_revoked_lease_becomes_lost(danube_store):

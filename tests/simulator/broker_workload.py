@@ -61,6 +61,7 @@ class BrokerWorkload:
             "txn": self._on_txn_result,
             "lease_grant": self._on_lease_granted,
             "lease_keep_alive": self._on_keep_alive_result,
+            "lease_confirm": self._on_lease_confirmed,
             "lock": self._on_lock_result,
         }
 
@@ -105,8 +106,9 @@ class BrokerWorkload:
                 self._keep_alive,
                 self._request_lock,
                 self._revoke_lease,
+                self._confirm_lease,
             )
-            self._rng.choices(request_senders, (25, 15, 20, 25, 12, 3))[0](broker)
+            self._rng.choices(request_senders, (25, 15, 20, 25, 12, 3, 10))[0](broker)
 
     def _send(self, broker, op, *arguments):
         broker.client.invoke(op, arguments, None, self._rng.choice((300, 1_000, 5_000)))
@@ -172,6 +174,15 @@ class BrokerWorkload:
 
     def _on_keep_alive_result(self, broker, operation):
         if not operation.result[0][0]:
+            broker.lease = 0
+
+    def _confirm_lease(self, broker):
+        self._send(broker, "lease_confirm", broker.lease)
+
+    def _on_lease_confirmed(self, broker, operation):
+        """Sometimes let the lease expire, which tests the confirmed time."""
+        self.counts["leases_confirmed"] += operation.result[0] > 0
+        if self._rng.random() < 0.3:
             broker.lease = 0
 
     def _revoke_lease(self, broker):

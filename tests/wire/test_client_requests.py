@@ -159,6 +159,7 @@ def test_operations_have_expected_read_write_or_internal_kind():
         "range",
         "get_children",
         "get_bulk",
+        "lease_confirm",
         "lock_waiter",
         "user_list",
         "role_list",

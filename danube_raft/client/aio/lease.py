@@ -8,8 +8,13 @@ Nodes count the TTL from when they receive a renewal, and the client counts from
 client always detects the expiry first. A paused process detects nothing. In that case the lock's fencing token protects
 the data, because a transaction conditioned on `fence` has no effect after the lock is lost.
 
-TTLs do not advance while the cluster has no leader, so a lease that was lost in an outage still exists afterwards. A
-task revokes it as soon as a node responds, but not before the application has closed it or the full TTL has passed.
+TTLs do not advance while the cluster cannot commit. If a renewal is still missing when the next one starts, the client
+therefore also *confirms* the lease with a read. A remaining time R, requested at time s, postpones LOST as a renewal at
+s + R - TTL would, so the last third of the TTL always remains. The lease stays SUSPENDED until it is renewed.
+
+TTLs do not advance while the cluster has no leader either, so a lease that was lost in an outage still exists
+afterwards. A task revokes it as soon as a node responds, but not before the application has closed it or the full TTL
+has passed.
 
 A lock is a lease with a position in a named queue. Each lock object has its own lease, so several tasks of one
 application can wait for the same lock.
@@ -37,6 +42,7 @@ from danube_raft.client.core.link import FORKED_MESSAGE, now_ms
 from danube_raft.client.core.operation import (
     Request,
     encode_lock_value,
+    lease_confirm,
     lease_grant,
     lease_keep_alive,
     lease_revoke,
@@ -103,6 +109,8 @@ class AsyncLease(AsyncManagedResource):
         self._closed = False
         self._renewed_at = -math.inf
         """When the last successful renewal was started."""
+        self._valid_until = -math.inf
+        """The lease cannot expire before this time, according to its renewals and confirmations."""
         self._loss_reason = "it is not open"
         """Why the lease is LOST. Empty while it is not."""
         self._last_error: Exception | None = None
@@ -132,10 +140,18 @@ class AsyncLease(AsyncManagedResource):
     @property
     def state(self) -> State:
         """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
-        elapsed_ttl_fraction = (now_ms() - self._renewed_at) / self._ttl_ms
-        if self._loss_reason or elapsed_ttl_fraction >= LOST_TTL_FRACTION or self._is_forked:
+        now = now_ms()
+        if self._loss_reason or now >= self._lost_at or self._is_forked:
             return State.LOST
-        return State.SUSPENDED if elapsed_ttl_fraction >= SUSPENDED_TTL_FRACTION else State.CONNECTED
+        return State.SUSPENDED if now >= self._suspended_at else State.CONNECTED
+
+    @property
+    def _suspended_at(self) -> float:
+        return self._renewed_at + SUSPENDED_TTL_FRACTION * self._ttl_ms
+
+    @property
+    def _lost_at(self) -> float:
+        return self._valid_until - (1 - LOST_TTL_FRACTION) * self._ttl_ms
 
     @property
     def ttl_ms(self) -> int:
@@ -145,7 +161,7 @@ class AsyncLease(AsyncManagedResource):
     @property
     def left_ms(self) -> int:
         """A lower bound on the time until the lease expires, in milliseconds, unless it is revoked."""
-        return int(max(0.0, self._renewed_at + self._ttl_ms - now_ms()))
+        return int(max(0.0, self._valid_until - now_ms()))
 
     def check(self) -> None:
         """Raise `LeaseNotFound` if the lease or lock is lost or not held."""
@@ -225,6 +241,7 @@ class AsyncLease(AsyncManagedResource):
         self._id, self._cluster_id = request.decode(call.result), call.cluster_id
         self._may_exist_in_cluster, self._revoke_task = True, None
         self._renewed_at, self._loss_reason, self._last_error = started_at, "", None
+        self._valid_until = started_at + self._ttl_ms
         self._timer_lag_ms, self._state_timer_due_at = 0.0, math.inf
         if self._closed:
             await self.aclose()
@@ -258,6 +275,8 @@ class AsyncLease(AsyncManagedResource):
         async with asyncio.TaskGroup() as renewals:
             while True:
                 await asyncio.sleep((started_at + self._ttl_ms / RENEWALS_PER_TTL - now_ms()) / 1_000)
+                if self._renewed_at < started_at:
+                    renewals.create_task(self._run_background_task(self._confirm), name="danube-raft-confirmation")
                 started_at = now_ms()
                 renewals.create_task(self._run_background_task(self._renew_with_retries), name="danube-raft-renewal")
 
@@ -278,13 +297,26 @@ class AsyncLease(AsyncManagedResource):
             if self.state is not State.LOST:
                 self._last_error, self._timer_lag_ms, self._state_timer_due_at = None, 0.0, math.inf
                 self._renewed_at = max(self._renewed_at, started_at)
+                self._valid_until = max(self._valid_until, started_at + self._ttl_ms)
             self._update_state()
             return
 
     async def _renew(self) -> None:
-        # A later response would be useless. This timeout also leaves time to fail over from a frozen node.
-        timeout_ms = min(self._store._timeout_ms, round(LOST_TTL_FRACTION * self._ttl_ms))  # noqa: SLF001 -- internal to the client
-        await self._send(lease_keep_alive((self._id,)), timeout_ms)
+        await self._send(lease_keep_alive((self._id,)), self._renewal_timeout_ms)
+
+    async def _confirm(self) -> None:
+        """Postpone LOST by the time for which the cluster's clock has paused. Nodes before 0.6.0 reject the request."""
+        started_at = now_ms()
+        with suppress(DanubeRaftError):
+            remaining_ms = await self._send(lease_confirm(self._id), self._renewal_timeout_ms)
+            if self.state is not State.LOST:
+                self._valid_until = max(self._valid_until, started_at + remaining_ms)
+            self._update_state()
+
+    @property
+    def _renewal_timeout_ms(self) -> int:
+        """A later response would be useless. This timeout also leaves time to fail over from a frozen node."""
+        return min(self._store._timeout_ms, round(LOST_TTL_FRACTION * self._ttl_ms))  # noqa: SLF001 -- internal to the client
 
     async def _send(self, request: Request[T], timeout_ms: int | None = None) -> T:
         """Send a request about this lease, pinned to the cluster that granted it."""
@@ -329,8 +361,7 @@ class AsyncLease(AsyncManagedResource):
             self._mark_lost(self._explain_missed_renewals())
             return
         self._notify_listeners(state)
-        ttl_fraction = SUSPENDED_TTL_FRACTION if state is State.CONNECTED else LOST_TTL_FRACTION
-        self._state_timer_due_at = self._renewed_at + ttl_fraction * self._ttl_ms
+        self._state_timer_due_at = self._suspended_at if state is State.CONNECTED else self._lost_at
         remaining_ms = self._state_timer_due_at - now_ms()
         self._state_timer = asyncio.get_running_loop().call_later(max(0.0, remaining_ms) / 1_000, self._update_state)
 

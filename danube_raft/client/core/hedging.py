@@ -87,6 +87,7 @@ class Hedging:
         self._class_by_op = {
             "get": local_reads,
             "members": self._quorum_reads,
+            "lease_confirm": self._quorum_reads,
             **dict.fromkeys(_WRITES, writes),
             **dict.fromkeys(_SCANS, scans),
         }

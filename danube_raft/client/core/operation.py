@@ -65,6 +65,7 @@ from danube_raft.wire.key_operations import (
     RangePageResult,
 )
 from danube_raft.wire.lease_operations import (
+    LeaseConfirmOp,
     LeaseGrantOp,
     LeaseKeepAliveOp,
     LeaseKeepAliveResult,
@@ -212,6 +213,11 @@ def lease_keep_alive(leases: tuple[int, ...]) -> Request[tuple[int, ...]]:
         return result.ttls_ms
 
     return build_request(LeaseKeepAliveOp(leases=leases), convert)
+
+
+def lease_confirm(lease: int) -> Request[int]:
+    """Read for how many milliseconds after this request a lease cannot expire."""
+    return build_request(LeaseConfirmOp(lease=lease), lambda result: result.remaining_ms)
 
 
 def lease_grant(ttl_ms: int, lease: int = 0) -> Request[int]:

@@ -99,7 +99,7 @@ class Forwarding(Collaborator):
                 local.ProposeRejected(message.origin[ORIGIN_SEQ], message.reason, message.hint, by_other_node=True)
             )
         elif isinstance(message, peer.ForwardReadReply) and message.id[:ORIGIN_SEQ] == self._own_id_and_epoch:
-            self.deliver_read_index(message.id, message.index)
+            self.deliver_read_index(message.id, message.index, message.time_ms, message.commit_index)
         elif isinstance(message, peer.LeaderReply) and message.id[:ORIGIN_SEQ] == self._own_id_and_epoch:
             self._kv_outbox.append(local.LeaderResult(message.id[ORIGIN_SEQ], codec.unpack_with_maps(message.answer)))
         else:
@@ -118,13 +118,21 @@ class Forwarding(Collaborator):
 
     # ---------------------------------------------------------------- core
 
-    def deliver_read_index(self, read_id: ReadId, index: int) -> None:
+    def deliver_read_results(self, core: Core, results: tuple[tuple[ReadId, int], ...], now: int) -> None:
+        """Deliver the core's read indexes. Only a leader's cluster time is current."""
+        time_ms = core.cluster_time(now) if core.role == "leader" else peer.UNKNOWN_TIME
+        for read_id, index in results:
+            self.deliver_read_index(read_id, index, time_ms, core.commit_index)
+
+    def deliver_read_index(
+        self, read_id: ReadId, index: int, time_ms: int = peer.UNKNOWN_TIME, commit_index: int = 0
+    ) -> None:
         """Send the index that `read_id` must wait for to the kv-server that requested it."""
         if read_id[ORIGIN_NODE_ID] == self._node_id:
             self.awaited_read_index = max(self.awaited_read_index, index)
-            self._kv_outbox.append(local.ReadReady(read_id[ORIGIN_SEQ], index))
+            self._kv_outbox.append(local.ReadReady(read_id[ORIGIN_SEQ], index, time_ms, commit_index))
         else:
-            self._send(read_id[ORIGIN_NODE_ID], peer.ForwardReadReply(read_id, index))
+            self._send(read_id[ORIGIN_NODE_ID], peer.ForwardReadReply(read_id, index, time_ms, commit_index))
 
     def flush(self, core: Core, now: int) -> None:
         """Append, forward or reject each pending batch."""

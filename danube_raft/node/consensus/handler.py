@@ -355,8 +355,8 @@ class Consensus(Handler):
             self._committed_entry_count += len(output.committed)
             self._snapshot_coordinator.record_committed(output.committed)
             self._deliver_committed_entries(output.committed, now)
-        for read_request, index in output.read_results:
-            self._forwarding.deliver_read_index(read_request, index)
+        if output.read_results:
+            self._forwarding.deliver_read_results(core, output.read_results, now)
         for node_id, index in output.lost_acks:
             self._data_losses.record_lost_ack(node_id, index, now)
         return output.messages

@@ -25,6 +25,7 @@ from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
 from danube_raft.kv.lease_access import LeaseAccess
+from danube_raft.kv.leases import LeaseState
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.kv.users import (
     INVALID_TOKEN,
@@ -246,6 +247,16 @@ class Access(Service):
             lease_access_checker.check_request(op)
         except PermissionDenied as error:
             raise self._record_denial("permission_denied", error, key_owner) from None
+
+    def find_lease(self, request: ClientRequest, lease_id: int) -> LeaseState | None:
+        """Return a lease of the current state, if it is visible to the sender."""
+        machine = self._replica.machine
+        if self.authenticate(request.key).permissions.admin:
+            return machine.leases.get(lease_id)
+        lease_access = LeaseAccess(
+            machine.leases, machine.users, (request.key, 0), machine.feature_level, machine.history.report_progress
+        )
+        return lease_access.find(lease_id, None)
 
     def build_command(self, request: ClientRequest) -> Command:
         """Build the command for a write.

@@ -42,6 +42,7 @@ from danube_raft.node.kv_server.etcd_url import EtcdUrlAnnouncer
 from danube_raft.node.kv_server.housekeeping import Housekeeping
 from danube_raft.node.kv_server.jobs import CreateJob, Job, JobService
 from danube_raft.node.kv_server.leadership import LeadershipService
+from danube_raft.node.kv_server.lease_confirmation import LeaseConfirmation
 from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.locks import LockService
@@ -148,8 +149,9 @@ class KvServer(Handler):
             **UserQueries(replica, self.access).handlers,
             "quota": quota_service.read_quota,
             "lock_waiter": lock_service.find_waiter,
+            "lease_confirm": LeaseConfirmation(replica, self.access, lambda: self.reads.leader_time_ms).confirm,
         }
-        self.reads = ReadService(replica, read_queue, query_handlers)
+        self.reads: ReadService = ReadService(replica, read_queue, query_handlers)
         self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, host)
         self._level_raiser = LevelRaiser(replica, self.writes)

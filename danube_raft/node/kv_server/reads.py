@@ -7,6 +7,8 @@
   If the latest round has no reply within `READ_INDEX_RETRY_MS`, another round follows. The earlier rounds stay valid,
   or no read could complete on a network with a longer round trip.
 - stale: served immediately.
+- `lease_confirm`, at any level: joins a round too, but waits only for the leader's commit index. The read index also
+  covers commit offers, which stay uncommitted while the followers' disks are stalled.
 
 The number of pending reads is bounded, and each read gets a response by its deadline.
 
@@ -32,17 +34,21 @@ from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import READ
+from danube_raft.wire.lease_operations import LeaseConfirmOp
 from danube_raft.wire.limits import MAX_READ_RECORDS
 from danube_raft.wire.local import ReadIndex, ReadReady
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.peer import UNKNOWN_TIME
 from danube_raft.wire.status import KvStatus
 
 READ_INDEX_RETRY_MS = 200
 
-ReadBarrier = tuple[int, int]
-"""The (revision, round ID) that a read waits for. A component that is 0 does not apply."""
+ReadBarrier = tuple[int, int, bool]
+"""The revision and the round ID that a read waits for, each 0 if it does not apply, and whether the round's commit
+index is sufficient."""
 _BARRIER_REVISION_FIELD: Final = 0
 _BARRIER_READ_INDEX_ID_FIELD: Final = 1
+_BARRIER_SKIPS_OFFERS_FIELD: Final = 2
 
 ReadHandler = Callable[[ClientRequest, int], None]
 """Serves a request at the given time and reports its cost to `spend_budget`.
@@ -62,6 +68,7 @@ class ConfirmedRound(NamedTuple):
 
     round_id: int
     read_index: int
+    commit_index: int
     confirmed_at: int
 
 
@@ -163,6 +170,9 @@ class ReadService(Service):
         self._query_handlers = query_handlers
         self.operations = {op: self.read for op, operation in OPERATIONS.items() if operation.kind == READ}
         self.messages = {ReadReady: self._on_read_ready}
+        self.operations[LeaseConfirmOp.declaration.name] = self._confirm_lease
+        self.leader_time_ms = UNKNOWN_TIME
+        """The leader's cluster time in the latest confirmed round. It is newer than every read of a confirmed round."""
         self._replica = replica
         self._read_queue = read_queue
         self._page_limits = pages.PageLimits(config.page_max_records, config.page_max_bytes)
@@ -181,9 +191,7 @@ class ReadService(Service):
         """Serve or queue a read. Raises an error if the read is rejected."""
         consistency_level = request.fields[CONSISTENCY]
         if consistency_level == LINEARIZABLE:
-            self._pending_reads.add((0, self._next_read_index_id), request)
-            self._is_next_round_needed = True
-            self.wake()
+            self._join_next_round(request, skips_offers=False)
             return
         min_revision = request.fields[MIN_REVISION]
         client_seen_revision = 0 if min_revision is None else min_revision[MIN_REVISION_NUMBER]
@@ -192,17 +200,26 @@ class ReadService(Service):
             and consistency_level != STALE
             and client_seen_revision > self._replica.machine.revision
         ):
-            self._pending_reads.add((client_seen_revision, 0), request)
+            self._pending_reads.add((client_seen_revision, 0, False), request)
             self.wake()
             return
         self._read_queue.serve(request, self._serve_read, now)
 
+    def _confirm_lease(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        self._join_next_round(request, skips_offers=True)
+
     # ---------------------------------------------------------------- rounds
+
+    def _join_next_round(self, request: ClientRequest, *, skips_offers: bool) -> None:
+        self._pending_reads.add((0, self._next_read_index_id, skips_offers), request)
+        self._is_next_round_needed = True
+        self.wake()
 
     def _on_read_ready(self, reply: ReadReady, now: int) -> None:
         """Handle a ReadIndex reply. Index -1 means that no leader confirmed it: retry after `READ_INDEX_RETRY_MS`."""
         if reply.index >= 0 and self._first_open_round_id <= reply.id < self._next_read_index_id:
-            self._confirmed_rounds.append(ConfirmedRound(reply.id, reply.index, now))
+            self._confirmed_rounds.append(ConfirmedRound(reply.id, reply.index, reply.commit_index, now))
+            self.leader_time_ms = reply.time_ms
             self._first_open_round_id = reply.id + 1
             if self._first_open_round_id == self._next_read_index_id:
                 self._retry_at = NEVER
@@ -224,7 +241,7 @@ class ReadService(Service):
 
     def _has_unconfirmed_reads(self) -> bool:
         barriers = self._pending_reads.keys()
-        return any(round_id and not self._is_confirmed(round_id) for _, round_id in barriers)
+        return any(round_id and not self._is_confirmed(round_id) for _, round_id, _ in barriers)
 
     def _send_read_index(self, now: int) -> None:
         self._replica.send(ReadIndex(self._next_read_index_id))
@@ -252,20 +269,23 @@ class ReadService(Service):
     def _drop_rounds_without_reads(self) -> None:
         """Bound the confirmed rounds while apply is stalled."""
         barriers = self._pending_reads.keys()
-        oldest_round_id = min((round_id for _, round_id in barriers if round_id), default=self._next_read_index_id)
+        oldest_round_id = min((round_id for _, round_id, _ in barriers if round_id), default=self._next_read_index_id)
         self._confirmed_rounds = [each for each in self._confirmed_rounds if each.round_id >= oldest_round_id]
 
     def _serve_ready_reads(self, now: int) -> None:
         machine, confirmed_rounds = self._replica.machine, self._confirmed_rounds
-        applied_round_id = 0
+        applied_round_id = committed_round_id = 0
         for confirmed_round in confirmed_rounds:
             if confirmed_round.read_index <= machine.applied_index:
-                applied_round_id = confirmed_round.round_id
+                applied_round_id = committed_round_id = confirmed_round.round_id
+            elif confirmed_round.commit_index <= machine.applied_index:
+                committed_round_id = confirmed_round.round_id
         revision, slow_log = machine.revision, self._replica.slow_log
-        for (_, round_id), request in self._pending_reads.pop_matching(
+        for (_, round_id, _), request in self._pending_reads.pop_matching(
             lambda barrier: (
                 barrier[_BARRIER_REVISION_FIELD] <= revision
-                and barrier[_BARRIER_READ_INDEX_ID_FIELD] <= applied_round_id
+                and barrier[_BARRIER_READ_INDEX_ID_FIELD]
+                <= (committed_round_id if barrier[_BARRIER_SKIPS_OFFERS_FIELD] else applied_round_id)
             )
         ):
             if now - request.arrived_at >= slow_log.threshold_ms:
@@ -273,6 +293,8 @@ class ReadService(Service):
             self._read_queue.resume(request, self._serve_read, now)
         if applied_round_id:
             self._confirmed_rounds = [each for each in confirmed_rounds if each.round_id > applied_round_id]
+        if committed_round_id > applied_round_id:
+            self._drop_rounds_without_reads()
 
     def _list_stages(self, round_id: int, now: int) -> tuple[tuple[str, int], ...]:
         """Return the stages of a read that is served now, each with its end time."""
@@ -282,7 +304,7 @@ class ReadService(Service):
         return (STAGE_READ_INDEX, confirmed_at), (STAGE_APPLY, now)
 
     def _fail_timed_out_read(self, barrier: ReadBarrier, request: ClientRequest, now: int) -> None:
-        revision, round_id = barrier
+        revision, round_id, _ = barrier
         error: DanubeRaftError
         if revision:
             stage = STAGE_WAITING_FOR_REVISION

@@ -87,9 +87,9 @@ def test_follower_forwards_read_index_to_leader():
     node.follow(1)
     node.receive(KV, local.ReadIndex(8))
     assert node.pop_peer_messages(peer.ForwardReadIndex) == [(1, peer.ForwardReadIndex((2, 4, 8), counted=True))]
-    node.receive_from_peer(1, peer.ForwardReadReply((2, 4, 8), 17))
+    node.receive_from_peer(1, peer.ForwardReadReply((2, 4, 8), 17, 900, 16))
     node.receive_from_peer(1, peer.ForwardReadReply((2, 3, 9), 18))
-    assert node.pop_sent(local.ReadReady) == [local.ReadReady(8, 17)]
+    assert node.pop_sent(local.ReadReady) == [local.ReadReady(8, 17, 900, 16)]
 
 
 def test_read_index_fails_without_leader_or_link():
@@ -111,6 +111,21 @@ def test_follower_rejects_read_index_forwarded_to_it():
     assert node.pop_peer_messages(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), -1))]
 
 
+def cluster_time(node):
+    return node.handler.report(node.now)["cluster_time_ms"]
+
+
+def test_read_reply_has_current_time_of_leader():
+    node = SteppedConsensus()
+    node.win_election()
+    node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
+    elected_at_ms = cluster_time(node)
+    node.advance(30)
+    node.receive_from_peer(3, peer.ForwardReadIndex((3, 1, 1), counted=True))
+    ((_, reply),) = node.pop_peer_messages(peer.ForwardReadReply)
+    assert reply.time_ms == elected_at_ms + 30
+
+
 def test_leader_confirms_forwarded_read_with_heartbeats():
     node = SteppedConsensus()
     node.win_election()
@@ -118,7 +133,9 @@ def test_leader_confirms_forwarded_read_with_heartbeats():
     node.receive_from_peer(3, peer.ForwardReadIndex((3, 1, 1)))
     assert not node.pop_peer_messages(peer.ForwardReadReply)
     node.receive_from_peer(3, peer.HeartbeatReply(1, 2, 2, True))
-    assert node.pop_peer_messages(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), 2))]
+    assert node.pop_peer_messages(peer.ForwardReadReply) == [
+        (3, peer.ForwardReadReply((3, 1, 1), 2, cluster_time(node), 2))
+    ]
 
 
 def test_forwarded_read_of_current_term_skips_heartbeats():
@@ -126,7 +143,9 @@ def test_forwarded_read_of_current_term_skips_heartbeats():
     node.win_election()
     node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
     node.receive_from_peer(3, peer.ForwardReadIndex((3, 1, 1), counted=True))
-    assert node.pop_peer_messages(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), 2))]
+    assert node.pop_peer_messages(peer.ForwardReadReply) == [
+        (3, peer.ForwardReadReply((3, 1, 1), 2, cluster_time(node), 2))
+    ]
     assert not node.pop_peer_messages(peer.Heartbeat)
 
 

@@ -46,7 +46,8 @@ NO_PERMISSIONS, READER, WRITER, ADMIN_LEVEL = range(4)
 REQUIRED_LEVEL = {
     **dict.fromkeys(
         ("put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "allocate_id", "txn", "lock",
-         "lease_grant", "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list", "advance_counter"),
+         "lease_grant", "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list", "advance_counter",
+         "lease_confirm"),
         WRITER,
     ),
     **dict.fromkeys(
@@ -94,6 +95,11 @@ def statuses(node, request_id):
     return [status for status, *_ in node.replies(request_id)]
 
 
+def confirm_reads(node):
+    for request in node.pop_sent(local.ReadIndex):
+        node.receive_from_consensus(local.ReadReady(request.id, node.machine.applied_index, node.machine.cluster_ms))
+
+
 def denial_message(node, request_id):
     """Return the message of the PermissionDenied response to this request."""
     ((status, _, message, _),) = node.replies(request_id)
@@ -138,6 +144,17 @@ def test_write_permission_is_rechecked_on_apply(node, op):
         assert node.machine.revision == revision
 
 
+def test_user_confirms_only_its_own_lease(node):
+    owner, other_user = node.add_user("a", write=("/a",)), node.add_user("b", write=("/b",))
+    node.send_and_run("lease_grant", 1, 5_000, key=owner, client_id=7, serial=1)
+    node.settle()
+    ((_, _, lease),) = node.replies(1)
+    for request_id, key in enumerate((owner, other_user, ADMIN), 2):
+        node.send_and_run("lease_confirm", request_id, lease, key=key)
+    confirm_reads(node)
+    assert [node.replies(request_id)[0][2] for request_id in (2, 3, 4)] == [5_000, 0, 5_000]
+
+
 @pytest.mark.parametrize("op", [op for op, level in REQUIRED_LEVEL.items() if level != NO_PERMISSIONS])
 def test_reusing_serial_of_applied_write_does_not_bypass_permissions(node, op):
     """A retried write gets its cached result regardless of current permissions. No other request may exploit that."""
@@ -148,11 +165,17 @@ def test_reusing_serial_of_applied_write_does_not_bypass_permissions(node, op):
     node.send_and_run(op, 2, *REQUESTS[op][0], key=key, client_id=7, serial=1)
     assert not node.pop_sent(local.LeaderRequest)
     node.settle()
+    confirm_reads(node)
     if needs_deduplication_serial(op):
         assert node.replies(2) == node.replies(1)
     else:
         # A user with any write permission may query its own leases.
-        allowed_statuses = {"lease_keep_alive": 0, "lease_list": 0, "lease_time_to_live": errors.LeaseNotFound.code}
+        allowed_statuses = {
+            "lease_keep_alive": 0,
+            "lease_list": 0,
+            "lease_time_to_live": errors.LeaseNotFound.code,
+            "lease_confirm": 0,
+        }
         assert statuses(node, 2) == [allowed_statuses.get(op, PermissionDenied.code)]
         assert node.replies(2) != node.replies(1)
     assert node.machine.revision == revision

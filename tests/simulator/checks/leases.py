@@ -3,7 +3,8 @@
 - When a lease ends, all its keys are deleted in one revision, and no key is attached to it afterwards. The workload
   deletes only one kind of leased key individually: a waiter in a lock's queue.
 - A lease that was not revoked expires no earlier than one TTL after the client invoked the last acknowledged grant or
-  renewal. Before that time, no response reports that the lease does not exist.
+  renewal, and no earlier than a confirmation has stated. Before that time, no response reports that the lease does not
+  exist.
 - Every lease eventually expires. After the faults end, `simulation.py` waits until no lease is left, and grants one
   more.
 
@@ -68,6 +69,9 @@ def _earliest_expiries(operations, clock_drift_factor):
                 deadlines[lease] = operation.invoked_at + round(ttl_ms * MS * clock_drift_factor)
             else:
                 _check_lease_not_expired_early(operation, deadlines.get(lease, 0))
+        elif operation.kind == "lease_confirm" and operation.outcome == OK and result[0]:
+            confirmed_until = operation.invoked_at + round(result[0] * MS * clock_drift_factor)
+            deadlines[operation.args[0]] = max(deadlines[operation.args[0]], confirmed_until)
         elif operation.kind == "put" and operation.error.startswith("LeaseNotFound"):
             _check_lease_not_expired_early(operation, deadlines.get(operation.args[3], 0))
         elif operation.kind == "lease_revoke" and operation.outcome != REJECTED:
