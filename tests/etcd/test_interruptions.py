@@ -87,7 +87,7 @@ async def test_single_failed_leadership_poll_does_not_report_leader_loss():
         CONNECTION_LOST_REPLY,
     ):
         link.requests[-1][2](response)
-    assert leader_reports == [True, True, False]
+    assert leader_reports == [7, 7, 0]
 
 
 @pytest.mark.parametrize(("failures", "status"), [(1, "0"), (100, "14")])

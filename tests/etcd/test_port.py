@@ -170,9 +170,9 @@ def test_require_leader_watch_fails_only_after_grace_period(monkeypatch, leader_
         router = front.EtcdRouter(link, has_cluster_key=False)
         client = Client(router.serve)
         stream_id = client.request(b"\0" + len(create).to_bytes(4, "big") + create, tuple(headers.items()), end=False)
-        router.leader_changed(False)
+        router.leader_changed(0)
         if leader_returns:
-            router.leader_changed(True)
+            router.leader_changed(2)
         await asyncio.wait([asyncio.create_task(asyncio.Event().wait())], timeout=0.05)
         client.step()
         return link.one_way_requests, client.response(stream_id)[2].get("grpc-status"), client.resets()
@@ -209,10 +209,10 @@ async def next_iteration():
 class FakeNodeCall:
     """A gRPC call to a port whose node is simulated by the test."""
 
-    def __init__(self, path, metadata=None, has_leader=True):
+    def __init__(self, path, metadata=None, prepare=lambda router: None):
         self.link = FakeLink()
         self.router = front.EtcdRouter(self.link, has_cluster_key=False)
-        self.router.leader_changed(has_leader)
+        prepare(self.router)
         self.client = Client(self.router.serve)
         self.method = messages.METHODS[path]
         headers = dict(REQUEST) | {":path": path} | (metadata or {})

@@ -164,8 +164,8 @@ def test_alarm_blocks_writes_and_fails_probes_until_disarmed(address, kind, othe
 async def test_health_watch_reports_leader_loss_and_return():
     call = FakeNodeCall("/grpc.health.v1.Health/Watch")
     call.send(end=True)
-    for has_leader in (True, False, False, True):
-        call.router.leader_changed(has_leader)
+    for leader_id in (2, 0, 0, 2):
+        call.router.leader_changed(leader_id)
     assert [each.status for each in call.take_responses()] == [health.SERVING, health.NOT_SERVING, health.SERVING]
     call.client.server.connection_lost()
     assert not call.router._health_service._watchers

@@ -19,6 +19,7 @@
     chunks.py, response_memory.py     a large response, and whether the node has the memory for it
     gateway.py, websocket_gateway.py    the JSON gateway; its streams over WebSocket
     front.py      routes requests, and tracks whether there is a leader
+    redirects.py  moves the Go client away from a node that cannot serve it
     monitoring.py     routes the requests at `etcd_metrics_listen`
     startup_probes.py     serves that address while a new node waits for its cluster
     node_link.py, batch_window.py     the connection to the kv-server, and how long it holds requests to batch them
@@ -37,5 +38,5 @@ Rules:
 - It communicates only with its own node, and does not retry a request that may have had an effect, because etcd
   clients have their own retry logic.
 - Watches and keep-alives survive the failure of anything but this process, because Danube brokers up to 0.7.3 never
-  reopen them.
+  reopen them. Only the Go client, which does, is moved to another node.
 """

@@ -1,6 +1,9 @@
 """Routes each request on the etcd port to its handler.
 
 This module also tracks whether the node has a leader, and fails the calls that require a leader when it has none.
+
+A node that has lost its leader either takes part in an election, or is partitioned, and then its clients should move.
+The term shows which, because it rises only after a quorum has granted a pre-vote.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ REQUIRE_LEADER_HEADER = "hasleader"
 """The metadata key that marks a call which must fail when the node has no leader."""
 JSON_REQUIRE_LEADER_HEADER = f"grpc-metadata-{REQUIRE_LEADER_HEADER}"
 LEADERLESS_GRACE_S: Final = 3.0
-"""As in etcd, open calls survive this long without a leader. An election takes much less time."""
+"""As in etcd, open calls survive an election of this length, which takes much less time unless the disks are slow."""
 LEADER_LONG_POLL_TIMEOUT_MS: Final = 10_000
 LEADER_QUERY_TIMEOUT_MS: Final = 1_000
 RETRY_DELAY_S: Final = 0.1
@@ -112,6 +115,7 @@ class EtcdRouter:
     """Serves the requests of all connections."""
 
     def __init__(self, link: NodeLink, has_cluster_key: bool, metrics: FetchMetrics | None = None) -> None:
+        self._link = link
         self._config = link.config
         self._max_message_bytes = max_message_bytes(link.config)
         self._fetch_metrics = metrics
@@ -120,21 +124,23 @@ class EtcdRouter:
         """Empty if all hosts are allowed."""
         self._callers = Callers(link, has_cluster_key)
         self._health_service = Health()
+        self.redirects = Redirects()
         txn_service: Service = partial(txn.txn, max_txn_ops=link.config.max_txn_ops)
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
             **AuthService().handlers,
             "/etcdserverpb.KV/Txn": partial(serve_unary, txn_service),
-            "/etcdserverpb.Lease/LeaseKeepAlive": lease.KeepAliveCalls().serve,
+            "/etcdserverpb.Lease/LeaseKeepAlive": partial(
+                self.redirects.serve_keep_alive, lease.KeepAliveCalls().serve
+            ),
             "/etcdserverpb.Maintenance/Snapshot": SnapshotCalls().serve,
             "/grpc.health.v1.Health/Check": partial(serve_unary, self._health_service.check),
             "/grpc.health.v1.Health/Watch": self._health_service.watch,
         }
-        self._redirects = Redirects()
-        self._leaderless_handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
+        self._redirecting_handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **self._handlers,
             **{
-                path: partial(self._redirects.serve, service)
+                path: partial(self.redirects.serve, service)
                 for path, service in {**UNARY_METHODS, "/etcdserverpb.KV/Txn": txn_service}.items()
                 if path.startswith(("/etcdserverpb.KV/", "/etcdserverpb.Lease/"))
             },
@@ -147,6 +153,8 @@ class EtcdRouter:
         self._finished_call_prune_threshold = MIN_TRACKED_CALLS_TO_PRUNE
         """The size of `_calls_needing_leader` at which completed calls are swept."""
         self._leaderless_timer: asyncio.TimerHandle | None = None
+        self._leader_lost_at = 0.0
+        self._last_leader_id = self._last_leader_term = 0
 
     def serve(self, exchange: Exchange) -> None:
         """Serve a request."""
@@ -163,7 +171,7 @@ class EtcdRouter:
             method = METHODS[path]
             call = GrpcCall(exchange, method.decode)
             if fields.get(REQUIRE_LEADER_HEADER) != "true" or self._admit_call_needing_leader(call, method):
-                handlers = self._handlers if self.has_leader else self._leaderless_handlers
+                handlers = self._redirecting_handlers if self.redirects.is_active else self._handlers
                 handlers[path](call, self._callers.client_for_request(exchange))
         else:
             self._serve_non_grpc_path(exchange, path)
@@ -261,19 +269,38 @@ class EtcdRouter:
                 )
         return True
 
-    def leader_changed(self, has_leader: bool) -> None:
-        """Record whether the node has a leader."""
-        if self.has_leader and not has_leader:
-            self._redirects.election_ends_at = monotonic() + LEADERLESS_GRACE_S
-        self.has_leader = has_leader
-        self._health_service.set_serving(has_leader)
-        if has_leader and self._leaderless_timer is not None:
+    def leader_changed(self, leader_id: int) -> None:
+        """Record the node's leader, or 0 for none. Also called when the term changes."""
+        if leader_id:
+            self._last_leader_id, self._last_leader_term = leader_id, self._link.term
+        elif self.has_leader:
+            self._leader_lost_at = monotonic()
+        self.has_leader = leader_id != 0
+        self._health_service.set_serving(self.has_leader)
+        redirect_grace_s, stream_grace_s = self._choose_grace_periods_s()
+        self.redirects.leader_changed(self.has_leader, self._leader_lost_at + redirect_grace_s)
+        if self._leaderless_timer is not None:
             self._leaderless_timer.cancel()
             self._leaderless_timer = None
-        elif not has_leader and self._leaderless_timer is None:
+        if not self.has_leader:
             self._leaderless_timer = asyncio.get_running_loop().call_later(
-                LEADERLESS_GRACE_S, self._fail_calls_needing_leader
+                self._leader_lost_at + stream_grace_s - monotonic(), self._fail_calls_needing_leader
             )
+
+    def _choose_grace_periods_s(self) -> tuple[float, float]:
+        """How long after the loss of the leader calls are redirected, and streams that require a leader fail.
+
+        The first follower to time out usually wins its pre-vote at once. If its log is behind, another follower wins
+        within the range of the election timeout. Streams wait for that too, because their clients may have to read all
+        keys again. A leader that steps down has already been without a quorum for an election timeout.
+        """
+        if self._link.term != self._last_leader_term:
+            return LEADERLESS_GRACE_S, LEADERLESS_GRACE_S
+        config = self._config
+        pre_vote_ms = config.election_min_ms / 2
+        redirect_ms = 0 if self._last_leader_id == self._link.node_id else pre_vote_ms
+        stream_ms = config.election_max_ms - config.election_min_ms + pre_vote_ms
+        return min(redirect_ms / 1_000, LEADERLESS_GRACE_S), min(stream_ms / 1_000, LEADERLESS_GRACE_S)
 
     def _fail_calls_needing_leader(self) -> None:
         """Fail the calls that require a leader, so that their clients try another node."""
@@ -285,13 +312,13 @@ class EtcdRouter:
 
 
 class LeaderPoll:
-    """Calls `on_change` with whether there is a leader, whenever that may have changed.
+    """Calls `on_change` with the leader's ID, or 0 for none, whenever the leader or the term may have changed.
 
     A failed poll is inconclusive, because this process may have been paused past its deadline, so a short check
     follows. If that also fails, the node is not serving, and the port reports no leader.
     """
 
-    def __init__(self, link: NodeLink, on_change: Callable[[bool], None]) -> None:
+    def __init__(self, link: NodeLink, on_change: Callable[[int], None]) -> None:
         self._link = link
         self._on_change = on_change
 
@@ -304,7 +331,7 @@ class LeaderPoll:
 
     def _on_query_reply(self, reply: WireReply) -> None:
         if reply[REPLY_STATUS]:
-            self._on_change(False)
+            self._on_change(0)
             asyncio.get_running_loop().call_later(RETRY_DELAY_S, self.query_leader)
         else:
             self._on_poll_reply(reply)
@@ -314,7 +341,7 @@ class LeaderPoll:
             self.query_leader()
             return
         leadership = LeadershipPollOp.read_result(reply[REPLY_RESULT:])
-        self._on_change(leadership.leader_id != 0)
+        self._on_change(leadership.leader_id)
         poll = LeadershipPollOp(
             known_term=leadership.term, known_leader=leadership.leader_id, wait_ms=LEADER_LONG_POLL_TIMEOUT_MS
         )

@@ -193,7 +193,8 @@ class KeepAlive:
     A round renews each of its leases once, with as few operations as possible.
 
     Danube's brokers up to 0.7.3 never reopen the call, so a renewal is retried through elections and pauses of the
-    node. The call fails only if the node still has no leader after `NODE_REQUEST_TIMEOUT_MS`.
+    node. The call fails only if the node still has no leader after `NODE_REQUEST_TIMEOUT_MS`. `redirects.py` ends a
+    call of the Go client sooner.
     """
 
     def __init__(self, call: Rpc, client: Client, schedule_round: Callable[[KeepAlive], None]) -> None:

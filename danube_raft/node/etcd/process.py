@@ -139,7 +139,7 @@ class _EtcdProcess:
             if await self._wait_until_servable():
                 urls = await self._listen_for_clients()
                 self._exit_stack.callback(_start_task(self._log_when_serving(urls)).cancel)
-                self._exit_stack.callback(_start_task(self._refresh_header_ids()).cancel)
+                self._exit_stack.callback(_start_task(self._follow_node_status()).cancel)
                 self._supervisor_edge.send([Ready(ETCD, os.getpid())])
                 LeaderPoll(self._node_link, self._on_leader_poll).query_leader()
                 await self._stop_event.wait()
@@ -209,17 +209,22 @@ class _EtcdProcess:
         reply = await replies.get()
         status: NodeStatus = {} if reply[REPLY_STATUS] else parse_status(reply)
         HEADER_IDS.update(status)
+        self._router.redirects.status_changed(status)
         return status
 
-    def _on_leader_poll(self, has_leader: bool) -> None:
-        self._router.leader_changed(has_leader)
+    def _on_leader_poll(self, leader_id: int) -> None:
+        self._router.leader_changed(leader_id)
         self._leader_poll_event.set()
 
-    async def _refresh_header_ids(self) -> None:
-        """Follow the member ID, which is provisional until the node is listed, and may change if the node rejoins."""
+    async def _follow_node_status(self) -> None:
+        """Follow whether the node has caught up, and its member ID.
+
+        The ID is provisional until the node is listed, and may change if the node rejoins.
+        """
         while True:
             self._leader_poll_event.clear()
-            if (await self._query_node_status()).get("etcd_member_pending", True):
+            status = await self._query_node_status()
+            if status.get("etcd_member_pending", True) or not status.get("serves"):
                 await asyncio.sleep(RETRY_DELAY_S)
             else:
                 await self._leader_poll_event.wait()
