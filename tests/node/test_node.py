@@ -112,28 +112,24 @@ def test_proposed_write_fails_with_uncertain_error_at_deadline():
     assert node.call("get", "/a")[2][1] == b"1"
 
 
-def test_hung_disk_loses_leadership_and_fails_requests():
+def test_sole_voter_with_hung_disk_fails_writes_and_serves_reads():
     node = SteppedNode()
     node.send("put", "/a", b"1", timeout_ms=60_000)
     node.paused = {LOG}
     node.settle()
     node.advance(node.config.election_max_ms + 2 * node.config.heartbeat_ms)
-    assert node.status()["role"] != "leader"
+    assert (node.status()["role"], node.status()["writes_stalled"]) == ("leader", True)
     number = node.send("put", "/b", b"1", timeout_ms=100)
     node.settle()
     node.advance(200)
     ((_, _, status, *_),) = node.pop_replies(number)
-    assert status == errors.NoLeader.code
-    read = node.send("get", "/a", consistency="linearizable", timeout_ms=100)
-    node.settle()
-    node.advance(400)
-    ((_, _, status, *_),) = node.pop_replies(read)
-    assert status == errors.NoLeader.code
+    assert status == errors.Uncertain.code
+    assert node.call("get", "/a", consistency="linearizable")[::2] == (0, None)
     node.paused = set()
     node.advance(1_000)
     assert node.status()["role"] == "leader"
     assert node.call("get", "/a")[2][1] == b"1"
-    assert node.call("get", "/b")[2] is None
+    assert node.call("get", "/b")[2][1] == b"1"
 
 
 @pytest.mark.slow

@@ -100,7 +100,8 @@ def test_node_exports_exactly_the_declared_metrics(reports):
 @pytest.mark.process
 def test_status_and_diagnostics_have_exactly_the_declared_fields(reports):
     """mypy cannot tell that no producer sets an optional key."""
-    assert reports.status.keys() == NodeStatus.__annotations__.keys() - {"memory_snapshot_path", "lost_file"}
+    disk_fault_keys = {"memory_snapshot_path", "lost_file", "blocked_by_disk", "writes_stalled"}
+    assert reports.status.keys() == NodeStatus.__annotations__.keys() - disk_fault_keys
     assert reports.members[0].keys() == MemberStatus.__annotations__.keys()
     failure_only_keys = {*JobFailures.__annotations__, *KeyDeliveryStatus.__annotations__, "etcd_reload_error"}
     assert reports.diagnostics.keys() == NodeDiagnostics.__annotations__.keys() - failure_only_keys

@@ -7,7 +7,7 @@ from stepped_node import NODE_ID, SteppedNode
 
 from danube_raft import errors
 from danube_raft.config import Config
-from danube_raft.node.handler import CONSENSUS, LOG
+from danube_raft.node.handler import CONSENSUS
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Role
 
@@ -81,10 +81,8 @@ def test_leadership_poll_ignores_role_change_with_same_term_and_leader():
 def test_leader_step_down_completes_leadership_poll_with_no_leader():
     node = SteppedNode()
     poll = node.send("leadership_poll", TERM, NODE_ID, 60_000)
-    node.send("put", "/a", b"1", timeout_ms=60_000)
-    node.paused = {LOG}
     node.settle()
-    node.advance(node.config.election_max_ms + 2 * node.config.heartbeat_ms)
+    send_role(node, "follower", TERM, 0)
     ((*_, leader, _, reported_role),) = node.pop_replies(poll)
     assert leader == 0
     assert reported_role != "leader"

@@ -601,7 +601,7 @@ def test_peer_port_drops_and_counts_malformed_frames(context):
         sender.send_multipart(frames)
     (message,) = receive_messages(port, 1)
     assert (message.header, message.message) == (header, peer.TimeoutNow())
-    assert counters == {"peer_frames_refused": 3, "peer_received_bytes": 10}
+    assert counters == {"peer_frames_refused": 3, "peer_received_bytes": 2 + len(frames[0])}
     sender.close()
     port.close()
 
