@@ -138,7 +138,7 @@ def _build_log_writer(boot: Boot, report_progress: Callable[[str], None]) -> Han
 
     data_dir, cluster_id = locate_store(boot.config.data_dir), boot.identity.cluster_id
     store = RocksLogStore(data_dir / "log", report_progress)
-    mark_file = durable_mark.MarkFile(data_dir / durable_mark.FILE_NAME)
+    mark_file = durable_mark.ThreadedMarkFile(data_dir / durable_mark.FILE_NAME)
     snapshot_dir = SnapshotDir(data_dir / SNAPSHOTS_DIR, cluster_id)
     snapshot_io = SnapshotIo(snapshot_dir, cluster_id, partial(report_progress, ""))
     min_free_bytes = RECLAIM_SPACE_THRESHOLD_FACTOR * boot.config.low_space_bytes

@@ -20,8 +20,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from queue import SimpleQueue
+from threading import Thread
 from typing import NamedTuple
 from zlib import crc32
 
@@ -142,6 +144,18 @@ class MarkFile:
             self._file.write(slot, SLOT_OFFSETS[slot_index])
             self._file.sync()
 
+    def start_write(self, slot_index: int, slot: bytes) -> None:
+        """Like `write`, but it may return early. Call `finish_write` before any other operation."""
+        self.write(slot_index, slot)
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether `finish_write` would have to wait."""
+        return False
+
+    def finish_write(self) -> None:
+        """Wait until the write of `start_write` is durable, if there is any. Raises its DiskFailed."""
+
     def close(self) -> None:
         """Close the file. Idempotent."""
         self._close_file()
@@ -166,3 +180,56 @@ class MarkFile:
         except OSError as error:
             self._failure_message = f"cannot {operation} the durable mark {self._path}: {describe_os_error(error)}"
             raise disk_error(error, self._failure_message) from None
+
+
+class ThreadedMarkFile(MarkFile):
+    """Runs `start_write` in a thread, so that the log's fsync does not queue behind the mark's."""
+
+    def __init__(self, path: str | Path, file_system: FileSystem = DISK) -> None:
+        super().__init__(path, file_system)
+        self._thread: Thread | None = None
+        self._requests: SimpleQueue[tuple[int, bytes] | None] = SimpleQueue()
+        self._outcomes: SimpleQueue[Exception | None] = SimpleQueue()
+        self._has_unfinished_write = False
+
+    def start_write(self, slot_index: int, slot: bytes) -> None:
+        assert not self._has_unfinished_write, "a crash during two writes could tear both slots"
+        if self._thread is None:
+            thread = Thread(target=self._write_requests, name="danube-raft-mark", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError:  # at a limit on threads or memory
+                self.write(slot_index, slot)
+                return
+            self._thread = thread
+        self._has_unfinished_write = True
+        self._requests.put((slot_index, slot))
+
+    @property
+    def is_writing(self) -> bool:
+        return self._has_unfinished_write and self._outcomes.empty()
+
+    def finish_write(self) -> None:
+        if self._has_unfinished_write:
+            error = self._outcomes.get()
+            self._has_unfinished_write = False
+            if error is not None:
+                raise error
+
+    def close(self) -> None:
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            self._requests.put(None)
+            thread.join()
+        with suppress(DiskFailed):  # no acknowledgment has relied on this write
+            self.finish_write()
+        super().close()
+
+    def _write_requests(self) -> None:
+        while (request := self._requests.get()) is not None:
+            try:
+                self.write(*request)
+            except Exception as error:  # noqa: BLE001 -- `finish_write` raises it
+                self._outcomes.put(error)
+            else:
+                self._outcomes.put(None)

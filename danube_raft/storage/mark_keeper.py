@@ -9,8 +9,14 @@ use its node ID again (RaftStateLost).
   truncated. A crash therefore never forces a node with an intact disk to change its ID.
 - A new term or vote is durable in the mark before any message that depends on it is sent: `after_write` waits for the
   fsync.
-- The mark advances over new entries at most once per `interval_ms`, so that a put does not wait for a second fsync. The
-  loss of entries that are newer than the mark cannot be detected.
+- The mark advances over new entries at most once per `interval_ms`. The loss of newer entries cannot be detected.
+- That fsync runs beside the log's next fsync, so that a put waits for one fsync even on a slow disk. It has completed
+  before the next acknowledgment, so the mark lags no further than it would with one fsync after the other:
+
+      log    ├─ write 1 ─┤├─ write 2 ─┤├─ write 3 ─┤
+      mark               ├─ up to 1 ─┤├─ up to 2 ─┤
+
+- The mark has one write in flight at most. Nothing that depends on the mark proceeds until that write is durable.
 - The mark points at or after the log's purge point; `before_purge` and `after_install` advance it. While a snapshot is
   being installed, it points at index 0, which is consistent with both the old and the new log.
 - The mark includes its node ID. If that is a previous ID of this data directory, the node has since received a new ID
@@ -157,6 +163,7 @@ class MarkKeeper:
 
     def after_write(self, writes: Sequence[local.Write]) -> None:
         """Put a new term or vote into the mark; durable on return. Call it when `writes` are durable."""
+        self._mark_file.finish_write()
         hard_state = self._mark.hard_state
         for write in writes:
             hard_state = write.hard_state or hard_state
@@ -167,6 +174,7 @@ class MarkKeeper:
 
     def before_purge(self, index: int) -> None:
         """Move the mark forward if the log is about to be purged beyond it. The log holds `index`."""
+        self._mark_file.finish_write()
         if self._mark.position.index < index:
             self._save(self._mark._replace(position=self._log_store.last))
 
@@ -175,6 +183,7 @@ class MarkKeeper:
 
         Otherwise the node could restart with a snapshot of entries that a leader is allowed to replace.
         """
+        self._mark_file.finish_write()
         if self._mark.commit_index < index:
             commit_index = max(index, min(self._latest_commit_index, self._log_store.last.index))
             self._save(self._mark._replace(position=self._log_store.last, commit_index=commit_index))
@@ -200,21 +209,32 @@ class MarkKeeper:
     def tick(self, now: int) -> None:
         """Advance the mark to the end of the log if an update is due. Call it first in each event-loop iteration."""
         self._now = now
-        if now >= self.tick_at:
-            self.tick_at = NEVER
+        if now < self.tick_at:
+            return
+        if not self._mark_file.is_writing:
+            self._mark_file.finish_write()
             last_position = self._log_store.last
             commit_index = max(self._mark.commit_index, min(self._latest_commit_index, last_position.index))
             mark = self._mark._replace(position=last_position, commit_index=commit_index)
-            if mark != self._mark:
-                self._save(mark)
+            if mark == self._mark:
+                self.tick_at = NEVER
+                return
+            self._mark_file.start_write(*self._advance_slot(mark))
+        # An idle node must notice a failed write too.
+        self.tick_at = now + self._save_interval_ms
 
     def close(self) -> None:
         self._mark_file.close()
 
     def _save(self, mark: DurableMark) -> None:
+        self._mark_file.finish_write()
+        self._mark_file.write(*self._advance_slot(mark))
+        self.tick_at = self._next_save_at if self._latest_commit_index > mark.commit_index else NEVER
+
+    def _advance_slot(self, mark: DurableMark) -> tuple[int, bytes]:
+        """Make `mark` the current mark, and return the slot to overwrite with its content."""
         self._slot_seq += 1
         self._slot_index = 1 - self._slot_index
-        self._mark_file.write(self._slot_index, encode(self._slot_seq, mark))
         self._mark = mark
         self._next_save_at = self._now + self._save_interval_ms
-        self.tick_at = NEVER
+        return self._slot_index, encode(self._slot_seq, mark)

@@ -11,7 +11,9 @@ snapshot installation points are ordinary changes, except that nothing waits for
 `on_durable` is called for each change when it becomes durable, including changes that survive a crash.
 
 The durable mark is on the same disk. Its writes and the log's writes share one order, and a crash keeps a prefix of
-that order. `roll_back_log` and `corrupt_mark` model worse failures, which the node must detect.
+that order. A background write joins that order when the log-writer waits for it. Until then it takes time of its own,
+and a crash keeps, tears or loses it, whatever happens to the log.
+`roll_back_log` and `corrupt_mark` model worse failures, which the node must detect.
 
 A snapshot is durable once it has its final name. A crash keeps, truncates or loses an unfinished snapshot. The newest
 snapshot may be corrupted while the node is down, provided that an intact snapshot remains.
@@ -51,18 +53,57 @@ class LogStartChange(NamedTuple):
 class SimulatedMarkFile(MemoryMark):
     """A durable mark whose writes are durable only after `Disk.finish_sync`. `track_write` wraps each write."""
 
-    def __init__(self, track_write):
+    def __init__(self, track_write, disk):
         super().__init__()
         self.directory.syncs_take_time = True
         self._track_write = track_write
+        self._disk = disk
+        self._background_write = None
+        self._background_write_ends_at = 0
 
     def create(self, slots):
         with self._track_write():
             super().create(slots)
 
     def write(self, slot_index, slot):
+        assert self._background_write is None, "two writes of the mark are in flight"
         with self._track_write():
             super().write(slot_index, slot)
+        self._disk.add_serial_sync()
+
+    def start_write(self, slot_index, slot):
+        assert self._background_write is None, "two writes of the mark are in flight"
+        assert not self._disk.unsynced, "the mark may become durable before the log"
+        now = self._disk.read_clock()
+        self._background_write = (slot_index, slot)
+        self._background_write_ends_at = now + self._disk.draw_sync_us(now) + self._disk.min_sync_us
+        self._disk.sync_completes_at = max(self._disk.sync_completes_at, self._background_write_ends_at)
+
+    @property
+    def is_writing(self):
+        return self._background_write is not None and self._disk.read_clock() < self._background_write_ends_at
+
+    def finish_write(self):
+        if self._background_write is None:
+            return
+        is_waiting, write, self._background_write = self.is_writing, self._background_write, None
+        self._disk.blocked_until = max(self._disk.blocked_until, self._background_write_ends_at)
+        self.directory.syncs_take_time = is_waiting
+        try:
+            with self._track_write():
+                super().write(*write)
+        finally:
+            self.directory.syncs_take_time = True
+
+    def crash_background_write(self, rng):
+        """Return whether the write is torn."""
+        if self._background_write is None:
+            return False
+        slot_index, slot = self._background_write
+        kept_bytes = rng.choice((0, len(slot) // 2, len(slot))) if self.is_writing else len(slot)
+        offset, self._background_write = durable_mark.SLOT_OFFSETS[slot_index], None
+        self.directory.files[durable_mark.FILE_NAME][offset : offset + kept_bytes] = slot[:kept_bytes]
+        return 0 < kept_bytes < len(slot)
 
 
 AMPLE_FREE_BYTES = 1 << 50
@@ -72,11 +113,12 @@ LOW_FREE_BYTES = 1 << 20
 class Disk(MemoryLog):
     """A node's log, durable `mark` and snapshot `directory`. Fsyncs take virtual time. It survives node restarts."""
 
-    def __init__(self, rng, on_durable):
+    def __init__(self, rng, on_durable, read_clock=lambda: 0):
         super().__init__()
+        self.read_clock = read_clock
         self._refresh_log_bounds()
         self.database.syncs_take_time = True
-        self.mark = SimulatedMarkFile(self._track_mark_write)
+        self.mark = SimulatedMarkFile(self._track_mark_write, self)
         self.directory = MemoryDirectory()
         self.directory.on_open = self._protect_last_usable_snapshot
         self._rng = rng
@@ -91,6 +133,10 @@ class Disk(MemoryLog):
         self._mean_sync_us = rng.choice((100, 300, 1_000, 5 * MS))
         self.max_extra_sync_us = 0
         """The maximum random delay that is added to each fsync while the disk is slow."""
+        self.min_sync_us = 0
+        """The time that each fsync takes at least. Unlike the other delays, it counts several times per iteration."""
+        self.blocked_until = 0
+        """The virtual time at which the fsyncs that the log-writer has waited for so far have taken that long."""
         self.sync_hangs_until = 0
         self.low_space_until = 0
         """The virtual time until which the disk reports almost no free space."""
@@ -107,16 +153,22 @@ class Disk(MemoryLog):
 
     # ---------------------------------------------------------------- fault injection
 
-    def start_sync(self, now):
+    def draw_sync_us(self, now):
         duration_us = round(self._rng.expovariate(1 / self._mean_sync_us)) + 20
         if self.max_extra_sync_us:
             extra_us = self._rng.randrange(self.max_extra_sync_us)
             self.counts["syncs_slowed"] += extra_us > MS
             duration_us += extra_us
-        duration_us += max(0, self.sync_hangs_until - now)
+        return duration_us + max(0, self.sync_hangs_until - now)
+
+    def add_serial_sync(self):
+        self.blocked_until = max(self.blocked_until, self.read_clock()) + self.min_sync_us
+
+    def start_sync(self, now):
+        duration_us = max(self.draw_sync_us(now), self.blocked_until - now)
         self._is_sync_hung = self.sync_hangs_until > now
         self.slow_sync_count += duration_us > 20 * MS
-        self.sync_completes_at = now + duration_us
+        self.sync_completes_at = max(self.sync_completes_at, now + duration_us)
         return duration_us
 
     def finish_sync(self):
@@ -138,6 +190,7 @@ class Disk(MemoryLog):
         self.database.crash(surviving_log_change_count)
         self._refresh_log_bounds()
         self.mark.directory.discard_unsynced(surviving_count - surviving_log_change_count, torn=is_mark_torn)
+        is_mark_torn |= self.mark.crash_background_write(self._rng)
         self.mark.close()
         self.counts["unsynced_kept"] += surviving_log_change_count > 0
         self.counts["unsynced_lost"] += surviving_log_change_count < unsynced_count
@@ -147,7 +200,7 @@ class Disk(MemoryLog):
         self._unsynced_changes.clear()
         self.directory.crash(self._rng)
         self._silently_corrupted_snapshots.clear()
-        self.sync_completes_at = 0
+        self.sync_completes_at = self.blocked_until = 0
 
     @property
     def unsynced(self):
@@ -433,6 +486,7 @@ class Disk(MemoryLog):
         for write in writes:
             with self._track_log_change(write):
                 super().write((write,))
+        self.add_serial_sync()
 
     def _discard_suffix(self, first, hard_state):
         with self._track_log_change(local.Write(0, first, (), hard_state)):
@@ -481,6 +535,7 @@ class Disk(MemoryLog):
         """See LogStore. The change is durable only after `finish_sync`."""
         with self._track_log_change(LogStartChange(index, term, installed=True)):
             super().install_snapshot(index, term, chain, log_base, term_starts)
+        self.add_serial_sync()
 
 
 def _parse_snapshot_name(name):

@@ -102,8 +102,10 @@ class Node:
         """Receives this node when it exits with DataDirCopied. None: that is a failure of the run."""
         self.previous_node_ids = () if predecessor is None else (predecessor.node_id, *predecessor.previous_node_ids)
         """The earlier node IDs of this data directory."""
-        self.disk = Disk(rng, self._on_log_change_durable) if predecessor is None else predecessor.disk
-        if predecessor is not None:
+        if predecessor is None:
+            self.disk = Disk(rng, self._on_log_change_durable, lambda: env.schedule.now)
+        else:
+            self.disk = predecessor.disk
             self.disk.on_durable = self._on_log_change_durable
             purged_index, entry_terms = self.disk.prepare_for_new_node_id(
                 predecessor.node_id, bootstrap_record.cluster_id

@@ -34,8 +34,10 @@ def disk_after_random_writes(seed):
         mark_keeper.before_write(writes)
         disk.write(writes)
         mark_keeper.after_write(writes)
-        mark_keeper.tick(now)
         disk.finish_sync()
+        mark_keeper.tick(now)
+    disk.mark.finish_write()
+    disk.finish_sync()
     mark_keeper.close()
     disk.close()
     return disk

@@ -6,6 +6,7 @@ not fsynced or had a wrong seq, a node that forgot its vote could vote again.
 
 import errno
 import os
+import threading
 from zlib import crc32
 
 import pytest
@@ -17,6 +18,7 @@ from danube_raft.storage.durable_mark import (
     SLOT_OFFSETS,
     DurableMark,
     MarkFile,
+    ThreadedMarkFile,
     decode,
     encode,
     newest_slot,
@@ -134,6 +136,44 @@ def test_failed_fsync_is_never_retried(tmp_path, monkeypatch):
             file.write(1, slots(2, 2)[0])
     with pytest.raises(DiskFailed, match="after an earlier failure"):
         file.write(1, slots(2, 2)[0])
+
+
+def test_background_write_returns_before_its_fsync(tmp_path, monkeypatch):
+    file, is_disk_released = ThreadedMarkFile(tmp_path / "mark"), threading.Event()
+    file.create(slots(1, 0))
+    monkeypatch.setattr(os, "fdatasync", lambda _: is_disk_released.wait(10))
+    file.start_write(1, slots(2, 2)[0])
+    assert file.is_writing
+    is_disk_released.set()
+    file.finish_write()
+    assert not file.is_writing
+    assert file.read_mark().position.index == 2
+    file.close()
+    assert "danube-raft-mark" not in [thread.name for thread in threading.enumerate()]
+
+
+def test_failure_of_background_write_reaches_the_caller(tmp_path, monkeypatch):
+    file = ThreadedMarkFile(tmp_path / "mark")
+    file.create(slots(1, 0))
+    failure = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    monkeypatch.setattr(os, "fdatasync", DiskCalls(monkeypatch)._wrap("fdatasync", os.fdatasync, 2, failure))
+    file.start_write(1, slots(2, 2)[0])
+    with pytest.raises(DiskFull):
+        file.finish_write()
+    file.close()
+
+
+def test_write_is_synchronous_if_no_thread_can_start(tmp_path, monkeypatch):
+    def fail_to_start(_thread):
+        raise RuntimeError("can't start new thread")
+
+    file = ThreadedMarkFile(tmp_path / "mark")
+    file.create(slots(1, 0))
+    monkeypatch.setattr(threading.Thread, "start", fail_to_start)
+    file.start_write(1, slots(2, 2)[0])
+    assert not file.is_writing
+    assert file.read_mark().position.index == 2
+    file.close()
 
 
 @pytest.mark.parametrize(("error_number", "error_type"), [(errno.ENOSPC, DiskFull), (errno.EIO, DiskFailed)])

@@ -29,9 +29,9 @@ def entry(index, term=1, payload=b"v"):
 class LogWithMark:
     """A disk with a log and a mark, and the log-writer's operations on them."""
 
-    def __init__(self):
+    def __init__(self, mark_class=MemoryMark):
         self.log = MemoryLog()
-        self.mark_file = MemoryMark()
+        self.mark_file = mark_class()
         self.now = 1_000
         self.open()
 
@@ -115,7 +115,71 @@ def test_durable_mark_advances_only_after_save_interval():
     assert node.mark_file.read_slots() == before
     node.keeper.tick(1_000 + INTERVAL_MS)
     assert node.mark.position == node.log.last
+    node.keeper.tick(node.keeper.tick_at)
     assert node.keeper.tick_at == NEVER
+
+
+class SlowMark(MemoryMark):
+    """A background write takes effect only when the keeper waits for it."""
+
+    pending_write = None
+
+    def start_write(self, slot_index, slot):
+        assert self.pending_write is None
+        self.pending_write = (slot_index, slot)
+
+    @property
+    def is_writing(self):
+        return self.pending_write is not None
+
+    def finish_write(self):
+        pending_write, self.pending_write = self.pending_write, None
+        if pending_write is not None:
+            self.write(*pending_write)
+
+
+@pytest.fixture
+def node_with_mark_in_flight():
+    node = LogWithMark(SlowMark)
+    node.write(entry(1), hard_state=HardState(1, 5))
+    node.write(entry(2), entry(3))
+    node.keeper.record_commit(2)
+    node.advance_mark()
+    return node
+
+
+def test_log_write_starts_beside_the_mark_and_completes_after_it(node_with_mark_in_flight):
+    node, group = node_with_mark_in_flight, [Write(1, 0, (entry(4),), None)]
+    node.keeper.record_commit(3)
+    node.advance_mark()
+    node.keeper.before_write(group)
+    assert node.mark.position.index == 1
+    node.log.write(group)
+    node.keeper.after_write(group)
+    assert node.mark.position.index == 3
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments", "marked_index"),
+    [
+        ("before_write", ([Write(1, 3, (), None)],), 2),
+        ("before_purge", (2,), 3),
+        ("before_snapshot", (2,), 3),
+        ("before_install", (), 0),
+    ],
+)
+def test_operation_waits_for_the_mark_in_flight(node_with_mark_in_flight, method, arguments, marked_index):
+    node = node_with_mark_in_flight
+    getattr(node.keeper, method)(*arguments)
+    assert not node.mark_file.is_writing
+    assert (node.mark.position.index, node.mark.commit_index) == (marked_index, 2)
+
+
+def test_commit_index_is_saved_although_a_vote_came_between(node):
+    node.keeper.record_commit(3)
+    node.write(hard_state=HardState(2, 7))
+    node.advance_mark()
+    assert node.mark.commit_index == 3
 
 
 def test_write_after_idle_period_updates_durable_mark_immediately(node):

@@ -27,7 +27,7 @@ from danube_raft.node.kv_server.snapshot_files import SnapshotFiles, decode_snap
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.storage.data_dir import DataDir
-from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
+from danube_raft.storage.durable_mark import FILE_NAME, ThreadedMarkFile
 from danube_raft.storage.entry_format import CHAIN_BYTES
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.snapshot_file import SnapshotMeta, SnapshotWriter
@@ -288,7 +288,7 @@ def log_writer(root):
     return LogWriter(
         boot.Boot(Config(), boot.Identity(1, CLUSTER_ID, 1)),
         RocksLogStore(root / "log"),
-        MarkFile(root / FILE_NAME),
+        ThreadedMarkFile(root / FILE_NAME),
         stage,
     )
 

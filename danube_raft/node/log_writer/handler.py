@@ -14,7 +14,7 @@
 - If the log is corrupt, or has lost a vote or an acknowledged entry, the process exits with RaftStateLost. At startup
   this happens before it sends anything. The supervisor then assigns the node a new ID.
 - If the leader's snapshot contradicts the hash chain of this log, the process exits with HistoryConflict.
-- The durable mark is advanced over new entries at the start of a later iteration, so no put waits for a second fsync.
+- The durable mark is advanced over new entries in the background, so no put waits for a second fsync.
 - Snapshot chunks pass through this process because it is allowed to block on the disk (`snapshot_io.py`).
 
 Consensus decides which entries to write, truncate or purge.

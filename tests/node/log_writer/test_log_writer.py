@@ -326,7 +326,7 @@ def test_write_ack_waits_until_term_and_vote_are_in_durable_mark(log):
 
 
 def test_durable_mark_is_written_once_per_interval(log):
-    """Each write of the mark is an fsync that a put may have to wait for."""
+    """Each write of the mark is an fsync that competes with those of the log."""
     writer = start_writer(log, Config(mark_interval_ms=50))
     run_iteration(writer, FIRST_WRITE)
     marks = {log.mark.read_slots()}
@@ -337,6 +337,7 @@ def test_durable_mark_is_written_once_per_interval(log):
     due_at = writer.next_timer()
     run_iteration(writer, now=due_at)
     assert read_mark(log).position == log.last
+    run_iteration(writer, now=writer.next_timer())
     assert writer.next_timer() == NEVER
 
 
