@@ -16,6 +16,10 @@ No timeout has to cover an fsync:
 
 - While a node persists a vote, it neither campaigns nor grants pre-votes. Its timer starts when the vote is durable.
   A candidate that waits for slow voters therefore cannot start another term, and neither can they.
+- Afterwards, it waits twice as long again for the other voters, whose disks may be as slow (`vote_settles_at`).
+  Otherwise three candidates of five voters could start the next term among themselves before the first has won.
+- A candidate does not reply to RequestPreVote until it has requested the votes. The reply would reveal its term, and
+  the others would campaign for the next.
 - A candidate that has timed out still counts the votes of its term during the following Pre-Vote rounds.
 """
 
@@ -36,7 +40,7 @@ def tick_follower(state: RaftState) -> None:
     state.leader_id = 0
     if not state.can_campaign():
         state.election_at = NEVER  # restarted by a leader's message, or when this node may campaign
-    elif state.pending_vote_seq or state.writes.is_stalled(state.now, state.config.election_max_ms):
+    elif state.is_voting or state.writes.is_stalled(state.now, state.config.election_max_ms):
         state.election_at = state.now + state.random_election_backoff_ms()
     else:
         become_pre_candidate(state)
@@ -57,12 +61,17 @@ def tick_candidate(state: RaftState) -> None:
 def on_vote_durable(state: RaftState) -> None:
     """Start the timer, because the vote or the requests for votes are sent now. A candidate counts its own vote."""
     state.pending_vote_seq = 0
+    if state.leader_id:
+        return
+    # One long stall says little about the next fsync, so the limit grows with the terms that have had no leader.
+    max_wait_ms = state.config.election_max_ms << min(max(state.term - state.log.last_term - 1, 0), 8)
+    state.vote_settles_at = state.now + min(2 * state.writes.latency_ms(state.now), max_wait_ms)
     if state.role == CANDIDATE:
         state.votes[state.node_id] = True
         backoff_ms = state.random_election_backoff_ms() << min(state.timed_out_elections, 8)
-        state.election_at = state.now + min(backoff_ms, state.config.election_max_ms)
+        state.election_at = state.vote_settles_at + min(backoff_ms, state.config.election_max_ms)
         _count_votes(state)
-    elif not state.leader_id:
+    else:
         state.election_at = max(state.election_at, state.now + state.election_timeout_ms)
 
 
@@ -112,6 +121,12 @@ def become_candidate(state: RaftState, is_transfer: bool = False) -> None:
         state.send_when_durable(voter, request)
 
 
+def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.RequestPreVote) -> None:
+    """Reply as a follower does, once this candidate has sent its own requests."""
+    if not state.pending_vote_seq:
+        follower.on_request_pre_vote(state, header, message)
+
+
 # ---------------------------------------------------------------- replies
 
 
@@ -126,7 +141,8 @@ def on_vote_reply(state: RaftState, header: peer.Header, message: peer.VoteReply
     """Count a granted or rejected vote of this term. A rejection may bring the next round forward."""
     state.votes[header.sender] = message.granted
     if not message.granted and state.election_at != NEVER:
-        state.election_at = min(state.election_at, state.now + state.random_election_backoff_ms())
+        next_round_at = max(state.now, state.vote_settles_at) + state.random_election_backoff_ms()
+        state.election_at = min(state.election_at, next_round_at)
     _count_votes(state)
 
 

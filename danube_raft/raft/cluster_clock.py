@@ -8,8 +8,8 @@ in its log.
   may be ahead of the leader that the cluster followed, so a node adopts a newer leader's time even if that moves its
   own clock backward.
 - Stamps never decrease along a log, so time never goes backward in the state machines.
-- The wall clock has no effect. Cluster time does not advance while there is no leader, or while the leader's disk has
-  stalled, because clients may then be unable to renew their leases.
+- The wall clock has no effect. Cluster time does not advance while there is no leader, or once the leader has been
+  unable to commit for half of the minimum election timeout, because clients cannot renew their leases then.
 - If two calls on the leader are further apart than the minimum election timeout, the gap counts as zero, so a process
   pause expires no leases. A leader therefore reads the clock at least once per heartbeat, even if it has no peers.
 """

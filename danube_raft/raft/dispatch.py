@@ -50,7 +50,7 @@ MESSAGE_HANDLERS: dict[str, dict[type[peer.Message], Handler]] = {
         peer.TimeoutNow: candidate.on_timeout_now,
     },
     CANDIDATE: {
-        peer.RequestPreVote: follower.on_request_pre_vote,
+        peer.RequestPreVote: candidate.on_request_pre_vote,
         peer.PreVoteReply: _ignore,
         peer.RequestVote: follower.reject_vote,
         peer.VoteReply: candidate.on_vote_reply,

@@ -178,7 +178,7 @@ def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.Req
     granted = (
         message.next_term > state.term
         and not state.passive
-        and not state.pending_vote_seq
+        and not state.is_voting
         and not state.has_active_leader()
         and state.log.is_up_to_date(message.last_index, message.last_term)
     )

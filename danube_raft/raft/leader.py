@@ -49,7 +49,7 @@ def become_leader(state: RaftState) -> None:
     state.role = LEADER
     state.leader_id = state.node_id
     state.election_at = NEVER
-    state.timed_out_elections, state.last_transfer = 0, None
+    state.timed_out_elections, state.vote_settles_at, state.last_transfer = 0, 0, None
     term_start_index = state.log.last_index + 1
     peer_ids = state.membership.peer_ids(state.node_id)
     # The AppendEntries with the no-op announces this leader, so the first heartbeat can wait.
@@ -114,7 +114,8 @@ def tick(state: RaftState) -> None:
     if state.now - last_quorum_contact_at(state) > timeout_ms:
         state.become_follower(state.term, 0)
         return
-    is_stalled = state.clock.is_paused = state.writes.is_stalled(state.now, timeout_ms)
+    _pause_clock_while_nothing_commits(state, leader_state)
+    is_stalled = state.writes.is_stalled(state.now, timeout_ms)
     if is_stalled and _have_peers_faster_disks(state) and not _transfer_once_per_stall(state, leader_state):
         state.become_follower(state.term, 0)
         return
@@ -124,6 +125,14 @@ def tick(state: RaftState) -> None:
     leader_state.read_quorum = None
     _send_heartbeats(state, leader_state, leader_state.peers)
     transfer.tick(state, leader_state)
+
+
+def _pause_clock_while_nothing_commits(state: RaftState, leader_state: LeaderState) -> None:
+    """No client can renew its lease then, whether the cause is the disks or the network."""
+    if state.commit_index != leader_state.blocked_commit_index:
+        leader_state.blocked_commit_index = state.commit_index if state.commit_index < state.log.last_index else -1
+        leader_state.commit_blocked_at = state.now
+    state.clock.is_paused = state.now - leader_state.commit_blocked_at > state.config.election_min_ms // 2
 
 
 def _have_peers_faster_disks(state: RaftState) -> bool:

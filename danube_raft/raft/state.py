@@ -105,6 +105,10 @@ class LeaderState:
         self.transfer: LeadershipTransfer | None = None
         self.stalled_after_seq = -1
         """The last durable write before the disk stall for which a transfer was last attempted."""
+        self.blocked_commit_index = -1
+        """The commit index at the last heartbeat, or -1 if no entry was waiting then."""
+        self.commit_blocked_at = now
+        """The first heartbeat at which entries were waiting behind that index."""
         self.joining_nodes: set[int] = set()
         """Nodes outside the configuration that are catching up before they become members."""
         self.has_pending_change = True
@@ -182,6 +186,8 @@ class RaftState:
         """The votes for this node in this term. They outlast the start of the next Pre-Vote round."""
         self.pending_vote_seq = 0
         """The write that makes this node's last vote durable, or 0 if it is."""
+        self.vote_settles_at = 0
+        """Until when the election in which this node last voted may still be waiting for slow disks."""
         self.timed_out_elections = 0
         self.election_timeout_ms = 0
         self.restart_election_timer()
@@ -243,7 +249,7 @@ class RaftState:
         self.leader_contact_at = self.now
         self.leader_commit = max(self.leader_commit, commit_index)
         self.election_at = self.now + self.election_timeout_ms
-        self.timed_out_elections = 0
+        self.timed_out_elections = self.vote_settles_at = 0
         self.clock.observe(self.term, time_ms)
 
     def lose_leader_contact(self) -> None:
@@ -257,6 +263,11 @@ class RaftState:
             self.election_at = min(
                 self.election_at, self.now + self.config.heartbeat_ms + self.random_election_backoff_ms()
             )
+
+    @property
+    def is_voting(self) -> bool:
+        """Whether this node is persisting a vote, or the other voters may be."""
+        return self.pending_vote_seq > 0 or self.now < self.vote_settles_at
 
     def has_active_leader(self) -> bool:
         """Whether this node is the leader, or heard from one so recently that an election would be disruptive."""

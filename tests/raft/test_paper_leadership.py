@@ -246,6 +246,8 @@ def test_election_succeeds_with_slow_voter_disk():
     cluster.stalled_disks = {2}
     node = cluster.world.nodes[2]
     syncing_count = 0
+    cluster.fire_timer(1)
+    cluster.settle()
     for _ in range(30):
         cluster.run(400)
         # A sync covers what was there when it began, 400 ms ago.

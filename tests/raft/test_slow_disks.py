@@ -21,17 +21,46 @@ def test_election_takes_one_term_however_slow_a_vote_is(slow_node_id):
     assert cluster.leaders == {2: 1}
 
 
-def test_voter_starts_its_timeout_when_its_vote_is_durable():
+def test_voter_does_not_campaign_while_it_persists_its_vote():
     cluster = Cluster()
     cluster.down_nodes, cluster.stalled_disks = {1, 3}, {2}
     cluster.inject(2, 1, 2, peer.RequestVote(1, 1, False))
     cluster.run(1_500)
     assert cluster[2].role == "follower"
+
+
+def test_voter_starts_its_timeout_when_its_vote_is_durable():
+    cluster = Cluster()
+    cluster.down_nodes, cluster.stalled_disks = {1, 3}, {2}
+    cluster.inject(2, 1, 2, peer.RequestVote(1, 1, False))
+    cluster.run(400)
     cluster.stalled_disks.clear()
     cluster.run(900)
     assert cluster[2].role == "follower"
     cluster.run(200)
     assert cluster[2].role == "pre-candidate"
+
+
+def test_persisting_candidate_does_not_reveal_its_term():
+    cluster = Cluster()
+    cluster.stalled_disks = {1}
+    cluster.fire_timer(1)
+    cluster.settle()
+    assert cluster[1].role == "candidate"
+    assert cluster.inject(1, 2, 1, peer.RequestPreVote(2, 1, 1)) == []
+
+
+@pytest.mark.parametrize(("fsync_ms", "wait_ms"), [(400, 800), (LONG_FSYNC_MS, 2_000)])
+def test_voter_waits_for_other_slow_voters_within_a_limit(fsync_ms, wait_ms):
+    cluster = Cluster()
+    cluster.down_nodes, cluster.stalled_disks = {1, 3}, {2}
+    cluster.inject(2, 1, 2, peer.RequestVote(1, 1, False))
+    cluster.run(fsync_ms)
+    cluster.stalled_disks.clear()
+    cluster.settle()
+    for duration_ms, is_granted in ((wait_ms - 50, False), (100, True)):
+        cluster.run(duration_ms)
+        assert cluster.inject(2, 3, 2, peer.RequestPreVote(3, 1, 1)) == [(2, peer.PreVoteReply(3, is_granted))]
 
 
 def test_pre_candidate_that_votes_ignores_its_late_pre_votes():
@@ -61,7 +90,23 @@ def test_stalled_leader_stays_if_the_others_cannot_commit_either(stalled_disks, 
     cluster.propose(1)
     cluster.run(LONG_FSYNC_MS)
     assert (cluster[1].role, cluster[1].term) == ("leader", 2)
-    assert cluster[1].cluster_time(cluster.now) < 3_000, "leases expire although they cannot be renewed"
+    assert cluster[1].cluster_time(cluster.now) < 1_500, "leases expire although they cannot be renewed"
+
+
+@pytest.mark.parametrize(("stalled_disks", "is_paused"), [({2, 3}, True), ({1}, False), ({2}, False)])
+def test_cluster_time_pauses_only_while_nothing_commits(stalled_disks, is_paused):
+    cluster = cluster_with_leader()
+    cluster.stalled_disks = stalled_disks
+    cluster.propose(1)
+    cluster.run(800)
+    time_ms = cluster[1].cluster_time(cluster.now)
+    cluster.run(1_000)
+    assert cluster[1].cluster_time(cluster.now) - time_ms == (0 if is_paused else 1_000)
+    cluster.stalled_disks = set()
+    cluster.run(200)
+    time_ms = cluster[1].cluster_time(cluster.now)
+    cluster.run(1_000)
+    assert cluster[1].cluster_time(cluster.now) - time_ms == 1_000
 
 
 def test_stalled_leader_transfers_to_faster_disks_without_a_timeout():
