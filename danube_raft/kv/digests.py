@@ -30,6 +30,13 @@ class Report(NamedTuple):
     sha256: bytes
 
 
+class _LevelReport(NamedTuple):
+    """The highest feature level that a node supports, and the last digest that was requested before it said so."""
+
+    feature_level: int
+    requested_index: int
+
+
 class Verdict(NamedTuple):
     """The result of comparing the reports for one index."""
 
@@ -50,8 +57,8 @@ class Digests:
         self.requested_index = 0
         """Index of the last requested digest, or 0 if there is none."""
         self._reports: dict[int, dict[int, Report]] = {}
-        self._max_feature_level_by_node: dict[int, int] = {}
-        """The highest feature level that each node supports, according to its last report."""
+        self._level_reports: dict[int, _LevelReport] = {}
+        """The last report of each node."""
         self._indexes_with_new_reports: dict[int, None] = {}
         """Indexes with reports that `pop_indexes_with_new_reports` has not returned yet."""
         self.on_change: Callable[[], None] = lambda: None
@@ -66,16 +73,16 @@ class Digests:
             del self._reports[min(self._reports)]
 
     def record_report(self, index: int, node_id: int, report: Report, feature_level: int) -> None:
-        """Record a node's first report for `index`. Reports for unknown or evicted digests are ignored."""
-        reports = self._reports.get(index)
-        if reports is not None and node_id not in reports:
+        """Record a node's first report for `index`. For an unknown or evicted digest, only the level is recorded."""
+        reports = self._reports.get(index, {})
+        if node_id not in reports:
             reports[node_id] = report
-            self._max_feature_level_by_node[node_id] = feature_level
+            self._level_reports[node_id] = _LevelReport(feature_level, self.requested_index)
             self._indexes_with_new_reports[index] = None
             self.on_change()
 
     def accepts_reports_for_index(self, index: int) -> bool:
-        """Whether reports for `index` are still recorded."""
+        """Whether hashes for `index` are still recorded."""
         return index in self._reports
 
     def reports_at(self, index: int) -> Mapping[int, Report]:
@@ -83,9 +90,12 @@ class Digests:
         return self._reports.get(index, {})
 
     def supported_level(self, index: int, members: Collection[int]) -> int:
-        """Return the highest feature level that every member supports, or 1 until all have reported for `index`."""
-        reports = self.reports_at(index)
-        return min(self._max_feature_level_by_node[node_id] if node_id in reports else 1 for node_id in members)
+        """Return the highest feature level that every member supports, or 1 until all have reported since `index`.
+
+        A report counts for any digest, because a node skips the digests that are requested while it is hashing.
+        """
+        reports = map(self._level_reports.get, members)
+        return min(report.feature_level if report and report.requested_index >= index else 1 for report in reports)
 
     def pop_indexes_with_new_reports(self) -> list[int]:
         """The indexes that have new reports since the last call."""

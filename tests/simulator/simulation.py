@@ -143,7 +143,6 @@ MEMBER_CHANGES_TIMEOUT_MS = 60_000
 """The time for several new nodes to catch up in sequence, and for removed nodes to be notified."""
 COMPACTION_STEP_EVENTS = 64
 """Small enough for a compaction to take several steps."""
-SLOW_JOBS_AFTER_FAULTS_MS = 10_000
 FEATURE_LEVEL_TIMEOUT_MS = 120_000
 """The time for the slowest node to hash the largest simulated state.
 
@@ -432,11 +431,10 @@ class Simulation:
             self.async_store_workload.mirror_revisions,
         )
         if self.settings.rolling_upgrade:
-            # The rise needs a digest that no member skips or abandons. A slow job can outlast both `digest_ms` and
-            # `snapshot_max_ms`, so this fault must end too.
-            self.schedule.after(SLOW_JOBS_AFTER_FAULTS_MS * MS, self._end_slow_jobs)
-            timeout_ms = SLOW_JOBS_AFTER_FAULTS_MS + FEATURE_LEVEL_TIMEOUT_MS
-            self._wait_for("the feature level to rise", timeout_ms, self._is_at_newest_feature_level)
+            # The rise needs one digest from every member, and a slow job can exceed a short `snapshot_max_ms`.
+            for node in self.members:
+                node.has_slow_background_jobs = config.snapshot_max_ms >= FEATURE_LEVEL_TIMEOUT_MS
+            self._wait_for("the feature level to rise", FEATURE_LEVEL_TIMEOUT_MS, self._is_at_newest_feature_level)
             self.feature_level_workload.successful_clients.clear()
             self._wait_for(
                 "a successful level 2 request of every client",
@@ -522,10 +520,6 @@ class Simulation:
         """Whether all nodes agree on a leader. Nodes without state are ignored, because they need a snapshot first."""
         roles = [node.role for node in self.members if node.disk.has_recoverable_state]
         return len({(role.term, role.leader_id) for role in roles}) == 1 and roles[0].leader_id != 0
-
-    def _end_slow_jobs(self):
-        for node in self.members:
-            node.has_slow_background_jobs = False
 
     def _is_at_newest_feature_level(self):
         return all(node.machine.feature_level == limits.FEATURE_LEVEL for node in self.members)

@@ -38,8 +38,8 @@ def test_feature_level_rises_although_slow_digests_time_out():
 
 
 @pytest.mark.nightly
-def test_feature_level_rises_after_digests_outlasted_their_interval():
-    """With this seed, a slow digest takes 45 intervals, so one of seven nodes skips each digest."""
+def test_feature_level_rises_although_digests_outlast_their_interval():
+    """With this seed and a fixed interval, one of seven nodes skips each digest."""
     simulation = Simulation(Options(72))
     simulation.run()
     assert {node.machine.feature_level for node in simulation.members} == {FEATURE_LEVEL}

@@ -176,7 +176,6 @@ class DigestService(Service):
                 index,
                 MAX_RETAINED_DIGESTS - 1,
             )
-            return
         if self._level_confirmation.can_report_digest():
             self._write_service.propose(
                 DigestReportOp(index=index, format=FORMAT, sha256=outcome, feature_level=limits.FEATURE_LEVEL)

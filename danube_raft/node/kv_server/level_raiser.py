@@ -1,7 +1,8 @@
 """Raises the cluster's feature level, and keeps a node of a new cluster from reporting ready until then.
 
-- Each digest report includes the feature level that the node's release supports. When all members report a higher level
-  for the same digest, the leader raises the cluster's level. This leaves a few minutes to roll back after an upgrade.
+- Each digest report includes the feature level that the node's release supports. When all members have reported a
+  higher level between the request of a digest and a report for it, the leader raises the cluster's level. This leaves a
+  few minutes to roll back after an upgrade.
 - Every cluster bootstraps at level 1. It has nothing to roll back to, so it requests digests immediately, whatever
   `digest_ms` is. A follower requests them too, if the leader runs a release that does not.
 - The first raise goes directly to the highest common level. A node therefore waits only at level 1, and a rolling

@@ -155,12 +155,15 @@ def test_digest_runs_while_snapshot_is_written(tmp_path):
     assert [command[:2] for command in take_proposed_commands(node)] == [("digest_report", 2)]
 
 
-def test_digest_outside_retention_window_is_logged_and_not_sent_to_peers(tmp_path, caplog):
+def test_digest_outside_retention_window_is_logged_and_reports_only_the_level(tmp_path, caplog):
     node = serving_node(tmp_path)
     node.commit(*[digest_entry(2 + offset) for offset in range(MAX_RETAINED_DIGESTS + 1)])
     node.advance(20)
-    assert take_proposed_commands(node) == []
     assert "the digest at index 2 cannot be compared" in caplog.text
+    (proposal,) = node.pop_sent(local.Propose)
+    node.commit(batch(3 + MAX_RETAINED_DIGESTS, proposal.payload, (1, 1, proposal.seq)))
+    assert not node.machine.digests.reports_at(2)
+    assert node.machine.digests.supported_level(2, (1,)) == limits.FEATURE_LEVEL
 
 
 def test_failed_digest_job_is_logged_and_sends_no_digest_report(tmp_path, caplog):
@@ -318,6 +321,23 @@ def test_leader_raises_feature_level_once_all_members_support_it(tmp_path, monke
     commit_proposal(16)
     node.commit(*(report_entry(15 + reporter, reporter, expected_hash, 15, feature_level=2) for reporter in (2, 3)))
     assert not node.pop_sent(local.Propose), "the level is raised already"
+
+
+@pytest.mark.parametrize("skipped_count", [1, MAX_RETAINED_DIGESTS + 1])
+def test_level_rises_although_a_member_skips_every_digest(tmp_path, skipped_count):
+    """Node 2 hashes the first digest and node 3 the second, while the leader requests further digests."""
+    node = serving_node(tmp_path)
+    node.machine.cluster_ms = MAX_NEW_CLUSTER_AGE_MS
+    node.receive_from_consensus(LEADER)
+    index = 3 + skipped_count
+    node.commit(*map(digest_entry, range(2, index)))
+    node.advance(20)
+    (proposal,) = node.pop_sent(local.Propose)
+    node.commit(batch(index, proposal.payload, (1, 1, proposal.seq)))
+    node.commit(report_entry(index + 1, 2, MAJORITY_HASH, 2, feature_level=2))
+    assert take_proposed_commands(node) == []
+    node.commit(report_entry(index + 2, 3, MAJORITY_HASH, 3, feature_level=2))
+    assert take_proposed_commands(node) == [("raise_feature_level", 2)]
 
 
 def test_diverged_peer_is_named_in_status_and_log(tmp_path, caplog):
