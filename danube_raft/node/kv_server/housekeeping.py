@@ -32,7 +32,7 @@ from danube_raft.node.kv_server.memory import MemoryRelease
 from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.retention import HistoryRetention, effective_max_events
+from danube_raft.node.kv_server.retention import DeleteGrace, HistoryRetention, effective_max_events
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
@@ -67,6 +67,7 @@ class Housekeeping(Service):
         self._write_service = write_service
         self._is_caught_up = is_caught_up
         self._retention = HistoryRetention(replica.config)
+        self._delete_grace = DeleteGrace(replica.machine.history)
         self._last_seen_cluster_time_ms = 0
         self._cluster_time_seen_at = 0
         self._next_expiry_check_at = 0
@@ -85,6 +86,7 @@ class Housekeeping(Service):
         self._last_seen_cluster_time_ms, self._cluster_time_seen_at = self._replica.machine.cluster_ms, now
         # The state of a diverged node may have numbered its revisions differently.
         self._retention = HistoryRetention(self._replica.config)
+        self._delete_grace = DeleteGrace(self._replica.machine.history)
         self.wake(self._retention.next_check_at)
 
     def state_shrunk(self, before_bytes: int, now: int) -> None:
@@ -97,6 +99,8 @@ class Housekeeping(Service):
         self._last_seen_cluster_time_ms, self._cluster_time_seen_at = role.time_base_ms, role.time_at_ms
         self._expiry_proposal_deadline = self._next_expiry_check_at = 0
         self._compaction_pacer = ProposalPacer()
+        if not self._is_leader:
+            self._delete_grace = DeleteGrace(self._replica.machine.history)
         self.subscribe_to_applied_entries(self._is_leader)
         self.wake()
 
@@ -144,6 +148,8 @@ class Housekeeping(Service):
     def _maybe_compact(self, now: int) -> None:
         pacer = self._compaction_pacer
         pacer.update(now, self._replica.apply_ms)
+        history = self._replica.machine.history
+        self._delete_grace.observe(history, now + self._replica.apply_ms)
         if self._memory_release_at != NEVER:
             return
         if now >= pacer.ready_at and self.client_compactions:
@@ -151,9 +157,11 @@ class Housekeeping(Service):
                 return
             pacer.record_proposal(now)
         elif now >= pacer.ready_at:
-            revision = self._retention.next_compaction_revision(self._replica.machine.history, now)
+            revision = self._retention.next_compaction_revision(history, now)
             revision = revision or self._find_revision_that_frees_memory(now)
+            revision = self._delete_grace.limit_compaction(history, revision)
             if revision is None:
+                self.wake(self._delete_grace.ends_at)
                 if now < self._retention.grace_ends_at:
                     self.wake(self._retention.grace_ends_at)
                 return

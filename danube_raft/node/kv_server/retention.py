@@ -8,7 +8,8 @@ promise history: `history_retention_ms` and `history_retention_revisions`. A ret
 - Other revisions are compacted at a periodic check. As with etcd's compactor, a listing or a watch that is between two
   checks is therefore not overtaken, however small the retention.
 - Watches need seconds to deliver a large revision, which alone may exceed a limit. The limits therefore wait for
-  `LARGE_REVISION_GRACE_MS` before they compact it. Deletes do not count, because compacting them frees the space.
+  `LARGE_REVISION_GRACE_MS` before they compact it. A large delete has a shorter grace, because compacting it
+  frees the space, but that grace applies to a full store too (`DeleteGrace`).
 - The oldest retained revision keeps its events, because etcd's clients can read and watch it.
 
 Age is measured without a wall clock and without comparing two nodes' clocks. At each check, every node samples its own
@@ -37,6 +38,8 @@ CATCH_UP_POLL_MS = 1_000
 LARGE_REVISION_BYTES = 8 << 20
 """A revision is large if its puts add this much to the history."""
 LARGE_REVISION_GRACE_MS = 15_000
+DELETED_BYTES_PER_GRACE_MS = 32 << 10
+"""About 45 small keys per millisecond."""
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -67,6 +70,40 @@ def _has_large_revision(history: History, last_revision: int) -> bool:
     return total_state_bytes(puts) >= LARGE_REVISION_BYTES and any(
         total_state_bytes(list(events)) >= LARGE_REVISION_BYTES for _, events in groupby(puts, itemgetter(MOD_REVISION))
     )
+
+
+class DeleteGrace:
+    """Keeps a large delete from every automatic compaction, until the watches of all nodes have had time to send it.
+
+    The grace grows with the size of the delete, up to `LARGE_REVISION_GRACE_MS`. It does not depend on the watches,
+    because the leader knows only its own.
+    """
+
+    def __init__(self, history: History) -> None:
+        self._revision, self._reclaimable_bytes = history.revision, history.reclaimable_bytes
+        self._graces: deque[RevisionSample] = deque()
+        """When each grace ends, and the last revision that may be compacted until then."""
+
+    @property
+    def ends_at(self) -> int:
+        """When the oldest grace ends."""
+        return self._graces[0].at if self._graces else NEVER
+
+    def observe(self, history: History, now: int) -> None:
+        """Start a grace if much has been deleted or overwritten since the last call."""
+        while now >= self.ends_at:
+            self._graces.popleft()
+        deleted_bytes = history.reclaimable_bytes - self._reclaimable_bytes
+        if deleted_bytes >= LARGE_REVISION_BYTES:
+            grace_ms = min(1 + deleted_bytes // DELETED_BYTES_PER_GRACE_MS, LARGE_REVISION_GRACE_MS)
+            self._graces.append(RevisionSample(now + grace_ms, self._revision))
+        self._revision, self._reclaimable_bytes = history.revision, history.reclaimable_bytes
+
+    def limit_compaction(self, history: History, revision: int | None) -> int | None:
+        """Return how far to compact now, if a compaction to `revision` is due."""
+        if revision is None or not self._graces:
+            return revision
+        return history.next_compaction_step(min(revision, self._graces[0].revision))
 
 
 class HistoryRetention:

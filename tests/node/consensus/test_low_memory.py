@@ -10,6 +10,7 @@ from stepped_cluster import ClusterNode, SteppedCluster
 from danube_raft.config import MIB, Config
 from danube_raft.errors import LeaseExists, NoSpace, Overloaded
 from danube_raft.node.consensus.memory_capacity import REPORT_LIFETIME_MS
+from danube_raft.node.kv_server import retention
 from danube_raft.node.readiness import fault_reasons
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire import peer
@@ -17,6 +18,8 @@ from danube_raft.wire.client import REPLY_STATUS
 from danube_raft.wire.lease_operations import LeaseGrantOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID
 from danube_raft.wire.records import VALUE
+from danube_raft.wire.transactions import DeleteRangeStep
+from danube_raft.wire.watch_operations import WatchOp
 
 CAPACITY_BYTES = 2 * MIB
 SMALL_LIMIT = MemoryLimit(16 * CAPACITY_BYTES, "cgroup")
@@ -38,9 +41,9 @@ class LimitedNode(ClusterNode):
         return self.kv.report(self.now)
 
 
-def start_cluster():
+def start_cluster(**settings):
     """Return a cluster, its leader, a follower with little memory, and the other follower."""
-    cluster = SteppedCluster([LimitedNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([LimitedNode(node_id, Config(**settings), 1_000) for node_id in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     small_node, other_node = (node for node in cluster.running_nodes() if node is not leader)
     small_node.limit = SMALL_LIMIT
@@ -131,6 +134,25 @@ def test_refill_after_many_deletes_is_not_rejected():
     for number in range(22):
         assert put(cluster, leader, f"/new/{number}") == 0
         cluster.advance(500)
+
+
+@pytest.mark.parametrize("history_max_events", [2, 100_000])
+def test_slow_watch_of_a_follower_receives_the_delete_of_a_full_store(monkeypatch, history_max_events):
+    """Without a grace, the limit on events compacts the delete at once, and the lack of memory within a second."""
+    monkeypatch.setattr(retention, "LARGE_REVISION_BYTES", MIB)
+    monkeypatch.setattr(retention, "DELETED_BYTES_PER_GRACE_MS", 1)
+    monkeypatch.setattr(retention, "LARGE_REVISION_GRACE_MS", 3_000)
+    cluster, leader, small_node, _ = start_cluster(history_max_events=history_max_events)
+    fill(cluster, leader)
+    watch_id = small_node.send("watch", *WatchOp(prefixes=("/fill/",), credit_bytes=1, prev=True).to_wire())
+    cluster.advance(100)
+    assert cluster.call(leader, "txn", (), (DeleteRangeStep(start="/f", end="/g").to_step(),))[0] == 0
+    cluster.advance(2_500)
+    small_node.send("watch_credit", watch_id, 2 * CAPACITY_BYTES)
+    cluster.advance(100)
+    assert len(list(small_node.events(watch_id))) == 32
+    cluster.advance(1_000)
+    assert put(cluster, leader, "/new") == 0
 
 
 def test_history_is_retained_if_compaction_would_not_make_room():
