@@ -108,7 +108,7 @@ class GrpcCall:
             self._read()
         return bool(self._data)
 
-    def receive(self):
+    def receive(self, decode=decode_response):
         """The next response or the failure; None: the call has succeeded."""
         while len(self._data) < (end := 5 + int.from_bytes(self._data[1:5])):
             assert self._headers.get(b":status", b"200") == b"200", "the response is not gRPC"
@@ -119,7 +119,7 @@ class GrpcCall:
             self._read()
         data = gzip.decompress(self._data[5:end]) if self._data[0] else bytes(self._data[5:end])
         del self._data[:end]
-        return decode_response(self._method, data)
+        return decode(self._method, data)
 
 
 class JsonCall:

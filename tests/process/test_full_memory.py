@@ -1,23 +1,37 @@
 """A real node survives every step with a store that fills its memory limit.
 
-The limit applies to each process. The sum over all processes, which a cgroup would limit, is measured.
+`RLIMIT_DATA` applies to each process. The sum over all processes, which a cgroup would limit, is measured.
 """
 
+import os
+from contextlib import ExitStack
+
 import pytest
-from full_node import FullNode
+from full_node import NO_MEMORY, OVERTAKEN, FullNode
+from release import load_release
 from seeds import series
+from skip_policy import NO_CGROUPS
 from store_shapes import NAMED_SHAPES, StoreShape
 
-from tests.bench.node_memory import PeakMemory
+from danube_raft.config import MIB
+from tests.bench.node_memory import CgroupUnavailable, PeakMemory, count_oom_kills, memory_cgroup
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
 
 LIMIT_MIB = 1_024
+CGROUP_LIMIT_MIB = 512
+NOT_WATCHED = "no"
 
 
-def check_steps(directory, shape):
+def delete_unwatched(node):
+    node.delete_all()
+    return NOT_WATCHED
+
+
+def check_steps(node, shape, delete, accepted_cancels=()):
+    """A node that starts with an earlier release is upgraded when it loads."""
     peaks_mib = {}
-    with FullNode(directory / "data", LIMIT_MIB) as node:
+    with node:
 
         def measure(name, step, *arguments):
             with PeakMemory(node) as memory:
@@ -29,22 +43,43 @@ def check_steps(directory, shape):
         measure("fill", node.fill, shape)
         key_count = node.status()["keys"]
         measure("save", node.take_snapshot)
+        node.release = {}
         measure("load", node.crash_and_restart)
         assert node.status()["keys"] == key_count
-        event_count = measure("delete", node.delete_all_under_watch)
-        assert event_count in (key_count, None)
+        event_count = measure("delete", delete, node)
+        assert event_count in (key_count, *accepted_cancels)
         measure("restart", node.crash_and_restart)
         measure("compact", node.await_room)
         assert node.status()["keys"] == 1
-    print(f"\n{shape}: {key_count} keys, {event_count} events; peaks in MiB of {LIMIT_MIB}: {peaks_mib}")
-    assert max(peaks_mib.values()) < LIMIT_MIB
+    print(f"\n{shape}: {key_count} keys, watched: {event_count}; peaks in MiB of {node.limit_mib}: {peaks_mib}")
+    assert max(peaks_mib.values()) < node.limit_mib
 
 
 @pytest.mark.parametrize("name", NAMED_SHAPES)
 def test_full_node_survives_every_step(tmp_path, name):
-    check_steps(tmp_path, NAMED_SHAPES[name])
+    check_steps(FullNode(tmp_path / "data", LIMIT_MIB), NAMED_SHAPES[name], FullNode.delete_all_under_grpc_watch)
 
 
 @pytest.mark.parametrize("seed", series(1, long=3))
 def test_full_node_survives_every_step_with_a_generated_store(tmp_path, seed):
-    check_steps(tmp_path, StoreShape.generate(seed))
+    node = FullNode(tmp_path / "data", LIMIT_MIB)
+    check_steps(node, StoreShape.generate(seed), FullNode.delete_all_under_json_watch, (NO_MEMORY, OVERTAKEN))
+
+
+@pytest.mark.parametrize("name", NAMED_SHAPES)
+def test_store_that_0_5_0_has_filled_opens_and_can_be_emptied(tmp_path, name):
+    """That release admitted half as many keys again, because it reserved nothing for a delete."""
+    node = FullNode(tmp_path / "data", LIMIT_MIB)
+    node.release = load_release("0.5.0").variables
+    check_steps(node, NAMED_SHAPES[name], delete_unwatched, (NOT_WATCHED,))
+
+
+def test_full_node_survives_every_step_in_a_cgroup(tmp_path):
+    with ExitStack() as stack:
+        try:
+            cgroup = stack.enter_context(memory_cgroup(f"danube-raft-test-{os.getpid()}", CGROUP_LIMIT_MIB * MIB))
+        except CgroupUnavailable:
+            pytest.skip(NO_CGROUPS)
+        node = FullNode(tmp_path / "data", CGROUP_LIMIT_MIB, cgroup)
+        check_steps(node, NAMED_SHAPES["small values"], FullNode.delete_all_under_grpc_watch, (NO_MEMORY,))
+        assert not count_oom_kills(cgroup)

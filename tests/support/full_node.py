@@ -1,4 +1,4 @@
-"""A real node under `RLIMIT_DATA`, and the steps that it must survive once its store fills the memory."""
+"""A real node under a memory limit, and the steps that it must survive once its store fills the memory."""
 
 import json
 import urllib.request
@@ -14,21 +14,30 @@ from danube_raft.client.core.link import open_context, open_dealer
 from danube_raft.config import MIB
 from danube_raft.errors import LeaseNotFound, NoSpace, Overloaded
 from danube_raft.wire import client as wire
+from tests.etcd.calls import start_call
 
 STEP_TIMEOUT_S = 600
 BODY_BYTES = 100_000
 WHOLE_RANGE = {"key": b64encode(FIRST_KEY.encode()).decode(), "range_end": b64encode(END_KEY.encode()).decode()}
+NO_MEMORY, OVERTAKEN = "no memory for the response", "overtaken by a compaction"
+
+
+def _describe_cancel(text):
+    return NO_MEMORY if "lacks the memory" in text else OVERTAKEN
 
 
 class FullNode(RealNode):
-    """Each of its processes may allocate `limit_mib`."""
+    """Each of its processes may allocate `limit_mib`, or all run in `cgroup`, which has that limit."""
 
-    def __init__(self, data_dir, limit_mib, **settings):
-        self.limit_mib = limit_mib
+    def __init__(self, data_dir, limit_mib, cgroup=None, **settings):
+        self.limit_mib, self._cgroup = limit_mib, cgroup
         self.etcd_address = f"127.0.0.1:{free_ports(1)[0]}"
         super().__init__(data_dir, etcd_listen=self.etcd_address, **settings)
 
     def command(self, *arguments):
+        if self._cgroup:
+            enter_cgroup = 'echo $$ > "$0/cgroup.procs" && exec "$@"'
+            return ["sh", "-c", enter_cgroup, str(self._cgroup), *super().command(*arguments)]
         return ["prlimit", f"--data={self.limit_mib * MIB}", *super().command(*arguments)]
 
     def await_ready(self, wait_s=STEP_TIMEOUT_S):
@@ -85,13 +94,23 @@ class FullNode(RealNode):
         with self._call_etcd("kv/deleterange", **WHOLE_RANGE) as response:
             return json.load(response)
 
-    def delete_all_under_watch(self):
-        """Return the number of events that a watch with `prev_kv` receives, or None if it is canceled as compacted."""
+    def delete_all_under_grpc_watch(self):
+        """Return the number of events that a watch with `prev_kv` receives, or why it is canceled."""
+        with start_call(
+            self.etcd_address, "Watch/Watch", {"create_request": {**WHOLE_RANGE, "prev_kv": True}}
+        ) as watch:
+            assert watch.receive()["created"]
+            self.delete_all()
+            response = watch.receive(lambda method, data: method.response.FromString(data))
+        return _describe_cancel(response.cancel_reason) if response.compact_revision else len(response.events)
+
+    def delete_all_under_json_watch(self):
+        """Like `delete_all_under_grpc_watch`. The gateway needs far more memory for the response."""
         with self._call_etcd("watch", create_request={**WHOLE_RANGE, "prev_kv": True}) as watch:
             assert json.loads(watch.readline())["result"]["created"]
             self.delete_all()
             response = watch.readline()
-        return None if b"compact_revision" in response else response.count(b'"prev_kv"')
+        return _describe_cancel(response.decode()) if b"compact_revision" in response else response.count(b'"prev_kv"')
 
     def await_room(self):
         until(lambda: not self.status()["low_memory"], "room after the delete", STEP_TIMEOUT_S)

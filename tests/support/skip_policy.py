@@ -8,12 +8,13 @@ import os
 
 import pytest
 
+NO_CGROUPS = "this user may not create memory cgroups"
 NO_IPV6 = "the host has no IPv6 loopback address"
 NO_MOUNT = "this user may not mount file systems"
 NO_NAMESPACES = "this user may not create namespaces"
 NO_TRACING = "this user may not trace processes"
 PRIVATE_CHECKOUT = "other users cannot read this checkout or its Python"
-ALLOWED = {NO_IPV6, NO_MOUNT, NO_NAMESPACES, NO_TRACING, PRIVATE_CHECKOUT}
+ALLOWED = {NO_CGROUPS, NO_IPV6, NO_MOUNT, NO_NAMESPACES, NO_TRACING, PRIVATE_CHECKOUT}
 
 
 def _enforce(report):
