@@ -66,12 +66,21 @@ def unpack(data: Buffer, max_items: int = -1) -> Any:
 
     `max_items`: limit of the items in one array; -1: as many as `data` has bytes.
     """
-    return _unpack(data, max_array_len=max_items, **REJECT_MAPS_OPTIONS)
+    try:
+        # These are the `REJECT_MAPS_OPTIONS`. Passing them as a dict would take longer than decoding a small message.
+        return msgpack.unpackb(
+            data, use_list=False, max_ext_len=0, max_array_len=max_items, max_map_len=0, object_hook=_reject_map
+        )
+    except _DECODE_ERRORS as error:
+        raise _not_one_object_error(error) from None
 
 
 def unpack_with_maps(data: Buffer) -> Any:
-    """Like `unpack`, for the few messages that contain maps."""
-    return _unpack(data)
+    """Like `unpack`, for messages that may contain maps."""
+    try:
+        return msgpack.unpackb(data, use_list=False, max_ext_len=0)
+    except _DECODE_ERRORS as error:
+        raise _not_one_object_error(error) from None
 
 
 def unpack_verified(data: bytes) -> Any:
@@ -79,11 +88,8 @@ def unpack_verified(data: bytes) -> Any:
     return msgpack.unpackb(data, use_list=False)
 
 
-def _unpack(data: Buffer, **limits: Any) -> Any:
-    try:
-        return msgpack.unpackb(data, use_list=False, max_ext_len=0, **limits)
-    except _DECODE_ERRORS as error:
-        raise Malformed(f"invalid MessagePack, expected exactly one object: {type(error).__name__}") from None
+def _not_one_object_error(error: Exception) -> Malformed:
+    return Malformed(f"invalid MessagePack, expected exactly one object: {type(error).__name__}")
 
 
 def unpack_stream(data: bytes) -> Iterator[Any]:

@@ -598,11 +598,16 @@ _MESSAGE_BUILDERS: list[Callable[..., Message]] = [_BUILDERS_FOR_NESTED_FIELDS.g
 
 def pack(boot_epoch: int, messages: Sequence[Message], frame_number: int = 0) -> memoryview:
     """Pack messages into one frame."""
-    arrays = [(_TYPE_CODE_BY_CLASS[type(message)], *message) for message in messages]
-    return codec.pack_view((boot_epoch, frame_number, *arrays))
+    items: list[object] = [boot_epoch, frame_number]
+    for message in messages:
+        items.append((_TYPE_CODE_BY_CLASS[type(message)],) + message)  # noqa: PERF401, RUF005 -- faster for few messages
+    return codec.pack_view(items)
 
 
 def unpack(frame: codec.Buffer) -> tuple[int, list[Message], int]:
     """Unpack a frame into the boot epoch of its sender, its messages and its frame number."""
-    boot_epoch, frame_number, *messages = codec.unpack_with_maps(frame)
-    return boot_epoch, [_MESSAGE_BUILDERS[kind](*fields) for kind, *fields in messages], frame_number
+    boot_epoch, frame_number, *arrays = codec.unpack_with_maps(frame)
+    messages = []
+    for array in arrays:
+        messages.append(_MESSAGE_BUILDERS[array[0]](*array[1:]))  # noqa: PERF401 -- faster for few messages
+    return boot_epoch, messages, frame_number

@@ -26,7 +26,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from danube_raft.wire import codec, features
-from danube_raft.wire.codec import Malformed, WireArray, expect
+from danube_raft.wire.codec import Malformed, WireArray, expect, new_tuple
 from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, unpack_configuration
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from danube_raft.wire.term_starts import unpack_term_starts
@@ -473,7 +473,7 @@ class _Schema(NamedTuple):
 
 
 def _is_integer_triple(value: WireArray) -> bool:
-    # Written out for speed, as in `_unpack_entries`: every follower runs this for every entry.
+    # Written out for speed, as in `_unpack_append_entries`: every follower runs this for every entry.
     return (
         len(value) == 3
         and type(value[0]) is type(value[1]) is type(value[2]) is int
@@ -529,7 +529,7 @@ def to_array(header: Header, message: Message) -> WireArray:
     return fields + (None, boot_nonce) if boot_nonce else fields  # noqa: RUF005
 
 
-def unpack(frame: codec.Buffer) -> tuple[Header, Message]:  # noqa: C901 -- a call would slow down every message
+def unpack(frame: codec.Buffer) -> tuple[Header, Message]:
     """Unpack a frame into (header, message). Raises `codec.Malformed` for a frame that no version could have sent."""
     fields = codec.unpack(frame)
     if type(fields) is not tuple or len(fields) < _HEADER_FIELD_COUNT:
@@ -548,22 +548,34 @@ def unpack(frame: codec.Buffer) -> tuple[Header, Message]:  # noqa: C901 -- a ca
     for position, array_validator in array_validators:
         if not array_validator(fields[position]):
             raise Malformed(f"an array in {message_type.__name__} has invalid items")
-    header = tuple.__new__(Header, fields[2:_HEADER_FIELD_COUNT] + (boot_nonce,))  # noqa: RUF005 -- faster than `_make`
+    header = new_tuple(Header, fields[2:_HEADER_FIELD_COUNT] + (boot_nonce,))  # noqa: RUF005 -- faster than `_make`
     if min(header) < 0 or header.term >= TERM_LIMIT:
         raise Malformed("a number in the header is out of range")
-    message = message_type._make(fields[_HEADER_FIELD_COUNT:])
-    if isinstance(message, AppendEntries):
-        prev_index, prev_term, commit_index, time_ms, raw_entries, boot_nonce, offer_index = message
-        entries = _unpack_entries(raw_entries, prev_index, prev_term, header.term)
-        message = AppendEntries(prev_index, prev_term, commit_index, time_ms, entries, boot_nonce, offer_index)
-    elif isinstance(message, NodeInfo | Invite) and message.configuration:
+    if message_type is AppendEntries:
+        return header, _unpack_append_entries(fields[_HEADER_FIELD_COUNT:], header.term)
+    message = new_tuple(message_type, fields[_HEADER_FIELD_COUNT:])
+    if message_type in _MESSAGES_WITH_PACKED_FIELDS:
+        _check_packed_fields(message)
+    return header, message
+
+
+_MESSAGES_WITH_PACKED_FIELDS = frozenset(
+    (NodeInfo, Invite, CompareLog, CompareLogReply, AskLeader, LeaderReply, ReportReply)
+)
+
+
+def _check_packed_fields(message: Message) -> None:
+    if isinstance(message, NodeInfo | Invite) and message.configuration:
         unpack_configuration(message.configuration)
     elif isinstance(message, CompareLog | CompareLogReply):
         expect(
             unpack_term_starts(message.term_starts)[-1].index <= message.last_index,
             "a term must not start after the end of the log",
         )
-        expect(min(get_integer_fields(fields)) >= 0, f"a number in {message_type.__name__} is negative")
+        expect(
+            all(field >= 0 for field in message if type(field) is int),
+            f"a number in {type(message).__name__} is negative",
+        )
     elif isinstance(message, AskLeader):
         request = codec.unpack(message.question)
         expect(
@@ -578,12 +590,14 @@ def unpack(frame: codec.Buffer) -> tuple[Header, Message]:  # noqa: C901 -- a ca
         )
     elif isinstance(message, ReportReply):
         expect(type(codec.unpack_with_maps(message.report)) is dict, "a report must be a map")
-    return header, message
 
 
-def _unpack_entries(raw_entries: WireArray, last_index: int, last_term: int, term: int) -> tuple[Entry, ...]:
-    """Unpack entries, which must follow `last_index` without gaps. Terms never decrease or exceed the sender's."""
-    expect(last_index >= 0 <= last_term, "prev_index and prev_term of an AppendEntries must not be negative")
+def _unpack_append_entries(message_fields: WireArray, term: int) -> AppendEntries:
+    """The entries must follow `prev_index` without gaps. Their terms never decrease or exceed the sender's."""
+    prev_index, prev_term, commit_index, time_ms, raw_entries, boot_nonce, offer_index = message_fields
+    if prev_index < 0 or prev_term < 0:
+        raise Malformed("prev_index and prev_term of an AppendEntries must not be negative")
+    last_index, last_term = prev_index, prev_term
     entries = []
     for fields in raw_entries:
         if type(fields) is not tuple or len(fields) != 7:
@@ -604,5 +618,7 @@ def _unpack_entries(raw_entries: WireArray, last_index: int, last_term: int, ter
         if kind == KIND_CONFIGURATION:
             unpack_configuration(payload)
         last_index, last_term = index, entry_term
-        entries.append(Entry._make(fields))
-    return tuple(entries)
+        entries.append(new_tuple(Entry, fields))
+    return new_tuple(
+        AppendEntries, (prev_index, prev_term, commit_index, time_ms, tuple(entries), boot_nonce, offer_index)
+    )

@@ -21,6 +21,7 @@ from danube_raft.node.consensus.log_hashes import LogHashes
 from danube_raft.node.handler import LINKS, FromPeer, ToPeer
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, local, peer
+from danube_raft.wire.codec import new_tuple
 from danube_raft.wire.entry import Configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
@@ -109,7 +110,5 @@ class ConsensusState:
 
     def send_with_term(self, receiver: int, term: int, message: peer.Message) -> None:
         identity = self.identity
-        header = peer.Header(
-            identity.cluster_id, identity.node_id, receiver, term, identity.boot_epoch, self.boot_nonce
-        )
-        self.outbox.append((LINKS, ToPeer(header, message)))
+        header_fields = identity.cluster_id, identity.node_id, receiver, term, identity.boot_epoch, self.boot_nonce
+        self.outbox.append((LINKS, new_tuple(ToPeer, (new_tuple(peer.Header, header_fields), message))))

@@ -49,7 +49,7 @@ from danube_raft.node.transport.local_edge import (
 )  # fmt: skip
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.wire import peer
-from danube_raft.wire.codec import Buffer, Malformed, pack_view
+from danube_raft.wire.codec import Buffer, Malformed, new_tuple, pack_view
 from danube_raft.wire.credentials import PEER_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
@@ -106,7 +106,7 @@ class _Dealer:
 
     def try_send(self, message: ToPeer, *, can_chunk: bool = False) -> int:
         """Send a message. Returns its size; 0 if there is no connection, or if its queue is full."""
-        packed = pack_view(peer.to_array(*message))
+        packed = pack_view(peer.to_array(message.header, message.message))
         size_bytes = len(packed)
         try:
             if can_chunk and size_bytes > peer.MAX_CHUNK_BYTES:
@@ -425,7 +425,8 @@ def unpack_peer_message(
     counters[PEER_RECEIVED_BYTES] += len(packed)
     try:
         if envelope is not None and len(envelope) >= min_envelope_frames:
-            return (FromPeer(tuple(envelope), *peer.unpack(packed), public_key),)
+            header, message = peer.unpack(packed)
+            return (new_tuple(FromPeer, (tuple(envelope), header, message, public_key)),)
     except Malformed:
         pass
     counters["peer_frames_refused"] += 1
