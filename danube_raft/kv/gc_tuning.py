@@ -13,8 +13,7 @@ almost nothing, because the code creates very few reference cycles. The node the
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ContextDecorator
 from typing import TypeVar
 
 from danube_raft.wire.byte_key import AnyKey
@@ -22,15 +21,21 @@ from danube_raft.wire.byte_key import AnyKey
 V = TypeVar("V")
 
 
-@contextmanager
-def gc_paused() -> Iterator[None]:
-    """Disable garbage collection in a block that creates almost no cyclic garbage. Also usable as a decorator."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
+class gc_paused(ContextDecorator):  # noqa: N801 -- named like `contextlib.suppress`
+    """Disable garbage collection in a block that creates almost no cyclic garbage. Also usable as a decorator.
+
+    It surrounds the apply of every entry, where a generator with `contextmanager` would cost twice as much.
+    """
+
+    def __init__(self) -> None:
+        self._previous_states: list[bool] = []
+
+    def __enter__(self) -> None:
+        self._previous_states.append(gc.isenabled())
+        gc.disable()
+
+    def __exit__(self, *_: object) -> None:
+        if self._previous_states.pop():
             gc.enable()
 
 

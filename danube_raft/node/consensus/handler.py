@@ -251,7 +251,8 @@ class Consensus(Handler):
             and state.kv_outbox
             and (len(state.kv_outbox) > self._deferrable_message_count or now >= self._kv_outbox_flush_deadline)
         ):
-            self.outbox.extend([(KV, message) for message in state.kv_outbox])
+            for kv_message in state.kv_outbox:
+                self.outbox.append((KV, kv_message))
             state.kv_outbox.clear()
             self._deferrable_message_count, self._kv_outbox_flush_deadline = 0, NEVER
         for receiver, term, message in peer_messages:
@@ -347,7 +348,8 @@ class Consensus(Handler):
                 "a commit index has overtaken its entries"
             )
             self.outbox.append((LOG, write))
-        self.outbox.extend([(LOG, read_request) for read_request in output.log_reads])
+        for log_read in output.log_reads:
+            self.outbox.append((LOG, log_read))
         if output.role is not None:
             state.housekeeping_due_at = now
             self._on_role_change(core, output.role, now)

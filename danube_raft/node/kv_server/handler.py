@@ -242,10 +242,11 @@ class KvServer(Handler):
                 self._on_client_message(message, now)
         replica = self.replica
         wake_time_by_service = replica.timers
-        for service, wake_at in wake_time_by_service.items():
-            if wake_at <= now:
-                wake_time_by_service[service] = NEVER
-                service.tick(now)
+        if min(wake_time_by_service.values()) <= now:
+            for service, wake_at in wake_time_by_service.items():
+                if wake_at <= now:
+                    wake_time_by_service[service] = NEVER
+                    service.tick(now)
         if self._applied_index_reporter.should_report(len(self.outbox) > 0, now):
             replica.send(local.Applied(replica.machine.applied_index, replica.machine.feature_level))
         if replica.slow_log.log_rate_limiter.due_at <= now:

@@ -154,7 +154,8 @@ class Loop:
             ready_edges = self._wait_for_ready_edges(poller, timeout_ms)
             previous_now, now = now, self._clock()
             was_process_paused = now - previous_now > timeout_ms + PAUSE_THRESHOLD_MS
-            self._resume_if_paused(now - poll_started_at - timeout_ms)
+            if was_process_paused:
+                self._resume_if_paused(now - poll_started_at - timeout_ms)
             if self._drain(ready_edges, now) or was_process_paused:
                 # Some messages may have been sent after `now`. A timestamp older than the message itself would make a
                 # TTL expire too early.
@@ -181,16 +182,17 @@ class Loop:
         muted_edge = self._handler.muted_edge
         if muted_edge != self._muted_edge:
             self._mute_edge(poller, muted_edge)
-        self._edges_to_recheck.discard(muted_edge)
-        ready_edges = [edge for edge in self._edges_to_recheck if zmq.zmq_poll(self._sockets[edge], 0)]
-        self._edges_to_recheck.clear()
+        ready_edges = []
+        while self._edges_to_recheck:
+            edge = self._edges_to_recheck.pop()
+            if edge != muted_edge and zmq.zmq_poll(self._sockets[edge], 0):
+                ready_edges.append(edge)
         for descriptor, _ in poller.poll(0 if ready_edges else timeout_ms / 1000):
-            edge = self._edge_by_descriptor.get(descriptor)
-            if edge is None:
+            if descriptor in self._stop_fds:
                 self._stopping = True
                 # It stays readable.
                 poller.unregister(descriptor)
-            elif edge not in ready_edges:
+            elif (edge := self._edge_by_descriptor[descriptor]) not in ready_edges:
                 ready_edges.append(edge)
         if muted_edge and zmq.zmq_poll(self._sockets[muted_edge], 0):
             ready_edges.append(muted_edge)
@@ -217,30 +219,34 @@ class Loop:
     def _drain(self, edges: list[str], now: int) -> bool:
         """Receive from each edge, up to `drain_max_messages` frames and `drain_max_ms`; the rest stays queued.
 
-        Each edge has one frame that had arrived by `now`. Returns whether any further frames were received.
+        Each edge has one frame that had arrived by `now`. Returns whether any edge had further frames.
         """
-        received_beyond_first_frame = False
+        had_further_frames = False
         for edge in edges:
-            endpoint = self._endpoints[edge]
             receive = self._receive_from_supervisor if edge == SUPERVISOR else self._handler.receive
-            for frame_count in range(self._drain_max_frames):
-                # Receiving from an empty socket raises an exception, which costs three times as much as this check. So
-                # check after the first frame, in case it was the only one. Under load many frames are pending, and
-                # further checks would be wasted.
-                if frame_count == 1 and not zmq.zmq_poll(self._sockets[edge], 0):
-                    break
-                if frame_count and self._clock() - now > self._drain_max_ms:
-                    self._edges_to_recheck.add(edge)
-                    break
-                messages = endpoint.receive()
-                if messages is None:
-                    break
-                received_beyond_first_frame = received_beyond_first_frame or frame_count > 0
-                for message in messages:
-                    receive(edge, message, now)
-            else:
-                self._edges_to_recheck.add(edge)
-        return received_beyond_first_frame
+            messages = self._endpoints[edge].receive()
+            if messages is None:
+                continue
+            for message in messages:
+                receive(edge, message, now)
+            # Receiving from an empty socket raises an exception, which costs three times as much as this check. Under
+            # load many frames are pending, and a check before each of them would be wasted.
+            if zmq.zmq_poll(self._sockets[edge], 0):
+                had_further_frames = True
+                self._drain_further_frames(edge, receive, now)
+        return had_further_frames
+
+    def _drain_further_frames(self, edge: str, receive: Callable[[str, Any, int], None], now: int) -> None:
+        endpoint = self._endpoints[edge]
+        for _ in range(1, self._drain_max_frames):
+            if self._clock() - now > self._drain_max_ms:
+                break
+            messages = endpoint.receive()
+            if messages is None:
+                return
+            for message in messages:
+                receive(edge, message, now)
+        self._edges_to_recheck.add(edge)
 
     def _receive_from_supervisor(self, edge: str, message: Any, now: int) -> None:
         if isinstance(message, Stop):
