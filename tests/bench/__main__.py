@@ -11,6 +11,7 @@
     scripts/bench memory-limit             a store that fills a memory cgroup survives snapshots, digests and installs
     scripts/bench mirror                   a mirror of 100,000 keys, compared with `get`
     scripts/bench peak-memory              peak memory and stalls of a large store during snapshots, digests and more
+    scripts/bench put-rate [--release R]   one client's puts on this checkout and on a release, in alternating runs
     scripts/bench sick-node                what clients see while a disk, link or CPU is slow; has its own --help
     scripts/bench slow-watcher             a watcher that reads one event per second under heavy write load
     scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
@@ -42,7 +43,7 @@ from tests.bench.big_delete import big_delete
 from tests.bench.broker_failover import broker_failover
 from tests.bench.broker_load import broker_load
 from tests.bench.bulk import bulk
-from tests.bench.cpu_cost import CPU_ROWS, cpu_cost
+from tests.bench.cpu_cost import CPU_ROWS, cpu_cost, put_rate
 from tests.bench.danube_cluster import DanubeCluster
 from tests.bench.etcd_cluster import EtcdCluster
 from tests.bench.exactly_once import exactly_once
@@ -75,6 +76,7 @@ NAMED_SCENARIOS: dict[str, Callable[..., Iterator[Measurement | str]]] = {
     "exactly-once": exactly_once,
     "idle-memory": idle_memory,
     "mirror": mirror,
+    "put-rate": put_rate,
     "slow-watcher": slow_watcher,
     "soak": soak,
     "upgrade": upgrade,
@@ -121,7 +123,7 @@ def _build_parser() -> argparse.ArgumentParser:
         help="fraction of the keys, requests or duration, for a shorter run (default: 1.0)",
     )
     parser.add_argument(
-        "--release", choices=RELEASES, help=f"with upgrade: the release to start from (default: {LATEST_RELEASE})"
+        "--release", choices=RELEASES, help=f"with upgrade or put-rate: the other release (default: {LATEST_RELEASE})"
     )
     return parser
 
@@ -167,8 +169,8 @@ def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespa
     for option in ("record", "clients", "networks"):
         if getattr(options, option) and not options.compare:
             parser.error(f"--{option} works only with --compare")
-    if options.release and "upgrade" not in options.names:
-        parser.error("--release works only with upgrade")
+    if options.release and not {"upgrade", "put-rate"} & set(options.names):
+        parser.error("--release works only with upgrade and put-rate")
     if options.tree and options.compare and not build.python_for_checkout(options.tree.resolve()).exists():
         parser.error(f"--tree {options.tree}: no .venv found; run scripts/bench --help in that checkout to create it")
     if options.tree and STANDALONE_CASES.keys() & options.names:
@@ -256,8 +258,10 @@ def _run_scenarios(names: Collection[str], scale: Scale, selection: Selection, r
     for name in names:
         scenario = (SCENARIOS | NAMED_SCENARIOS)[name]
         print(f"{name}: {scenario.__doc__}", flush=True)
-        if scenario is upgrade and release:
-            scenario = partial(upgrade, version=release)
+        if scenario in (upgrade, put_rate) and release:
+            scenario = partial(scenario, version=release)
+        if name == "put-rate":
+            scenario = partial(scenario, rounds=selection.rounds)
         if name in TABLE_SCENARIOS:
             print(f"  checkout: {selection.tree}", flush=True)
             scenario = partial(scenario, selection=selection)

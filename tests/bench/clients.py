@@ -17,6 +17,7 @@ capacity".
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import threading
 import time
@@ -82,7 +83,7 @@ def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
     parameters = {"store": nodes.name, "endpoints": endpoint_list, "warm_up_s": WARM_UP_S, "seconds": seconds}
     snapshots_before = nodes.count_snapshots()
     with _run_with_time_limit(
-        [*base_command, json.dumps(load._asdict() | parameters)], seconds + OVERTIME_S
+        [*base_command, json.dumps(load._asdict() | parameters)], seconds + OVERTIME_S, nodes.release_variables
     ) as process:
         _read_line(process)
         started_at, cpu_before_s = time.monotonic(), nodes.cpu_s()
@@ -130,8 +131,11 @@ def _measure_capacity(base_command: list[str | Path], endpoints: str, load: Load
 
 
 @contextmanager
-def _run_with_time_limit(arguments: list[str | Path], limit_s: float) -> Iterator[subprocess.Popen[str]]:
-    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+def _run_with_time_limit(
+    arguments: list[str | Path], limit_s: float, variables: dict[str, str]
+) -> Iterator[subprocess.Popen[str]]:
+    pipe = subprocess.PIPE
+    with subprocess.Popen(arguments, stdin=pipe, stdout=pipe, text=True, env=os.environ | variables) as process:
         kill_timer = threading.Timer(limit_s, process.kill)
         kill_timer.start()
         try:

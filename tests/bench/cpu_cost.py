@@ -1,7 +1,10 @@
-"""`scripts/bench cpu-cost`: the CPU time of one node beside that of one etcd member, through etcd's Go client.
+"""Comparisons of two systems in alternating runs.
 
-Both run all the time, and take turns under load. Ratios are computed within a round, so that a change in the machine's
-speed affects both sides. The CPU time is that of all processes of a server, including its automatic snapshots.
+- `scripts/bench cpu-cost`: the CPU time of one node beside that of one etcd member, through etcd's Go client.
+- `scripts/bench put-rate`: one client's puts on three nodes, beside an earlier release.
+
+Both systems run all the time, and take turns under load. Ratios are computed within a round, so that a change in the
+machine's speed affects both sides. The CPU time is that of all processes of a server, including automatic snapshots.
 """
 
 from __future__ import annotations
@@ -11,12 +14,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from real_node import until
+from release import extract_release
 
 from tests.bench import clients
-from tests.bench.clients import GO, Load
+from tests.bench.clients import GO, PYTHON, Load
 from tests.bench.danube_cluster import DanubeCluster
 from tests.bench.etcd_cluster import EtcdCluster, fetch_status
-from tests.bench.systems import DANUBE, ETCD, Scale, Selection, System
+from tests.bench.systems import DANUBE, ETCD, Figures, Scale, Selection, System
+from tests.bench.upgrade import LATEST_RELEASE
 
 RUN_S = 2.0
 MIN_RUN_S = 0.5
@@ -28,6 +33,7 @@ LOADS = {
     "renewal": ("lease renewal, µs", Load("renew", keys=12_000)),
 }
 CPU_ROWS = ("start", *LOADS)
+PUT_RATE_FIGURES = {"ops_per_s": "puts/s", "nodes_cpu_us_per_op": "nodes' CPU time, µs"}
 
 
 def cpu_cost(directory: Path, scale: Scale, selection: Selection) -> Iterator[str]:
@@ -45,6 +51,23 @@ def cpu_cost(directory: Path, scale: Scale, selection: Selection) -> Iterator[st
             ratios = [our_cost / etcd_cost for our_cost, etcd_cost in zip(costs[ours], costs[etcd], strict=True)]
             title = LOADS[row][0] if row in LOADS else "start of an empty node, ms"
             yield _format_row(title, _summarize(costs[ours], 1), _summarize(costs[etcd], 1), _summarize(ratios, 2))
+
+
+def put_rate(directory: Path, scale: Scale, rounds: int, version: str = LATEST_RELEASE) -> Iterator[str]:
+    """one client's puts on three nodes of this checkout and of a release; median (range) of alternating runs"""
+    ours, released = DanubeCluster(directory / "checkout"), DanubeCluster(directory / "release")
+    released.release_variables = extract_release(version, directory / version).variables
+    with ours, released:
+        yield _format_row("", "checkout", version, "ratio")
+        for client in (GO, PYTHON):
+            runs: dict[System, list[Figures]] = {ours: [], released: []}
+            for round_number in range(rounds):
+                for system in (released, ours) if round_number % 2 else (ours, released):
+                    runs[system].append(clients.run(system, client, Load("put"), max(MIN_RUN_S, RUN_S * scale.share)))
+            for figure, title in PUT_RATE_FIGURES.items():
+                new, old = ([run[figure] for run in runs[system]] for system in (ours, released))
+                ratios = [new_value / old_value for new_value, old_value in zip(new, old, strict=True)]
+                yield _format_row(f"{client}: {title}", _summarize(new, 0), _summarize(old, 0), _summarize(ratios, 2))
 
 
 def _measure_start(system: System) -> float:

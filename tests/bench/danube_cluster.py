@@ -38,7 +38,7 @@ class DanubeCluster(System):
         self._stack.callback(cluster.close)
         addresses = self._advertised_addresses([node.raft_endpoint for node in cluster.nodes])
         for node, address in zip(cluster.nodes, addresses, strict=True):
-            node.advertised = address
+            node.advertised, node.release = address, self.release_variables
             use_checkout(node, self.tree)
         cluster.update_seeds()
         cluster.start()

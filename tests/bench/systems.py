@@ -61,6 +61,8 @@ class System(abc.ABC):
         self.etcd_endpoints: list[str] = []
         self.native_endpoints: list[str] = []
         """The endpoints for the store's own Python and Rust clients."""
+        self.release_variables: dict[str, str] = {}
+        """The environment variables that make the nodes and the Python client run an earlier release."""
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
