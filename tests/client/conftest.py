@@ -7,7 +7,7 @@ from blocking_store import BlockingStore, LoopThread
 from fake_node import FakeNode
 
 from danube_raft import MetadataStore
-from danube_raft.client.core import call, endpoints, hedging, watch_check, watch_connection
+from danube_raft.client.core import call, endpoints, hedging, watch_connection, watch_group
 
 
 @pytest.fixture(autouse=True)
@@ -20,7 +20,7 @@ def short_attempt_timeout(monkeypatch):
 def disabled_hedging(monkeypatch):
     """Send no hedges or watch checks, which would take the steps of a fake node's script on a slow machine."""
     monkeypatch.setattr(hedging, "MAX_BUDGET", 0)
-    monkeypatch.setattr(watch_check, "CHECK_INTERVAL_MS", 600_000)
+    monkeypatch.setattr(watch_group, "CHECK_INTERVAL_MS", 600_000)
 
 
 @pytest.fixture

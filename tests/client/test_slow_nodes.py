@@ -1,12 +1,15 @@
 """Both stores route around a node that keeps its connections open but does not respond."""
 
+import asyncio
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import zmq
 from fake_node import DROP, HOLD, TIMEOUT_S, put_event
 from real_node import until
 
+from danube_raft import AsyncMetadataStore
 from danube_raft.client.core import watch_protocol
 from danube_raft.wire import client as wire
 
@@ -52,3 +55,31 @@ def test_watch_resumes_at_node_that_completes_its_check(node, other_node, open_s
         other_node.until(lambda: other_node.streams)
         other_node.send_frame(wire.FRAME_EVENTS, [put_event("/a", b"1", 2)], 2, False)
         assert [event.revision for event in events.result(TIMEOUT_S)] == [2]
+
+
+def test_sleeping_watches_follow_the_watch_that_has_checked(node, other_node, open_store, monkeypatch):
+    monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", TIMEOUT_MS)
+    node.script += [DROP] * 100
+    with ThreadPoolExecutor(8) as pool, open_store([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
+        for watch in [store.watch("/a", from_revision=2) for _ in range(8)]:
+            pool.submit(watch.changes)
+        other_node.until(lambda: len(other_node.requests_for("watch")) == 8)
+        assert len({request[wire.REQUEST_ID] for request in node.requests_for("range")}) < 8
+
+
+async def test_watch_collected_during_close_does_not_block_it(node):
+    store = AsyncMetadataStore(node.endpoint)
+    watch = store.watch("/a", from_revision=2)
+    while not watch.connected:
+        await watch.changes(10)
+    # The garbage collector clears weak references before it runs finalizers.
+    store._pool.unregister(watch)
+    connection, closing = watch._connection, asyncio.create_task(store.aclose())
+
+    def release_after_termination():
+        with pytest.raises(zmq.ContextTerminated):
+            until(lambda: connection._link.is_connected and None, "the termination")
+        connection.release()
+
+    await asyncio.to_thread(release_after_termination)
+    await asyncio.wait_for(closing, TIMEOUT_S)

@@ -92,7 +92,7 @@ def test_leadership_wait_with_zero_timeout_reports_change(node, open_store):
 class LeaderlessLink:
     """A connection to a node that has no leader."""
 
-    is_connected, is_lost = True, False
+    endpoint, is_connected, is_lost = "a:1", True, False
 
     def __init__(self, protocol):
         self._protocol = protocol
@@ -119,7 +119,7 @@ def test_rejected_watch_does_not_busy_loop(monkeypatch):
 class SlowLink:
     """A connection to a distant node."""
 
-    is_connected = is_lost = False
+    endpoint, is_connected, is_lost = "a:1", False, False
 
     def __init__(self):
         self.sent = []

@@ -93,6 +93,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._schedule_handle(self.schedule.now, handle)
         return handle
 
+    call_soon_threadsafe = call_soon
+
     def call_at(self, when, callback, *args, context=None):
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         self._schedule_handle(max(math.ceil(when * SECOND), self.schedule.now), handle)

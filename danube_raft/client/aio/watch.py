@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
+from functools import partial
 from typing import Any, Self, TypeVar
-from weakref import finalize
+from weakref import ReferenceType, finalize, ref
 
 from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.aio.pool import AsyncPool
@@ -139,6 +141,7 @@ class AsyncWatch:
         if self._connection is None and not self._closed:
             self._pool.check_usable()
             self._connection = await self._open_connection(self._pool.connect, self._from_revision)
+            self._connection.wake = partial(_end_wait, ref(self._runner))
             finalize(self, _release_connection, self._pool.owner, self._connection).atexit = False
             # Another task may have closed the watch concurrently, and is now waiting for the lock.
             self._connection.closed = self._closed
@@ -151,6 +154,12 @@ def _release_connection(owner: ForkGuard, connection: WatchConnection) -> None:
         connection.release()
 
 
+def _end_wait(runner_ref: ReferenceType[_StepRunner]) -> None:
+    """The reference is weak, because the finalizer of a watch refers to its connection, and a runner to its task."""
+    if (runner := runner_ref()) is not None:
+        runner.end_wait()
+
+
 class _StepRunner:
     """Runs steps and waits in the calling task. After `wake`, it never waits again.
 
@@ -159,7 +168,7 @@ class _StepRunner:
     """
 
     def __init__(self) -> None:
-        self._is_interrupted = False
+        self._is_interrupted = self._should_end_wait = False
         self._wakeup_future: asyncio.Future[None] | None = None
 
     def wake(self) -> None:
@@ -167,6 +176,13 @@ class _StepRunner:
         self._is_interrupted = True
         if self._wakeup_future is not None:
             resolve_future(self._wakeup_future)
+
+    def end_wait(self) -> None:
+        """End the current or the next wait. Any thread may call this."""
+        self._should_end_wait = True
+        if (future := self._wakeup_future) is not None:
+            with suppress(RuntimeError):  # the loop is closed
+                future.get_loop().call_soon_threadsafe(resolve_future, future)
 
     async def run(self, steps: Steps[T]) -> T:
         """Run the steps to completion, and return their result or raise their error."""
@@ -203,6 +219,10 @@ class _StepRunner:
             for descriptor in descriptors:
                 loop.add_reader(descriptor, resolve_future, future)
             try:
+                # Read the flag after publishing the future, because another thread may call `end_wait` in between.
+                if self._should_end_wait:
+                    self._should_end_wait = False
+                    return
                 await future
             finally:
                 self._wakeup_future = None

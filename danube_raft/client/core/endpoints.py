@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from danube_raft.client.core.hedging import Hedging
+from danube_raft.client.core.watch_group import WatchGroup
 from danube_raft.errors import InvalidArgument
 from danube_raft.net import is_unix_endpoint
 
@@ -64,10 +65,8 @@ class Endpoints:
         """By endpoint index: the time of the next retry, and the backoff after it."""
         self._next_member_discovery_at = 0.0
         self.hedging = Hedging()
-        self.last_watch_checks: dict[str, tuple[float, int]] = {}
-        """By address: the time and request ID of the last successful check of any watch (`watch_check.py`)."""
-        self.last_watch_wake_at = 0.0
-        """The latest time to which a watch has postponed its check."""
+        self.watch_groups: dict[str, WatchGroup] = {}
+        """By address."""
 
     def is_discovery_due(self, now: float) -> bool:
         """Whether member discovery is due. A new client first waits for a full interval."""
@@ -144,6 +143,8 @@ class Endpoints:
         """
         if is_write:
             self._last_write_latency_ms = latency_ms
+            if self.watch_groups and (watch_group := self.watch_groups.get(self.addresses[index])) is not None:
+                watch_group.postpone_check(now - latency_ms)
         if index != initial_index:
             self.deprioritize(initial_index)
             self.preferred_index = index

@@ -24,6 +24,7 @@ import struct
 import time
 import types
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from functools import partial
 from time import sleep  # the simulator replaces `time` with its own clock
 from typing import Any, NamedTuple, TypeAlias, TypeVar
@@ -331,7 +332,8 @@ class Link:
     def close(self, linger_ms: int = 0) -> None:
         """Close both sockets. ZeroMQ continues to send the last messages for `linger_ms`. Idempotent."""
         if not self.socket.closed:
-            self.socket.disable_monitor()
+            with suppress(zmq.ContextTerminated):  # the termination waits for this call
+                self.socket.disable_monitor()
         self.socket.close(linger=linger_ms)
         self.monitor.close(linger=0)
         self._open_link_registry.discard(self)

@@ -12,6 +12,8 @@ or task, whose steps return no further events.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 
 import zmq
 
@@ -36,6 +38,8 @@ class WatchConnection:
     def __init__(self, connect: Connect, protocol: WatchProtocol, endpoints: Endpoints) -> None:
         self.revision = protocol.next_revision - 1
         self.closed = False
+        self.wake: Callable[[], None] = lambda: None
+        """Set by the owner. Ends the current or next `Wait` early, from any thread."""
         self._open_link = connect
         self._protocol = protocol
         self._endpoints = endpoints
@@ -111,9 +115,12 @@ class WatchConnection:
 
     def release(self) -> None:
         """Cancel the watch at its node and close the sockets. No steps may run any more."""
-        self._check.close_hedge()
+        self._check.abandon()
         if self._link is not None:
-            is_cancel_sent = self._protocol.connected and self._link.send(self._protocol.cancel())
+            is_cancel_sent = False
+            # The client may be closing while another thread garbage-collects the watch.
+            with suppress(zmq.ContextTerminated):
+                is_cancel_sent = self._protocol.connected and self._link.send(self._protocol.cancel())
             self._link.close(CANCEL_LINGER_MS if is_cancel_sent else 0)
             self._link = None
 
@@ -179,7 +186,7 @@ class WatchConnection:
         If the steps are abandoned while connecting, the next steps reuse the link. Otherwise a caller with a short
         timeout could never connect to a distant node.
         """
-        self._check.close_hedge()
+        self._check.abandon()
         if self._link is not None and not self._connect_deadline:
             self._link.close()
             self._link = None
@@ -201,20 +208,24 @@ class WatchConnection:
             self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         elif not link.is_lost:
             self._connect_timeout_ms = min(2 * self._connect_timeout_ms, ATTEMPT_TIMEOUT_MS)
-        self._check.restart(now_ms())
+        self._check.restart(link.endpoint, now_ms())
         if not link.is_connected or not link.send(self._protocol.subscribe(now_ms())):
             diagnose_handshake = link.prepare_diagnosis()
             auth_failure = (yield diagnose_handshake).auth_failure if diagnose_handshake else ""
             self._protocol.on_disconnect(now_ms(), auth_failure)
 
     def _poll_link(self, link: Link, deadline: float | None) -> Steps[None]:
-        yield Wait(_cap_at_deadline(min(self._protocol.next_timer_at(), self._check.wake_at), deadline), link)
+        try:
+            wake_at = min(self._protocol.next_timer_at(), self._check.begin_wait(self.wake, now_ms()))
+            yield Wait(_cap_at_deadline(wake_at, deadline), link)
+        finally:
+            self._check.end_wait()
         is_lost = link.is_lost
         yield from self._drain_link(link)
         now = now_ms()
         if self._protocol.connected and (is_lost or self._protocol.has_timed_out(now) or not self.send_due_requests()):
             self._protocol.on_disconnect(now)
-        if now >= self._check.wake_at and self._protocol.connected and not link.is_ready(zmq.POLLIN):
+        if self._check.is_due(now) and self._protocol.connected and not link.is_ready(zmq.POLLIN):
             faster_link = self._check.advance(link, now)
             if faster_link is not None:
                 self._move(link, faster_link, now)
@@ -228,7 +239,6 @@ class WatchConnection:
                 self._endpoints.deprioritize(index)
             elif address == faster_link.endpoint:
                 self._endpoint_index = index + 1
-        self._check.restart(now)
         if not faster_link.send(self._protocol.subscribe(now)):
             self._protocol.on_disconnect(now)
 
@@ -243,7 +253,7 @@ class WatchConnection:
             try:
                 for reply in unpack_replies(body):
                     if reply[REPLY_REQUEST_ID] == self._check.request_id:
-                        self._check.on_reply(reply, link.endpoint, now_ms())
+                        self._check.on_reply(reply, now_ms())
                     unaccounted_frame_bytes = protocol.receive(reply, unaccounted_frame_bytes, now_ms())
             except codec.Malformed:
                 protocol.on_disconnect(now_ms())

@@ -12,8 +12,10 @@ the next read subscribes again after the last buffered revision.
 from __future__ import annotations
 
 import math
+import os
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from operator import length_hint
 from typing import NamedTuple, Self
 
@@ -172,7 +174,8 @@ class _WatchEventReceiver:
         self._lock = ClaimLock()
         """Held by the thread that uses the connection."""
         self._wake_pipe = WakePipe()
-        """Becomes readable when the watch is closed. The first read opens it."""
+        """Becomes readable when the watch is closed, or another watch wakes it. The first read opens it."""
+        connection.wake = partial(run_shielded, self._wake_pipe.wake)
         self._poller: _CachedPoller | None = None
 
     @property
@@ -275,4 +278,7 @@ class _WatchEventReceiver:
                 poller.register(wait_request.link.monitor, zmq.POLLIN)
                 poller.register(wait_request.link.socket, wait_request.flags)
             cached_poller = self._poller = _CachedPoller(wait_request.link, wait_request.flags, poller)
-        cached_poller.poller.poll(poll_timeout_ms(wait_request.deadline - now_ms()))
+        for source, _ in cached_poller.poller.poll(poll_timeout_ms(wait_request.deadline - now_ms())):
+            # The steps read `closed` before each wait, so the pipe need not stay readable.
+            if isinstance(source, int):
+                os.read(source, 4_096)

@@ -73,20 +73,29 @@ class World:
         self.lag_ms, self.cluster_ids = dict.fromkeys(ADDRESSES, 5), dict.fromkeys(ADDRESSES, CLUSTER_ID)
         self.session, self.endpoints = ClientSession(), Endpoints(ADDRESSES)
         self.subscriptions, self.open_links, self._wait_by_steps = [], set(), {}
+        self._steps_by_watch, self._woken_steps, self.wake_count = {}, set(), 0
 
-    def watch(self, consistency=None):
+    def watch(self, consistency=None, from_revision=2):
         options = WatchOptions(("/",), consistency=consistency)
-        protocol = WatchProtocol(self.session, RAW, options, 2, CLUSTER_ID, self.now, len(ADDRESSES))
+        protocol = WatchProtocol(self.session, RAW, options, from_revision, CLUSTER_ID, self.now, len(ADDRESSES))
         watch = watch_connection.WatchConnection(lambda endpoint: ModelLink(self, endpoint), protocol, self.endpoints)
-        steps = watch.next_event()
+        steps = self._steps_by_watch[watch] = watch.next_event()
+        watch.wake = lambda: self._woken_steps.add(steps)
         self._wait_by_steps[steps] = next(steps)
         return watch
+
+    def stop_reading(self, watch):
+        steps = self._steps_by_watch[watch]
+        del self._wait_by_steps[steps]
+        steps.close()
 
     def run(self, duration_ms):
         for _ in range(duration_ms // TICK_MS):
             self.now += TICK_MS
             for steps, wait in self._wait_by_steps.items():
-                if wait.deadline <= self.now or (wait.link and wait.link.is_ready()):
+                if wait.deadline <= self.now or steps in self._woken_steps or (wait.link and wait.link.is_ready()):
+                    self._woken_steps.discard(steps)
+                    self.wake_count += 1
                     self._wait_by_steps[steps] = next(steps)
 
 
@@ -98,31 +107,66 @@ def world(monkeypatch):
 
 
 @pytest.mark.parametrize("lag_ms", [300, math.inf])
-@pytest.mark.parametrize("onset_ms", [0, 2_000, 2_100, 2_200, 2_300])
-def test_watches_leave_lagging_node_within_a_second(world, onset_ms, lag_ms):
-    watches = [world.watch() for _ in range(10)]
+@pytest.mark.parametrize(("onset_ms", "count"), [(0, 1), (2_000, 10), (2_100, 500), (2_200, 2), (2_400, 10)])
+def test_watches_leave_lagging_node_within_a_second(world, onset_ms, count, lag_ms):
+    watches = [world.watch() for _ in range(count)]
     world.run(onset_ms)
     world.lag_ms[A] = lag_ms
     world.run(900)
-    assert world.subscriptions == [A] * 10 + [B] * 10
+    assert world.subscriptions == [A] * count + [B] * count
     assert all(watch.connected for watch in watches)
-    assert (len(world.open_links), world.endpoints.preferred_index) == (10, 1)
+    assert (len(world.open_links), world.endpoints.preferred_index) == (count, 1)
 
 
-def test_idle_watches_share_their_checks(world):
-    for _ in range(20):
+@pytest.mark.parametrize("count", [1, 200])
+def test_idle_cost_is_independent_of_watch_count(world, count):
+    for _ in range(count):
         world.watch()
-    world.run(10_000)
-    assert world.check_count <= 20 + 25
+    world.run(100)
+    world.wake_count = 0
+    world.run(4_000)
+    assert world.check_count == 8
+    assert world.wake_count <= 4 * world.check_count
+
+
+@pytest.mark.parametrize("reader_index", range(5))
+def test_any_last_reader_takes_over_the_checks(world, reader_index):
+    watches = [world.watch() for _ in range(5)]
+    world.run(1_200)
+    for watch in watches[:reader_index] + watches[reader_index + 1 :]:
+        world.stop_reading(watch)
+    world.lag_ms[A] = math.inf
+    world.run(900)
+    assert world.subscriptions == [A] * 5 + [B]
+
+
+@pytest.mark.parametrize(("index", "latency_ms", "check_count"), [(0, 5, 0), (0, 900, 6), (1, 5, 6)])
+def test_fast_writes_at_the_same_node_replace_checks(world, index, latency_ms, check_count):
+    world.watch()
+    for _ in range(10):
+        world.run(300)
+        world.endpoints.record_success(index, index, True, latency_ms, world.now)
+    assert world.check_count == check_count
+
+
+def test_watch_does_not_follow_to_node_that_has_compacted_its_position(world):
+    world.session.observe(CLUSTER_ID, 9)
+    world.lag_ms[A], world.compaction_revision = math.inf, 5
+    world.watch(from_revision=10)
+    world.watch()
+    world.run(3_000)
+    assert world.subscriptions == [A, A, B]
 
 
 @pytest.mark.parametrize("lag_ms", [300, math.inf])
 def test_watch_stays_if_no_node_is_faster(world, lag_ms):
     world.lag_ms = dict.fromkeys(ADDRESSES, lag_ms)
-    watch = world.watch()
+    watches = [world.watch() for _ in range(20)]
     world.run(10_000)
-    assert world.subscriptions == [A]
-    watch.release()
+    assert world.subscriptions == [A] * 20
+    assert world.check_count <= 3 * 20, "a check, its retry and its hedge, twice a second"
+    for watch in watches:
+        watch.release()
     assert not world.open_links
 
 

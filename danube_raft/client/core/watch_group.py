@@ -1,0 +1,75 @@
+"""What the watches of one client at one node share, so that their checks cost the same for any number of watches.
+
+Each watch has its own connection, and does I/O only while its consumer waits. There is no background task.
+
+- Whichever watch runs when a check is due starts it (`watch_check.py`).
+- At most MAX_TIMEKEEPERS waiting watches set a timer for that moment, and the others sleep. While any watch waits,
+  there is a timekeeper: if the last one stops waiting, it wakes a successor.
+- A watch that finds a faster node wakes all others, which follow it.
+
+Threads share a group without a lock. Each step is one dict operation, and a race costs a wake-up or a second check.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+
+CHECK_INTERVAL_MS = 500
+MAX_TIMEKEEPERS = 2
+"""With two, a watch can return an event to its consumer without waking another watch."""
+
+
+class WatchGroup:
+    """The watches of one client at one node."""
+
+    def __init__(self, now: float) -> None:
+        self.next_check_at = now + CHECK_INTERVAL_MS
+        self.latency_ms = 0.0
+        """How long the last successful check took."""
+        self.hedge_count = 0
+        self.move_count = 0
+        """How often a check has found a faster node."""
+        self.faster_address = ""
+        """The node that the last such check has found."""
+        self._wake_by_waiter: dict[object, Callable[[], None]] = {}
+        self._timekeepers: dict[object, None] = {}
+
+    def postpone_check(self, current_at: float) -> None:
+        """Record that the node has completed a request that shows it was up to date at `current_at`."""
+        self.next_check_at = max(self.next_check_at, current_at + CHECK_INTERVAL_MS)
+
+    def try_start_check(self, now: float) -> bool:
+        """Return whether the caller must start a check."""
+        if now < self.next_check_at:
+            return False
+        self.next_check_at = now + CHECK_INTERVAL_MS
+        # The timekeepers are waking now. This also drops one that an interrupt has kept from calling `end_wait`.
+        self._timekeepers.clear()
+        return True
+
+    def begin_wait(self, waiter: object, wake: Callable[[], None]) -> float:
+        """Register a waiting watch, and return when it must wake. Any thread may call `wake` to end its wait."""
+        self._wake_by_waiter[waiter] = wake
+        if len(self._timekeepers) >= MAX_TIMEKEEPERS:
+            return math.inf
+        self._timekeepers[waiter] = None
+        return self.next_check_at
+
+    def end_wait(self, waiter: object) -> None:
+        """Unregister a watch, whose consumer may not wait again for a long time."""
+        self._wake_by_waiter.pop(waiter, None)
+        self._timekeepers.pop(waiter, None)
+        if not self._timekeepers and self._wake_by_waiter:
+            with suppress(KeyError):  # another thread has taken the last waiter
+                _, wake = self._wake_by_waiter.popitem()
+                wake()
+
+    def announce_move(self, faster_address: str) -> None:
+        """Make all watches of the group try another node."""
+        self.faster_address = faster_address
+        self.move_count += 1
+        for waiter in self._wake_by_waiter.copy():
+            if (wake := self._wake_by_waiter.pop(waiter, None)) is not None:
+                wake()
