@@ -107,7 +107,8 @@ class Housekeeping(Service):
     def entry_applied(self, entry: Entry, now: int) -> None:
         """Correct the cluster time estimate with the entry's timestamp, and schedule a check for due work."""
         self._last_seen_cluster_time_ms, self._cluster_time_seen_at = entry.stamp_ms, now
-        self.wake(now + HOUSEKEEPING_DELAY_MS)
+        # Only this iteration knows how long a large delete took.
+        self.wake(now if self._delete_grace.is_due(self._replica.machine.history) else now + HOUSEKEEPING_DELAY_MS)
 
     def tick(self, now: int) -> None:
         if now >= self._memory_release_at:
@@ -149,7 +150,7 @@ class Housekeeping(Service):
         pacer = self._compaction_pacer
         pacer.update(now, self._replica.apply_ms)
         history = self._replica.machine.history
-        self._delete_grace.observe(history, now + self._replica.apply_ms)
+        self._delete_grace.observe(history, now, self._replica.apply_ms)
         if self._memory_release_at != NEVER:
             return
         if now >= pacer.ready_at and self.client_compactions:

@@ -8,8 +8,8 @@ promise history: `history_retention_ms` and `history_retention_revisions`. A ret
 - Other revisions are compacted at a periodic check. As with etcd's compactor, a listing or a watch that is between two
   checks is therefore not overtaken, however small the retention.
 - Watches need seconds to deliver a large revision, which alone may exceed a limit. The limits therefore wait for
-  `LARGE_REVISION_GRACE_MS` before they compact it. A large delete has a shorter grace, because compacting it
-  frees the space, but that grace applies to a full store too (`DeleteGrace`).
+  `LARGE_REVISION_GRACE_MS` before they compact it. A large delete has a grace of its own, which applies to a
+  full store too (`DeleteGrace`).
 - The oldest retained revision keeps its events, because etcd's clients can read and watch it.
 
 Age is measured without a wall clock and without comparing two nodes' clocks. At each check, every node samples its own
@@ -40,6 +40,9 @@ LARGE_REVISION_BYTES = 8 << 20
 LARGE_REVISION_GRACE_MS = 15_000
 DELETED_BYTES_PER_GRACE_MS = 32 << 10
 """About 45 small keys per millisecond."""
+GRACE_PER_APPLY_MS = 8
+"""A watch of the etcd port needs about five times as long for a delete as the node needs to apply it."""
+MAX_DELETE_GRACE_MS = 60_000
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -75,8 +78,8 @@ def _has_large_revision(history: History, last_revision: int) -> bool:
 class DeleteGrace:
     """Keeps a large delete from every automatic compaction, until the watches of all nodes have had time to send it.
 
-    The grace grows with the size of the delete, up to `LARGE_REVISION_GRACE_MS`. It does not depend on the watches,
-    because the leader knows only its own.
+    The grace grows with the size of the delete, up to `LARGE_REVISION_GRACE_MS`, and on a slow host with the time that
+    it took to apply. It does not depend on the watches, because the leader knows only its own.
     """
 
     def __init__(self, history: History) -> None:
@@ -89,14 +92,19 @@ class DeleteGrace:
         """When the oldest grace ends."""
         return self._graces[0].at if self._graces else NEVER
 
-    def observe(self, history: History, now: int) -> None:
-        """Start a grace if much has been deleted or overwritten since the last call."""
+    def is_due(self, history: History) -> bool:
+        """Whether much has been deleted or overwritten since the last call of `observe`."""
+        return history.reclaimable_bytes - self._reclaimable_bytes >= LARGE_REVISION_BYTES
+
+    def observe(self, history: History, now: int, apply_ms: int) -> None:
+        """Start a grace if it is due. The iteration that started at `now` has applied entries for `apply_ms`."""
         while now >= self.ends_at:
             self._graces.popleft()
-        deleted_bytes = history.reclaimable_bytes - self._reclaimable_bytes
-        if deleted_bytes >= LARGE_REVISION_BYTES:
+        if self.is_due(history):
+            deleted_bytes = history.reclaimable_bytes - self._reclaimable_bytes
             grace_ms = min(1 + deleted_bytes // DELETED_BYTES_PER_GRACE_MS, LARGE_REVISION_GRACE_MS)
-            self._graces.append(RevisionSample(now + grace_ms, self._revision))
+            grace_ms = min(max(grace_ms, GRACE_PER_APPLY_MS * apply_ms), MAX_DELETE_GRACE_MS)
+            self._graces.append(RevisionSample(now + apply_ms + grace_ms, self._revision))
         self._revision, self._reclaimable_bytes = history.revision, history.reclaimable_bytes
 
     def limit_compaction(self, history: History, revision: int | None) -> int | None:

@@ -175,6 +175,23 @@ def test_large_revisions_outlast_the_limits_for_a_bounded_time(monkeypatch):
     assert not node.machine.history.events
 
 
+@pytest.mark.parametrize(
+    ("deleted_mib", "apply_ms", "grace_ms"),
+    [(7, 900, 0), (32, 10, 1_025), (900, 10, 15_000), (32, 900, 7_200), (32, 9_000, 60_000)],
+)
+def test_grace_of_a_delete_grows_with_its_size_and_duration(deleted_mib, apply_ms, grace_ms):
+    versions = history.History()
+    versions.put(None, ("/a", b"", 2, 2, 1, 0, 0))
+    grace = retention.DeleteGrace(versions)
+    versions.delete(["/a"], 3)
+    versions.reclaimable_bytes = deleted_mib << 20
+    grace.observe(versions, 0, apply_ms)
+    grace.observe(versions, apply_ms + grace_ms - 1, 0)
+    assert grace.limit_compaction(versions, 3) == (2 if grace_ms else 3)
+    grace.observe(versions, apply_ms + grace_ms, 0)
+    assert grace.limit_compaction(versions, 3) == 3
+
+
 def test_check_interval_bounds_delay_and_sample_count():
     intervals = [check_interval_ms(Config(history_retention_ms=age_ms)) for age_ms in (0, 60_000, DAY_MS, 365 * DAY_MS)]
     assert intervals == [300_000, 6_000, 300_000, 365 * DAY_MS // MAX_SAMPLES]
