@@ -61,6 +61,7 @@ class Cluster:
         self.nodes = range(len(programs))
         self.network = Network(len(programs), loop, stack)
         self.disks = [Disk(loop, stack) for _ in self.nodes]
+        self.pause_count = 0
         self._programs = programs
         self._log_dir = log_dir
         self._data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -92,6 +93,12 @@ class Cluster:
         """The processes of a node."""
         parent = self._running[node]
         return [parent, *parent.children(recursive=True)] if parent.poll() is None else []
+
+    @property
+    def has_met_fault(self) -> bool:
+        """Whether a fault has affected any fsync, packet or process."""
+        delayed_call_count = sum(disk.delayed_call_count for disk in self.disks)
+        return delayed_call_count + self.network.impaired_packet_count + self.pause_count > 0
 
     def await_leader(self) -> int:
         """Wait until all nodes agree on a leader, and return it."""

@@ -56,6 +56,7 @@ class Disk:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, stack: ExitStack) -> None:
         self.latency_s = 0.0
+        self.delayed_call_count = 0
         self._stalled_until = 0.0
         self._loop = loop
         self._stack = stack
@@ -82,7 +83,9 @@ class Disk:
         elif events & select.POLLIN:
             with suppress(FileNotFoundError):  # The caller was killed or interrupted.
                 (call_id,) = NOTIFICATION.unpack(fcntl.ioctl(listener, IOCTL_NOTIF_RECV, NOTIFICATION.pack(0)))
-                due_at = max(self._stalled_until, time.monotonic() + self.latency_s)
+                now = time.monotonic()
+                due_at = max(self._stalled_until, now + self.latency_s)
+                self.delayed_call_count += due_at > now
                 self._loop.call_at(due_at, _complete_call, listener, call_id)
 
 

@@ -89,6 +89,7 @@ def pause_repeatedly(at: Injection) -> None:
     processes, pause_s = at.cluster.list_processes(at.sick_node), PAUSE_PERIOD_S * at.magnitude / 100
     while at.remaining_s:
         send_signal(processes, signal.SIGSTOP)
+        at.cluster.pause_count += len(processes)
         at.wait(pause_s)
         send_signal(processes, signal.SIGCONT)
         at.wait(PAUSE_PERIOD_S - pause_s)

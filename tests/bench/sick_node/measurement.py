@@ -19,13 +19,15 @@ from tests.bench.results import Run
 from tests.bench.sick_node.capture import join_streams, read_packets, start_capture
 from tests.bench.sick_node.client_log import check_log, parse_log
 from tests.bench.sick_node.cluster import Cluster, NodeProgram, build_environment, create_cluster
-from tests.bench.sick_node.faults import Injection
+from tests.bench.sick_node.faults import Injection, do_nothing
 from tests.bench.sick_node.figures import compute_figures, compute_timeline
 from tests.bench.sick_node.network import CLIENT_HOST, host_address
 from tests.bench.sick_node.scenarios import Scenario, Target
 
 LOAD_WAIT_S = 60
 """How long a load program may take to start or to exit."""
+RENEWAL_PERIOD_S = 2.0
+"""The longest time between two renewals of a lease of 5 s, which is the Go client's."""
 
 
 class LoadProgram(NamedTuple):
@@ -65,7 +67,7 @@ def measure(setup: Setup, scenario: Scenario, log_dir: Path) -> list[Run]:
             kind.inject(injection)  # A control is a steady state, so the clients never see anything else.
         with _run_loads(cluster, setup, [sick_node, *injection.peers], kind.worker_count, log_dir):
             # The random part shifts the fault against lease renewals and other timers.
-            threading.Event().wait(setup.warm_up_s + random.random())
+            threading.Event().wait(setup.warm_up_s + random.uniform(0, RENEWAL_PERIOD_S))
             assert kind.target is Target.CONTROL or cluster.await_leader() == leader, "the leader changed too early"
             start = time.time()
             end = start + setup.duration_s * kind.duration_factor
@@ -75,6 +77,8 @@ def measure(setup: Setup, scenario: Scenario, log_dir: Path) -> list[Run]:
                 kind.inject(injection)
             injection.wait(math.inf)
             _repair(cluster)
+        # Otherwise a store that avoids the intercepted calls, for example, would pass as unaffected.
+        assert cluster.has_met_fault or kind.inject is do_nothing, "the fault did not act"
         shared_figures = {"new_terms": cluster.fetch_term() - first_term, "load_average": os.getloadavg()[0]}
         traffic = join_streams(read_packets(capture))
     runs = []

@@ -57,6 +57,7 @@ class Network:
     """Until `stack` closes, the creating thread is on the router, from where no fault affects its connections."""
 
     def __init__(self, node_count: int, loop: asyncio.AbstractEventLoop, stack: ExitStack) -> None:
+        self.impaired_packet_count = 0
         self._loop = loop
         self._stack = stack
         self._impairments: dict[bytes, tuple[float, float]] = {}
@@ -127,5 +128,6 @@ class Network:
             while packet := os.read(self._detour, MAX_PACKET_BYTES):
                 # Any other packet is the kernel's own, such as an IPv6 router solicitation.
                 delay_s, loss = self._impairments.get(packet[IP_ADDRESSES], (0.0, 1.0))
+                self.impaired_packet_count += packet[IP_ADDRESSES] in self._impairments
                 if random.random() >= loss:
                     self._loop.call_later(delay_s, os.write, self._detour, packet)

@@ -142,14 +142,27 @@ def test_invalid_scenario_is_rejected(text):
         parse_scenarios(text)
 
 
+@pytest.fixture
+def private_network():
+    if subprocess.run(["unshare", "--net", "true"], check=False).returncode:
+        pytest.skip(NO_NAMESPACES)
+
+
 @pytest.mark.nightly
 @pytest.mark.process
 @needs_namespaces
 @pytest.mark.parametrize("scenario", ["all-fsync:100", "distant:100"])
-def test_fault_delays_puts_on_real_nodes(scenario, tmp_path):
-    if subprocess.run(["unshare", "--net", "true"], check=False).returncode:
-        pytest.skip(NO_NAMESPACES)
+def test_fault_delays_puts_on_real_nodes(scenario, tmp_path, private_network):
     path = tmp_path / "record.json"
     options = "--stores", "danube-raft", "--clients", "sync", "asyncio", "--seconds", "3"
     command.main([scenario, *options, "--record", str(path), "--logs", str(tmp_path)])
     assert [100 <= run.figures["put_p50_ms"] < 5000 for run in Results.read(path).runs] == [True, True]
+
+
+@pytest.mark.nightly
+@pytest.mark.process
+@needs_namespaces
+def test_run_fails_if_fault_does_not_act(tmp_path, capsys, private_network):
+    options = "--stores", "danube-raft", "--clients", "sync", "--seconds", "1", "--logs", str(tmp_path)
+    assert command.main(["leader-fsync:0", *options]) == 1
+    assert "FAILED: the fault did not act" in capsys.readouterr().out
