@@ -16,16 +16,16 @@ def short_attempt_timeout(monkeypatch):
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", 250)
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def disabled_hedging(monkeypatch):
-    """Send no hedges or watch checks, which would take the steps of a fake node's script on a slow machine."""
+    """Send no hedges or watch checks, for a test that scripts or counts the requests of several fake nodes."""
     monkeypatch.setattr(hedging, "MAX_BUDGET", 0)
     monkeypatch.setattr(watch_group, "CHECK_INTERVAL_MS", 600_000)
 
 
 @pytest.fixture
-def long_attempt_timeout(short_attempt_timeout, monkeypatch):
-    """Never retry or fail over because of a slow response or handshake.
+def long_attempt_timeout(short_attempt_timeout, disabled_hedging, monkeypatch):
+    """Never retry, hedge or fail over because of a slow response or handshake.
 
     A test can then count requests, script them by position, hold a response, or expect a particular node to be used.
     """

@@ -44,6 +44,7 @@ def put_from_threads(endpoints, count, kill_node):
 
 
 @pytest.mark.parametrize(("write", "count"), [(put_from_tasks, 250), (put_from_threads, 100)])
+@pytest.mark.usefixtures("disabled_hedging")
 def test_writes_in_flight_fail_over_when_node_dies(node, other_node, write, count):
     """The writers detect the disconnect immediately, without waiting for a timeout."""
     node.script += [DROP] * count
@@ -102,6 +103,7 @@ def test_idle_threads_keep_one_connection_each(node, other_node):
             assert list(channel._links) == [endpoint]
 
 
+@pytest.mark.usefixtures("disabled_hedging")
 def test_writes_alternating_between_two_nodes_reuse_connections(node, other_node, monkeypatch):
     """Lone writes go to the leader, and concurrent writes go to the preferred endpoint."""
     monkeypatch.setattr(endpoints, "MAX_IDLE_WRITE_LATENCY_MS", math.inf)

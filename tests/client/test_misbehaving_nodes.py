@@ -20,6 +20,7 @@ def long_timeouts(monkeypatch):
 NO_SPACE_ERROR = errors.NoSpace("the disk is nearly full: delete keys, or make room on it")
 
 
+@pytest.mark.usefixtures("disabled_hedging")
 def test_write_skips_node_with_full_disk_and_applies_once(node, other_node, open_store, monkeypatch):
     monkeypatch.setattr(node, "_put", lambda *_: NO_SPACE_ERROR)
     with open_store([node.endpoint, other_node.endpoint]) as store:
@@ -28,6 +29,7 @@ def test_write_skips_node_with_full_disk_and_applies_once(node, other_node, open
     assert [put[wire.SERIAL] for put in other_node.requests_for("put")] == [1, 2, 3]
 
 
+@pytest.mark.usefixtures("disabled_hedging")
 def test_write_raises_no_space_if_all_disks_are_full(node, other_node, open_store, monkeypatch):
     monkeypatch.setattr(node, "_put", lambda *_: NO_SPACE_ERROR)
     monkeypatch.setattr(other_node, "_put", lambda *_: NO_SPACE_ERROR)
@@ -39,6 +41,7 @@ def test_write_raises_no_space_if_all_disks_are_full(node, other_node, open_stor
     assert len(node.requests_for("put")) == len(other_node.requests_for("put")) == 1
 
 
+@pytest.mark.usefixtures("disabled_hedging")
 def test_new_store_does_not_read_from_partitioned_node(node, other_node, open_store):
     """The partitioned node would report that the key does not exist."""
     node.leader = 0
@@ -48,6 +51,7 @@ def test_new_store_does_not_read_from_partitioned_node(node, other_node, open_st
     assert not node.requests_for("get")
 
 
+@pytest.mark.usefixtures("disabled_hedging")
 def test_store_reads_from_most_up_to_date_node_if_there_is_no_leader(node, other_node, open_store):
     node.leader = other_node.leader = 0
     other_node._put("/new", b"1", prev=False)
@@ -64,6 +68,7 @@ def test_first_read_requires_newest_revision_of_any_endpoint(node, other_node, o
     assert [get[wire.MIN_REVISION] for get in node.requests_for("get")] == [(CLUSTER_ID, other_node.revision)]
 
 
+@pytest.mark.usefixtures("disabled_hedging")
 def test_member_discovery_moves_reads_off_partitioned_node(node, other_node, open_store, monkeypatch):
     with open_store([node.endpoint, other_node.endpoint]) as store:
         store.get("/new")

@@ -16,9 +16,14 @@ from danube_raft.wire import client as wire
 TIMEOUT_MS = 120_000
 
 
+@pytest.fixture
+def disabled_hedging():
+    """Override the fixture, which `long_attempt_timeout` uses."""
+
+
 @pytest.fixture(autouse=True)
-def disabled_hedging(long_attempt_timeout, monkeypatch):
-    """Override the fixture, so that only a hedge reaches the second node."""
+def disabled_failover(long_attempt_timeout, monkeypatch):
+    """Only a hedge reaches the second node."""
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", TIMEOUT_MS)
 
 

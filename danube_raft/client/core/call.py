@@ -257,7 +257,7 @@ class Call:
         self._endpoint_index = endpoint_index
         self._current_request_id = self._session.next_request_id()
         connect_deadline = min(now + self._endpoints.connect_timeout_ms, self._deadline)
-        body = self._encode_request(self._current_request_id, now)
+        body = self._encode_request(self._current_request_id, now, self._consistency)
         if len(body) > MAX_HEDGED_REQUEST_BYTES or self._large_request is not None:
             self._latency_class = None
         if (large_request := self._large_request) is not None:
@@ -293,7 +293,11 @@ class Call:
             self.hedge_at = 2 * now - self._sent_at_by_request_id[self._current_request_id]
             return None
         self._hedge_endpoint_index, self._hedge_request_id = endpoint_index, self._session.next_request_id()
-        body = self._encode_request(self._hedge_request_id, now)
+        # A partitioned or lagging node may serve a session read sooner than any other, but must not win the client.
+        needs_current_node = not self._has_side_effects and self._consistency != wire.STALE
+        body = self._encode_request(
+            self._hedge_request_id, now, wire.LINEARIZABLE if needs_current_node else self._consistency
+        )
         return Attempt(self._endpoints.addresses[endpoint_index], body, self.wait_until, self._hedge_request_id)
 
     def on_hedge_sent(self, now: float) -> None:
@@ -414,7 +418,7 @@ class Call:
             raise errors.Uncertain(f"{message}; it may have been applied in the old cluster")
         raise errors.ClusterIdMismatch(message)
 
-    def _encode_request(self, request_id: int, now: float) -> bytes:
+    def _encode_request(self, request_id: int, now: float, consistency: str | None) -> bytes:
         remaining_ms = self._deadline - now
         # A response to a read is not needed after the attempt times out. A write may be acknowledged until shortly
         # before the deadline, because a late success completes the call.
@@ -443,7 +447,7 @@ class Call:
             self._op,
             request_id,
             round(remaining_ms) or 1,
-            self._consistency,
+            consistency,
             session_token,
         )
         body = codec.pack((*header, *session_fields, *args))

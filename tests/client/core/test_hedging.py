@@ -28,11 +28,6 @@ def short_attempt_timeout():
     """Override the fixture to keep the default timeout."""
 
 
-@pytest.fixture(autouse=True)
-def disabled_hedging():
-    """Override the fixture to enable hedging."""
-
-
 class ModelLink:
     def __init__(self, world, endpoint):
         self.world, self.endpoint, self.is_connected, self.inbox = world, endpoint, True, deque()
@@ -73,9 +68,9 @@ class World:
         body = codec.pack((wire.VERSION, request[wire.REQUEST_ID], status, CLUSTER_ID, 1, 1, 1, *result))
         self.after(delay_ms, self.links[endpoint].inbox.append, body)
 
-    def start(self, op="put", args=("/k", b"v"), timeout_ms=5_000):
+    def start(self, op="put", args=("/k", b"v"), timeout_ms=5_000, consistency=None):
         started_at, is_idle = self.now, not self.multiplexer.pending_calls
-        call = Call(self.session, self.endpoints, op, args, self.now, timeout_ms, is_idle=is_idle)
+        call = Call(self.session, self.endpoints, op, args, self.now, timeout_ms, consistency, is_idle=is_idle)
 
         def on_done(_):
             call.close()
@@ -172,6 +167,18 @@ def test_large_and_blocking_requests_are_not_hedged(world, op, args):
     assert world.sent_to == [A]
 
 
+@pytest.mark.parametrize(("consistency", "preferred_index"), [(None, 0), (wire.SESSION, 0), (wire.STALE, 1)])
+def test_only_stale_read_moves_client_to_partitioned_node(world, consistency, preferred_index):
+    def serve(endpoint, request):
+        if endpoint == A or request[wire.CONSISTENCY] != wire.LINEARIZABLE:
+            world.reply(400 if endpoint == A else 1, endpoint, request, 0, None)
+
+    world.serve = serve
+    world.start("get", ("/k",), consistency=consistency)
+    world.run()
+    assert (world.sent_to, world.endpoints.preferred_index) == ([A, B], preferred_index)
+
+
 def test_write_is_not_hedged_in_another_cluster(world):
     world.latency_ms = lambda _: math.inf
     world.after(10, world.session.select_cluster, CLUSTER_ID + 1)
@@ -208,7 +215,7 @@ def test_hedged_write_waits_for_records_that_duplicate_lacks(world, op, args, re
 def test_hedge_rejection_does_not_settle_first_attempt(world):
     """A node of an older release may reject an argument that the first node accepts."""
     world.serve = lambda endpoint, request: world.reply(
-        math.inf if endpoint == A else 5,
+        math.inf if len(world.sent_to) == 1 else 5,
         endpoint,
         request,
         (errors.InvalidArgument if len(world.sent_to) == 2 else errors.NoLeader).code,

@@ -20,11 +20,6 @@ CLUSTER_ID = 9
 TICK_MS = 10
 
 
-@pytest.fixture(autouse=True)
-def disabled_hedging():
-    """Override the fixture to enable the checks."""
-
-
 class ModelLink:
     """An ordered connection to a node that sends progress marks however much it lags."""
 

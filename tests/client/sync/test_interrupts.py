@@ -149,6 +149,7 @@ def test_interrupted_cluster_discovery_leaks_no_resources(node, sampled_interrup
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("disabled_hedging")
 def test_interrupted_failover_leaks_nothing(node, other_node, sampled_interrupts):
     with assert_no_leaks(), MetadataStore([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         store.put("/check", 0)

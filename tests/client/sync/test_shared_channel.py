@@ -105,6 +105,7 @@ def test_exception_in_io_thread_makes_other_requests_uncertain(node, threads, di
     assert node.requests[-1][wire.LOW_WATER] == 3
 
 
+@pytest.mark.usefixtures("disabled_hedging")
 def test_requests_of_all_threads_fail_over_with_their_serials(node, other_node, threads, disabled_timeouts):
     with MetadataStore([node.endpoint, other_node.endpoint], timeout_ms=60_000) as store:
         puts = [start_held_put(node, store, threads, f"/{number}") for number in range(3)]
