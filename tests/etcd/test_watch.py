@@ -235,8 +235,12 @@ async def test_watches_share_only_equal_events_of_an_incomplete_revision():
     assert [response.events[0].kv.value for response in call.take_responses()] == values
 
 
-@pytest.mark.parametrize(("spare_bytes", "expected"), [(1 << 20, [(4, 0)]), (1_000, [(0, 7)])])
-async def test_large_revision_is_sent_whole_or_reported_as_compacted(monkeypatch, spare_bytes, expected):
+@pytest.mark.parametrize(
+    ("spare_bytes", "buffer_bytes", "expected"),
+    [(1 << 20, 1 << 20, [(4, 0)]), (1_000, 1 << 20, [(0, 7)]), (1 << 20, 1_000, [(0, 7)])],
+)
+async def test_large_revision_is_sent_whole_or_reported_as_compacted(monkeypatch, spare_bytes, buffer_bytes, expected):
+    monkeypatch.setattr("danube_raft.grpc.limits.MAX_PORT_BUFFER_BYTES", buffer_bytes)
     limit = MemoryLimit(1 << 40, "cgroup", 2 * MAX_RESERVE_BYTES + spare_bytes)
     monkeypatch.setattr(response_memory, "read_memory_limit", lambda: limit)
     monkeypatch.setattr(large_revision, "MAX_UNCHECKED_BYTES", 0)

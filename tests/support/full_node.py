@@ -30,14 +30,14 @@ class FullNode(RealNode):
     """Each of its processes may allocate `limit_mib`, or all run in `cgroup`, which has that limit."""
 
     def __init__(self, data_dir, limit_mib, cgroup=None, **settings):
-        self.limit_mib, self._cgroup = limit_mib, cgroup
+        self.limit_mib, self.cgroup = limit_mib, cgroup
         self.etcd_address = f"127.0.0.1:{free_ports(1)[0]}"
         super().__init__(data_dir, etcd_listen=self.etcd_address, **settings)
 
     def command(self, *arguments):
-        if self._cgroup:
+        if self.cgroup:
             enter_cgroup = 'echo $$ > "$0/cgroup.procs" && exec "$@"'
-            return ["sh", "-c", enter_cgroup, str(self._cgroup), *super().command(*arguments)]
+            return ["sh", "-c", enter_cgroup, str(self.cgroup), *super().command(*arguments)]
         return ["prlimit", f"--data={self.limit_mib * MIB}", *super().command(*arguments)]
 
     def await_ready(self, wait_s=STEP_TIMEOUT_S):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from danube_raft.grpc import limits
 from danube_raft.node.etcd.node_link import NodeLink
 from danube_raft.node.etcd.response_memory import ResponseMemory
 from danube_raft.node.etcd.watches.encoding import SharedPart, share_part
@@ -40,8 +41,11 @@ class LargeRevision:
         self._planned_bytes += self._copies * len(encoded_events) + self._bytes_per_event * event_count
 
     def can_be_sent(self) -> bool:
-        """Whether the node has the memory to build a response from the parts."""
+        """Whether the node has the memory to build a response from the parts, and the port to buffer it."""
         held_bytes, planned_bytes = self._held_bytes, self._planned_bytes
+        if held_bytes > limits.MAX_PORT_BUFFER_BYTES:
+            # The port would close the connection, and the client would request the same revision again.
+            return False
         return held_bytes + planned_bytes <= MAX_UNCHECKED_BYTES or self._memory.has_memory_for(
             held_bytes, planned_bytes
         )
