@@ -55,8 +55,8 @@ MAX_RECONNECT_INTERVAL_MS = 2**31 - 1
 _CONNECTION_LOST_EVENTS = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 # ZeroMQ announces a retry after every failed attempt, so EVENT_CONNECT_RETRIED means that the connection was refused.
 
-_POLLIN = int(zmq.POLLIN)
-"""A plain integer, because operations on pyzmq's flags are slow."""
+_POLLIN, _POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)
+"""Plain integers, because operations on pyzmq's flags are slow."""
 
 _link_id_counter = itertools.count()
 """Each link has an inproc address for its events."""
@@ -259,7 +259,7 @@ class Link:
     @property
     def is_connected(self) -> bool:
         """Whether a message can be sent now."""
-        return bool(_read_poll_flags(self.socket) & zmq.POLLOUT)
+        return bool(_read_poll_flags(self.socket) & _POLLOUT)
 
     @property
     def is_lost(self) -> bool:
@@ -267,12 +267,12 @@ class Link:
 
         The first read of this property after name resolution starts connecting.
         """
-        if self._is_resolving and _read_poll_flags(self.monitor) & zmq.POLLIN:
+        if self._is_resolving and _read_poll_flags(self.monitor) & _POLLIN:
             self._is_resolving = False
             self._address = self.monitor.recv_multipart()[-1].decode()
             if self._address:
                 self._connect()
-        return not self._address or (not self._is_resolving and bool(_read_poll_flags(self.monitor) & zmq.POLLIN))
+        return not self._address or (not self._is_resolving and bool(_read_poll_flags(self.monitor) & _POLLIN))
 
     def prepare_diagnosis(self) -> HandshakeDiagnosis | None:
         """If the handshake failed, return a function that diagnoses it. Call once, before `close`."""
@@ -296,7 +296,7 @@ class Link:
     def is_ready(self, poll_flags: int) -> bool:
         """Whether a wait for `poll_flags` is over. Reads the state of both sockets, which re-arms both descriptors."""
         is_lost = self.is_lost
-        return bool(_read_poll_flags(self.socket) & poll_flags) or is_lost
+        return bool(_read_poll_flags(self.socket) & int(poll_flags)) or is_lost
 
     def descriptors(self) -> tuple[int, ...]:
         """The descriptors for an event loop.
