@@ -8,15 +8,26 @@ import sys
 from collections import Counter
 
 import pytest
+import zmq
+from line_counter import count_executed_lines
 from stepped_cluster import ClusterNode, SteppedCluster
 
 from danube_raft.config import Config
+from danube_raft.node.handler import KV, Handler
+from danube_raft.node.transport.local_edge import LocalEdge
+from danube_raft.node.transport.loop import Loop
+from danube_raft.wire import local, peer
+from danube_raft.wire.entry import KIND_BATCH, Entry
 
 PUTS = 50
 PAUSE_MS = 2
 """The interval between two puts of the only client."""
 MAX_ITERATIONS = {"leader": 14.2, "follower": 14.7}
-MAX_CALLS = {"leader": 600, "follower": 670}
+MAX_CALLS = {"leader": 570, "follower": 640}
+MAX_LINES_PER_ITERATION = 102
+MAX_POLLS_PER_ITERATION = 2
+"""One after receiving and one after sending. Each costs three system calls."""
+MAX_LINES_PER_APPEND = 98
 TOTALS = Counter()
 
 
@@ -57,3 +68,42 @@ def test_put_stays_within_loop_iteration_and_function_call_budget(role):
         cluster.advance(PAUSE_MS)
     assert TOTALS["iterations"] / PUTS <= MAX_ITERATIONS[role]
     assert TOTALS["calls"] / PUTS <= MAX_CALLS[role]
+
+
+class EchoHandler(Handler):
+    """Returns each message, and gets the next one from the far end of its edge, `PUTS` times."""
+
+    def __init__(self, far_socket):
+        super().__init__()
+        self._far_socket = far_socket
+        self._frames = [local.pack(1, [local.ReadIndex(number)], number) for number in reversed(range(PUTS))]
+
+    def receive(self, edge, message, now):
+        self.outbox.append((edge, message))
+
+    def tick(self, now):
+        self.done = not self._frames
+        if self._frames:
+            self._far_socket.send(self._frames.pop())
+
+
+def test_iteration_with_one_message_stays_within_line_and_poll_budget(monkeypatch):
+    """The stepped cluster has no event loop and no sockets."""
+    polls, zmq_poll = [], zmq.zmq_poll
+    monkeypatch.setattr(zmq, "zmq_poll", lambda *arguments: polls.append(arguments) or zmq_poll(*arguments))
+    with zmq.Context() as context:
+        far_edge, edge = (LocalEdge(context, "inproc://edge", bind, 1, linger_ms=0) for bind in (True, False))
+        with far_edge.socket, edge.socket:
+            loop = Loop(EchoHandler(far_edge.socket), {KV: edge}, Config())
+            lines = count_executed_lines(loop.run)
+    assert loop.iterations == 1 + PUTS
+    assert lines / PUTS <= MAX_LINES_PER_ITERATION
+    assert len(polls) / PUTS <= MAX_POLLS_PER_ITERATION
+
+
+def test_append_and_its_reply_stay_within_line_budget_of_the_wire():
+    header = peer.Header(1, 2, 3, 4, 5, 6)
+    append = peer.AppendEntries(7, 4, 7, 1_000, (Entry(8, 4, KIND_BATCH, 1_000, 1_000, (1, 1, 1), b"put"),))
+    reply = peer.AppendReply(True, 8, 0, 0, True)
+    lines = count_executed_lines(lambda: [peer.unpack(peer.pack(header, message)) for message in (append, reply)])
+    assert lines <= MAX_LINES_PER_APPEND
