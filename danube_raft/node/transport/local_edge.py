@@ -23,6 +23,7 @@ from collections.abc import Callable
 from typing import Any
 
 import zmq
+import zmq.backend
 
 from danube_raft.eintr import SignalSafeContext
 from danube_raft.errors import Fatal
@@ -44,6 +45,16 @@ _DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors in creating an ipc socket file that indicate a disk problem, not a bad address."""
 
 
+class _NodeSocket(zmq.Socket[bytes]):
+    """A socket that sends without pyzmq's wrapper, which serves draft socket types and takes longer than the send."""
+
+    send = zmq.backend.Socket.send  # type: ignore[assignment]
+
+
+class _NodeContext(SignalSafeContext):
+    _socket_class = _NodeSocket
+
+
 def open_context(io_threads: int = 1 + PEER_IO_THREAD_COUNT) -> zmq.Context[Any]:
     """Create a ZeroMQ context. All contexts of a node are created here.
 
@@ -51,7 +62,7 @@ def open_context(io_threads: int = 1 + PEER_IO_THREAD_COUNT) -> zmq.Context[Any]
     would be the same in every process, and therefore predictable.
     """
     ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4)))
-    return SignalSafeContext(io_threads=io_threads)
+    return _NodeContext(io_threads=io_threads)
 
 
 def close_context(context: zmq.Context[Any]) -> None:
