@@ -1,6 +1,6 @@
 """Builds and installs the programs of a comparison, outside the checkout and outside the project's dependencies.
 
-Go builds etcd, its load program and the delaying proxy (`etcd/`). Cargo builds the Rust load program (`rust/`). The
+Go builds etcd, its load program and the delaying proxy (`etcd/`). Cargo builds the Rust load programs (`rust/`). The
 Python client of etcd gets its own environment (`python/`). Every step is skipped or quick if its sources have not
 changed.
 """
@@ -49,8 +49,19 @@ def build_rust_program(tree: Path, name: str = "bench-load") -> Path:
     shutil.copytree(BENCH_DIR / "rust", crate, dirs_exist_ok=True, ignore=shutil.ignore_patterns("target"))
     manifest = crate / "Cargo.toml"
     manifest.write_text(manifest.read_text().replace("../../..", str(tree)))
-    _run("cargo", "build", "--release", "--quiet", "--bin", name, "--target-dir", target, cwd=crate)
+    _run("cargo", "build", "--release", "--quiet", "--bin", name, "--features", name, "--target-dir", target, cwd=crate)
     return Path(shutil.copy(target / "release" / name, crate))
+
+
+@functools.cache
+def extract_rust_client(commit: str) -> Path:
+    """A tree that contains only the Rust client of a commit. Raises BuildError."""
+    # The path and the timestamps are the same each time, so Cargo reuses its build.
+    tree = CACHE / "rust-bench" / "releases" / commit
+    tree.mkdir(parents=True, exist_ok=True)
+    _run("git", "archive", "--output", tree / "client.tar", commit, "clients/rust", cwd=ROOT)
+    _run("tar", "-xf", "client.tar", cwd=tree)
+    return tree
 
 
 @functools.cache

@@ -52,7 +52,6 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     add("--release", choices=RELEASES, default=list(RELEASES)[-1], help="the release (default: %(default)s)")
     add("--clients", nargs="+", choices=CLIENTS, default=CLIENTS, help="danube-raft's clients (default: all at once)")
-    add("--rust-program", type=Path, metavar="FILE", help="a prebuilt Rust load program, which a release needs")
     add("--nodes", type=int, choices=(3, 5), default=3, help="number of nodes (default: 3)")
     add("--seconds", type=float, default=15, metavar="S", help="duration of a fault (default: 15)")
     add("--warm-up", type=float, default=2, metavar="S", help="minimum duration of load before it (default: 2)")
@@ -76,10 +75,6 @@ def main(arguments: Sequence[str]) -> int:
         parser.error(str(error))
     if min(options.seconds, options.warm_up, options.rate, options.rounds) < 1:
         parser.error("--seconds, --warm-up, --rate and --rounds must be at least 1")
-    if RELEASE in options.stores and "rust" in options.clients and not options.rust_program:
-        parser.error("the Rust client of a release needs --rust-program; or select other clients with --clients")
-    if options.rust_program and not options.rust_program.is_file():
-        parser.error(f"--rust-program {options.rust_program}: no such file")
     if os.geteuid() or not shutil.which("ip"):
         parser.error("creating network namespaces requires root and the ip command")
     results = Results(options.record, seconds=options.seconds)
@@ -103,15 +98,16 @@ def _prepare_setup(system: str, options: argparse.Namespace, release_dir: Path) 
         nodes, clients = [build.build_go_program("server")] * options.nodes, [GO]
     else:
         nodes, clients = [release if node % 2 else version for node in range(options.nodes)], options.clients
-    loads = [_prepare_load(client, version, options.rust_program) for client in clients]
+    loads = [_prepare_load(client, version) for client in clients]
     return Setup(system, nodes, loads, options.rate, options.warm_up, options.seconds)
 
 
-def _prepare_load(client: str, version: Release, rust_program: Path | None) -> LoadProgram:
+def _prepare_load(client: str, version: Release) -> LoadProgram:
     if client == GO:
         return LoadProgram(client, [build.build_go_program("sick-node")], ETCD_PORT, {})
     if client == "rust":
-        return LoadProgram(client, [rust_program or build.build_rust_program(build.ROOT, "sick-node")], NATIVE_PORT, {})
+        tree = build.ROOT if version is CHECKOUT else build.extract_rust_client(RELEASES[version.version].commit)
+        return LoadProgram(client, [build.build_rust_program(tree, "sick-node")], NATIVE_PORT, {})
     command = [sys.executable, build.BENCH_DIR / "python" / "sick_node.py", client]
     return LoadProgram(client, command, NATIVE_PORT, version.variables)
 
