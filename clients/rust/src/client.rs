@@ -105,8 +105,10 @@ impl Builder {
 /// A client for a danube-raft cluster.
 ///
 /// Requests can go to any node. Concurrent requests are multiplexed over one connection per node, and the client opens
-/// another connection for every 500 watches. Clones are cheap and share the connections, the session and the I/O
-/// thread. The thread exits once all clones and their watches, mirrors and leases are dropped, and the leases revoked.
+/// another connection for every 500 watches. Requests and watches move from a slow node to a faster one.
+///
+/// Clones are cheap and share the connections, the session and the I/O thread. The thread exits once all clones and
+/// their watches, mirrors and leases are dropped, and the leases revoked.
 ///
 /// # Cancellation
 /// A request starts when its future is first polled, and continues whether or not the future is polled again. Dropping

@@ -32,8 +32,8 @@ const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// A notification from the connection to a request.
 #[derive(Debug)]
 pub(crate) enum Notification {
-    /// The message left the send queue at this time. This notification does not wake the request.
-    Sent(Instant),
+    /// The message with this ID left the send queue at this time. This notification does not wake the request.
+    Sent(u64, Instant),
     Response(Response),
     /// The connection that this request needs was refused or lost.
     Lost(u64, Failure),
@@ -270,7 +270,9 @@ async fn send_all(
                 message_count += 1;
                 pending_requests.add(&message);
                 // Report this before writing, so that it precedes the response on the same channel.
-                message.notifier.send_without_waking(Notification::Sent(now));
+                message
+                    .notifier
+                    .send_without_waking(Notification::Sent(message.id, now));
                 frame.append(&mut message.body);
             }
             next_message = messages.try_recv().ok();
@@ -355,7 +357,7 @@ pub(crate) mod tests {
             assert!(connection.send(message(id, 1_500_000, &inbox)));
         }
         let node = accept(&listener).await;
-        assert!(matches!(next(&mut inbox).await, Notification::Sent(_)));
+        assert!(matches!(next(&mut inbox).await, Notification::Sent(..)));
         drop(node);
         let mut lost_ids = Vec::new();
         while lost_ids.len() < ids.clone().count() {
@@ -378,7 +380,7 @@ pub(crate) mod tests {
         assert!(connection.send(withdrawn_message) && connection.send(message(2, 3, &inbox)));
         let (_writer, mut reader) = accept(&listener).await;
         assert_eq!(reader.receive().await.unwrap().len(), 3);
-        assert!(matches!(next(&mut inbox).await, Notification::Sent(_)));
+        assert!(matches!(next(&mut inbox).await, Notification::Sent(..)));
     }
 
     #[tokio::test]

@@ -22,6 +22,7 @@ use crate::io_thread::{receive_until, IoThread};
 use crate::key::Keyring;
 use crate::session::{lock_mutex, InFlightWrite, Session};
 use crate::state;
+use crate::watch::WatchChecks;
 use crate::wire::zmtp::Failure;
 use crate::wire::{payload_bytes, Arguments};
 
@@ -35,7 +36,8 @@ const HEAVY_WRITE_WEIGHT: u32 = 4;
 const MAX_LIGHT_WRITE_BYTES: usize = 1_024;
 /// Lock requests can block for a long time. They have their own limit so that they cannot starve reads.
 const MAX_IN_FLIGHT_LOCKS: usize = 16_384;
-/// Lease renewals have their own limit so that they do not wait behind a backlog of reads.
+/// Lease renewals have their own limit so that they do not wait behind a backlog of reads. Confirmations have the
+/// same limit again, because they are needed while the renewals are stalled.
 const MAX_IN_FLIGHT_RENEWALS: usize = 1_024;
 const MAX_IN_FLIGHT_OTHER_REQUESTS: usize = 1_024;
 /// The maximum number of watches per connection. A node accepts up to 1,000.
@@ -69,6 +71,7 @@ pub(crate) struct Dispatcher {
     pub io_thread: IoThread,
     pub session: Session,
     pub endpoints: Endpoints,
+    pub watch_checks: WatchChecks,
     pub timeout: Duration,
     pub consistency: &'static str,
     keyring: Arc<Keyring>,
@@ -79,6 +82,7 @@ pub(crate) struct Dispatcher {
     write_permits: Semaphore,
     lock_permits: Semaphore,
     lease_renewal_permits: Semaphore,
+    lease_confirmation_permits: Semaphore,
     other_request_permits: Semaphore,
 }
 
@@ -95,6 +99,7 @@ impl Dispatcher {
             io_thread: IoThread::default(),
             session: Session::new(),
             endpoints,
+            watch_checks: WatchChecks::default(),
             timeout: timeout.min(MAX_REQUEST_TIMEOUT),
             consistency,
             keyring: Arc::new(keyring),
@@ -104,6 +109,7 @@ impl Dispatcher {
             write_permits: Semaphore::new(MAX_IN_FLIGHT_WRITE_WEIGHT),
             lock_permits: Semaphore::new(MAX_IN_FLIGHT_LOCKS),
             lease_renewal_permits: Semaphore::new(MAX_IN_FLIGHT_RENEWALS),
+            lease_confirmation_permits: Semaphore::new(MAX_IN_FLIGHT_RENEWALS),
             other_request_permits: Semaphore::new(MAX_IN_FLIGHT_OTHER_REQUESTS),
         }
     }
@@ -209,7 +215,7 @@ impl Dispatcher {
             .collect();
         self.endpoints.add_members(&addresses);
         if is_from_leader.as_bool() != Some(true) {
-            self.endpoints.deprioritize(self.endpoints.preferred_index());
+            self.endpoints.deprioritize(reply.endpoint_index);
         }
     }
 
@@ -287,6 +293,7 @@ impl Dispatcher {
             _ if request.is_write() => self.write_permits.acquire_many(write_weight(request)),
             "lock" => self.lock_permits.acquire_many(1),
             "lease_keep_alive" => self.lease_renewal_permits.acquire_many(1),
+            "lease_confirm" => self.lease_confirmation_permits.acquire_many(1),
             _ => self.other_request_permits.acquire_many(1),
         };
         let permits = permits.await.expect("the semaphores are never closed");
@@ -308,23 +315,32 @@ impl Dispatcher {
         let mut call = Call::new(&self.session, endpoints, request, write, connect_timeout, started_at);
         let mut inbox = Inbox::new();
         let mut queued_attempt: Option<QueuedAttempt> = None;
+        let mut queued_hedge: Option<QueuedAttempt> = None;
         loop {
+            let now = Instant::now();
+            call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - started_at));
             // The call times out only here, after everything that has arrived was processed below.
             if queued_attempt.is_none() {
-                let now = Instant::now();
-                call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - started_at));
+                if now >= call.wait_until && queued_hedge.take().is_some_and(|hedge| hedge.send_token.claim()) {
+                    call.on_hedge_withdrawn();
+                }
                 queued_attempt = call
                     .next_attempt(now)?
                     .map(|attempt| self.enqueue_attempt(attempt, &inbox));
+            }
+            if let Some(hedge) = call.next_hedge(now)? {
+                queued_hedge = Some(self.enqueue_attempt(hedge, &inbox));
             }
             loop {
                 let wake_at = queued_attempt
                     .as_ref()
                     .map_or(call.wait_until, |queued_attempt| queued_attempt.next_check_at);
+                let wake_at = call.hedge_at.map_or(wake_at, |hedge_at| hedge_at.min(wake_at));
                 match receive_until(wake_at, inbox.receive()).await {
-                    Some(Notification::Sent(sent_at)) => {
-                        queued_attempt = None;
-                        call.on_sent(sent_at);
+                    Some(Notification::Sent(id, sent_at)) => {
+                        if queued_attempt.take_if(|attempt| attempt.id == id).is_some() {
+                            call.on_sent(sent_at);
+                        }
                     }
                     Some(Notification::Response(response)) => {
                         if let Some(reply) = call.receive(response, Instant::now())? {
@@ -430,10 +446,11 @@ mod tests {
     use futures_util::FutureExt as _;
     use tokio::net::TcpListener;
     use tokio::task::unconstrained;
-    use tokio::time::timeout;
+    use tokio::time::{advance, timeout};
 
     use super::*;
     use crate::key::KeySource;
+    use crate::watch::tests::{hold_clock, start_two_nodes};
     use crate::wire::zmtp::tests::{accept, listen};
     use crate::wire::zmtp::Reader;
 
@@ -573,6 +590,48 @@ mod tests {
         );
     }
 
+    /// The delay of a client's first hedge, and the resolution of Tokio's timers.
+    const FIRST_HEDGE_DELAY: Duration = Duration::from_millis(251);
+
+    #[tokio::test(start_paused = true)]
+    async fn successful_hedge_completes_the_request_and_moves_the_client() {
+        let _clock_guard = hold_clock();
+        let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+        let nodes = async {
+            node.expect_request("put").await;
+            advance(FIRST_HEDGE_DELAY).await;
+            let hedge = other_node.expect_request("put").await;
+            other_node.respond(hedge.id, Vec::new()).await;
+        };
+        let started_at = Instant::now();
+        let (result, ()) = tokio::join!(dispatcher.execute(put(&dispatcher)), nodes);
+        assert_eq!(
+            (result.unwrap().endpoint_index, dispatcher.endpoints.preferred_index()),
+            (1, 1)
+        );
+        assert_eq!(started_at.elapsed(), FIRST_HEDGE_DELAY);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hedge_of_a_rejected_write_is_never_sent() {
+        let _clock_guard = hold_clock();
+        let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+        let mut request = put(&dispatcher);
+        request.timeout = Duration::from_secs(1);
+        let first_node = async {
+            let attempt = node.expect_request("put").await;
+            // The hedge waits for the handshake of the other node.
+            advance(FIRST_HEDGE_DELAY).await;
+            node.drain(&dispatcher).await;
+            node.send(attempt.id, 1, Vec::new()).await;
+            node.drain(&dispatcher).await;
+            advance(Duration::from_secs(1)).await;
+        };
+        let (result, ()) = tokio::join!(dispatcher.execute(request), first_node);
+        assert_eq!(result.unwrap_err().reason(), Some(Reason::Refused));
+        assert_eq!(other_node.drain(&dispatcher).await, [""; 0]);
+    }
+
     /// Responds to every message with garbage.
     async fn serve_garbage(listener: TcpListener, connections: Arc<AtomicUsize>) {
         loop {
@@ -635,7 +694,7 @@ mod tests {
         let _node = accept(&listener).await;
         assert!(matches!(
             crate::connection::tests::next(&mut inbox).await,
-            Notification::Sent(_)
+            Notification::Sent(..)
         ));
         let error = dispatcher.call(put(&dispatcher)).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::Overloaded), "{error}");
@@ -654,5 +713,7 @@ mod tests {
                 .is_some()
         };
         assert!(!is_admitted("get") && is_admitted("lease_keep_alive"));
+        dispatcher.lease_renewal_permits.forget_permits(MAX_IN_FLIGHT_RENEWALS);
+        assert!(!is_admitted("lease_keep_alive") && is_admitted("lease_confirm"));
     }
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::error::{Error, Reason, Result};
+use crate::hedging::{Hedging, LatencyClass};
 use crate::session::{lock_mutex, Session};
 
 /// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
@@ -38,7 +39,7 @@ struct EndpointsState {
     /// The configured endpoints, followed by the discovered endpoints.
     names: Vec<Arc<str>>,
     configured_count: usize,
-    /// The index of the preferred endpoint, normally the last to respond.
+    /// The index of the preferred endpoint, which changes when another endpoint serves a request in its place.
     preferred_index: usize,
     has_responded: bool,
     /// Whether the client has determined which cluster to use.
@@ -46,6 +47,9 @@ struct EndpointsState {
     /// For each endpoint index that is down: the time of the next probe, and the delay after that probe.
     down_endpoints: HashMap<usize, (Instant, Duration)>,
     next_discovery_at: Option<Instant>,
+    hedging: Hedging,
+    /// The index of the endpoint that completed the last write, and when that write started.
+    last_write: Option<(usize, Instant)>,
 }
 
 impl Endpoints {
@@ -78,6 +82,8 @@ impl Endpoints {
             is_cluster_known: names.len() == 1,
             down_endpoints: HashMap::new(),
             next_discovery_at: None,
+            hedging: Hedging::default(),
+            last_write: None,
             names,
         }))
     }
@@ -194,6 +200,44 @@ impl Endpoints {
     /// Makes new requests start with this endpoint.
     pub fn prefer(&self, index: usize) {
         lock_mutex(&self.0).preferred_index = index;
+    }
+
+    /// Records that an endpoint completed a write, so that it had applied everything committed before `started_at`.
+    pub fn record_write(&self, index: usize, started_at: Instant) {
+        lock_mutex(&self.0).last_write = Some((index, started_at));
+    }
+
+    /// When the client's last write started, if this endpoint completed it.
+    pub fn last_write_at(&self, name: &str) -> Option<Instant> {
+        let state = lock_mutex(&self.0);
+        let (index, started_at) = state.last_write?;
+        (*state.names[index] == *name).then_some(started_at)
+    }
+
+    /// Returns the hedge delay of a request that starts now, or `None` if there is no second endpoint.
+    pub fn select_hedge_delay(&self, class: LatencyClass, now: Instant) -> Option<Duration> {
+        let state = lock_mutex(&self.0);
+        (state.names.len() > 1).then(|| state.hedging.select_delay(class, now))
+    }
+
+    /// Records how long the successful attempt of a request took.
+    pub fn record_latency(&self, class: LatencyClass, latency: Duration) {
+        lock_mutex(&self.0).hedging.record_latency(class, latency);
+    }
+
+    /// Returns the index and address of the endpoint for the hedge of a request that waits at `slow_index`, or `None`
+    /// if the hedge must not be sent now.
+    pub fn reserve_hedge(&self, slow_index: usize, now: Instant) -> Option<(usize, Arc<str>)> {
+        let mut state = lock_mutex(&self.0);
+        let (count, is_in_use) = (state.names.len(), slow_index == state.preferred_index);
+        // An endpoint that is marked down takes its turn too, because nothing else would notice its recovery.
+        let index = if is_in_use {
+            (slow_index + 1 + state.hedging.hedge_count % (count - 1)) % count
+        } else {
+            state.preferred_index
+        };
+        let is_allowed = state.hedging.try_spend(is_in_use, now);
+        is_allowed.then(|| (index, state.names[index].clone()))
     }
 }
 

@@ -22,16 +22,16 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{sleep_until, timeout, Instant};
 
-use crate::call::CONNECT_TIMEOUT;
 use crate::error::{Error, Reason, Result};
+use crate::hedging::HEDGE_DELAY_MIN;
 
 /// How often a task yields to the connections before it times out. In each iteration a connection decodes up to a
 /// megabyte, so this covers the receive buffer of a socket.
 const SOCKET_DRAIN_YIELD_COUNT: usize = 16;
 
 /// Tokio makes a system call for each timer that becomes the earliest of its runtime. While jobs arrive, a timer of
-/// this length stays ahead of the timer that each request sets for the connect timeout.
-const SENTINEL_TIMER_DURATION: Duration = CONNECT_TIMEOUT.checked_div(2).unwrap();
+/// this length stays ahead of the timer that each request sets for its hedge.
+const SENTINEL_TIMER_DURATION: Duration = HEDGE_DELAY_MIN.checked_div(2).unwrap();
 
 /// A function that spawns a task. The task's future is large, so it is cheaper to create on the thread than to send.
 type Job = Box<dyn FnOnce() + Send>;

@@ -42,6 +42,7 @@ pub mod danube;
 mod dispatcher;
 mod endpoints;
 mod error;
+mod hedging;
 mod inbox;
 mod io_thread;
 mod key;

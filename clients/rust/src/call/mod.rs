@@ -5,6 +5,9 @@
 //! `wait_until`. The Python client follows the same rules:
 //!
 //! - A request fails over immediately if the connection is refused or lost, and after at most 1 s without a response.
+//! - A slow first attempt is hedged (see `hedging`). The caller sends what `next_hedge` returns at `hedge_at`.
+//!   A hedge may complete the request, but its failure causes no retry and no error. It counts as sent until the caller
+//!   reports `on_hedge_withdrawn`, because the rejection of the first attempt can overtake the report of the send.
 //! - All attempts of a write have the same serial, so the nodes deduplicate them.
 //! - Each attempt has its own ID, which identifies late responses. A late success completes the request. A late
 //!   rejection settles only its own attempt.
@@ -22,6 +25,7 @@ use tokio::time::Instant;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
 use crate::error::{REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
+use crate::hedging::{LatencyClass, MAX_HEDGED_REQUEST_BYTES};
 use crate::session::{random_below, InFlightWrite, Session};
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response};
@@ -93,6 +97,25 @@ impl Request {
         lists.map(Vec::len).max().unwrap_or(0)
     }
 
+    /// Whether the result of a write lacks records that were too large for the nodes to cache for a duplicate.
+    fn has_omitted_records(&self, result: &Fields) -> bool {
+        let is_true = |value: &Value| value.as_bool() == Some(true);
+        let is_requested = |index: usize| self.arguments.get(index).is_some_and(is_true);
+        // A put returns the revision, the version, the previous record and, with a TTL, whether it was a renewal.
+        let is_previous_omitted =
+            || result.peek(2).is_nil() && (result.peek(1).as_u64() > Some(1) || is_true(result.peek(3)));
+        match self.op {
+            "txn" => result.peek(1).is_nil(),
+            "put" => is_requested(2) && is_previous_omitted(),
+            "put_with_ttl" => is_requested(3) && is_previous_omitted(),
+            // The result is the verdict, the revision, the version and the record that did not match.
+            "compare_and_swap" => {
+                !is_true(result.peek(0)) && result.peek(2).as_u64() > Some(0) && result.peek(3).is_nil()
+            }
+            _ => false,
+        }
+    }
+
     /// Whether the request queries the node itself, regardless of its cluster.
     fn is_cluster_independent(&self) -> bool {
         matches!(self.op, "status" | "leadership_poll")
@@ -117,6 +140,8 @@ pub(crate) struct Reply {
     pub result: Fields,
     pub revision: u64,
     pub cluster_id: u64,
+    /// The endpoint that responded.
+    pub endpoint_index: usize,
     /// Whether, besides the attempt that completed the call, another attempt may have taken effect.
     pub has_lost_attempt: bool,
 }
@@ -132,9 +157,19 @@ pub(crate) struct Attempt {
     pub send_deadline: Instant,
 }
 
+/// An attempt that may get a response.
+#[derive(Clone, Copy, Debug)]
+struct SentAttempt {
+    id: u64,
+    endpoint_index: usize,
+    started_at: Instant,
+}
+
 #[derive(Debug)]
 pub(crate) struct Call<'a> {
     pub wait_until: Instant,
+    /// When to call `next_hedge`.
+    pub hedge_at: Option<Instant>,
     /// How long the machine was suspended during the call. The local clock stops then, but the nodes' clocks do not.
     pub suspended_time: Duration,
     session: &'a Session,
@@ -153,12 +188,18 @@ pub(crate) struct Call<'a> {
     deleted_key_count: u64,
     attempt_timeout: Duration,
     endpoint_index: usize,
-    /// The ID and the endpoint index of each sent attempt.
-    attempts: Vec<(u64, usize)>,
+    /// The endpoint that was preferred when the call started.
+    initial_endpoint_index: usize,
+    /// `None` if the request is never hedged.
+    latency_class: Option<LatencyClass>,
+    /// The ID of the hedge, or 0 if there is none.
+    hedge_id: u64,
+    attempts: Vec<SentAttempt>,
     /// The IDs of the attempts that may have taken effect.
     unsettled_attempt_ids: Vec<u64>,
     /// The ID of the current attempt, which may not have been sent yet. 0 during a backoff.
     current_attempt_id: u64,
+    current_attempt_started_at: Instant,
     has_started: bool,
     /// Whether an attempt was withdrawn from the send queue of an established connection.
     has_stalled_attempt: bool,
@@ -203,8 +244,10 @@ impl<'a> Call<'a> {
         } else {
             ATTEMPT_TIMEOUT
         };
+        let endpoint_index = endpoints.preferred_index();
         Call {
             wait_until: now,
+            hedge_at: None,
             suspended_time: Duration::ZERO,
             session,
             endpoints,
@@ -216,10 +259,14 @@ impl<'a> Call<'a> {
             lock_wait_deadline: now + lock_wait,
             deleted_key_count: 0,
             attempt_timeout,
-            endpoint_index: endpoints.preferred_index(),
+            endpoint_index,
+            initial_endpoint_index: endpoint_index,
+            latency_class: LatencyClass::of(request.op, request.consistency).filter(|_| !request.is_single_attempt),
+            hedge_id: 0,
             attempts: Vec::new(),
             unsettled_attempt_ids: Vec::new(),
             current_attempt_id: 0,
+            current_attempt_started_at: now,
             has_started: false,
             has_stalled_attempt: false,
             backoff: RETRY_BACKOFF_MIN,
@@ -238,7 +285,7 @@ impl<'a> Call<'a> {
 
     /// Returns the attempt to send now, or `None` if the caller should wait until `wait_until`.
     pub fn next_attempt(&mut self, now: Instant) -> Result<Option<Attempt>> {
-        if now >= self.wait_until.min(self.deadline) && self.attempt_endpoint(self.current_attempt_id).is_some() {
+        if now >= self.wait_until.min(self.deadline) && self.find_attempt(self.current_attempt_id).is_some() {
             self.endpoints.deprioritize(self.endpoint_index);
         }
         if now >= self.deadline {
@@ -252,13 +299,10 @@ impl<'a> Call<'a> {
         }
         self.check_cluster_unchanged(self.cluster_id)?;
         if self.current_attempt_id != 0 {
-            self.current_attempt_id = 0;
+            self.schedule_retry(now);
             self.advance_endpoint();
         }
-        if self.write.is_some()
-            && !self.attempts.is_empty()
-            && now - self.last_progress_at + self.suspended_time > WRITE_RETRY_WINDOW
-        {
+        if self.is_past_retry_window(now) {
             return Err(self.final_error());
         }
         self.has_started = true;
@@ -272,8 +316,15 @@ impl<'a> Call<'a> {
                 return Ok(None);
             }
         };
-        self.current_attempt_id = self.session.request_id();
-        let mut body = self.encode_attempt(now)?;
+        (self.current_attempt_id, self.current_attempt_started_at) = (self.session.request_id(), now);
+        let mut body = self.encode_attempt(self.current_attempt_id, self.request.consistency, now)?;
+        if body.len() > MAX_HEDGED_REQUEST_BYTES || self.is_large() {
+            self.latency_class = None;
+        }
+        self.hedge_at = self
+            .latency_class
+            .filter(|_| self.attempts.is_empty())
+            .and_then(|class| Some(now + self.endpoints.select_hedge_delay(class, now)?));
         if self.is_large() && self.admitting_endpoint_index.take() != Some(self.endpoint_index) {
             self.limit_query_ids.push(self.current_attempt_id);
             let header = Header {
@@ -292,9 +343,68 @@ impl<'a> Call<'a> {
         }))
     }
 
+    /// Returns the hedge to send now, if any. Afterwards, `hedge_at` is later than `now` or `None`.
+    pub fn next_hedge(&mut self, now: Instant) -> Result<Option<Attempt>> {
+        if self.hedge_at.take_if(|hedge_at| *hedge_at <= now).is_none() {
+            return Ok(None);
+        }
+        let send_deadline = self
+            .deadline
+            .min(self.current_attempt_started_at + self.attempt_timeout);
+        // Only the cluster ID in its attempts keeps a write from being applied in two clusters.
+        let is_in_own_cluster = self.cluster_id != 0 && self.cluster_id == self.session.cluster_id();
+        if now >= send_deadline || !is_in_own_cluster || self.is_past_retry_window(now) {
+            return Ok(None);
+        }
+        let Some((endpoint_index, endpoint)) = self.endpoints.reserve_hedge(self.endpoint_index, now) else {
+            // By the time the attempt is twice as old, another request's hedge may have found a faster node.
+            self.hedge_at = Some(now + (now - self.current_attempt_started_at));
+            return Ok(None);
+        };
+        let id = self.session.request_id();
+        // A partitioned or lagging node may serve a session read sooner than any other, but must not win the client.
+        let consistency = match self.request.consistency {
+            None | Some("session") if !self.request.has_side_effect() => Some("linearizable"),
+            consistency => consistency,
+        };
+        let body = self.encode_attempt(id, consistency, now)?;
+        self.hedge_id = id;
+        self.unsettled_attempt_ids.push(id);
+        self.attempts.push(SentAttempt {
+            id,
+            endpoint_index,
+            started_at: now,
+        });
+        Ok(Some(Attempt {
+            id,
+            endpoint,
+            body,
+            connect_deadline: send_deadline,
+            send_deadline,
+        }))
+    }
+
+    /// Records that the hedge was never sent, and never will be.
+    pub fn on_hedge_withdrawn(&mut self) {
+        let hedge_id = std::mem::take(&mut self.hedge_id);
+        self.attempts.retain(|attempt| attempt.id != hedge_id);
+        self.unsettled_attempt_ids.retain(|id| *id != hedge_id);
+    }
+
+    /// Whether it is too late for another attempt of a write.
+    fn is_past_retry_window(&self, now: Instant) -> bool {
+        self.write.is_some()
+            && !self.attempts.is_empty()
+            && now - self.last_progress_at + self.suspended_time > WRITE_RETRY_WINDOW
+    }
+
     /// Records that the current attempt was sent.
     pub fn on_sent(&mut self, now: Instant) {
-        self.attempts.push((self.current_attempt_id, self.endpoint_index));
+        self.attempts.push(SentAttempt {
+            id: self.current_attempt_id,
+            endpoint_index: self.endpoint_index,
+            started_at: self.current_attempt_started_at,
+        });
         let mut timeout = self.attempt_timeout;
         if !self.limit_query_ids.contains(&self.current_attempt_id) {
             self.unsettled_attempt_ids.push(self.current_attempt_id);
@@ -377,10 +487,10 @@ impl<'a> Call<'a> {
 
     /// Processes a response. Returns the reply if it completes the request.
     pub fn receive(&mut self, response: Response, now: Instant) -> Result<Option<Reply>> {
-        let Some(endpoint_index) = self.attempt_endpoint(response.id) else {
+        let Some(attempt) = self.find_attempt(response.id) else {
             return Ok(None);
         };
-        self.endpoints.mark_up(endpoint_index);
+        self.endpoints.mark_up(attempt.endpoint_index);
         let error_response = match response.result {
             Ok(mut result) if self.limit_query_ids.contains(&response.id) => {
                 if response.id == self.current_attempt_id {
@@ -390,7 +500,19 @@ impl<'a> Call<'a> {
             }
             Ok(result) => {
                 self.check_cluster_unchanged(response.cluster_id)?;
-                self.endpoints.prefer(endpoint_index);
+                if self.should_await_full_result(&result) {
+                    return Ok(None);
+                }
+                // A late response from an endpoint that the client has left does not move the client back.
+                if attempt.endpoint_index != self.initial_endpoint_index {
+                    self.endpoints.prefer(attempt.endpoint_index);
+                }
+                if self.write.is_some() {
+                    self.endpoints.record_write(attempt.endpoint_index, self.started_at);
+                }
+                if let Some(class) = self.latency_class {
+                    self.endpoints.record_latency(class, now - attempt.started_at);
+                }
                 if !self.request.is_cluster_independent() {
                     self.session.observe_revision(response.cluster_id, response.revision);
                 }
@@ -398,6 +520,7 @@ impl<'a> Call<'a> {
                     result,
                     revision: response.revision,
                     cluster_id: response.cluster_id,
+                    endpoint_index: attempt.endpoint_index,
                     has_lost_attempt: self.unsettled_attempt_ids.len() > 1,
                 }));
             }
@@ -411,12 +534,15 @@ impl<'a> Call<'a> {
         Ok(None)
     }
 
-    /// The index of the endpoint to which attempt `id` was sent.
-    fn attempt_endpoint(&self, id: u64) -> Option<usize> {
-        self.attempts
-            .iter()
-            .rfind(|(sent_id, _)| *sent_id == id)
-            .map(|(_, index)| *index)
+    fn find_attempt(&self, id: u64) -> Option<SentAttempt> {
+        self.attempts.iter().rfind(|attempt| attempt.id == id).copied()
+    }
+
+    /// Whether a hedged write lacks records that its other attempt will return. A retry ends the wait.
+    fn should_await_full_result(&self, result: &Fields) -> bool {
+        (1..self.hedge_id).contains(&self.current_attempt_id)
+            && self.unsettled_attempt_ids.len() > 1
+            && self.request.has_omitted_records(result)
     }
 
     /// Counts an authentication failure and returns whether it is final for this endpoint. Fails if no other endpoint
@@ -464,7 +590,7 @@ impl<'a> Call<'a> {
         Err(Error::Rejected(Reason::ClusterIdMismatch, message))
     }
 
-    fn encode_attempt(&mut self, now: Instant) -> Result<Vec<u8>> {
+    fn encode_attempt(&mut self, id: u64, consistency: Option<&'static str>, now: Instant) -> Result<Vec<u8>> {
         let lock_wait = self.lock_wait_deadline.saturating_duration_since(now);
         // A read times out with its attempt. A write runs until the deadline, because a late success still counts.
         let timeout_max = if self.write.is_some() {
@@ -495,9 +621,9 @@ impl<'a> Call<'a> {
             .map(|write| (self.session.client_id, write.serial, self.session.low_water()));
         let timeout_ms = milliseconds(remaining_time).max(1);
         let header = Header {
-            id: self.current_attempt_id,
+            id,
             timeout_ms,
-            consistency: self.request.consistency,
+            consistency,
             min_revision,
             session,
         };
@@ -531,6 +657,9 @@ impl<'a> Call<'a> {
                 // Wait for the next progress report instead of failing over.
                 self.attempt_timeout = DELETE_PROGRESS_INTERVAL + ATTEMPT_TIMEOUT;
             }
+        }
+        if id == self.hedge_id {
+            return Ok(());
         }
         let status = error_response.status;
         let is_node_limit = matches!(status, REQUEST_TOO_LARGE | TOO_MANY_OPERATIONS) && self.is_large();
@@ -575,7 +704,7 @@ impl<'a> Call<'a> {
     }
 
     fn schedule_retry(&mut self, retry_at: Instant) {
-        self.current_attempt_id = 0;
+        (self.current_attempt_id, self.hedge_at) = (0, None);
         self.wait_until = retry_at.min(self.deadline);
     }
 

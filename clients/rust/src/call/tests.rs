@@ -211,7 +211,7 @@ fn late_success_of_an_earlier_attempt_completes_the_call() {
         "an unknown ID is ignored"
     );
     assert!(harness.respond(first.id, CLUSTER_ID, 4).unwrap().is_some());
-    assert_eq!(harness.endpoints.preferred_index(), 0);
+    assert_eq!(harness.endpoints.preferred_index(), 1, "the client does not move back");
     assert_eq!(harness.session.seen_revision(), Some((CLUSTER_ID, 4)));
 }
 
@@ -684,4 +684,148 @@ fn auth_failure_after_a_sent_write_is_uncertain() {
         id = harness.call.next_attempt(harness.now).unwrap().unwrap().id;
     };
     assert!(is_uncertain(&error));
+}
+
+/// Starts a request in a known cluster, and returns it with the ID of its first attempt when its hedge is due.
+fn start_slow_call(request: Request) -> (Harness, u64) {
+    let session = leak(Session::new());
+    session.adopt_cluster(CLUSTER_ID);
+    let mut harness = start_call_in(session, "a:1,b:2", request);
+    let first_id = harness.send().id;
+    harness.now = harness.call.hedge_at.unwrap();
+    (harness, first_id)
+}
+
+impl Harness {
+    fn hedge(&mut self) -> Option<u64> {
+        self.call.next_hedge(self.now).unwrap().map(|hedge| hedge.id)
+    }
+
+    fn error_at_deadline(&mut self) -> Error {
+        self.call.next_attempt(self.call.deadline).unwrap_err()
+    }
+
+    /// Responds with success, and returns whether that completes the call.
+    fn is_completed_by(&mut self, id: u64, result: Vec<Value>) -> bool {
+        let response = Response {
+            id,
+            cluster_id: CLUSTER_ID,
+            revision: 4,
+            result: Ok(Fields::from_values(result)),
+            size: 1,
+        };
+        self.call.receive(response, self.now).unwrap().is_some()
+    }
+}
+
+#[test]
+fn hedge_rejection_does_not_settle_the_first_attempt() {
+    for status in [2, 9, 12, 18, 21] {
+        let (mut harness, _) = start_slow_call(request("put", 1_000));
+        let hedge_id = harness.hedge().unwrap();
+        harness.reject(hedge_id, status).unwrap();
+        assert!(is_uncertain(&harness.error_at_deadline()), "after {status}");
+    }
+}
+
+#[test]
+fn hedge_of_a_session_read_is_linearizable() {
+    for (op, consistency, expected) in [
+        ("get", "session", "linearizable"),
+        ("get", "stale", "stale"),
+        ("put", "session", "session"),
+    ] {
+        let (mut harness, _) = start_slow_call(Request {
+            consistency: Some(consistency),
+            ..request(op, 5_000)
+        });
+        let hedge = harness.call.next_hedge(harness.now).unwrap().unwrap();
+        let fields = rmpv::decode::read_value(&mut &*hedge.body).unwrap();
+        assert_eq!(fields[4].as_str(), Some(expected));
+    }
+}
+
+#[test]
+fn write_is_rejected_only_if_its_hedge_was_withdrawn() {
+    for is_withdrawn in [false, true] {
+        let (mut harness, first_id) = start_slow_call(request("put", 1_000));
+        harness.hedge().unwrap();
+        if is_withdrawn {
+            harness.call.on_hedge_withdrawn();
+        }
+        assert_eq!(harness.reject(first_id, 1).is_err(), is_withdrawn);
+        assert_eq!(is_uncertain(&harness.error_at_deadline()), !is_withdrawn);
+    }
+}
+
+#[test]
+fn write_is_not_hedged_in_another_cluster_or_after_a_long_suspend() {
+    let (mut harness, _) = start_slow_call(request("put", 5_000));
+    harness.session.adopt_cluster(CLUSTER_ID + 1);
+    assert_eq!(harness.hedge(), None);
+
+    let (mut harness, _) = start_slow_call(request("put", 5_000));
+    harness.call.suspended_time = WRITE_RETRY_WINDOW;
+    assert_eq!(harness.hedge(), None);
+
+    let mut without_cluster = start_call("put", "a:1,b:2");
+    without_cluster.send();
+    without_cluster.now = without_cluster.call.hedge_at.unwrap();
+    assert_eq!(without_cluster.hedge(), None);
+}
+
+#[test]
+fn hedged_write_waits_for_the_records_that_a_duplicate_lacks() {
+    let (key, yes, no) = (Value::from("/k"), Value::from(true), Value::from(false));
+    let number = Value::from;
+    // The operation, its arguments, the result of a duplicate, and whether that result lacks records.
+    let cases = [
+        ("txn", vec![], vec![yes.clone()], true),
+        ("txn", vec![], vec![yes.clone(), Value::Array(vec![])], false),
+        (
+            "put",
+            vec![key.clone(), key.clone(), yes.clone()],
+            vec![number(4), number(2)],
+            true,
+        ),
+        (
+            "put",
+            vec![key.clone(), key.clone(), yes.clone()],
+            vec![number(4), number(1)],
+            false,
+        ),
+        (
+            "put",
+            vec![key.clone(), key.clone(), no.clone()],
+            vec![number(4), number(2)],
+            false,
+        ),
+        (
+            "put_with_ttl",
+            vec![key.clone(), key.clone(), number(9), yes.clone()],
+            vec![number(4), number(1), Value::Nil, yes.clone()],
+            true,
+        ),
+        ("compare_and_swap", vec![], vec![no.clone(), number(4), number(1)], true),
+        ("compare_and_swap", vec![], vec![no, number(0), number(0)], false),
+        ("compare_and_swap", vec![], vec![yes, number(4), number(1)], false),
+    ];
+    for (op, arguments, result, lacks_records) in cases {
+        let (mut harness, _) = start_slow_call(Request {
+            arguments,
+            ..request(op, 5_000)
+        });
+        let hedge_id = harness.hedge().unwrap();
+        assert_eq!(
+            harness.is_completed_by(hedge_id, result.clone()),
+            !lacks_records,
+            "{op}"
+        );
+        if lacks_records {
+            // The first attempt is lost, so only the incomplete result is left.
+            harness.wait();
+            let retry_id = harness.send().id;
+            assert!(harness.is_completed_by(retry_id, result), "{op}");
+        }
+    }
 }

@@ -9,6 +9,10 @@
 //! The nodes measure the TTL from when they receive a renewal, and the client from before it sends the renewal. The
 //! client therefore always detects the loss first, unless its process is paused. Fencing covers that case: a
 //! transaction conditioned on [`Lock::fence`] does not apply its `then` branch once the lock has expired.
+//!
+//! TTLs do not advance while the cluster cannot commit. If a renewal is still missing when the next one starts, the
+//! client therefore also *confirms* the lease with a read. A remaining time R, requested at time s, postpones the loss
+//! as a renewal at s + R - TTL would, so the last third of the TTL always remains. The lease stays suspended.
 
 mod lock;
 
@@ -20,15 +24,16 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use rmpv::Value;
 use tokio::sync::{oneshot, Notify};
-use tokio::time::{sleep, timeout, Instant};
+use tokio::time::{sleep, sleep_until, timeout, Instant};
 
 use crate::call::Request;
 use crate::client::{check_renewal_reply, milliseconds, Client};
 use crate::error::{Error, Reason, Result};
 use crate::session::lock_mutex;
-use crate::state::{uptime, State};
+use crate::state::{deadline_after, uptime, State};
 use crate::wire::Arguments;
 
 #[cfg(feature = "danube")]
@@ -100,6 +105,8 @@ struct SharedLease {
 struct RenewalState {
     /// When the last successful renewal request started.
     started_at: Duration,
+    /// The lease cannot expire before this time, according to its renewals and confirmations.
+    earliest_expiry: Duration,
     /// Why the lease was lost. Never cleared, because the owner may already have observed the loss.
     loss_reason: Option<String>,
     /// Whether the lease no longer exists on the nodes.
@@ -143,17 +150,7 @@ impl Client {
                 }
             }
         }
-        let shared = Arc::new(SharedLease {
-            client: self.clone(),
-            lease_id,
-            ttl,
-            renewal: Mutex::new(RenewalState {
-                started_at,
-                loss_reason: None,
-                is_deleted: false,
-            }),
-            loss_signal: Notify::new(),
-        });
+        let shared = Arc::new(SharedLease::new(self.clone(), lease_id, ttl, started_at));
         let (drop_guard, drop_signal) = oneshot::channel();
         tokio::spawn(maintain_lease(shared.clone(), drop_signal));
         Ok(Lease {
@@ -198,7 +195,8 @@ impl Lease {
 
     /// Returns the state of the lease, based on the time since its last renewal.
     ///
-    /// The lease is [`State::Suspended`] after two fifths of its TTL and [`State::Lost`] after two thirds.
+    /// The lease is [`State::Suspended`] after two fifths of its TTL and [`State::Lost`] after two thirds. While the
+    /// nodes' disks are stalled, the TTL pauses, and the lease stays suspended for as long as the leader confirms that.
     #[must_use]
     pub fn state(&self) -> State {
         self.shared.state()
@@ -228,10 +226,26 @@ impl Lease {
 }
 
 impl SharedLease {
+    /// `started_at` is when the grant or the last successful renewal started.
+    fn new(client: Client, lease_id: LeaseId, ttl: Duration, started_at: Duration) -> SharedLease {
+        SharedLease {
+            client,
+            lease_id,
+            ttl,
+            renewal: Mutex::new(RenewalState {
+                started_at,
+                earliest_expiry: started_at + ttl,
+                loss_reason: None,
+                is_deleted: false,
+            }),
+            loss_signal: Notify::new(),
+        }
+    }
+
     fn state(&self) -> State {
         let mut renewal = lock_mutex(&self.renewal);
-        let since_renewal = uptime().saturating_sub(renewal.started_at);
-        if renewal.loss_reason.is_none() && 3 * since_renewal >= 2 * self.ttl {
+        let now = uptime();
+        if renewal.loss_reason.is_none() && now + self.ttl / 3 >= renewal.earliest_expiry {
             let loss_threshold = 2 * self.ttl / 3;
             renewal.loss_reason = Some(format!(
                 "it was not renewed for {loss_threshold:?}, because the cluster was unavailable or this process was \
@@ -240,20 +254,42 @@ impl SharedLease {
         }
         if renewal.loss_reason.is_some() {
             State::Lost
-        } else if 5 * since_renewal >= 2 * self.ttl {
+        } else if 5 * now.saturating_sub(renewal.started_at) >= 2 * self.ttl {
             State::Suspended
         } else {
             State::Connected
         }
     }
 
-    /// Records a successful renewal that started at `started_at`. Returns false if the lease is already lost.
-    fn record_renewal(&self, started_at: Duration) -> bool {
-        if self.state() == State::Lost {
-            return false;
+    /// Records a successful renewal that started at `started_at`. Renewals may complete in any order.
+    fn record_renewal(&self, started_at: Duration) {
+        if self.state() != State::Lost {
+            let mut renewal = lock_mutex(&self.renewal);
+            renewal.started_at = renewal.started_at.max(started_at);
+            renewal.earliest_expiry = renewal.earliest_expiry.max(started_at + self.ttl);
         }
-        lock_mutex(&self.renewal).started_at = started_at;
-        true
+    }
+
+    /// Postpones the loss by the time for which the cluster's clock has paused. Nodes before 0.6.0 reject the request.
+    async fn confirm(&self) -> Result<()> {
+        let (started_at, arguments) = (uptime(), vec![self.lease_id.id.into()]);
+        let mut request = self.client.request_for_lease(self.lease_id, "lease_confirm", arguments);
+        request.timeout = request.timeout.min(self.renewal_timeout());
+        let remaining_time = Duration::from_millis(self.client.0.execute(request).await?.result.read_u64()?);
+        if self.state() != State::Lost {
+            let mut renewal = lock_mutex(&self.renewal);
+            renewal.earliest_expiry = renewal.earliest_expiry.max(started_at + remaining_time);
+        }
+        Ok(())
+    }
+
+    /// A later response would be useless. This timeout also leaves time to fail over from a hung node.
+    fn renewal_timeout(&self) -> Duration {
+        2 * self.ttl / 3
+    }
+
+    fn time_until_expiry(&self) -> Duration {
+        lock_mutex(&self.renewal).earliest_expiry.saturating_sub(uptime())
     }
 
     /// Marks the lease as lost. The first reason is kept.
@@ -283,8 +319,7 @@ impl SharedLease {
     /// Checks the clock until the lease is lost, and then wakes the callers of `lost`.
     async fn detect_loss(&self) {
         while self.state() != State::Lost {
-            let since_renewal = uptime().saturating_sub(lock_mutex(&self.renewal).started_at);
-            let time_until_loss = (2 * self.ttl / 3).saturating_sub(since_renewal);
+            let time_until_loss = self.time_until_expiry().saturating_sub(self.ttl / 3);
             let _ = timeout(
                 time_until_loss.clamp(Duration::from_millis(1), CLOCK_CHECK_INTERVAL),
                 self.lost(),
@@ -334,8 +369,7 @@ async fn maintain_lease(shared: Arc<SharedLease>, mut drop_signal: oneshot::Rece
     tokio::select! {
         _ = &mut drop_signal => {}
         _ = join(shared.detect_loss(), shared.hold(keep_renewing(&shared))) => {
-            let since_renewal = uptime().saturating_sub(lock_mutex(&shared.renewal).started_at);
-            let _ = timeout(shared.ttl.saturating_sub(since_renewal), drop_signal).await;
+            let _ = timeout(shared.time_until_expiry(), drop_signal).await;
         }
     }
     shared.mark_lost("it was dropped");
@@ -350,23 +384,44 @@ async fn maintain_lease(shared: Arc<SharedLease>, mut drop_signal: oneshot::Rece
     }
 }
 
+/// Starts renewals at a fixed rate. If each waited for its predecessor, a slow disk would count twice against the TTL.
 async fn keep_renewing(shared: &SharedLease) {
-    let mut delay = shared.ttl / RENEWALS_PER_TTL;
+    let interval = shared.ttl / RENEWALS_PER_TTL;
+    let mut started_at = lock_mutex(&shared.renewal).started_at;
+    let mut next_renewal_at = deadline_after((started_at + interval).saturating_sub(uptime()));
+    let (mut renewals, mut confirmations) = (FuturesUnordered::new(), FuturesUnordered::new());
     loop {
-        sleep(delay).await;
-        let started_at = uptime();
-        // A later response would be useless. This timeout also leaves time to fail over from a hung node.
-        let result = shared.client.keep_alive(shared.lease_id, 2 * shared.ttl / 3).await;
-        match result {
-            Ok(()) if shared.record_renewal(started_at) => {
-                delay = (shared.ttl / RENEWALS_PER_TTL).saturating_sub(uptime().saturating_sub(started_at));
+        tokio::select! {
+            Some(()) = renewals.next() => {}
+            // A failed confirmation proves nothing.
+            Some(_) = confirmations.next() => {}
+            () = sleep_until(next_renewal_at) => {
+                if lock_mutex(&shared.renewal).started_at < started_at {
+                    confirmations.push(shared.confirm());
+                }
+                (started_at, next_renewal_at) = (uptime(), deadline_after(interval));
+                renewals.push(renew_with_retries(shared, next_renewal_at));
             }
-            Ok(()) => return,
+        }
+    }
+}
+
+/// Renews the lease once. Errors are retried until the next renewal starts.
+async fn renew_with_retries(shared: &SharedLease, next_renewal_at: Instant) {
+    loop {
+        let started_at = uptime();
+        match shared
+            .client
+            .keep_alive(shared.lease_id, shared.renewal_timeout())
+            .await
+        {
+            Ok(()) => return shared.record_renewal(started_at),
             Err(error) if error.reason() == Some(Reason::LeaseNotFound) || shared.is_cluster_replaced() => {
                 lock_mutex(&shared.renewal).is_deleted = true;
                 return shared.mark_lost("it expired or was revoked");
             }
-            Err(_) => delay = RETRY_BACKOFF_MIN.min(shared.ttl / RENEWALS_PER_TTL),
+            Err(_) if Instant::now() + RETRY_BACKOFF_MIN >= next_renewal_at => return,
+            Err(_) => sleep(RETRY_BACKOFF_MIN).await,
         }
     }
 }
@@ -378,9 +433,10 @@ pub(crate) mod tests {
     use std::task::Context;
 
     use futures_util::FutureExt as _;
+    use tokio::time::advance;
 
     use super::*;
-    use crate::watch::tests::{put, FakeNode};
+    use crate::watch::tests::{hold_clock, put, FakeNode};
 
     const LEASE_ID: u64 = 7;
     /// No renewal is due during a test.
@@ -411,13 +467,83 @@ pub(crate) mod tests {
         let mut hold_future = pin!(lease.hold(work));
         let mut context = Context::from_waker(std::task::Waker::noop());
         assert!(hold_future.as_mut().poll(&mut context).is_pending());
-        lock_mutex(&lease.shared.renewal).started_at = Duration::ZERO;
+        lock_mutex(&lease.shared.renewal).earliest_expiry = Duration::ZERO;
         // No timer has fired yet.
         assert!(hold_future.as_mut().poll(&mut context).is_ready());
         assert_eq!(steps.get(), 1);
-        assert!(!lease.shared.record_renewal(uptime()), "a lost lease never recovers");
-        assert_eq!(lease.state(), State::Lost);
+        lease.shared.record_renewal(uptime());
+        assert_eq!(lease.state(), State::Lost, "a lost lease never recovers");
+        assert_eq!(lease.shared.time_until_expiry(), Duration::ZERO);
         assert_eq!(format!("{lease:?}"), "Lease(7)");
+    }
+
+    /// A lease without a task, whose requests run on the test's runtime and its clock.
+    fn shared_lease(node: &FakeNode) -> Arc<SharedLease> {
+        let client = Client::builder(&node.endpoint).key_file("").timeout(LONG_TTL);
+        let lease_id = LeaseId {
+            id: LEASE_ID,
+            cluster_id: 0,
+        };
+        let shared = SharedLease::new(client.build().unwrap(), lease_id, LONG_TTL, uptime());
+        // Postpone member discovery until after the test.
+        shared
+            .client
+            .0
+            .endpoints
+            .should_discover_members(Instant::now() + LONG_TTL);
+        Arc::new(shared)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_renewal_delays_no_other_and_causes_a_confirmation() {
+        let _clock_guard = hold_clock();
+        let mut node = FakeNode::start().await;
+        let shared = shared_lease(&node);
+        let dispatcher = shared.client.0.clone();
+        tokio::spawn(async move { keep_renewing(&shared).await });
+        let run_interval = async |node: &mut FakeNode| {
+            assert_eq!(node.drain(&dispatcher).await, [""; 0]);
+            advance(LONG_TTL / RENEWALS_PER_TTL + Duration::from_millis(1)).await;
+        };
+        run_interval(&mut node).await;
+        let renewal = node.next().await;
+        node.respond(renewal.id, vec![Value::Array(vec![1.into()])]).await;
+        run_interval(&mut node).await;
+        assert_eq!(node.drain(&dispatcher).await, ["lease_keep_alive"]);
+        run_interval(&mut node).await;
+        let mut ops = node.drain(&dispatcher).await;
+        ops.sort();
+        // One of the renewals is a retry of the late renewal.
+        assert_eq!(ops, ["lease_confirm", "lease_keep_alive", "lease_keep_alive"]);
+    }
+
+    #[tokio::test]
+    async fn confirmation_postpones_the_loss_from_when_it_was_sent() {
+        let mut node = FakeNode::start().await;
+        let shared = shared_lease(&node);
+        let earliest_expiry = || lock_mutex(&shared.renewal).earliest_expiry;
+        let mut confirm = async |remaining_time: Duration| {
+            let serve = async {
+                let request = node.expect_request("lease_confirm").await;
+                let received_at = uptime();
+                node.respond(request.id, vec![remaining_time.as_secs().saturating_mul(1_000).into()])
+                    .await;
+                received_at
+            };
+            let (result, received_at) = join(shared.confirm(), serve).await;
+            result.map(|()| received_at).unwrap()
+        };
+        let started_at = uptime();
+        lock_mutex(&shared.renewal).earliest_expiry = started_at + LONG_TTL / 2;
+        confirm(Duration::ZERO).await;
+        assert_eq!(earliest_expiry(), started_at + LONG_TTL / 2);
+        let received_at = confirm(LONG_TTL).await;
+        assert!((started_at..=received_at).contains(&earliest_expiry().saturating_sub(LONG_TTL)));
+        assert!(lock_mutex(&shared.renewal).started_at <= started_at, "it is no renewal");
+
+        lock_mutex(&shared.renewal).earliest_expiry = started_at + LONG_TTL / 3;
+        confirm(LONG_TTL).await;
+        assert_eq!(shared.state(), State::Lost, "a lost lease never recovers");
     }
 
     #[tokio::test]

@@ -3,7 +3,9 @@
 //! Each watch has its own task on the I/O thread. Flow control is credit-based: the node sends only as many bytes as it
 //! has credit for, and the credit is replenished as the application consumes events. A slow consumer therefore delays
 //! only its own watch. If the connection drops or the node stops responding, the watch resumes on the next endpoint,
-//! from the first revision that was not received completely.
+//! from the first revision that was not received completely. It also moves if its node lags (see `check`).
+
+mod check;
 
 use std::collections::VecDeque;
 use std::future::{Future, IntoFuture};
@@ -30,6 +32,9 @@ use crate::io_thread::{receive_until, task_panic_error};
 use crate::record::Event;
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, unexpected_response, Arguments, Fields, Header, Response};
+
+use check::FasterNode;
+pub(crate) use check::WatchChecks;
 
 /// The flow-control window: how many bytes the node may send ahead of the consumer.
 const CREDIT_WINDOW_BYTES: u64 = 1 << 20;
@@ -438,6 +443,8 @@ struct WatchTask {
 enum DisconnectReason {
     /// A transient failure. The watch resumes on the next endpoint.
     Lost,
+    /// The node lags. The watch resumes on a faster node.
+    Lagging(FasterNode),
     /// Authentication failed.
     AuthFailed(String),
     /// The node belongs to another cluster.
@@ -452,11 +459,16 @@ impl WatchTask {
         let (mut endpoint_index, mut backoff) = (self.dispatcher.endpoints.preferred_index(), RECONNECT_BACKOFF_MIN);
         // The number of consecutive authentication failures.
         let mut auth_failure_count = 0;
+        let mut arrival = None;
         loop {
             let endpoint_names = self.dispatcher.endpoints.names();
-            let disconnect_reason = self
-                .run_on_node(&endpoint_names[endpoint_index % endpoint_names.len()])
-                .await;
+            endpoint_index %= endpoint_names.len();
+            let disconnect_reason = self.run_on_node(&endpoint_names[endpoint_index], arrival.take()).await;
+            if let DisconnectReason::Lagging(faster_node) = disconnect_reason {
+                self.dispatcher.endpoints.deprioritize(endpoint_index);
+                (endpoint_index, arrival) = (faster_node.endpoint_index, Some(faster_node));
+                continue;
+            }
             endpoint_index += 1;
             if self.failover_count == 0 {
                 (backoff, auth_failure_count) = (RECONNECT_BACKOFF_MIN, 0);
@@ -469,7 +481,7 @@ impl WatchTask {
             let error = match disconnect_reason {
                 DisconnectReason::Dropped => return,
                 DisconnectReason::Failed(error) => Some(error),
-                DisconnectReason::Lost => None,
+                DisconnectReason::Lost | DisconnectReason::Lagging(_) => None,
                 DisconnectReason::AuthFailed(cause) => {
                     auth_failure_count += 1;
                     let is_final = auth_failure_count >= MAX_AUTH_FAILURES as usize * endpoint_names.len();
@@ -504,14 +516,15 @@ impl WatchTask {
         })
     }
 
-    /// Runs the watch on one node until it fails there.
-    async fn run_on_node(&mut self, endpoint: &Arc<str>) -> DisconnectReason {
+    /// Runs the watch on one node until it fails or lags there.
+    async fn run_on_node(&mut self, endpoint: &Arc<str>, arrival: Option<FasterNode>) -> DisconnectReason {
         let mut inbox = Inbox::new();
         let mut node_watch = NodeWatch {
             connection: self.dispatcher.connection(endpoint),
             id: self.dispatcher.session.request_id(),
             control_request_id: self.dispatcher.session.request_id(),
             notifier: inbox.sender(),
+            faster_node: check::subscribe(&self.dispatcher, endpoint, arrival),
             credit_bytes: to_i64(
                 CREDIT_WINDOW_BYTES.saturating_sub(self.shared.unconsumed_bytes.load(Ordering::Relaxed)),
             ),
@@ -562,6 +575,8 @@ impl WatchTask {
         // When the oldest request without a response was sent.
         let mut unanswered_since = Some(progress_requested_at);
         let mut is_awaiting_events = false;
+        // The ID of the check of the watch's position at a faster node, and that node.
+        let mut planned_move = (0, FasterNode::default());
         loop {
             if self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2) && !self.grant_credit(node_watch) {
                 return DisconnectReason::Lost;
@@ -584,9 +599,14 @@ impl WatchTask {
                 () = self.batch_sender.closed() => return DisconnectReason::Dropped,
                 notification = inbox.receive() => {
                     let response = match notification {
-                        Notification::Response(response) => response,
-                        Notification::Sent(_) => continue,
-                        Notification::Lost(..) => return DisconnectReason::Lost,
+                        Notification::Response(response) if node_watch.has_request(response.id) => response,
+                        Notification::Lost(id, _) if node_watch.has_request(id) => return DisconnectReason::Lost,
+                        Notification::Response(response)
+                            if response.id == planned_move.0 && check::is_success(&response, self.cluster_id) =>
+                        {
+                            return DisconnectReason::Lagging(planned_move.1);
+                        }
+                        _ => continue,
                     };
                     let (node_revision, credit_bytes) = (response.revision, node_watch.credit_bytes);
                     if let Err(disconnect_reason) = self.receive(node_watch, response).await {
@@ -600,6 +620,10 @@ impl WatchTask {
                     unanswered_since = None;
                 }
                 () = self.shared.task_wakeup.notified() => {}
+                Ok(()) = node_watch.faster_node.changed() => {
+                    let faster_node = *node_watch.faster_node.borrow();
+                    planned_move = (self.check_position(faster_node.endpoint_index, inbox.sender()), faster_node);
+                }
                 () = sleep_until(next_progress_request_at) => {
                     self.shared.is_progress_urgent.store(false, Ordering::Relaxed);
                     progress_requested_at = Instant::now();
@@ -617,6 +641,19 @@ impl WatchTask {
                 }
             }
         }
+    }
+
+    /// Sends a read that succeeds only if the watch can resume at this endpoint, and returns its request ID.
+    fn check_position(&self, endpoint_index: usize, notifier: Sender<Notification>) -> u64 {
+        let seen_revision = self
+            .dispatcher
+            .session
+            .seen_revision()
+            .map_or(0, |(_, revision)| revision);
+        // A watch may start at a future revision.
+        let revision = seen_revision.min(self.position.next_revision - 1).max(1);
+        let endpoint = &self.dispatcher.endpoints.names()[endpoint_index];
+        check::send_check(&self.dispatcher, endpoint, Some(revision), notifier)
     }
 
     /// Refreshes the member list. A client that only watches needs this too, because all its nodes may be replaced.
@@ -742,11 +779,17 @@ struct NodeWatch {
     id: u64,
     control_request_id: u64,
     notifier: Sender<Notification>,
+    /// Changes whenever the node lags.
+    faster_node: tokio::sync::watch::Receiver<FasterNode>,
     /// The node's remaining credit, in bytes.
     credit_bytes: i64,
 }
 
 impl NodeWatch {
+    fn has_request(&self, id: u64) -> bool {
+        id == self.id || id == self.control_request_id
+    }
+
     fn send(&self, id: u64, body: Vec<u8>, expected_responses: ExpectedResponses, send_token: &SendToken) -> bool {
         self.connection.send(Message {
             id,

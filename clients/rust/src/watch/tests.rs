@@ -1,7 +1,7 @@
 //! Tests of watches, and the scripted node that other unit tests use too.
 
 use tokio::net::TcpListener;
-use tokio::time::timeout;
+use tokio::time::{advance, timeout};
 
 use super::*;
 use crate::session::random_below;
@@ -424,4 +424,162 @@ fn watch_returns_an_error_after_its_task_panics() {
     changes.receiver = unbounded_channel().1;
     assert!(runtime.block_on(changes.next()).unwrap().is_err());
     assert_eq!(runtime.block_on(changes.next()), None);
+}
+
+/// Stops Tokio's paused clock from advancing automatically while a test waits for a socket. After `WAIT_LIMIT` of real
+/// time, the clock runs again, so that the test's timeouts fire.
+pub fn hold_clock() -> std::sync::mpsc::Sender<()> {
+    let (guard, release_signal) = std::sync::mpsc::channel();
+    tokio::task::spawn_blocking(move || release_signal.recv_timeout(WAIT_LIMIT));
+    guard
+}
+
+/// Starts two nodes, and a client that prefers the first. Its tasks run wherever the test starts them.
+pub async fn start_two_nodes() -> (Arc<Dispatcher>, FakeNode, FakeNode) {
+    let (first, second) = (FakeNode::start().await, FakeNode::start().await);
+    let builder = Client::builder(&format!("{},{}", first.endpoint, second.endpoint));
+    let dispatcher = builder.key_file("").build().unwrap().0;
+    dispatcher.session.observe_revision(CLUSTER_ID, 4);
+    dispatcher.endpoints.set_cluster_known(true);
+    (dispatcher, first, second)
+}
+
+impl FakeNode {
+    /// Returns the operations that the client has sent here and that the test has not read.
+    pub async fn drain(&mut self, dispatcher: &Dispatcher) -> Vec<String> {
+        let (mut ops, mut inbox) = (Vec::new(), Inbox::new());
+        // After the first round trip, the client has received all earlier responses. The second collects its reactions.
+        for _ in 0..2 {
+            for _ in 0..100 {
+                tokio::task::yield_now().await;
+            }
+            dispatcher.connection(&self.endpoint.as_str().into()).send(Message {
+                id: 0,
+                body: encode_request("end", 0, &[]),
+                expected_responses: ExpectedResponses::One,
+                send_token: SendToken::default(),
+                notifier: inbox.sender(),
+            });
+            loop {
+                match timeout(WAIT_LIMIT, self.next()).await.unwrap().op {
+                    op if op == "end" => break,
+                    op => ops.push(op),
+                }
+            }
+            self.respond(0, Vec::new()).await;
+            while let Notification::Sent(..) = timeout(WAIT_LIMIT, inbox.receive()).await.unwrap() {}
+        }
+        ops
+    }
+}
+
+/// Starts watches at revision 5 on a node, and waits until they have received a progress mark.
+async fn start_watches(dispatcher: &Arc<Dispatcher>, node: &mut FakeNode, count: usize) -> Vec<Watch> {
+    let mut watches = Vec::new();
+    for _ in 0..count {
+        let arguments = Client(dispatcher.clone()).watch("/a").arguments();
+        let mut watch = start_watch(dispatcher.clone(), arguments, Some(5), 0).await.unwrap();
+        let id = node.expect_request("watch").await.id;
+        node.send_progress(id, 4).await;
+        watch.changes().await.unwrap().unwrap();
+        watches.push(watch);
+    }
+    node.drain(dispatcher).await;
+    watches
+}
+
+/// Advances the clock, and returns the check that the node gets after exactly this delay.
+async fn await_check(node: &mut FakeNode, dispatcher: &Dispatcher, delay_ms: u64) -> ReceivedRequest {
+    advance(Duration::from_millis(delay_ms - 1)).await;
+    assert!(!node.drain(dispatcher).await.contains(&"range".to_owned()));
+    advance(Duration::from_millis(2)).await;
+    let check = node.expect_request("range").await;
+    assert_eq!(check.consistency.as_deref(), Some("linearizable"));
+    check
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_on_a_healthy_node_share_one_check_until_they_are_dropped() {
+    let _clock_guard = hold_clock();
+    let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+    let watches = start_watches(&dispatcher, &mut node, 20).await;
+    for _ in 0..3 {
+        let check = await_check(&mut node, &dispatcher, 500).await;
+        node.respond(check.id, Vec::new()).await;
+        assert_eq!(node.drain(&dispatcher).await, [""; 0]);
+    }
+    drop(watches);
+    node.drain(&dispatcher).await;
+    advance(Duration::from_secs(1)).await;
+    assert_eq!(node.drain(&dispatcher).await, [""; 0]);
+    assert_eq!(other_node.drain(&dispatcher).await, [""; 0]);
+    assert_eq!(Arc::strong_count(&dispatcher), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_replaces_a_check_only_at_its_own_node() {
+    let _clock_guard = hold_clock();
+    let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+    let _watches = start_watches(&dispatcher, &mut node, 1).await;
+    for (write_index, check_delay_ms) in [(0, 500), (1, 200)] {
+        advance(Duration::from_millis(300)).await;
+        dispatcher.endpoints.prefer(write_index);
+        let serve = async |node: &mut FakeNode| {
+            let id = node.expect_request("delete").await.id;
+            node.respond(id, Vec::new()).await;
+        };
+        let write = dispatcher.execute(dispatcher.request("delete", Vec::new()));
+        let (result, ()) = tokio::join!(write, serve(if write_index == 0 { &mut node } else { &mut other_node }));
+        result.unwrap();
+        let check = await_check(&mut node, &dispatcher, check_delay_ms).await;
+        node.respond(check.id, Vec::new()).await;
+        node.drain(&dispatcher).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_leaves_a_lagging_node_unless_the_faster_node_has_compacted() {
+    let _clock_guard = hold_clock();
+    let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+    let mut watch = start_watches(&dispatcher, &mut node, 1).await.remove(0);
+    // The second round has four times the delay.
+    for (hedge_delay_ms, status) in [(150, 7), (600, 0)] {
+        await_check(&mut node, &dispatcher, 500).await;
+        let hedge = await_check(&mut other_node, &dispatcher, hedge_delay_ms).await;
+        other_node.respond(hedge.id, Vec::new()).await;
+        let position_check = other_node.expect_request("range").await;
+        assert_eq!(position_check.arguments[3], 4.into());
+        assert_eq!(node.drain(&dispatcher).await, ["range"], "the watch stays for now");
+        other_node.send(position_check.id, status, Vec::new()).await;
+    }
+    node.expect_request("watch_cancel").await;
+    let request = other_node.expect_request("watch").await;
+    other_node
+        .send_events(request.id, vec![put("/a", 5, 1)], 5, false)
+        .await;
+    assert_eq!(request.arguments[1], 5.into());
+    assert_eq!(watch.changes().await.unwrap().unwrap().len(), 1, "a move is no outage");
+    assert_eq!(dispatcher.endpoints.preferred_index(), 1);
+    // A large event may delay the check at the new node too, so the longer delay moves with the watch.
+    await_check(&mut other_node, &dispatcher, 500).await;
+    await_check(&mut node, &dispatcher, 2_400).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_stays_while_no_other_node_completes_its_check_first() {
+    let _clock_guard = hold_clock();
+    let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+    let _watches = start_watches(&dispatcher, &mut node, 1).await;
+    let no_leader = 12;
+    let check = await_check(&mut node, &dispatcher, 500).await;
+    node.send(check.id, no_leader, Vec::new()).await;
+    let hedge = await_check(&mut other_node, &dispatcher, 150).await;
+    other_node.send(hedge.id, no_leader, Vec::new()).await;
+    let check = node.expect_request("range").await;
+    let hedge = await_check(&mut other_node, &dispatcher, 1_000).await;
+    node.respond(check.id, Vec::new()).await;
+    // The second retry of the late check, and the next check.
+    assert_eq!(node.drain(&dispatcher).await, ["range", "range"]);
+    other_node.respond(hedge.id, Vec::new()).await;
+    assert_eq!(other_node.drain(&dispatcher).await, [""; 0]);
 }

@@ -144,6 +144,11 @@ impl Fields {
         Fields(values.into_iter())
     }
 
+    /// Returns a later value without advancing, or nil if there is none.
+    pub fn peek(&self, offset: usize) -> &Value {
+        self.0.as_slice().get(offset).unwrap_or(&Value::Nil)
+    }
+
     /// Returns the next value, or nil if there are no more.
     pub fn next(&mut self) -> Value {
         self.0.next().unwrap_or(Value::Nil)

@@ -1,8 +1,10 @@
 //! On a healthy cluster, no request fails and no lease is lost, however the application schedules the client's futures.
+//! With odd seeds, one node at a time is also slow.
 //!
 //! The delays in these tests are their input: each is longer than the request timeout and than two thirds of the TTL.
 
 mod model;
+mod proxy;
 mod scheduler;
 
 use std::future::IntoFuture as _;
@@ -25,9 +27,9 @@ const CONCURRENT_SEEDS: usize = 4;
 const BEYOND_SERIAL_WINDOW: usize = 4_200;
 
 /// Waits until the cluster accepts writes, and returns a client with the default timeout.
-async fn connect(cluster: &Cluster) -> Client {
+async fn connect(cluster: &Cluster, endpoints: &str) -> Client {
     cluster.client().put("/ready", "").await.unwrap();
-    Client::builder(&cluster.endpoints()).key_file("").build().unwrap()
+    Client::builder(endpoints).key_file("").build().unwrap()
 }
 
 #[test]
@@ -67,7 +69,7 @@ async fn unpolled_put_does_not_block_later_writes() {
 #[tokio::test(start_paused = true)]
 async fn paused_tokio_clock_does_not_expire_requests_or_leases() {
     let cluster = Cluster::start(1);
-    let store = connect(&cluster).await;
+    let store = connect(&cluster, &cluster.endpoints()).await;
     let (lease, mirror) = (
         store.lease(WAIT_LIMIT).await.unwrap(),
         store.mirror("/a").await.unwrap(),

@@ -18,6 +18,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 use super::model::{Model, Operation, Outcome};
+use super::proxy::Proxies;
 use super::{connect, DELAY, WAIT_LIMIT};
 use crate::support::Cluster;
 
@@ -81,8 +82,12 @@ async fn poll_for(mut operation: Operation, limit: Duration) -> PollResult {
 }
 
 pub fn run(cluster: &Cluster, seed: u64) {
+    let proxies = (seed % 2 == 1).then(|| Proxies::start(cluster));
+    let endpoints = proxies
+        .as_ref()
+        .map_or(cluster.endpoints(), |proxies| proxies.endpoints.clone());
     // The runtime that creates the long-lived watches, mirror and lease is shut down at once.
-    let model = current_thread().block_on(async { Model::new(connect(cluster).await, seed).await });
+    let model = current_thread().block_on(async { Model::new(connect(cluster, &endpoints).await, seed).await });
     let mut scheduler = Scheduler {
         random: Random(seed),
         model,

@@ -1,0 +1,208 @@
+//! Detects that the node of a watch lags, and finds a node that does not.
+//!
+//! Silence may mean that no key has changed, and progress marks only show what the node has applied. The client
+//! therefore sends a periodic *check* to each node that serves its watches: an empty linearizable read, which a node
+//! completes only if it reaches the leader and has applied everything committed.
+//!
+//! - One task checks a node for all watches there. They do no work unless the node lags.
+//! - A successful write at the node counts as a check. So does the arrival of a watch from a lagging node, because the
+//!   load of many arriving watches could make a check late, and move them all again.
+//! - A late check is hedged at another node. The watches move only if that node responds first, so they stay in place
+//!   while the cluster has no quorum.
+//! - Before it moves, each watch reads its own position at the faster node, which may have compacted that revision.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until, Instant};
+
+use super::MAX_TRANSFER_TIMEOUT;
+use crate::connection::{ExpectedResponses, Message, Notification, SendToken};
+use crate::dispatcher::{empty_range_arguments, Dispatcher};
+use crate::inbox::{Inbox, Sender};
+use crate::io_thread::receive_until;
+use crate::session::lock_mutex;
+use crate::wire::{encode, nil_or, Header, Response};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// After this time, a check is sent again, and hedged at the next node.
+const CHECK_TIMEOUT_MS: u64 = 1_000;
+const CHECK_TIMEOUT: Duration = Duration::from_millis(CHECK_TIMEOUT_MS);
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(150);
+/// Each move multiplies the hedge delay, because a check may be late behind a large event that must arrive somewhere.
+const MOVE_BACKOFF_FACTOR: u32 = 4;
+/// The index of the revision in the arguments of `range`.
+const REVISION_ARGUMENT_INDEX: usize = 3;
+
+/// A node that has completed a check before the node of a watch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct FasterNode {
+    pub endpoint_index: usize,
+    /// The minimum hedge delay of the next check there.
+    pub hedge_delay: Duration,
+}
+
+/// The running checks of a client, by endpoint.
+#[derive(Debug, Default)]
+pub(crate) struct WatchChecks(Mutex<HashMap<Arc<str>, Weak<NodeCheck>>>);
+
+/// The checks of one node.
+#[derive(Debug)]
+struct NodeCheck {
+    dispatcher: Arc<Dispatcher>,
+    endpoint: Arc<str>,
+    schedule: Mutex<Schedule>,
+    faster_node: watch::Sender<FasterNode>,
+}
+
+#[derive(Debug)]
+struct Schedule {
+    last_check_at: Instant,
+    hedge_delay: Duration,
+}
+
+/// Returns a channel that changes whenever `endpoint` lags. The node is checked while it has a receiver.
+///
+/// `arrival` is set if the watch has moved here from a lagging node.
+pub(super) fn subscribe(
+    dispatcher: &Arc<Dispatcher>,
+    endpoint: &Arc<str>,
+    arrival: Option<FasterNode>,
+) -> watch::Receiver<FasterNode> {
+    let mut checks = lock_mutex(&dispatcher.watch_checks.0);
+    let check = checks.get(endpoint).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let check = Arc::new(NodeCheck {
+            dispatcher: dispatcher.clone(),
+            endpoint: endpoint.clone(),
+            schedule: Mutex::new(Schedule {
+                last_check_at: Instant::now(),
+                hedge_delay: HEDGE_DELAY_MIN,
+            }),
+            faster_node: watch::Sender::default(),
+        });
+        checks.retain(|_, check| check.strong_count() > 0);
+        checks.insert(endpoint.clone(), Arc::downgrade(&check));
+        // The task starts after the subscription below, because both run on the I/O thread.
+        tokio::spawn(check.clone().run());
+        check
+    });
+    if let Some(arrival) = arrival {
+        let mut schedule = lock_mutex(&check.schedule);
+        schedule.last_check_at = Instant::now();
+        schedule.hedge_delay = schedule.hedge_delay.max(arrival.hedge_delay);
+    }
+    check.faster_node.subscribe()
+}
+
+/// Sends a check, and returns its request ID. With a `revision`, it also fails if the node has compacted that revision.
+pub(super) fn send_check(
+    dispatcher: &Dispatcher,
+    endpoint: &Arc<str>,
+    revision: Option<u64>,
+    notifier: Sender<Notification>,
+) -> u64 {
+    let header = Header {
+        id: dispatcher.session.request_id(),
+        timeout_ms: CHECK_TIMEOUT_MS,
+        consistency: Some("linearizable"),
+        ..Header::default()
+    };
+    let (mut arguments, mut body) = (empty_range_arguments(), Vec::new());
+    arguments[REVISION_ARGUMENT_INDEX] = nil_or(revision);
+    encode(&mut body, "range", &header, &arguments);
+    // A closed connection counts as no response.
+    dispatcher.connection(endpoint).send(Message {
+        id: header.id,
+        body,
+        expected_responses: ExpectedResponses::One,
+        send_token: SendToken::default(),
+        notifier,
+    });
+    header.id
+}
+
+/// Whether a node of this cluster has completed the check.
+pub(super) fn is_success(response: &Response, cluster_id: u64) -> bool {
+    response.result.is_ok() && response.cluster_id == cluster_id
+}
+
+impl NodeCheck {
+    async fn run(self: Arc<Self>) {
+        let check_periodically = async {
+            let mut hedge_count = 0;
+            loop {
+                while self.next_check_at() > Instant::now() {
+                    sleep_until(self.next_check_at()).await;
+                }
+                lock_mutex(&self.schedule).last_check_at = Instant::now();
+                if self.dispatcher.endpoints.count() > 1 {
+                    self.check(&mut hedge_count).await;
+                }
+            }
+        };
+        tokio::select! {
+            () = self.faster_node.closed() => {}
+            () = check_periodically => {}
+        }
+    }
+
+    fn next_check_at(&self) -> Instant {
+        let last_check_at = lock_mutex(&self.schedule).last_check_at;
+        let last_write_at = self.dispatcher.endpoints.last_write_at(&self.endpoint);
+        last_write_at.unwrap_or(last_check_at).max(last_check_at) + CHECK_INTERVAL
+    }
+
+    /// Runs one check, until this node or another completes it.
+    async fn check(&self, hedge_count: &mut usize) {
+        let (mut inbox, started_at) = (Inbox::new(), Instant::now());
+        let (notifier, hedge_delay) = (inbox.sender(), lock_mutex(&self.schedule).hedge_delay);
+        send_check(&self.dispatcher, &self.endpoint, None, notifier.clone());
+        let find_faster_node = async {
+            sleep(hedge_delay).await;
+            loop {
+                // The node may have rejected the check.
+                send_check(&self.dispatcher, &self.endpoint, None, notifier.clone());
+                if let Some(endpoint_index) = self.hedge(hedge_count).await {
+                    return endpoint_index;
+                }
+            }
+        };
+        lock_mutex(&self.schedule).hedge_delay = tokio::select! {
+            biased;
+            () = self.wait_for_success(&mut inbox) => (2 * started_at.elapsed()).clamp(HEDGE_DELAY_MIN, CHECK_TIMEOUT),
+            endpoint_index = find_faster_node => {
+                let hedge_delay = MAX_TRANSFER_TIMEOUT.min(MOVE_BACKOFF_FACTOR * hedge_delay);
+                // The watches need time to leave.
+                lock_mutex(&self.schedule).last_check_at = Instant::now();
+                self.faster_node.send_replace(FasterNode { endpoint_index, hedge_delay });
+                hedge_delay
+            }
+        };
+    }
+
+    /// Sends a check to the next of the other endpoints, and returns the endpoint's index if it succeeds in time.
+    async fn hedge(&self, hedge_count: &mut usize) -> Option<usize> {
+        let (names, mut inbox) = (self.dispatcher.endpoints.names(), Inbox::new());
+        let other_indexes = (0..names.len()).filter(|index| names[*index] != self.endpoint);
+        let endpoint_index = other_indexes.cycle().nth(*hedge_count % (names.len() - 1));
+        *hedge_count += 1;
+        if let Some(index) = endpoint_index {
+            send_check(&self.dispatcher, &names[index], None, inbox.sender());
+        }
+        receive_until(Instant::now() + CHECK_TIMEOUT, self.wait_for_success(&mut inbox)).await?;
+        endpoint_index
+    }
+
+    /// A rejection or a lost connection counts as no response.
+    async fn wait_for_success(&self, inbox: &mut Inbox<Notification>) {
+        loop {
+            if let Notification::Response(response) = inbox.receive().await {
+                if is_success(&response, self.dispatcher.session.cluster_id()) {
+                    return;
+                }
+            }
+        }
+    }
+}
