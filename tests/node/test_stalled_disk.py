@@ -8,6 +8,7 @@ from stepped_cluster import ClusterNode, SteppedCluster
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader
+from danube_raft.node.consensus import snapshot_coordinator
 from danube_raft.node.handler import LOG
 from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE, WRITES_STALLED_MESSAGE, fault_reasons
 from danube_raft.raft import follower
@@ -97,6 +98,27 @@ def test_follower_at_its_limit_sends_clients_away_until_it_catches_up(limit, mon
 
     stalled.paused.clear()
     cluster.advance(500)
+    put_keys(cluster, stalled, 1)
+    assert not fault_reasons(stalled.status())
+
+
+def test_follower_whose_disk_stalls_on_a_snapshot_sends_clients_away_and_queues_few_chunks(monkeypatch):
+    monkeypatch.setattr(snapshot_coordinator, "MAX_UNSTAGED_CHUNKS", 2)
+    cluster, leader, stalled = start_cluster(
+        snapshot_log_bytes=500, snapshot_backoff_max_ms=50, snapshot_tail_entries=1
+    )
+    stalled.paused.clear()
+    cluster.partitioned = {stalled.node_id}
+    put_keys(cluster, leader, 10, LARGE_VALUE)
+    stalled.paused.add(LOG)
+    cluster.partitioned.clear()
+    cluster.advance(6_000)
+    assert stalled.status()["arriving_snapshot_index"]
+    assert fault_reasons(stalled.status()) == [BLOCKED_BY_DISK_MESSAGE]
+    assert sum(isinstance(message, local.StageChunk) for _, message in stalled._queues[LOG]) == 2
+
+    stalled.paused.clear()
+    cluster.advance(1_000)
     put_keys(cluster, stalled, 1)
     assert not fault_reasons(stalled.status())
 

@@ -4,8 +4,8 @@ A follower normally runs ahead of a stalled disk (`raft/delivery.py`). It cannot
 unsynced entries, needs a snapshot, or needs its disk for the history check. Heartbeats still arrive, so nothing else
 would show that its state is stale.
 
-- The node is *blocked* when a write has been pending for an election timeout, and it has been behind one commit index
-  of the leader for half as long. If all disks stall, nothing is committed, so no node is blocked.
+- The node is *blocked* when a write or a snapshot chunk has been pending for an election timeout, and it has been
+  behind one commit index of the leader for half as long. If all disks stall, nothing commits, so no node is blocked.
 - It stays blocked until it reaches a commit index of the leader within that time again, or loses the leader.
 - The kv-server of a blocked node acts as if there were no leader, and fails requests so that clients move.
 
@@ -16,6 +16,7 @@ writes have stalled, so that its readiness probes fail.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE
@@ -29,8 +30,9 @@ log = logging.getLogger("danube_raft.consensus")
 class DiskLag(Collaborator):
     """Sends the node's role to the kv-server, without the leader while the node is blocked."""
 
-    def __init__(self, state: ConsensusState) -> None:
+    def __init__(self, state: ConsensusState, oldest_chunk_age_ms: Callable[[int], int]) -> None:
         self._state = state
+        self._oldest_chunk_age_ms = oldest_chunk_age_ms
         self._role: local.Role | None = None
         self._is_blocked = False
         self._target_index = self._target_deadline = 0
@@ -54,8 +56,11 @@ class DiskLag(Collaborator):
             if not is_overdue:
                 self._set_blocked(core, now, is_blocked=False)
             self._target_index, self._target_deadline = self._state.leader_commit_index, now + timeout_ms // 2
-        elif is_overdue and core.role == "follower" and core.oldest_write_age_ms(now) >= timeout_ms:
+        elif is_overdue and core.role == "follower" and self._disk_wait_ms(core, now) >= timeout_ms:
             self._set_blocked(core, now, is_blocked=True)
+
+    def _disk_wait_ms(self, core: Core, now: int) -> int:
+        return max(core.oldest_write_age_ms(now), self._oldest_chunk_age_ms(now))
 
     def _set_blocked(self, core: Core, now: int, *, is_blocked: bool) -> None:
         if is_blocked == self._is_blocked or self._role is None:

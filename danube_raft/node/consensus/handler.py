@@ -173,7 +173,7 @@ class Consensus(Handler):
             self._history_responder,
             self._data_losses,
             ReportRelay(state, self.report, self._diagnostics),
-            DiskLag(state),
+            DiskLag(state, snapshots.oldest_chunk_age_ms),
         )
 
     def _build_dispatch_tables(self) -> None:

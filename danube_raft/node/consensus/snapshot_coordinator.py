@@ -40,6 +40,8 @@ from danube_raft.wire.local import SnapshotDone
 from danube_raft.wire.status import ConsensusStatus
 
 SNAPSHOT_REQUEST_INTERVAL_MS = 1_000
+MAX_UNSTAGED_CHUNKS = 64
+"""The largest `snapshot_window_chunks`. More are dropped, because the leader keeps resending while the disk hangs."""
 SOLE_VOTER_DIVERGED_MESSAGE = (
     "the state of this node diverged at or before entry {index}. This node is the only voter, so no other node has "
     "the correct state: restore a backup into a new cluster (`danube-raft node recover`)"
@@ -82,12 +84,18 @@ class SnapshotCoordinator(Collaborator):
         self._log_pin_index: int | None = None
         self._awaited_chain_indexes: set[int] = set()
         """The entries whose chain the kv-server has requested, and which are not durable yet."""
+        self._unstaged_chunk_times: deque[int] = deque()
+        """The arrival time of each chunk that is waiting for the log-writer."""
 
     @property
     def _newest_index(self) -> int:
         """Last index of this node's newest snapshot; 0: it has none."""
         newest_snapshot = self._log_retention.newest_snapshot
         return 0 if newest_snapshot is None else newest_snapshot.index
+
+    def oldest_chunk_age_ms(self, now: int) -> int:
+        """How long the oldest received chunk has been waiting for the log-writer; 0 if none is waiting."""
+        return now - self._unstaged_chunk_times[0] if self._unstaged_chunk_times else 0
 
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
         return {"snapshot_index": self._newest_index, "arriving_snapshot_index": self._receiver.arriving_index}
@@ -247,6 +255,7 @@ class SnapshotCoordinator(Collaborator):
         elif isinstance(message, local.Chunk):
             self._sender.on_chunk_read(message, now)
         elif isinstance(message, local.ChunkStaged):
+            self._unstaged_chunk_times.popleft()
             self._reply_to_leader(self._state.require_core(), self._receiver.on_chunk_staged(message))
 
     def _on_durable(self, message: local.Durable, now: int) -> None:  # noqa: ARG002
@@ -303,9 +312,12 @@ class SnapshotCoordinator(Collaborator):
                     self._outbox.append((KV, local.RequestSnapshot(message.index)))
             return True
         assert isinstance(message, peer.SnapshotChunk)
+        if len(self._unstaged_chunk_times) >= MAX_UNSTAGED_CHUNKS:
+            return False
         required_index = None if self._has_kv_state else self._min_snapshot_index(core)
         stage_request_or_reply = self._receiver.on_chunk(core, header.sender, message, now, required_index)
         if isinstance(stage_request_or_reply, local.StageChunk):
+            self._unstaged_chunk_times.append(now)
             self._outbox.append((LOG, stage_request_or_reply))
         else:
             self._reply_to_leader(core, stage_request_or_reply)
