@@ -401,6 +401,8 @@ class RaftState:
             self.writes.reset(snapshot.index)
             self.uncommitted.reset()
             self.verified_index = min(self.verified_index, snapshot.index)
+            # The stamps of the discarded entries may be ahead of the cluster.
+            self.last_stamp_ms = snapshot.stamp_ms
         self.membership.install_snapshot(snapshot.index, snapshot.configuration)
         self.clock.observe(self.term, snapshot.stamp_ms)
         self.last_stamp_ms = max(self.last_stamp_ms, snapshot.stamp_ms)

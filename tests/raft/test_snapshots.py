@@ -128,6 +128,23 @@ def test_snapshot_install_drops_configurations_of_discarded_entries():
     assert (core.last_index, core.configuration) == (10, snapshot_configuration)
 
 
+def test_stamps_of_discarded_entries_do_not_advance_cluster_time():
+    """A former leader's stamps may be ahead of the cluster, and resuming from them would expire leases early."""
+    configuration = Configuration(tuple(Member(n, VOTER, "", "") for n in (1, 2, 3)))
+    recovered = local.Recovered(
+        HardState(2, 0), 0, 0, 12, 5_000, ((1, 2),), ((1, pack_configuration(configuration)),), 1
+    )
+    core = Core(1, Config(), recovered, random.Random(1), 0)
+    core.on_state_loaded(0, 0)
+    core.step(peer.Header(7, 2, 1, 3, 1), peer.Heartbeat(0, 0, 4_100), 1)
+    core.take_output()
+    core.on_durable(core.install_snapshot(10, 3, configuration, 4_000, 1), 1)
+    core.step(peer.Header(7, 2, 1, 3, 1), peer.TimeoutNow(), 1)
+    core.on_durable(core.take_output().write.seq, 1)
+    core.step(peer.Header(7, 2, 1, 4, 1), peer.VoteReply(True), 1)
+    assert (core.role, core.cluster_time(1)) == ("leader", 4_100)
+
+
 # ---------------------------------------------------------------- a leader that has purged
 
 
