@@ -6,6 +6,8 @@
 - A process that exits closes its connections, so a follower treats its leader as unresponsive as soon as the connection
   closes or is refused (`RaftState.lose_leader_contact`). If only that link has failed, Pre-Vote makes this harmless,
   because the other nodes are still in contact with the leader and reject the request.
+- If two pre-candidates' requests cross, both would win and split the vote. The higher ID ends its round, but only once
+  per term, because the other node may be unable to win.
 - The target of a leadership transfer skips Pre-Vote. If that election fails, the next round starts with Pre-Vote again.
 - A candidate holds its RequestVote messages until its own vote is durable, and counts that vote only then.
 - After a lost election or a split vote, the node retries in `retry_min_ms` to `retry_max_ms`. If no voter rejected it,
@@ -119,6 +121,18 @@ def become_candidate(state: RaftState, is_transfer: bool = False) -> None:
     request = peer.RequestVote(state.log.last_index, state.log.last_term, is_transfer)
     for voter in state.membership.other_voters(state.node_id):
         state.send_when_durable(voter, request)
+
+
+def on_crossing_pre_vote(state: RaftState, header: peer.Header, message: peer.RequestPreVote) -> None:
+    """Reply to another pre-candidate, and let it go first if it has the lower ID."""
+    follower.on_request_pre_vote(state, header, message)
+    if (
+        header.sender < state.node_id
+        and state.yielded_term < message.next_term == state.term + 1
+        and state.log.is_up_to_date(message.last_index, message.last_term)
+    ):
+        state.yielded_term = message.next_term
+        state.become_follower(state.term, 0)
 
 
 def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.RequestPreVote) -> None:

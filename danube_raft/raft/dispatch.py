@@ -39,7 +39,7 @@ MESSAGE_HANDLERS: dict[str, dict[type[peer.Message], Handler]] = {
         peer.TimeoutNow: candidate.on_timeout_now,
     },
     PRE_CANDIDATE: {
-        peer.RequestPreVote: follower.on_request_pre_vote,
+        peer.RequestPreVote: candidate.on_crossing_pre_vote,
         peer.PreVoteReply: candidate.on_pre_vote_reply,
         peer.RequestVote: follower.on_request_vote,
         peer.VoteReply: candidate.on_late_vote_reply,

@@ -182,6 +182,8 @@ class RaftState:
         self.leader_commit = 0
         self.election_at = NEVER
         self.pre_votes: dict[int, bool] = {}
+        self.yielded_term = 0
+        """The last term for which this node has ended a Pre-Vote round in favor of another pre-candidate."""
         self.votes: dict[int, bool] = {}
         """The votes for this node in this term. They outlast the start of the next Pre-Vote round."""
         self.pending_vote_seq = 0

@@ -276,6 +276,8 @@ def test_candidate_with_stalled_disk_does_not_block_election():
     )
     cluster.run(4_000)
     assert sorted(cluster[node].role for node in (1, 2, 3)) == ["follower", "follower", "leader"]
+    assert cluster[2].transfer_leadership(3, cluster.now) is None, "a later term must discard the held requests"
+    cluster.run(200)
     leader = cluster[1].leader_id
     cluster.pop_sent()
     cluster.stalled_disks = set()

@@ -41,6 +41,23 @@ def test_voter_starts_its_timeout_when_its_vote_is_durable():
     assert cluster[2].role == "pre-candidate"
 
 
+def test_crossing_pre_votes_yield_one_candidate():
+    cluster = Cluster()
+    cluster.down_nodes, cluster.stalled_disks = {3}, {1, 2}
+    cluster.fire_timer(1)
+    cluster.fire_timer(2)
+    cluster.settle()
+    assert [cluster[node_id].role for node_id in (1, 2)] == ["candidate", "follower"]
+
+
+def test_pre_candidate_yields_only_once_per_term():
+    cluster = Cluster()
+    for role in ("follower", "pre-candidate"):
+        cluster.fire_timer(2)
+        cluster.inject(2, 1, 1, peer.RequestPreVote(2, 1, 1))
+        assert cluster[2].role == role
+
+
 def test_persisting_candidate_does_not_reveal_its_term():
     cluster = Cluster()
     cluster.stalled_disks = {1}
