@@ -12,7 +12,7 @@ TTLs do not advance while the cluster cannot commit. If a renewal is still missi
 therefore also *confirms* the lease with a read. A remaining time R, requested at time s, postpones LOST as a renewal at
 s + R - TTL would, so the last third of the TTL always remains. The lease stays SUSPENDED until it is renewed.
 
-TTLs do not advance while the cluster has no leader either, so a lease that was lost in an outage still exists
+TTLs also pause while the cluster has no leader, so a lease that was lost in an outage still exists
 afterwards. A task revokes it as soon as a node responds, but not before the application has closed it or the full TTL
 has passed.
 

@@ -250,9 +250,11 @@ class Access(Service):
 
     def find_lease(self, request: ClientRequest, lease_id: int) -> LeaseState | None:
         """Return a lease of the current state, if it is visible to the sender."""
-        machine = self._replica.machine
-        if self.authenticate(request.key).permissions.admin:
+        machine, key_owner = self._replica.machine, self.authenticate(request.key)
+        if key_owner.permissions.admin:
             return machine.leases.get(lease_id)
+        if key_owner is MEMBER_CREDENTIAL:
+            return None
         lease_access = LeaseAccess(
             machine.leases, machine.users, (request.key, 0), machine.feature_level, machine.history.report_progress
         )
