@@ -132,7 +132,9 @@ def on_crossing_pre_vote(state: RaftState, header: peer.Header, message: peer.Re
         and state.log.is_up_to_date(message.last_index, message.last_term)
     ):
         state.yielded_term = message.next_term
-        state.become_follower(state.term, 0)
+        # It stays a pre-candidate, because late votes may still elect it in this term.
+        state.pre_votes = {}
+        state.election_at = state.now + state.random_election_backoff_ms()
 
 
 def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.RequestPreVote) -> None:
@@ -145,8 +147,8 @@ def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.Req
 
 
 def on_pre_vote_reply(state: RaftState, header: peer.Header, message: peer.PreVoteReply) -> None:
-    """Count a pre-vote for the next term. A reply about any other term is stale."""
-    if message.next_term == state.term + 1:
+    """Count a pre-vote for the next term, unless the round has ended. A reply about any other term is stale."""
+    if state.pre_votes and message.next_term == state.term + 1:
         state.pre_votes[header.sender] = message.granted
         _count_pre_votes(state)
 

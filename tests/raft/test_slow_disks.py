@@ -47,15 +47,29 @@ def test_crossing_pre_votes_yield_one_candidate():
     cluster.fire_timer(1)
     cluster.fire_timer(2)
     cluster.settle()
-    assert [cluster[node_id].role for node_id in (1, 2)] == ["candidate", "follower"]
+    assert [cluster[node_id].role for node_id in (1, 2)] == ["candidate", "pre-candidate"]
 
 
 def test_pre_candidate_yields_only_once_per_term():
     cluster = Cluster()
-    for role in ("follower", "pre-candidate"):
+    for role in ("pre-candidate", "candidate"):
         cluster.fire_timer(2)
         cluster.inject(2, 1, 1, peer.RequestPreVote(2, 1, 1))
+        for voter in (1, 3):
+            cluster.inject(2, voter, 1, peer.PreVoteReply(2, True))
         assert cluster[2].role == role
+
+
+def test_pre_candidate_that_has_yielded_still_counts_late_votes():
+    cluster = Cluster()
+    cluster.down_nodes, cluster.stalled_disks = {1}, {3}
+    cluster.fire_timer(2)
+    cluster.settle()
+    cluster.fire_timer(2)
+    cluster.inject(2, 1, 2, peer.RequestPreVote(3, 1, 1))
+    cluster.stalled_disks.clear()
+    cluster.settle()
+    assert cluster.leaders == {2: 2}
 
 
 def test_persisting_candidate_does_not_reveal_its_term():
