@@ -404,6 +404,15 @@ class Core:
         """Whether this node may start an election."""
         return self._state.can_campaign()
 
+    def has_stalled_disk(self, node_id: int) -> bool:
+        """On a leader: whether entries wait for a disk of `node_id` that has stalled, unlike this node's."""
+        state = self._state
+        progress = None if state.leader_state is None else state.leader_state.peers.get(node_id)
+        limit_ms = max(state.config.election_max_ms, leader.MIN_DISK_LATENCY_RATIO * state.writes.latency_ms(state.now))
+        return (
+            progress is not None and progress.match_index < state.log.last_index and progress.disk_latency_ms > limit_ms
+        )
+
     def successor_disk_latency_ms(self, node_id: int) -> int:
         """On a leader: the disk latency of voter `node_id`, or of a quorum without this node if that is higher."""
         state = self._state

@@ -169,3 +169,25 @@ def test_acknowledged_writes_survive_power_loss_during_random_stalls(seed):
         cluster.advance(1_000)
         assert acknowledged_keys <= set(leader.machine.history.records)
     assert acknowledged_keys
+
+
+def test_removal_is_rejected_if_the_quorum_would_need_a_stalled_disk():
+    cluster, leader, stalled = start_cluster()
+    (healthy_id,) = cluster.nodes.keys() - {leader.node_id, stalled.node_id}
+    put_keys(cluster, leader, 1)
+    cluster.advance(3_000)
+    code, _, message, *_ = cluster.call(leader, "change_members", "remove", str(healthy_id))
+    assert cluster.call(leader, "put", "/a", b"v")[0] == 0
+    assert code
+    assert "would wait for the stalled disk" in message
+    assert cluster.call(leader, "change_members", "remove", str(stalled.node_id))[0] == 0
+
+
+def test_past_stall_does_not_block_a_removal_in_an_idle_cluster():
+    cluster, leader, stalled = start_cluster()
+    (healthy_id,) = cluster.nodes.keys() - {leader.node_id, stalled.node_id}
+    put_keys(cluster, leader, 1)
+    cluster.advance(3_000)
+    stalled.paused.clear()
+    cluster.advance(500)
+    assert cluster.call(leader, "change_members", "remove", str(healthy_id))[0] == 0

@@ -344,6 +344,13 @@ class MemberChanges(Collaborator):
                 f"but {' and '.join(unreachable_names)} {verb}. Start {pronoun}, or remove {pronoun} first. "
                 "With --force the cluster may lose quorum permanently"
             )
+        stalled_ids = [voter.node_id for voter in reachable_voters if core.has_stalled_disk(voter.node_id)]
+        if len(reachable_voters) - len(stalled_ids) < quorum:
+            raise Rejected(
+                f"after this change, writes would wait for the stalled disk of "
+                f"{' and '.join(map(self._nodes.describe_node, stalled_ids))}. Repair the disk, or remove that member "
+                "first. With --force the cluster may lose quorum permanently"
+            )
 
     def _is_healthy(self, core: Core, node_id: int, now: int) -> bool:
         if node_id in self.joining_nodes:
