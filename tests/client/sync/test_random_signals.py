@@ -6,6 +6,7 @@ The seed fixes the operations and the timer's delays, but not the instruction at
 import gc
 import random
 import signal
+import threading
 import traceback
 from collections import Counter
 
@@ -123,6 +124,12 @@ class Workload:
         until(lambda: not self._store.keys("/held/"), "the release of the lock")
 
 
+def count_threads():
+    """Omit the thread of the durable mark, which the node in this process starts on demand."""
+    mark_thread_count = sum(thread.name == "danube-raft-mark" and thread.is_alive() for thread in threading.enumerate())
+    return count_resources()[1] - mark_thread_count
+
+
 def drain(watch, revision):
     events = []
     while watch.revision < revision:
@@ -145,7 +152,7 @@ def test_random_operations_interrupted_by_signals_match_reference_model(
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 8)
     with MetadataStore(danube_node.endpoint, TIMEOUT_MS) as observer:
         first_revision = observer.put("/start", 0).revision + 1
-        descriptors, threads = count_resources()
+        descriptors, threads = count_resources()[0], count_threads()
         with (
             MetadataStore(danube_node.endpoint, TIMEOUT_MS) as store,
             store.watch("/k/", from_revision=first_revision) as watch,
@@ -156,7 +163,7 @@ def test_random_operations_interrupted_by_signals_match_reference_model(
             last_revision = store.put("/end", 0).revision
             events = workload.events + drain(watch, last_revision)
         until(lambda: count_resources()[0] <= descriptors, "that all descriptors are closed")
-        until(lambda: count_resources()[1] <= threads, "that all threads have exited")
+        until(lambda: count_threads() <= threads, "that all threads have exited")
         with observer.watch("/k/", from_revision=first_revision) as watch:
             history = drain(watch, last_revision)
     assert workload.interrupts > 0
