@@ -9,8 +9,9 @@ import zmq
 from fake_node import DROP, HOLD, TIMEOUT_S, put_event
 from real_node import until
 
-from danube_raft import AsyncMetadataStore
-from danube_raft.client.core import watch_protocol
+from danube_raft import AsyncMetadataStore, errors
+from danube_raft.client.aio import pool as async_pool
+from danube_raft.client.core import operation, watch_protocol
 from danube_raft.wire import client as wire
 
 TIMEOUT_MS = 120_000
@@ -88,3 +89,19 @@ async def test_watch_collected_during_close_does_not_block_it(node):
 
     await asyncio.to_thread(release_after_termination)
     await asyncio.wait_for(closing, TIMEOUT_S)
+
+
+@pytest.mark.parametrize("request_", [operation.lease_confirm(7), operation.empty_read()], ids=["confirmation", "read"])
+async def test_stalled_renewals_do_not_block_other_requests(node, monkeypatch, request_):
+    """In a stall, each lease has several renewals in flight, so a few hundred leases reach their limit."""
+    monkeypatch.setattr(async_pool, "MAX_OTHER_REQUESTS", 1)
+    node.script += [DROP, errors.LeaseNotFound("from the node")]
+    async with AsyncMetadataStore(node.endpoint, timeout_ms=TIMEOUT_MS) as store:
+        renewal = asyncio.create_task(store.lease_keep_alive(7))
+        try:
+            await asyncio.to_thread(node.until, lambda: node.requests_for("lease_keep_alive"))
+            with pytest.raises(errors.LeaseNotFound, match="from the node"):
+                await asyncio.wait_for(store._send(request_), TIMEOUT_S)
+        finally:
+            renewal.cancel()
+            await asyncio.wait([renewal])

@@ -3,8 +3,8 @@
 The client belongs to the event loop that first used it, as its timers and futures do.
 
 At most MAX_WRITE_PERMITS writes, MAX_LOCK_REQUESTS lock requests and MAX_OTHER_REQUESTS other requests are in flight.
-Further requests wait for a permit until their deadline, as does a write that is too far ahead of the oldest write in
-flight (see `ClientSession`).
+Lease renewals and confirmations each have that last limit for themselves. Further requests wait for a permit until
+their deadline, as does a write that is too far ahead of the oldest write in flight (see `ClientSession`).
 
 The client, its watches and its handles refer to the pool, and the event loop refers only to the pool's channel. The
 pool is therefore garbage-collected as soon as the application cannot send another request, and then closes the channel.
@@ -82,7 +82,12 @@ class AsyncPool:
         self._requests_drained_future: asyncio.Future[None] | None = None
         self._write_permits = AsyncPermits(MAX_WRITE_PERMITS)
         self.serial_permits = AsyncPermits(limits.SESSION_SERIAL_WINDOW)
-        self._lock_request_permits = AsyncPermits(MAX_LOCK_REQUESTS)
+        self._permits_by_op = {
+            "lock": AsyncPermits(MAX_LOCK_REQUESTS),
+            "lease_keep_alive": AsyncPermits(MAX_OTHER_REQUESTS),
+            "lease_confirm": AsyncPermits(MAX_OTHER_REQUESTS),
+        }
+        """Renewals pile up while the disks are stalled, which is when leases depend on their confirmations."""
         self._other_request_permits = AsyncPermits(MAX_OTHER_REQUESTS)
 
     async def run_discovery(self, discover: Callable[[], Awaitable[None]], timeout_ms: float) -> bool:
@@ -136,14 +141,13 @@ class AsyncPool:
         started_at = now_ms()
         loop = self.check_usable()
         is_write = needs_deduplication_serial(op)
-        semaphore, permit_count = self._other_request_permits, 1
         if is_write:
             semaphore, permit_count = (
                 self._write_permits,
                 min(1 + estimate_size(args) // BYTES_PER_WRITE_PERMIT, MAX_PERMITS_PER_WRITE),
             )
-        elif op == "lock":
-            semaphore = self._lock_request_permits
+        else:
+            semaphore, permit_count = self._permits_by_op.get(op, self._other_request_permits), 1
         if not semaphore.try_acquire(permit_count) and not await semaphore.acquire(timeout_ms, permit_count):
             raise Overloaded(f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight")
         freed_serial_count = 0
