@@ -48,6 +48,7 @@ def test_hedge_without_connection_does_not_delay_response(node, open_store):
         ThreadPoolExecutor(1) as pool,
     ):
         store._endpoints.is_cluster_selected = True
+        store._pool.session.select_cluster(node.cluster_id)
         put = pool.submit(store.put, "/a", 1)
         until(lambda: store._endpoints.hedging.hedge_count and node.requests_for("put"), "the hedge")
         node.release()

@@ -285,7 +285,9 @@ class Call:
         """Return the hedge to send, if any. Requires `now` ≥ `hedge_at`, and moves `hedge_at` past `now`."""
         self.hedge_at = math.inf
         is_abandoned = self._claim is not None and not self._claim.is_active
-        if now >= self.wait_until or is_abandoned or self.cluster_id != self._session.cluster_id:
+        # Only the cluster ID in its attempts keeps a write from being applied in two clusters.
+        is_in_own_cluster = self.cluster_id != 0 and self.cluster_id == self._session.cluster_id
+        if now >= self.wait_until or is_abandoned or not is_in_own_cluster:
             return None
         endpoint_index = self._endpoints.reserve_hedge(self._endpoint_index, now)
         if endpoint_index is None:

@@ -186,6 +186,14 @@ def test_write_is_not_hedged_in_another_cluster(world):
     assert world.sent_to == [A]
 
 
+def test_write_is_not_hedged_before_its_cluster_is_known(world):
+    """If no endpoint has responded to the poll, a node of any cluster would accept the hedge."""
+    world.session = ClientSession()
+    world.latency_ms = lambda _: 900
+    world.run(1)
+    assert world.sent_to == [A]
+
+
 RECORD = ("/k", b"large", 1, 1, 1, 0, 0)
 
 
