@@ -48,7 +48,7 @@ VALUES = {
     "Snapshot calls": [snapshot.MAX_SNAPSHOT_CALLS],
     "Waiting scrapes of `/metrics`": [scrapes.MAX_WAITING_SCRAPES],
     "Connections": [monitoring.MAX_MONITORING_CONNECTIONS],
-    "One revision in a watch": [],
+    "One revision in a watch": [grpc_limits.MAX_PORT_BUFFER_BYTES],
     "Calls per connection": [grpc_limits.MAX_CONCURRENT_CALLS],
     "Headers of a request": [grpc_limits.MAX_HEADER_BYTES, grpc_limits.MAX_HEADER_FRAMES],
     "Incomplete requests of a connection": [grpc_limits.MAX_PARTIAL_MESSAGE_BYTES, grpc_limits.MIN_PARTIAL_MESSAGES],
