@@ -11,6 +11,7 @@ on every kernel and in every sandbox.
 from __future__ import annotations
 
 import contextlib
+import logging
 import signal
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
@@ -26,6 +27,10 @@ EXIT_CODE_WAIT_S = 0.5
 """How long to wait for the exit code, which becomes available shortly after the child's stdin closes."""
 ERROR_REPORT_WAIT_MS = 500
 """How long to wait for the error report that explains why a process exited."""
+KILL_WAIT_S = 2.0
+"""How long a killed process may take to exit before that is logged."""
+
+log = logging.getLogger("danube_raft.supervisor")
 
 
 class Child:
@@ -62,6 +67,19 @@ class Child:
         """Wait briefly for the exit code of a process whose stdin has closed."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(EXIT_CODE_WAIT_S)
+
+    def await_exit_after_kill(self) -> None:
+        """Wait without a limit, because a successor must not use the files while this process can still write them."""
+        try:
+            self.process.wait(KILL_WAIT_S)
+        except subprocess.TimeoutExpired:
+            log.warning(
+                "%s (pid %d) was killed but has not exited: a process that waits for a hung disk exits only when the "
+                "disk responds; if this lasts, check the disk, and reboot the host or replace the node",
+                self.name,
+                self.process.pid,
+            )
+            self.process.wait()
 
     def describe_exit(self) -> str | None:
         """Describe how the process exited, or return None if it is still running."""

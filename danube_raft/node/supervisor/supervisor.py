@@ -483,8 +483,7 @@ class Supervisor:
         for child in self._children:
             child.process.kill()
         for child in self._children:
-            # A process in uninterruptible disk I/O dies only when the I/O completes. Its successor must wait.
-            child.process.wait()
+            child.await_exit_after_kill()
             child.close()
         self._children.clear()
         # The error that stopped the node is more important than a cleanup error. The next start clears the directory.

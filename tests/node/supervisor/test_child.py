@@ -4,6 +4,7 @@ import os
 import subprocess
 from contextlib import ExitStack
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -185,3 +186,10 @@ def test_clean_child_exit_counts_as_root_cause_of_restart(fakes):
     child = fakes.add("kv-server", EXIT_0_SCRIPT, None)
     child.process.wait()
     assert find_root_cause(fakes.children) is child
+
+
+def test_process_that_survives_its_kill_is_logged_and_awaited(caplog):
+    process = Mock(pid=7, **{"wait.side_effect": [subprocess.TimeoutExpired("log-writer", 2), 0]})
+    Child(process, None, ProcessView("log-writer", 7, 1_000, 0)).await_exit_after_kill()
+    assert "log-writer (pid 7) was killed but has not exited" in caplog.text
+    assert process.wait.call_args == (), "the last wait has no timeout"
