@@ -433,6 +433,10 @@ class Core:
         writes = self._state.writes
         return self._state.log.slice(writes.durable_index + 1, writes.unacked_bytes)
 
+    def cached_entries(self, first_index: int, max_bytes: int) -> tuple[Entry, ...]:
+        """The entries from `first_index` on, up to `max_bytes`. Empty if the first is not in memory."""
+        return self._state.log.slice(first_index, max_bytes)
+
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if that lies before the purged index or after the log."""
         log = self._state.log

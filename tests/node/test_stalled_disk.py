@@ -139,6 +139,20 @@ def resume_disk_and_compare_outlines(node, offset):
     return outline
 
 
+def test_outline_for_a_follower_that_lags_a_little_needs_no_disk():
+    cluster, leader, _ = start_cluster()
+    put_keys(cluster, leader, 5)
+    assert resume_disk_and_compare_outlines(leader, -3)
+
+
+def test_outline_does_not_use_a_report_from_before_a_truncation():
+    cluster, leader, _ = start_cluster()
+    put_keys(cluster, leader, 5)
+    reports = leader.consensus._state.log_hashes.earlier_reports
+    reports.extendleft([(index, bytes(16)) for index, _ in reversed(reports)])
+    assert resume_disk_and_compare_outlines(leader, -3) is None
+
+
 @pytest.mark.parametrize("seed", series(2, long=100))
 def test_acknowledged_writes_survive_power_loss_during_random_stalls(seed):
     rng = random.Random(seed)
@@ -162,7 +176,7 @@ def test_acknowledged_writes_survive_power_loss_during_random_stalls(seed):
                 node.paused.clear()
                 node.power_loss()
             else:
-                resume_disk_and_compare_outlines(node, rng.randint(-1, 5))
+                resume_disk_and_compare_outlines(node, rng.randint(-5, 5))
         cluster.partitioned = {rng.choice(nodes).node_id}
         leader = cluster.await_leader()
         cluster.partitioned.clear()

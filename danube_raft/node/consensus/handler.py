@@ -282,9 +282,7 @@ class Consensus(Handler):
     # ---------------------------------------------------------------- log-writer
 
     def _on_log_write_durable(self, message: local.Durable, now: int) -> None:
-        hashes = self._state.log_hashes
-        hashes.last_index, hashes.chain = message.last_index, message.chain
-        hashes.term_starts = message.term_starts or hashes.term_starts
+        self._state.log_hashes.record_ack(message)
         self._state.require_core().on_durable(message.seq, now)
 
     def _on_log_chunk(self, message: local.LogChunk, now: int) -> None:
