@@ -407,6 +407,11 @@ class Simulation:
                 self._has_leader,
             )
         self._wait_for(
+            "every node to catch up after a disk stall",
+            CATCH_UP_TIMEOUT_MS,
+            lambda: not any(node.role.is_blocked_by_disk for node in self.members),
+        )
+        self._wait_for(
             "every node to report free disk space", 10_000, lambda: not any(node.low_space for node in self.members)
         )
         self._wait_for("every alarm to be disarmed", CATCH_UP_TIMEOUT_MS, self.login_workload.is_alarm_disarmed)
@@ -517,8 +522,9 @@ class Simulation:
             self.schedule.run_until(self.schedule.now + POLL_INTERVAL_MS * MS)
 
     def _has_leader(self):
-        """Whether all nodes agree on a leader. Nodes without state are ignored, because they need a snapshot first."""
-        roles = [node.role for node in self.members if node.disk.has_recoverable_state]
+        """Whether all nodes agree on a leader, except those that need a snapshot or catch up after a disk stall."""
+        nodes = [node for node in self.members if node.disk.has_recoverable_state]
+        roles = [node.role for node in nodes if not node.role.is_blocked_by_disk]
         return len({(role.term, role.leader_id) for role in roles}) == 1 and roles[0].leader_id != 0
 
     def _is_at_newest_feature_level(self):
