@@ -50,6 +50,7 @@ def build_rust_program(tree: Path, name: str = "bench-load") -> Path:
     manifest = crate / "Cargo.toml"
     manifest.write_text(manifest.read_text().replace("../../..", str(tree)))
     _run("cargo", "build", "--release", "--quiet", "--bin", name, "--features", name, "--target-dir", target, cwd=crate)
+    (crate / name).unlink(missing_ok=True)  # another benchmark may be running it
     return Path(shutil.copy(target / "release" / name, crate))
 
 
