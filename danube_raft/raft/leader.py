@@ -205,7 +205,11 @@ def on_append_reply(state: RaftState, header: peer.Header, message: peer.AppendR
     if progress is None:
         return
     _record_peer_liveness(state, progress, message.counted)
-    if message.success:
+    if message.success and message.match_index > state.log.last_index:
+        # The ack is for an earlier leadership in this term, which a reverted disk has made this node forget. The peer
+        # will detect the conflict in its history check, and stop.
+        progress.discard_acks()
+    elif message.success:
         _handle_ack(state, progress, message.match_index, message.counted)
         transfer.on_ack(state, state.as_leader, header.sender)
     else:
