@@ -57,6 +57,7 @@ from .options import (
 from .output import configure_stdout_encoding, escape_controls
 from .restore.command import restore
 from .suggestions import OPTION_SUGGESTIONS, SuggestingGroup
+from .tasks import TaskGroup
 
 NAME = "danube-raft"
 
@@ -71,7 +72,7 @@ _USAGE_ERROR_CLASS: type[Any] = typer.BadParameter.__mro__[1]
 
 app = typer.Typer(
     name=NAME,
-    cls=SuggestingGroup,
+    cls=TaskGroup,
     epilog="Environment variables: DANUBE_RAFT_ENDPOINTS, DANUBE_RAFT_KEY_FILE, DANUBE_RAFT_OUTPUT and "
     "DANUBE_RAFT_TIMEOUT set the global options. For an option of one command, include the command name, as in "
     "DANUBE_RAFT_GET_LIMIT. Every node setting also has an environment variable, such as DANUBE_RAFT_DATA_DIR. "

@@ -148,17 +148,23 @@ ConsistencyOption = Annotated[
 
 ADDRESS_METAVAR = "HOST:PORT"
 SETTING_FLAGS = {
-    "data_dir": ("DIR", "Directory that holds all data of the node."),
-    "raft_listen": (ADDRESS_METAVAR, "Address on which to listen for other nodes, or several separated by commas."),
+    "data_dir": ("DIR", "Directory that holds all data of the node. [default: ./danube-data]"),
+    "raft_listen": (
+        ADDRESS_METAVAR,
+        "Address on which to listen for other nodes, or several separated by commas. [default: 127.0.0.1:7650]",
+    ),
     "client_listen": (
         ADDRESS_METAVAR,
-        "Address on which to listen for clients, or local for only a Unix socket in the data directory.",
+        (
+            "Address on which to listen for clients, or local for only a Unix socket in the data directory. "
+            "[default: 127.0.0.1:7750]"
+        ),
     ),
-    "raft_advertise": (ADDRESS_METAVAR, "Address that other nodes use to reach this node."),
-    "client_advertise": (ADDRESS_METAVAR, "Address that clients use to reach this node."),
+    "raft_advertise": (ADDRESS_METAVAR, "Address that other nodes use to reach this node. [default: as --raft-listen]"),
+    "client_advertise": (ADDRESS_METAVAR, "Address that clients use to reach this node. [default: as --client-listen]"),
     "seed_nodes": (
         f"{ADDRESS_METAVAR},...",
-        "Raft addresses of all nodes that bootstrap the cluster, including this node.",
+        "Raft addresses of all nodes that bootstrap the cluster, including this node. [default: a single-node cluster]",
     ),
     "join": (
         None,
@@ -176,16 +182,24 @@ SETTING_FLAGS = {
         None,
         "Allow non-loopback addresses without a cluster key. Anyone who can reach the node has full access.",
     ),
-    "etcd_listen": (ADDRESS_METAVAR, "Address on which to serve the etcd v3 API, over gRPC and JSON."),
-    "etcd_advertise": (ADDRESS_METAVAR, "Address that etcd clients use to reach this node."),
+    "etcd_listen": (
+        ADDRESS_METAVAR,
+        "Address on which to serve the etcd v3 API, over gRPC and JSON. [default: disabled]",
+    ),
+    "etcd_advertise": (
+        ADDRESS_METAVAR,
+        "Address that etcd clients use to reach this node. [default: as --etcd-listen]",
+    ),
     "health_listen": (
         ADDRESS_METAVAR,
-        "Address on which to serve /health, /ready and /metrics, or '' to disable them.",
+        "Address on which to serve /health, /ready and /metrics, or '' to disable them. [default: 127.0.0.1:7850]",
     ),
-    "log_level": ("debug|info|warning|error", "Minimum severity of logged messages."),
-    "log_format": ("text|json", "Log format."),
+    "log_level": ("debug|info|warning|error", "Minimum severity of logged messages. [default: info]"),
+    "log_format": ("text|json", "Log format. [default: text]"),
 }
-"""The node settings that have a dedicated flag, each with its metavar (None for a boolean flag) and its help."""
+"""The node settings that have a dedicated flag, each with its metavar (None for a boolean flag) and its help.
+
+The help repeats the defaults of `Config`, which is too slow to import for `--help`. A test compares them."""
 
 ConfigOption = Annotated[list[str] | None, option_without_env("FILE", "YAML configuration file of the node.")]
 SetOption = Annotated[
@@ -227,10 +241,6 @@ def setting_option(name: str) -> Any:
     """The dedicated flag of a node setting. Its environment variable is read by `load`, as for every setting."""
     metavar, help_text = SETTING_FLAGS[name]
     return option_without_env(metavar, help_text, f"--{name.replace('_', '-')}")
-
-
-MS_PER_UNIT = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-"""`ms` must precede `s`, because units are matched as suffixes in this order."""
 
 
 class GlobalOptions(NamedTuple):
@@ -416,12 +426,12 @@ def _warn_about_misspelled_variables() -> None:
 
 
 def parse_duration_ms(option_name: str, text: str) -> int:
-    """Parse `500ms`, `32s`, `5m`, `1h`, `7d` or a number of seconds into milliseconds. Raises typer.BadParameter."""
-    duration_text = text.strip().lower()
-    unit = next((unit for unit in MS_PER_UNIT if duration_text.endswith(unit)), "")
+    """Parse a positive duration into milliseconds. A bare number means seconds. Raises typer.BadParameter."""
+    from danube_raft import quantity
+
     try:
-        duration_ms = round(float(duration_text.removesuffix(unit)) * MS_PER_UNIT[unit or "s"])
-    except (ValueError, OverflowError):
+        duration_ms = quantity.parse_duration_ms(text, bare_unit="s", is_exact=False)
+    except ValueError:
         duration_ms = 0
     if duration_ms < 1:
         raise typer.BadParameter(f"{option_name} {text!r}: expected a positive duration such as 500ms, 32s, 5m or 10")

@@ -14,7 +14,8 @@ BASE_PACKAGES = {"errors", "config", "wire", "version", "__init__"}
 MAY_IMPORT = {
     "errors": set(),
     "version": set(),
-    "config": {"errors", "wire", "config"},
+    "quantity": set(),
+    "config": {"errors", "wire", "quantity", "config"},
     "wire": {"errors", "wire"},
     "eintr": set(),
     "log_rate_limiter": {"config"},
@@ -35,7 +36,7 @@ MAY_IMPORT = {
     "__init__": {"node", "client", "errors", "config", "wire", "version"},
     "__main__": {"cli"},
     "pytest_plugin": {"__init__", "node"},
-    "cli": BASE_PACKAGES | {"net", "raft", "kv", "storage", "backup", "node", "offline", "client", "cli"},
+    "cli": BASE_PACKAGES | {"net", "raft", "kv", "storage", "backup", "node", "offline", "client", "quantity", "cli"},
 }
 PURE_PACKAGES = {"raft", "kv"}
 IMPURE_MODULES = {

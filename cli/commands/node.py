@@ -59,6 +59,15 @@ def start(options: Mapping[str, Any]) -> None:
     Ctrl-C or SIGTERM stops the node. Every setting can be specified in the configuration file (data_dir), in an
     environment variable (DANUBE_RAFT_DATA_DIR) or with --set (--set data_dir=DIR). Common settings also have a
     dedicated flag. The command line overrides environment variables, which override the file.
+
+    Without options, the node is a single-node cluster that only this host can reach. This example starts the first of
+    three nodes on one host. Each of the others needs its own directory and ports:
+
+    \b
+      danube-raft node start --data-dir ./node1 \\
+        --raft-listen 127.0.0.1:7650 --client-listen 127.0.0.1:7750 \\
+        --health-listen 127.0.0.1:7850 \\
+        --seed-nodes 127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652
     """
     settings = _load_node_config(options)
     from danube_raft.node.start import run

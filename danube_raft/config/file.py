@@ -16,8 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from danube_raft.config import values
 from danube_raft.errors import ConfigInvalid
+from danube_raft.quantity import strip_quotes
 
 log = logging.getLogger("danube_raft.config")
 
@@ -118,7 +118,7 @@ def _parse_yaml(file: Path, text: str, inspect_root: Callable[[str, Any], None],
 
 def normalize_setting_name(raw_name: str) -> str:
     """Normalize a setting name to lowercase with underscores."""
-    return values.strip_quotes(raw_name).lower().replace("-", "_")
+    return strip_quotes(raw_name).lower().replace("-", "_")
 
 
 def _setting_line_numbers(file: Path, text: str, root_node: Any) -> dict[str, int]:

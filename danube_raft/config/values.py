@@ -1,40 +1,25 @@
 """Parses the value of a setting from a file, an environment variable or a flag.
 
-    10s, 500ms, 5m, 1h       durations; a bare number has the unit in the name of the setting
-    64MiB, 64Mi, 64MB        sizes: binary (powers of 1024) or decimal (powers of 1000)
-    1,000  1_000  1 000      the number 1000
-    no, off, false           the number 0, which disables many features
+    10s, 64MiB, 1_000        see `quantity.py`; a bare number has the unit in the name of the setting
     "debug", “debug”         surrounding quotes are removed
     ~/data                   a path in the home directory
 
-An ambiguous value is rejected, and the error offers both readings: `1.000` is one or a thousand, `64M` is 64 MiB or
-64 MB. Each parser raises ValueError with the text that follows the setting and its value in the error message. Python
-callers may also pass numbers, paths and lists.
+Each parser raises ValueError with the text that follows the setting and its value in the error message. Python callers
+may also pass numbers, paths and lists.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-DURATION_UNITS = {"ms": 1, "s": 1_000, "sec": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
-SIZE_UNITS = {"b": 1} | {
-    f"{letter}{suffix}": base**power
-    for power, letter in enumerate("kmgt", 1)
-    for suffix, base in (("b", 1_000), ("i", 1_024), ("ib", 1_024))
-}
+from danube_raft import quantity
+from danube_raft.quantity import strip_quotes
 
-_NUMBER_WITH_UNIT_PATTERN = re.compile(r"([+-]?[0-9][0-9.,_'’\s]*(?:[eE][+-]?[0-9]{1,2})?)([a-zA-Z]*)")
-_DECIMAL_PATTERN = re.compile(r"[+-]?[0-9]+(_[0-9]+)*(\.[0-9]*)?([eE][+-]?[0-9]+)?")
-_GROUPED_DIGITS_PATTERN = re.compile(r"[+-]?[1-9][0-9]{0,2}(?:([.,'’\s])[0-9]{3})(?:\1[0-9]{3})*")
-_AMBIGUOUS_NUMBER_PATTERN = re.compile(r"[+-]?[1-9][0-9]{0,2}\.[0-9]{3}")
-_QUOTE_PAIRS = ("''", '""', "“”", "„“", "””", "‘’", "’’", "«»")
-_INVISIBLE_CHARACTERS = "\ufeff\u200b\u200c\u200d\u200e\u200f\u2060"
 _TEMPLATE_VARIABLE_PATTERN = re.compile(r"\$\{\w|\$\(\w|\{\{|(^|/)(\$[A-Z_][A-Z0-9_]*|%[A-Z_]+%)(?=[/:]|$)")
 """`${DIR}`, `$(POD)`, `{{ dir }}`, `$HOME/data`, `%TEMP%/data`."""
 _TRUE_WORDS, _FALSE_WORDS = (
@@ -112,12 +97,6 @@ def expand_path(value: Any) -> str:
         raise ValueError("cannot determine the home directory: specify an absolute path") from None
 
 
-def strip_quotes(text: str) -> str:
-    """Strip surrounding whitespace, invisible characters and quotes."""
-    text = text.strip().strip(_INVISIBLE_CHARACTERS).strip()
-    return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in _QUOTE_PAIRS else text
-
-
 def _parse_text(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError("expected text")  # noqa: TRY004 -- `sources.py` explains every ValueError
@@ -148,45 +127,16 @@ def _parse_addresses(value: Any) -> tuple[str, ...]:
 
 
 def _parse_int(name: str, value: Any) -> int:
-    units, example = _accepted_units(name)
-    if not isinstance(value, str):
-        with suppress(TypeError, ValueError, OverflowError):
-            if int(value) == value:
-                return int(value)
-        raise ValueError(f"expected {example}")
-    text = strip_quotes(value)
-    # Release 0.1.0 read these words as 0 in files, because YAML treats them as false.
-    if text.lower() in ("no", "off", "false"):
-        return 0
-    if re.fullmatch(r"0x[0-9a-fA-F]+|0b[01]+", text.replace("_", "")):
-        return int(text.replace("_", ""), 0)
-    match = _NUMBER_WITH_UNIT_PATTERN.fullmatch(text)
-    if match is None:
-        raise ValueError(f"expected {example}")
-    digits, unit = match[1].strip(), match[2]
-    if units is SIZE_UNITS and f"{unit}ib".lower() in units:
-        unit_prefix = unit.upper()
-        raise ValueError(f"ambiguous unit: use {digits}{unit_prefix}iB (binary) or {digits}{unit_prefix}B (decimal)")
-    if unit and unit.lower() not in units:
-        raise ValueError(f"expected {example}")
-    if _AMBIGUOUS_NUMBER_PATTERN.fullmatch(digits):
-        decimal_point_reading, thousands_separator_reading = f"{Decimal(digits).normalize():f}", digits.replace(".", "")
-        raise ValueError(f"ambiguous number: use {decimal_point_reading}{unit} or {thousands_separator_reading}{unit}")
-    if not unit and _GROUPED_DIGITS_PATTERN.fullmatch(digits):
-        digits = re.sub(r"[^0-9+-]", "", digits)
-    if not _DECIMAL_PATTERN.fullmatch(digits):
-        raise ValueError(f"expected {example}")
-    number = Decimal(digits.replace("_", "")) * units.get(unit.lower(), 1)
-    # A fraction of a byte can be dropped. A duration is never rounded, because 0 often has a special meaning.
-    if number != int(number) and not (units is SIZE_UNITS and number > 1):
-        raise ValueError(f"expected {example}")
-    return int(number)
-
-
-def _accepted_units(name: str) -> tuple[dict[str, int], str]:
-    """Return the units that a setting accepts, and a description of valid values for error messages."""
+    parse: Callable[[str], int]
     if name.endswith("_ms"):
-        return DURATION_UNITS, "a duration such as 500ms, 10s or 5m, or a whole number of milliseconds"
-    if name.endswith("_bytes"):
-        return SIZE_UNITS, "a size such as 64MiB, or a whole number of bytes"
-    return {}, "a whole number"
+        parse, expectation = quantity.parse_duration_ms, quantity.EXPECTED_DURATION
+    elif name.endswith("_bytes"):
+        parse, expectation = quantity.parse_size_bytes, quantity.EXPECTED_SIZE
+    else:
+        parse, expectation = quantity.parse_count, quantity.EXPECTED_COUNT
+    if isinstance(value, str):
+        return parse(value)
+    with suppress(TypeError, ValueError, OverflowError):
+        if int(value) == value:
+            return int(value)
+    raise ValueError(expectation)

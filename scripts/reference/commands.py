@@ -5,36 +5,48 @@ from __future__ import annotations
 import inspect
 import textwrap
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any
 
 from danube_raft_cli import main
 from danube_raft_cli.options import hide_env_variables
+from danube_raft_cli.tasks import COMMANDS_BY_TASK
 from scripts.reference.markdown import escape, render_code, render_table
 
 INTRODUCTION = """\
-This page lists every command with its arguments and options. The options of `danube-raft` itself can also follow a
-command that accepts them; such a command names them under "Shared options". See the [command-line
-guide](../guides/command-line.md) for examples and exit codes."""
+This page lists the commands by task, with their arguments and options. The options of `danube-raft` itself can also
+follow a command that accepts them; such a command names them under "Shared options". See the
+[command-line guide](../guides/command-line.md) for examples and exit codes."""
 
 
 def render_blocks() -> Iterator[str]:
     """The blocks of the page."""
     root = hide_env_variables(main.get_command(main.app))
-    contexts = list(_walk_contexts(root, None, main.NAME))
+    root_context = _make_context(root, None, main.NAME)
+    contexts_by_task = {
+        task: [_make_context(root.commands[name], root_context, name) for name in names]
+        for task, names in COMMANDS_BY_TASK.items()
+    }
     shared_options = {tuple(option.opts): option.help for option in root.params}
     yield from ("# Command reference", INTRODUCTION)
-    top_level = (context for context in contexts if context.parent is contexts[0])
-    yield render_table(("Command", "Description"), map(_summary_row, top_level))
-    for context in contexts:
-        yield from _render_command(context, shared_options if context.parent else {})
+    for task, contexts in contexts_by_task.items():
+        yield render_table((task, "Description"), map(_summary_row, contexts))
+    yield from _render_command(root_context, {})
+    for task, contexts in contexts_by_task.items():
+        yield f"## {task}"
+        for context in chain.from_iterable(map(_walk_contexts, contexts)):
+            yield from _render_command(context, shared_options)
 
 
-def _walk_contexts(command: Any, parent: Any, name: str) -> Iterator[Any]:
-    context = command.context_class(command, parent=parent, info_name=name, **command.context_settings)
+def _make_context(command: Any, parent: Any, name: str) -> Any:
+    return command.context_class(command, parent=parent, info_name=name, **command.context_settings)
+
+
+def _walk_contexts(context: Any) -> Iterator[Any]:
     yield context
-    for child_name, child in getattr(command, "commands", {}).items():
+    for name, child in getattr(context.command, "commands", {}).items():
         if not child.hidden:
-            yield from _walk_contexts(child, context, child_name)
+            yield from _walk_contexts(_make_context(child, context, name))
 
 
 def _summary_row(context: Any) -> tuple[str, str]:
@@ -44,7 +56,7 @@ def _summary_row(context: Any) -> tuple[str, str]:
 
 def _render_command(context: Any, shared_options: dict[tuple[str, ...], str]) -> Iterator[str]:
     command, path = context.command, context.command_path
-    yield f"{'###' if path.count(' ') > 1 else '##'} {path}"
+    yield f"{'#' * min(2 + path.count(' '), 4)} {path}"
     yield render_code(" ".join([path, *command.collect_usage_pieces(context)]))
     yield from _render_paragraphs(command.help or "")
     rows, shared_names = [], []

@@ -11,8 +11,13 @@ import sys
 import pytest
 from fake_node import DROP, FakeNode
 from real_node import run_command
+from typer.main import get_command
 
 from danube_raft import __version__, errors
+from danube_raft.config import Config
+from danube_raft_cli.main import app
+from danube_raft_cli.options import SETTING_FLAGS
+from danube_raft_cli.tasks import COMMANDS_BY_TASK
 
 COMMANDS = [
     "get", "ls", "put", "delete", "cas", "next-id", "txn", "watch", "lock", "elect", "lease", "import", "export",
@@ -95,8 +100,32 @@ def test_every_command_accepts_short_and_long_help_flag(run, command):
 )
 def test_command_summaries_in_help_are_not_truncated(run, group):
     """A longer first sentence is cut where the list of commands shows it."""
-    command_list = run(*group, "--help").out.split("Commands:\n")[1]
+    command_list = run(*group, "--help").out.split("Commands:\n" if group else "Run nodes:\n")[1]
     assert "..." not in command_list
+
+
+def test_help_groups_every_command_once_with_node_first(run):
+    sections = re.findall(r"^(\w.*):\n((?:  \w.*\n)+)", run("--help").out, re.MULTILINE)
+    names_by_task = {task: tuple(line.split()[0] for line in lines.splitlines()) for task, lines in sections}
+    assert names_by_task == COMMANDS_BY_TASK
+    names = [name for task_names in names_by_task.values() for name in task_names]
+    assert names[0] == "node"
+    assert sorted(names) == sorted(get_command(app).commands)
+
+
+def test_node_start_help_shows_the_defaults_of_the_settings(run):
+    options = " ".join(run("node", "start", "--help").out.split("Options:")[1].split())
+    defaults = {name: getattr(Config(), name) for name in SETTING_FLAGS if getattr(Config(), name)}
+    assert {"data_dir", "raft_listen", "log_level"} <= defaults.keys()
+    for name, default in defaults.items():
+        assert re.search(rf"--{name.replace('_', '-')} [A-Za-z:|]+ [^[]*\[default: (.*?)]", options)[1] == default
+
+
+def test_example_in_node_start_help_is_valid(run, started_configs):
+    help_text = run("node", "start", "--help").out.replace("\\\n", "")
+    assert run(*re.search(r"^ +danube-raft (node start .*)", help_text, re.MULTILINE)[1].split()).code == 7
+    (config,) = started_configs
+    assert (len(config.seed_nodes), config.seed_nodes[0]) == (3, config.raft_address)
 
 
 @pytest.mark.slow

@@ -177,6 +177,8 @@ def _command_line():
 
 
 def _command(command, parent, name):
+    from danube_raft.config import Config
+
     context = command.context_class(command, parent=parent, info_name=name, **command.context_settings)
     path = context.command_path
     yield path, {}
@@ -191,7 +193,9 @@ def _command(command, parent, name):
             position += 1
             yield f"{path} {parameter.name.upper()}", {"place": position, **properties}
             continue
-        properties["default"] = _default(parameter)
+        # The flag of a node's setting has no default of its own. Its help shows the default of the setting.
+        is_setting_flag = path.startswith("danube-raft node ") and parameter.name in Config.__annotations__
+        properties["default"] = None if is_setting_flag else _default(parameter)
         if parameter.allow_from_autoenv and not parameter.envvar and not parameter.is_eager:
             properties["variable"] = f"{context.auto_envvar_prefix}_{parameter.name.upper()}"
         for spelling in (*parameter.opts, *parameter.secondary_opts):
