@@ -12,13 +12,17 @@ from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.config.addresses import local_socket_path
+from danube_raft.config.broker_dir import check_is_not_broker_dir
 from danube_raft.errors import InvalidArgument, NoConnection, PermissionDenied
 from danube_raft.net import UNIX_PREFIX, ipc_url
 from danube_raft.storage.ownership import describe_wrong_owner
 
 
 def find_local_endpoint(data_dir: str) -> str:
-    """Return the endpoint of the node in `data_dir`. Raises InvalidArgument, NoConnection or PermissionDenied."""
+    """Return the endpoint of the node in `data_dir`.
+
+    Raises ConfigInvalid, InvalidArgument, NoConnection or PermissionDenied.
+    """
     if not data_dir:
         raise InvalidArgument("--data-dir is empty: specify the data directory of a running node")
     path = local_socket_path(data_dir)
@@ -47,6 +51,7 @@ def _missing_socket_error(data_dir: Path) -> InvalidArgument | NoConnection:
         return InvalidArgument(f"--data-dir {data_dir}: no such directory")
     lock_path = locate_store(data_dir) / "lock"
     if not lock_path.is_file():
+        check_is_not_broker_dir("--data-dir", data_dir)
         return InvalidArgument(f"--data-dir {data_dir}: no danube-raft node has run in this directory")
     with suppress(ValueError, TypeError, KeyError):
         if client_address := json.loads(lock_path.read_bytes())["client_address"]:

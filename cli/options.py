@@ -201,7 +201,9 @@ SETTING_FLAGS = {
 
 The help repeats the defaults of `Config`, which is too slow to import for `--help`. A test compares them."""
 
-ConfigOption = Annotated[list[str] | None, option_without_env("FILE", "YAML configuration file of the node.")]
+ConfigOption = Annotated[
+    list[str] | None, option_without_env("FILE", "YAML configuration file of the node, or of a Danube broker.")
+]
 SetOption = Annotated[
     list[str] | None,
     option_without_env("NAME=VALUE", "Specify a node setting, such as slow_request_ms=2s. Can be repeated.", "--set"),

@@ -3,6 +3,8 @@
 settings.py      all settings, with default, range and description
 sources.py       `load`: merges the configuration file, environment variables and flags
 file.py          parses the YAML file
+broker_file.py   interprets the file of a Danube broker
+broker_dir.py    rejects the directory of a Danube broker
 values.py        parses a single value: `10s`, `64MiB`, `~/data`
 volume.py        scales defaults to a small volume
 variables.py     detects unrecognized environment variables

@@ -18,7 +18,8 @@ from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
 
-WILDCARD_HOSTS = ("0.0.0.0", "*", "[::]")  # noqa: S104 -- listed in order to be rejected
+WILDCARD_HOSTS = ("0.0.0.0", "*", "[::]")  # noqa: S104 -- listed in order to be recognized
+LOOPBACK_HOST = "127.0.0.1"
 
 LOCAL = "local"
 """The value of `client_listen` that replaces the TCP port with a Unix socket in the data directory."""
@@ -75,6 +76,12 @@ def is_loopback(host: str) -> bool:
         return host == "localhost" or ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
         return False
+
+
+def is_on_this_host(address: str) -> bool:
+    """Whether the host of `host:port` is a loopback address or a wildcard."""
+    host = normalize_host(address.rpartition(":")[0])
+    return host in WILDCARD_HOSTS or is_loopback(host)
 
 
 def is_address(address: str) -> bool:

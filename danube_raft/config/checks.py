@@ -19,6 +19,7 @@ from danube_raft.config.addresses import (
     split_address,
     split_listen_address,
 )
+from danube_raft.config.broker_dir import check_is_not_broker_dir
 from danube_raft.config.etcd_port import check_etcd_port
 from danube_raft.config.native_ports import check_native_ports, has_other_seeds
 from danube_raft.config.peer_urls import check_member_settings
@@ -42,6 +43,8 @@ Guard: TypeAlias = Callable[[], AbstractContextManager[None]]
 
 def validate_config(config: Config, guard: Guard = nullcontext) -> None:
     """Validate the settings as a whole. Raises ConfigInvalid."""
+    _require(bool(config.data_dir), "data_dir must not be empty")
+    check_is_not_broker_dir("data_dir =", config.data_dir)
     if config.seed_nodes != (config.raft_address,):
         _check_seeds(config.seed_nodes)
     _require(
@@ -90,7 +93,6 @@ def validate_config(config: Config, guard: Guard = nullcontext) -> None:
         f"log_level = {log_level!r}: expected debug, info, warning or error",
     )
     _require(log_format in ("text", "json"), f"log_format = {log_format!r}: expected text or json")
-    _require(bool(config.data_dir), "data_dir must not be empty")
     _require(
         not config.backup_dir
         or is_url(config.backup_dir)
@@ -115,10 +117,12 @@ def _check_history_retention(config: Config) -> None:
 
 
 def _check_seeds(seeds: tuple[str, ...]) -> None:
-    for seed in seeds:
+    hosts = [split_address("seed_nodes", seed)[0] for seed in seeds]
+    for seed, host in zip(seeds, hosts, strict=True):
         _require(
-            split_address("seed_nodes", seed)[0] not in WILDCARD_HOSTS,
-            f"seed_nodes = {seed!r} is a wildcard: specify the address that other nodes connect to",
+            host not in WILDCARD_HOSTS,
+            f"seed_nodes = {seed!r} is a wildcard, which means this host, but another seed is not a loopback address: "
+            "specify the address that other nodes connect to",
         )
         _require(sum(is_same_address(seed, other) for other in seeds) == 1, f"seed_nodes lists {seed!r} more than once")
     _require(

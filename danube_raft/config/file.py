@@ -5,6 +5,8 @@ every such scalar as text, and `values.py` converts it to the type of its settin
 
 Setting names may contain uppercase letters and hyphens. A file that specifies a setting twice is rejected, because the
 intended value is ambiguous. A syntax error never quotes the file, because the line may contain a password.
+
+The only nested settings are those in `meta_store`, the block of a Danube broker's file (`broker_file.py`).
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from danube_raft.config.broker_file import BLOCK_NAME, BROKER_SECTIONS, Broker, read_broker
 from danube_raft.errors import ConfigInvalid
 from danube_raft.quantity import strip_quotes
 
@@ -45,13 +48,54 @@ class FileSettings(NamedTuple):
 
     values: dict[str, Any]
     line_numbers: dict[str, int]
+    broker: Broker | None = None
+    """Set if the file has the block `meta_store`."""
 
 
 def read_config_file(file: Path) -> FileSettings:
     """Read the file. Names and values are checked later. Raises ConfigInvalid."""
     line_numbers: dict[str, int] = {}
-    content = read_yaml(file, lambda text, root_node: line_numbers.update(_setting_line_numbers(file, text, root_node)))
-    return FileSettings({normalize_setting_name(name): value for name, value in (content or {}).items()}, line_numbers)
+    block_line_numbers: dict[str, int] = {}
+
+    def record_line_numbers(text: str, root_node: Any) -> None:
+        line_numbers.update(_setting_line_numbers(file, text, root_node))
+        for key, value in root_node.value:
+            if value.id == "mapping" and key.id == "scalar" and normalize_setting_name(key.value) == BLOCK_NAME:
+                block_line_numbers.update(_setting_line_numbers(file, text, value))
+
+    settings = FileSettings(_normalize_names(read_yaml(file, record_line_numbers) or {}), line_numbers)
+    return _merge_block(file, settings, block_line_numbers) if BLOCK_NAME in settings.values else settings
+
+
+def _normalize_names(content: dict[Any, Any]) -> dict[str, Any]:
+    return {normalize_setting_name(str(name)): value for name, value in content.items()}
+
+
+def _merge_block(file: Path, top_level: FileSettings, block_line_numbers: dict[str, int]) -> FileSettings:
+    """Move the settings in `meta_store` to the top level, and drop what belongs to the broker."""
+    if not isinstance(top_level.values[BLOCK_NAME], dict):
+        raise ConfigInvalid(
+            f"configuration file {file} must have indented lines of the form `setting: value` below `{BLOCK_NAME}:`"
+        )
+    block = _normalize_names(top_level.values[BLOCK_NAME])
+    broker = read_broker(top_level.values.get("broker"), block.pop("endpoints", None))
+    if broker.endpoint_count:
+        block.pop("data_dir", None)
+    values = {name: value for name, value in top_level.values.items() if name not in {BLOCK_NAME, *BROKER_SECTIONS}}
+    line_numbers = {name: number for name, number in top_level.line_numbers.items() if name in values}
+    for name, value in block.items():
+        if name in values:
+            # A value that a merge key provides has no line.
+            first, second = (
+                f" (line {lines[name]})" if name in lines else "" for lines in (line_numbers, block_line_numbers)
+            )
+            raise ConfigInvalid(
+                f"configuration file {file} sets {name} both at the top level{first} and in {BLOCK_NAME}{second}: "
+                "remove one of them"
+            )
+        values[name] = value
+    line_numbers |= {name: number for name, number in block_line_numbers.items() if name in block}
+    return FileSettings(values, line_numbers, broker)
 
 
 def read_yaml(

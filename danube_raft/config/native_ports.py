@@ -6,7 +6,15 @@ because nothing connects to it. Consensus keeps such a node from gaining peers (
 
 from __future__ import annotations
 
-from danube_raft.config.addresses import WILDCARD_HOSTS, is_same_address, split_address, split_listen_address
+from danube_raft.config.addresses import (
+    LOOPBACK_HOST,
+    WILDCARD_HOSTS,
+    is_on_this_host,
+    is_same_address,
+    normalize_host,
+    split_address,
+    split_listen_address,
+)
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 
@@ -14,6 +22,21 @@ from danube_raft.errors import ConfigInvalid
 def has_other_seeds(config: Config) -> bool:
     """Whether `seed_nodes` names any node except this one."""
     return any(not is_same_address(seed, config.raft_address) for seed in config.seed_nodes)
+
+
+def resolve_wildcard_seeds(config: Config) -> tuple[str, ...]:
+    """Return the seeds with loopback in place of each wildcard, which means this host.
+
+    A wildcard stays if another seed is remote, because it would mean a different node on each host. It also stays if it
+    is the address of a node without peers.
+    """
+    if not has_other_seeds(config) or not all(map(is_on_this_host, config.seed_nodes)):
+        return config.seed_nodes
+    seeds = []
+    for seed in config.seed_nodes:
+        host, _, port = seed.rpartition(":")
+        seeds.append(f"{LOOPBACK_HOST}:{port}" if normalize_host(host) in WILDCARD_HOSTS else seed)
+    return tuple(seeds)
 
 
 def check_native_ports(config: Config) -> list[tuple[str, str]]:
@@ -25,7 +48,7 @@ def check_native_ports(config: Config) -> list[tuple[str, str]]:
         if config.client_advertise:
             _check_advertised_address("client_advertise", config.client_advertise)
         elif host in WILDCARD_HOSTS:
-            raise _wildcard_listen_error("client", config.client_listen)
+            raise _wildcard_listen_error(config, "client", config.client_listen)
         listeners.append(("client_listen", config.client_listen))
     elif config.client_advertise:
         raise ConfigInvalid("client_advertise must be empty with client_listen = local, which opens no port")
@@ -35,7 +58,7 @@ def check_native_ports(config: Config) -> list[tuple[str, str]]:
 def _check_raft_port(config: Config) -> None:
     (host, port), *_ = [split_listen_address("raft_listen", address) for address in config.raft_listen_addresses]
     if not config.raft_advertise and host in WILDCARD_HOSTS:
-        raise _wildcard_listen_error("raft", config.raft_listen)
+        raise _wildcard_listen_error(config, "raft", config.raft_listen)
     if not has_other_seeds(config):
         split_listen_address("raft_advertise", config.raft_address)
     elif config.raft_advertise:
@@ -51,8 +74,9 @@ def _check_advertised_address(setting_name: str, address: str) -> None:
         )
 
 
-def _wildcard_listen_error(port_name: str, address: str) -> ConfigInvalid:
+def _wildcard_listen_error(config: Config, port_name: str, address: str) -> ConfigInvalid:
+    is_local_cluster = config.seed_nodes and all(map(is_on_this_host, config.seed_nodes))
     return ConfigInvalid(
         f"{port_name}_listen = {address!r} is a wildcard: set {port_name}_advertise to the address at which this node "
-        "is reachable"
+        "is reachable" + (f", or listen on {LOOPBACK_HOST}, as all seeds are on this host" if is_local_cluster else "")
     )

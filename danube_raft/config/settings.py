@@ -111,7 +111,7 @@ class Config:
             "wildcard address.")
     seed_nodes: tuple[str, ...] = setting(BOOTSTRAP, (),
         doc="Raft addresses of all nodes that bootstrap the cluster, including this node. At most 7 are allowed. If "
-            "empty, a new node starts a single-node cluster.")
+            "empty, a new node starts a single-node cluster. A wildcard such as `0.0.0.0` means `127.0.0.1`.")
     join: bool = setting(BOOTSTRAP, False,
         doc="Join the cluster of `seed_nodes` automatically if `data_dir` is empty, without waiting for `danube-raft "
             "members add`. Has no effect with a cluster key.")

@@ -9,13 +9,15 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from contextlib import nullcontext
-from dataclasses import Field, fields
+from dataclasses import Field, fields, replace
 from pathlib import Path
 from typing import Any
 
 from danube_raft.config import values, variables
+from danube_raft.config.broker_file import BLOCK_NAME, BROKER_SECTIONS, check_required_settings, derive_addresses
 from danube_raft.config.checks import Guard, validate_config
 from danube_raft.config.file import FileSettings, read_config_file
+from danube_raft.config.native_ports import resolve_wildcard_seeds
 from danube_raft.config.settings import Config
 from danube_raft.config.volume import measure_volume_bytes, scale_defaults
 from danube_raft.errors import ConfigInvalid
@@ -53,7 +55,13 @@ def load(
             source_by_setting.pop(name, None)
     try:
         specified = {**(defaults or {}), **_parse_values(raw_values, source_by_setting)}
+        if file_settings.broker is not None:
+            check_required_settings(file_settings.broker, specified)
+            addresses = derive_addresses(file_settings.broker, specified)
+            source_by_setting |= dict.fromkeys(addresses.keys() - specified.keys(), f"derived from {path}")
+            specified = addresses | specified
         config = Config(**(scale_defaults(measure_volume_bytes(Config(**specified).data_dir)) | specified))
+        config = replace(config, seed_nodes=resolve_wildcard_seeds(config))
         with guard():
             _validate_and_name_source(config, source_by_setting, guard)
     except ConfigInvalid as error:
@@ -112,8 +120,11 @@ def _first_description_sentence(setting: Field[Any]) -> str:
 
 def _unknown_setting_hint(name: str, value: Any) -> str:
     """Return a hint about what an unknown setting name may have meant."""
+    if name in BROKER_SECTIONS:
+        return f": a Danube broker's sections are accepted only beside {BLOCK_NAME}"
     if isinstance(value, dict):
-        return ": settings cannot be nested"
+        is_misspelled_block = name != BLOCK_NAME and variables.closest_name(name, (BLOCK_NAME,))
+        return f": did you mean {BLOCK_NAME}?" if is_misspelled_block else ": settings cannot be nested"
     suggestion = variables.closest_name(name)
     return f": did you mean {suggestion}?" if suggestion else ""
 

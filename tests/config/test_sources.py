@@ -132,7 +132,7 @@ def test_seed_nodes_round_trip_through_json():
         (["my host:1"], "seed_nodes = 'my host:1': expected host:port"),
         ("a:1,", "seed_nodes = '': expected host:port"),
         (["a:1", "b:1", "a:1"], "seed_nodes lists 'a:1' more than once"),
-        (["0.0.0.0:1"], "seed_nodes = '0.0.0.0:1' is a wildcard"),
+        (["0.0.0.0:1", "b:1"], "seed_nodes = '0.0.0.0:1' is a wildcard"),
         ([f"a:{port}" for port in range(1, 9)], "seed_nodes lists 8 nodes: at most 7"),
         ([5], "seed_nodes = [5]: expected text"),
         (5, "seed_nodes = 5: expected a list of host:port"),

@@ -25,6 +25,7 @@ import yaml
 
 from danube_raft import errors
 from danube_raft.config import Config, load
+from danube_raft.config.broker_dir import check_is_not_broker_dir
 from danube_raft.node.embed.launcher import SupervisorProcess
 
 HOST = "127.0.0.1"
@@ -47,8 +48,10 @@ def has_data(directory: Path) -> bool:
 def load_or_create_plan(directory: Path, nodes: int | None, base_port: int | None, default: ClusterPlan) -> ClusterPlan:
     """Return the plan of an existing directory, or write and return the plan of a new directory.
 
-    Raises ConfigInvalid if `nodes` or `base_port` conflict with a directory that already has data.
+    Raises ConfigInvalid if `nodes` or `base_port` conflict with a directory that already has data, or if the
+    directory is a Danube broker's.
     """
+    check_is_not_broker_dir("--data-dir", directory)
     path = directory / "cluster.json"
     try:
         stored_plan = json.loads(path.read_text())
