@@ -234,6 +234,7 @@ def test_guide_examples_run_and_print_documented_output(tmp_path, warm_cli):
         directory = tmp_path / "pages"
         directory.mkdir()
         shutil.copy(tmp_path / "admin.key", directory)
+        shutil.copy(ROOT / "examples" / "req_client.py", directory)
         shell = Shell(directory, replacements, environment, warm_cli)
         for page in DOCS:
             run_page(page, shell, first)

@@ -152,6 +152,7 @@ class FromClient(NamedTuple):
     """The public key of the connection, in Z85. Empty if the node has no cluster key."""
     descriptor: int = -1
     """The connection's file descriptor, used to look up the client's address; -1 if unknown."""
+    is_req_socket: bool = False
 
 
 class ClientDisconnected(NamedTuple):

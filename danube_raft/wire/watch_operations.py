@@ -120,6 +120,12 @@ class WatchProgressOp(_WatchControlOp[EmptyResult], name="watch_progress"):
     watch: NonNegativeArg
 
 
+STREAM_OPERATIONS = frozenset(
+    operation.declaration.name for operation in (WatchOp, WatchKeyOp, WatchRangeOp, WatchCreditOp, WatchProgressOp)
+)
+"""The operations that do not have exactly one response, which a REQ socket needs."""
+
+
 class WatchPositionsResult(NamedTuple):
     """The progress of each watch, or None for an unknown watch."""
 

@@ -3,6 +3,7 @@
 import random
 from dataclasses import replace
 
+import msgpack
 import pytest
 from seeds import series
 from stepped_node import CLUSTER_ID, ENVELOPE, NODE_ID, SteppedNode
@@ -478,6 +479,38 @@ def test_malformed_request_drops_only_rest_of_its_client_message():
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, body), node.now)
     node.settle()
     assert sorted((reply[1], reply[2]) for reply in node.replies[ENVELOPE]) == [(0, 2), (1, 0), (2, 0)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        (("put", 2, "/a", {"partitions": 3}), "contains a map: a value must be bytes"),
+        (("put", 2, "/a", {}), "contains a map: a value must be bytes"),
+        (("txn", 2, [], [["put", "/a", {"partitions": 3}]]), "contains a map: a value must be bytes"),
+        (("put", 2, "/a", msgpack.Timestamp(1)), "contains an extension type, such as a timestamp: a value must be"),
+        (("put", 2, "/a", msgpack.ExtType(5, b"x")), "contains an extension type"),
+        (("put", 2, "/a", "NOT UTF-8"), "contains a string that is not UTF-8"),
+        (("put", 2, "/a", [0] * 100_001), "contains an array of more than 100,000 items"),
+        (("put", 2, "/a", [1, 2]), "value must be bytes"),
+        (("put", 2, "/a", "text"), "value must be bytes"),
+    ],
+)
+def test_value_of_wrong_type_is_rejected_alone_with_its_cause(arguments, cause):
+    node = SteppedNode()
+    request = pack_request(*arguments).replace(b"NOT UTF-8", b"\xff" * 9)
+    body = pack_request("get", 1, "/a") + request + pack_request("get", 3, "/a")
+    node.kv.receive(CLIENTS, FromClient(ENVELOPE, body), node.now)
+    node.settle()
+    replies = sorted(node.replies[ENVELOPE])
+    assert [reply[1:3] for reply in replies] == [(1, 0), (2, errors.InvalidArgument.code), (3, 0)]
+    assert cause in replies[1][7]
+
+
+def test_undecodable_requests_count_towards_limit_of_message():
+    node = SteppedNode(replace(Config(), body_max_requests=3))
+    node.kv.receive(CLIENTS, FromClient(ENVELOPE, pack_request("put", 5, "/a", {}) * 1_000), node.now)
+    node.settle()
+    assert [reply[1] for reply in node.replies[ENVELOPE]] == [5, 5, 5, 0]
 
 
 def test_messages_from_non_members_are_rejected_and_counted():

@@ -126,6 +126,28 @@ def test_unary_operations_work_with_req_socket(node):
                 assert {response[client.REPLY_STATUS] for response in responses} == {expected}, (op, responses)
 
 
+@pytest.mark.parametrize("relaxed", [False, True])
+def test_req_socket_cannot_use_streams(node, relaxed):
+    samples = pack_samples()
+    with req_client(node, relaxed) as send:
+        for op in set(STREAMS) - {"watch_cancel"}:
+            (response,) = client.unpack_replies(send(samples["request", op]))
+            assert response[client.REPLY_REQUEST_ID : client.REPLY_CLUSTER_ID] == (REQUEST_ID, InvalidArgument.code)
+            assert "use watch_poll" in client.read_error(response).message
+
+
+def test_dealer_socket_with_delimiter_can_open_stream(node):
+    with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
+        socket.linger = 0
+        socket.rcvtimeo = RESPONSE_TIMEOUT_MS
+        socket.connect(f"tcp://{node.endpoint}")
+        socket.send_multipart([b"", client.pack_request("watch", REQUEST_ID, "/a")])
+        delimiter, body = socket.recv_multipart()
+    (response,) = client.unpack_replies(body)
+    assert (delimiter, response[client.REPLY_STATUS]) == (b"", client.STATUS_OK)
+    assert response[client.REPLY_RESULT] == client.FRAME_PROGRESS
+
+
 def test_minimal_client_works_without_authentication(node):
     """tests/test_readme.py runs the same program against a cluster with authentication."""
     program = re.search(r"## Minimal client.*?```python\n(.*?)```", PROTOCOL_DOC.read_text(), re.DOTALL)[1]

@@ -5,7 +5,7 @@ import tracemalloc
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.node.kv_server.requests import MAX_ARRAY_ITEMS, BodySplitter
+from danube_raft.node.kv_server.body_splitter import MAX_ARRAY_ITEMS, BodySplitter
 from danube_raft.wire import codec, peer
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_WATCH_PREFIXES
@@ -19,9 +19,9 @@ def peak_bytes(body):
     splitter = BodySplitter(Config())
     tracemalloc.start()
     try:
-        requests, framing_error = splitter.split(body)
+        requests, undecodable = splitter.split(body)
         assert not requests
-        assert framing_error
+        assert undecodable
         return tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -45,7 +45,7 @@ def test_decoding_message_with_million_empty_maps_uses_little_memory():
 def test_request_array_is_accepted_up_to_item_limit():
     assert MAX_WATCH_PREFIXES <= MAX_ARRAY_ITEMS
     body = codec.pack((1, "watch", 7, *(None,) * 6, ("/",) * MAX_ARRAY_ITEMS))
-    assert BodySplitter(Config()).split(body)[1] == ""
+    assert BodySplitter(Config()).split(body)[1] == []
     body = codec.pack((1, "watch", 7, *(None,) * 6, ("/",) * (MAX_ARRAY_ITEMS + 1)))
     assert BodySplitter(Config()).split(body)[1]
 

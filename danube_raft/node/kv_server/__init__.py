@@ -4,7 +4,7 @@
 
 | request | service |
 |---|---|
-| any | `access.py` (authentication and authorization), `admission.py` (admission control) |
+| any | `body_splitter.py` (decoding), `access.py` (authentication and authorization), `admission.py` (limits) |
 | write | `writes.py`, preceded by `deletes.py` or `client_compactions.py` if the request may drop many versions |
 | read | `reads.py`; `user_queries.py` for users and roles |
 | lock | `locks.py` |

@@ -36,6 +36,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.admission import Admission, AuthGuard
+from danube_raft.node.kv_server.body_splitter import BodySplitter
 from danube_raft.node.kv_server.deletes import DeleteService
 from danube_raft.node.kv_server.digests import DigestService
 from danube_raft.node.kv_server.etcd_url import EtcdUrlAnnouncer
@@ -52,7 +53,7 @@ from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.memory_snapshot import MemorySnapshot
 from danube_raft.node.kv_server.quota import QuotaService
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
-from danube_raft.node.kv_server.requests import BodySplitter, ClientRequest
+from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SnapshotService
@@ -74,6 +75,7 @@ from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, reporting_validation_progress
+from danube_raft.wire.watch_operations import STREAM_OPERATIONS
 
 APPLIED_INDEX_REPORT_DELAY_MS = 200
 APPLIED_REPORT_BYTES_DIVISOR = 16
@@ -305,11 +307,11 @@ class KvServer(Handler):
         return self.access.is_trusted_key(key)
 
     def _on_client_message(self, message: FromClient, now: int) -> None:
-        envelope, body, key, socket_fd = message
+        envelope, body, key, socket_fd, is_req_socket = message
         if len(envelope) > 2:
             key = self.access.resolve_sender(envelope, key)
         needs_authentication = self.access.has_cluster_key or key != ""
-        requests, framing_error = self._body_splitter.split(body)
+        requests, undecodable = self._body_splitter.split(body)
         replica = self.replica
         replica.requests += len(requests)
         replica.received_bytes += len(body)
@@ -321,6 +323,11 @@ class KvServer(Handler):
                 fields = check(raw_request) if size < MIN_LARGE_TXN_BYTES else self._check_large(raw_request)
                 if fields[OP] not in self._request_handlers:
                     raise ProtocolVersion(f"{fields[OP]} is not a client operation")
+                if is_req_socket and fields[OP] in STREAM_OPERATIONS:
+                    raise InvalidArgument(
+                        f"{fields[OP]} needs a DEALER socket, because a REQ socket receives exactly one response per "
+                        "request; use watch_poll instead"
+                    )
             except DanubeRaftError as error:
                 self._reject(envelope, raw_request[REQUEST_ID], error)
             else:
@@ -336,11 +343,11 @@ class KvServer(Handler):
                 deadline = now + timeout_ms
                 request = new_tuple(ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None))
                 self._serve(request, now)
-        if framing_error:
-            # The response is a debugging aid for authors of client libraries.
+        if undecodable:
             replica.counters["client_bodies_malformed"] += 1
-            malformed_request_error = InvalidArgument(f"the request is {framing_error}; see docs/protocol.md")
-            replica.replies.add_error(envelope, 0, replica.machine.revision, malformed_request_error)
+            for request_id, reason in undecodable:
+                malformed_request_error = InvalidArgument(f"the request {reason}; see docs/protocol.md")
+                replica.replies.add_error(envelope, request_id, replica.machine.revision, malformed_request_error)
 
     def _check_large(self, raw_request: Any) -> Request:
         """Validate a request that may be a transaction of many steps."""

@@ -1,4 +1,4 @@
-"""Request and response framing: splits client message bodies into requests, and batches responses into bodies.
+"""A client's validated request, and the batching of responses into message bodies.
 
 `SlowRequestLog` logs slow requests. The message layouts and the validation of requests belong in `wire/client.py`.
 """
@@ -9,8 +9,6 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
-
-import msgpack
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists, code_name
@@ -25,17 +23,11 @@ from danube_raft.wire.client import (
     TIMEOUT_MS,
     VERSION,
     Request,
-    is_request,
     parse_operation,
 )
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import OperationT
-from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_COMMAND_BYTES, MAX_REQUEST_DURATION_MS, MAX_TXN_STEPS
-
-MAX_ARRAY_ITEMS = MAX_TXN_STEPS
-"""Maximum length of an array in a request. The longest valid array is a branch of a transaction."""
-MAX_UNVERIFIED_ARRAY_ITEMS = 1_024
-"""The decoder allocates for the items that a header claims, so longer arrays are decoded only from a complete body."""
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 
 class ClientRequest(NamedTuple):
@@ -71,73 +63,6 @@ class ClientRequest(NamedTuple):
     def origin(self) -> RequestOrigin:
         """The parts of the request that `Usage` needs."""
         return self.envelope, self.key, self.descriptor, self.fields
-
-
-class BodySplitter:
-    """Splits client message bodies into requests.
-
-    All bodies share one decoder, because creating a decoder costs more than decoding a request. This class only
-    decodes, so any error that it catches is caused by the sender's bytes. A body is valid up to the first item that is
-    not a request. The rest is dropped, because responding to each of a million stray bytes would block other clients.
-    """
-
-    def __init__(self, config: Config) -> None:
-        self._max_bytes = max(config.client_frame_limit_bytes, MAX_COMMAND_BYTES)
-        self._max_requests = config.body_max_requests
-        self._unpacker = self._new_unpacker()
-
-    def _new_unpacker(self, max_array_items: int = MAX_UNVERIFIED_ARRAY_ITEMS) -> msgpack.Unpacker:
-        return msgpack.Unpacker(
-            use_list=False,
-            max_ext_len=0,
-            max_array_len=max_array_items,
-            max_buffer_size=self._max_bytes,
-            **codec.REJECT_MAPS_OPTIONS,
-        )
-
-    def split(self, body: codec.Buffer) -> tuple[list[tuple[Any, int]], str]:
-        """Return the unvalidated (request, size in bytes) pairs in a body, and why the rest is invalid, if it is."""
-        requests: list[tuple[Any, int]] = []
-        framing_error = self._split(self._unpacker, body, requests)
-        if framing_error or len(body) > GUARANTEED_FRAME_BYTES:
-            # The decoder stopped somewhere inside the invalid part, or its buffer has grown and would never shrink.
-            self._unpacker = self._new_unpacker()
-        if framing_error and self._is_complete(body):
-            requests.clear()
-            framing_error = self._split(self._new_unpacker(MAX_ARRAY_ITEMS), body, requests)
-        return requests, framing_error
-
-    def _is_complete(self, body: codec.Buffer) -> bool:
-        """Whether the requests of a body have all the items that their headers claim. This creates no objects."""
-        unpacker = self._new_unpacker(MAX_ARRAY_ITEMS)
-        try:
-            unpacker.feed(body)
-            for _ in range(self._max_requests):
-                if unpacker.tell() == len(body):
-                    break
-                unpacker.skip()
-        except (ValueError, msgpack.UnpackException, msgpack.BufferFull):
-            return False
-        return True
-
-    def _split(self, unpacker: msgpack.Unpacker, body: codec.Buffer, requests: list[tuple[Any, int]]) -> str:
-        if not body:
-            return "empty"
-        body_offset = unpacker.tell()
-        request_end = 0
-        try:
-            unpacker.feed(body)
-            while request_end < len(body):
-                if len(requests) == self._max_requests:
-                    return f"over the limit of {self._max_requests} requests per body"
-                request = unpacker.unpack()
-                request_start, request_end = request_end, unpacker.tell() - body_offset
-                if not is_request(request):
-                    return "not an array that starts with version, op and request ID"
-                requests.append((request, request_end - request_start))
-        except (ValueError, msgpack.UnpackException, msgpack.BufferFull) as error:
-            return f"not valid MessagePack ({type(error).__name__})"
-        return ""
 
 
 BODY_FLUSH_THRESHOLD_BYTES = 1 << 20

@@ -97,6 +97,15 @@ def read_frames(socket: zmq.Socket[bytes], max_frames: int, *, has_cluster_key: 
     return (envelope if len(envelope) < max_frames else None), public_key, frame
 
 
+def _is_from_req_socket(frame: zmq.Frame) -> bool:
+    """Read the sender's socket type from its handshake, because a DEALER may send the same frames as a REQ socket."""
+    try:
+        return frame.get("Socket-Type") == "REQ"
+    except zmq.ZMQError:
+        # The handshakes before ZMTP 3 leave no metadata.
+        return False
+
+
 def resolve_listen_address(address: str) -> str:
     """Resolve a listen address, preferring IPv4. A host name that cannot be resolved is returned unchanged."""
     host, port = split_listen_address("", address)
@@ -219,7 +228,8 @@ class ClientPort:
             self._counters["client_frames_refused"] += 1
             return ()
         key = public_key or self._local_client_key
-        return (FromClient(tuple(envelope), last_frame.buffer, key, last_frame.get(_SOURCE_FD_OPTION)),)
+        is_req_socket = len(envelope) > 1 and _is_from_req_socket(last_frame)
+        return (FromClient(tuple(envelope), last_frame.buffer, key, last_frame.get(_SOURCE_FD_OPTION), is_req_socket),)
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
         """Send replies. If a client's queue is full, drop that reply and its later ones in this iteration.
