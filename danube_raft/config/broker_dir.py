@@ -3,9 +3,9 @@
     raft-log.redb   the log of Danube's embedded store
     node_id         the broker's ID, which a broker that uses danube-raft keeps too
 
-A directory with that log is never used. A new store is also never created beside the ID, or below the log, because
-either would change the broker's directory. Nor is it created in the parent of the log's directory, which is what
-`--data-dir` means to a standalone broker: the store would appear to have lost the broker's metadata.
+A new store is never created beside these files or below the log, because that would change the broker's directory. Nor
+is it created in the parent of the log's directory, which is what `--data-dir` means to a standalone broker: the store
+would appear to have lost the broker's metadata. A store that already exists in such a place still opens.
 
 The check only reads. It is part of loading the settings, so it precedes every lock file and change of permissions.
 """
@@ -34,12 +34,7 @@ def check_is_not_broker_dir(label: str, data_dir: str | Path) -> None:
 def _describe_broker_files(path: Path) -> str:
     """Return the cause and the remedy, or an empty string if the directory may be used."""
     if any(os.path.lexists(path / name) for name in _OWN_FILES):
-        if not os.path.lexists(path / EMBEDDED_LOG):
-            return ""
-        return (
-            f"holds both a node's data and Danube's embedded store, and was not changed: stop the broker, move "
-            f"{EMBEDDED_LOG} and {BROKER_ID} to another directory, and make that the broker's data directory"
-        )
+        return ""
     children: list[Path] = []
     with suppress(OSError):
         children = sorted(path.iterdir())

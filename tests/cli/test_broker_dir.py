@@ -50,7 +50,6 @@ def test_command_rejects_every_directory_of_a_broker(run, command):
         ("data", "holds Danube's embedded store", "danube-raft-migrate"),
         ("data/raft/new/node1", "is inside Danube's embedded store", "choose a separate directory"),
         ("patched", "holds the ID of a Danube broker", "choose a separate directory"),
-        ("mixed", "holds both a node's data and Danube's embedded store", "move raft-log.redb"),
     ):
         result = run(*command.split(), "--data-dir", directory)
         assert (result.code, result.err.count("\n")) == (2, 1)
@@ -80,7 +79,7 @@ def test_etcd_command_rejects_the_embedded_store():
 
 
 @pytest.mark.usefixtures("root")
-@pytest.mark.parametrize("directory", ["shared", "data/node1"])
-def test_existing_store_with_broker_id_and_sibling_are_accepted(directory):
-    """A broker may have written its ID after the node's first start."""
+@pytest.mark.parametrize("directory", ["shared", "mixed", "data/node1"])
+def test_existing_store_and_sibling_directory_are_accepted(directory):
+    """Releases up to 0.5.0 created a store beside a broker's files."""
     assert load(flags={"data_dir": directory}).data_dir == directory
