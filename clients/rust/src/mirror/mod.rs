@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::OrdSet;
-use tokio::sync::{watch, Notify};
+use tokio::sync::{mpsc, oneshot, watch, Notify};
 use tokio::time::{sleep, Instant};
 
 use crate::client::Client;
@@ -37,6 +37,11 @@ const PROGRESS_REQUEST_DELAY: Duration = Duration::from_millis(5);
 const DEFAULT_MAX_BYTES: usize = 256 << 20;
 /// The memory overhead of a record, in addition to its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 160;
+/// The nodes accept 64 prefixes in a watch. A mirror that needs more covers the whole store.
+const MAX_PREFIXES: usize = 64;
+
+/// A prefix to add to a mirror, and the channel for the result.
+type PrefixRequest = (String, oneshot::Sender<Result<()>>);
 
 /// A record that is ordered by its key.
 #[derive(Clone, Debug)]
@@ -71,6 +76,8 @@ impl Ord for Entry {
 /// The records at one revision.
 #[derive(Clone, Default)]
 struct View {
+    /// None of the prefixes starts with another.
+    prefixes: Arc<[String]>,
     entries: OrdSet<Entry>,
     revision: u64,
     size_bytes: usize,
@@ -130,16 +137,18 @@ impl<'a> IntoFuture for MirrorRequest<'a> {
             let (view, view_receiver) = watch::channel(View::default());
             let progress_request_signal = Arc::new(Notify::new());
             let io_thread = self.client.0.io_thread.clone();
+            let (prefix_request_sender, prefix_requests) = mpsc::channel(1);
+            let prefixes = Arc::from([self.prefix.to_owned()]);
             let mut updater = Updater {
                 client: self.client.clone(),
-                prefix: self.prefix.to_owned(),
+                prefix_requests,
                 max_bytes: self.max_bytes,
                 view,
                 progress_request_signal: progress_request_signal.clone(),
             };
             let load_job = || async move {
                 // There is no data to serve yet, so a failure of the first listing is returned to the caller.
-                let watch = updater.load().await?;
+                let watch = updater.load(prefixes).await?;
                 tokio::spawn(updater.run(watch));
                 Ok(())
             };
@@ -147,6 +156,7 @@ impl<'a> IntoFuture for MirrorRequest<'a> {
             Ok(Mirror {
                 view_receiver,
                 progress_request_signal,
+                prefix_request_sender,
                 io_thread,
             })
         })
@@ -165,6 +175,8 @@ pub struct Mirror {
     view_receiver: watch::Receiver<View>,
     /// Signals that a caller is waiting for a revision.
     progress_request_signal: Arc<Notify>,
+    #[cfg_attr(not(feature = "danube"), expect(dead_code))]
+    prefix_request_sender: mpsc::Sender<PrefixRequest>,
     io_thread: IoThread,
 }
 
@@ -330,10 +342,26 @@ impl Mirror {
     }
 }
 
+#[cfg(feature = "danube")]
+impl Mirror {
+    /// Whether the mirror holds all keys that start with `prefix`.
+    pub(crate) fn covers(&self, prefix: &str) -> bool {
+        self.view_receiver.borrow().covers(prefix)
+    }
+
+    /// Extends the mirror and all its clones to another prefix. After an error, the mirror continues without it.
+    pub(crate) async fn add_prefix(&self, prefix: &str) -> Result<()> {
+        let (responder, response) = oneshot::channel();
+        // If the task has exited, the responder is dropped.
+        let _ = self.prefix_request_sender.send((prefix.to_owned(), responder)).await;
+        response.await.unwrap_or_else(|_| self.view().map(drop))
+    }
+}
+
 /// The background task of a mirror. It exits when the last clone of the mirror is dropped.
 struct Updater {
     client: Client,
-    prefix: String,
+    prefix_requests: mpsc::Receiver<PrefixRequest>,
     max_bytes: usize,
     view: watch::Sender<View>,
     progress_request_signal: Arc<Notify>,
@@ -357,8 +385,9 @@ impl Updater {
             };
         };
         // Discard the records, because they would be mistaken for current data.
-        let revision = self.view.borrow().revision;
+        let View { prefixes, revision, .. } = self.view.borrow().clone();
         self.view.send_replace(View {
+            prefixes,
             error: Some(error),
             revision,
             ..View::default()
@@ -379,17 +408,42 @@ impl Updater {
                     }
                 }
                 () = self.progress_request_signal.notified() => watch.request_progress(),
+                Some((prefix, responder)) = self.prefix_requests.recv() => {
+                    let _ = responder.send(self.add_prefix(prefix, watch).await);
+                }
                 () = self.view.closed() => return None,
             }
         }
     }
 
+    /// Reloads the mirror with another prefix, and replaces the watch.
+    async fn add_prefix(&mut self, prefix: String, watch: &mut Watch) -> Result<()> {
+        let view = self.view.borrow().clone();
+        if view.covers(&prefix) {
+            return Ok(());
+        }
+        // The new prefix is listed first, because it is the one that may be denied.
+        let mut prefixes = vec![prefix.clone()];
+        prefixes.extend(
+            view.prefixes
+                .iter()
+                .filter(|other| !other.starts_with(&prefix))
+                .cloned(),
+        );
+        if prefixes.len() > MAX_PREFIXES {
+            prefixes = vec![String::new()];
+        }
+        *watch = self.load(prefixes.into()).await?;
+        Ok(())
+    }
+
     async fn reload(&mut self) -> Result<Option<Watch>> {
         let mut backoff = RELOAD_BACKOFF_MIN;
+        let prefixes = self.view.borrow().prefixes.clone();
         loop {
-            match self.load().await {
+            match self.load(prefixes.clone()).await {
                 Err(error) if error.is_transient() => {
-                    tracing::debug!("failed to reload the mirror of {:?}, retrying: {error}", self.prefix);
+                    tracing::debug!("failed to reload the mirror of {prefixes:?}, retrying: {error}");
                 }
                 other => return other.map(Some),
             }
@@ -405,24 +459,31 @@ impl Updater {
         }
     }
 
-    /// Lists the records and starts a watch at the next revision.
-    async fn load(&mut self) -> Result<Watch> {
-        let mut pages = self.client.range(&self.prefix).for_watch().pages();
-        let mut view = View::default();
-        while let Some(records) = pages.next().await? {
-            for record in records {
-                view.put(record);
+    /// Lists the records under at least one prefix, and starts a watch at the next revision.
+    async fn load(&mut self, prefixes: Arc<[String]>) -> Result<Watch> {
+        let mut view = View {
+            prefixes: prefixes.clone(),
+            ..View::default()
+        };
+        let mut watch_request = self.client.watch(&prefixes[0]);
+        for (index, prefix) in prefixes.iter().enumerate() {
+            let range = self.client.range(prefix).for_watch();
+            let mut pages = if index == 0 { range } else { range.at(view.revision) }.pages();
+            while let Some(records) = pages.next().await? {
+                for record in records {
+                    view.put(record);
+                }
+                self.check_memory_limit(&view)?;
+                tokio::task::yield_now().await;
             }
-            self.check_memory_limit(&view)?;
-            tokio::task::yield_now().await;
+            if index == 0 {
+                view.revision = pages.revision();
+                watch_request = watch_request.from(view.revision + 1).in_cluster(pages.cluster_id());
+            } else {
+                watch_request = watch_request.and(prefix);
+            }
         }
-        view.revision = pages.revision();
-        let watch = self
-            .client
-            .watch(&self.prefix)
-            .from(view.revision + 1)
-            .in_cluster(pages.cluster_id())
-            .await?;
+        let watch = watch_request.await?;
         let old_record_count = self.view.borrow().entries.len();
         self.publish_view(view, old_record_count);
         Ok(watch)
@@ -466,7 +527,8 @@ impl Updater {
         }
         let message = format!(
             "the mirror of {:?} exceeds its memory limit of {} bytes; use a narrower prefix or raise max_bytes",
-            self.prefix, self.max_bytes
+            view.prefixes.join(", "),
+            self.max_bytes
         );
         Err(Error::Rejected(Reason::RequestTooLarge, message))
     }
@@ -485,6 +547,10 @@ impl fmt::Debug for View {
 }
 
 impl View {
+    fn covers(&self, prefix: &str) -> bool {
+        self.prefixes.iter().any(|own_prefix| prefix.starts_with(own_prefix))
+    }
+
     fn put(&mut self, record: Record) {
         self.size_bytes += record_bytes(&record);
         if let Some(old_entry) = self.entries.insert(Entry(Arc::new(record))) {

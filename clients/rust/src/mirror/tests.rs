@@ -96,7 +96,7 @@ async fn applying_a_large_revision_yields_to_other_tasks() {
     const EVENT_COUNT: usize = 10 * EVENTS_PER_YIELD;
     let mut updater = Updater {
         client: Client::new("127.0.0.1:1").unwrap(),
-        prefix: "/a".to_owned(),
+        prefix_requests: mpsc::channel(1).1,
         max_bytes: DEFAULT_MAX_BYTES,
         view: watch::channel(View::default()).0,
         progress_request_signal: Arc::default(),
@@ -120,6 +120,7 @@ fn mirror_fails_reads_after_its_task_exits() {
     let mut mirror = Mirror {
         view_receiver,
         progress_request_signal: Arc::default(),
+        prefix_request_sender: mpsc::channel(1).0,
         io_thread: IoThread::default(),
     };
     assert_eq!(mirror.count(), Ok(0));
@@ -148,6 +149,7 @@ fn debug_formatting_a_mirror_does_not_block_the_io_thread() {
     let mirror = Mirror {
         view_receiver,
         progress_request_signal: Arc::default(),
+        prefix_request_sender: mpsc::channel(1).0,
         io_thread: IoThread::default(),
     };
     fmt::write(&mut Output(&view), format_args!("{mirror:?}")).expect("an update was blocked");
