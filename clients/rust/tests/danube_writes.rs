@@ -135,11 +135,57 @@ async fn concurrent_writes_are_batched_and_fail_independently() {
     let (broker, client) = (Broker::start(&cluster).await, cluster.client());
     let start_revision = client.revision().await.unwrap();
     let mut keys: Vec<String> = (0..500).map(|number| format!("/cursors/{number}")).collect();
-    keys.push(String::new());
+    keys.push("/".repeat(5_000));
     let results = join_all(keys.iter().map(|key| broker.put(key, 1))).await;
     assert_eq!(results.iter().position(Result::is_err), Some(500));
     assert_eq!(client.count("/cursors/").await.unwrap(), 500);
     assert!(client.revision().await.unwrap() - start_revision < 250);
+}
+
+#[tokio::test]
+async fn topics_that_are_created_at_once_share_commits_and_all_succeed() {
+    let cluster = start_node().await;
+    let client = cluster.client();
+    for topic_count in [200, 2_000] {
+        let broker = Broker::start_with_timeout(&cluster, 4 * REQUEST_TIMEOUT).await;
+        // The 40 commits of 2,000 topics then take longer than two request timeouts.
+        broker.set_link(Link::Slow);
+        let start_revision = client.revision().await.unwrap();
+        let create_topic = async |number| {
+            // Markers and other writes alternate in the queue.
+            let topic = format!("{topic_count}/{number}");
+            let keys = [format!("/cluster/unassigned/{topic}"), format!("/namespaces/{topic}")];
+            let results = join_all(keys.iter().map(|key| broker.put(key, 1))).await;
+            results.iter().all(Result::is_ok)
+        };
+        let results = join_all((0..topic_count).map(create_topic)).await;
+        assert_eq!(results.iter().filter(|is_ok| !**is_ok).count(), 0, "of {topic_count}");
+        let commit_count = client.revision().await.unwrap() - start_revision;
+        assert!(commit_count <= topic_count / 10, "{commit_count} commits");
+        let markers = client
+            .range(&format!("/cluster/unassigned/{topic_count}/"))
+            .await
+            .unwrap()
+            .records;
+        assert_eq!(markers.len() as u64, topic_count);
+        assert!(markers.iter().all(|marker| marker.version == 1));
+    }
+}
+
+#[tokio::test]
+async fn queued_markers_fail_together_during_an_outage() {
+    let cluster = start_node().await;
+    let broker = Broker::start(&cluster).await;
+    broker.set_link(Link::Partitioned);
+    broker.outlast_request_timeout().await;
+    let markers: Vec<String> = (0..2_000).map(|number| format!("{MARKER}{number}")).collect();
+    let writes = join_all(markers.iter().map(|marker| broker.put(marker, 1)));
+    let results = timeout(16 * REQUEST_TIMEOUT, writes).await.unwrap();
+    assert!(results.iter().all(Result::is_err));
+
+    broker.set_link(Link::Connected);
+    broker.put("/last", 1).await.unwrap();
+    assert_eq!(cluster.client().count(MARKER).await.unwrap(), 0);
 }
 
 #[tokio::test]

@@ -18,13 +18,17 @@
 //! | between the two       | an abandoned transaction was applied | retry                                        |
 //! | the last acknowledged | another client has written a key     | retry a recent write; a delayed write yields |
 //! | lower                 | the history has changed              | stop the broker                              |
+//!
+//! Writes that fail during an outage are batched apart from writes that wait, because a transaction is retried or
+//! abandoned as a whole. A write can overtake writes of the other kind, but never a write of the same key.
 
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{timeout, Instant};
+use tokio::time::{sleep_until, timeout, Instant};
 
 use super::history::History;
 use super::outage::{is_outage, retry};
@@ -33,10 +37,13 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::mirror::Mirror;
 use crate::record::Record;
+use crate::session::lock_mutex;
 use crate::transaction::{Condition, Output, Step, Transaction};
 
 /// The number of queued writes. Further callers wait for a slot.
 const MAX_QUEUED_WRITES: usize = 4_096;
+/// The number of writes that leave the queue early, so that a batch can be chosen from them.
+const MAX_BACKLOG_WRITES: usize = 512;
 /// The number of writes in a transaction. The nodes accept 128 steps.
 const MAX_BATCH_WRITES: usize = 100;
 /// A larger write gets its own transaction, so that a batch stays below the size limit of a request.
@@ -54,7 +61,7 @@ pub(super) enum OutagePolicy {
     Wait,
     /// The write is retried as with `Wait`, but its caller continues without the result.
     Defer,
-    /// The write fails after the client's timeout.
+    /// The write fails after the client's timeout. Time in the queue counts only while no transaction completes.
     Fail,
 }
 
@@ -96,7 +103,16 @@ struct KeyWrite {
 impl KeyWrite {
     fn can_be_batched(&self) -> bool {
         let size_bytes = 3 * self.key.len() + self.value.as_ref().map_or(0, Vec::len);
-        self.outage_policy != OutagePolicy::Fail && size_bytes <= MAX_BATCHABLE_WRITE_BYTES
+        size_bytes <= MAX_BATCHABLE_WRITE_BYTES
+    }
+
+    fn fails_in_outage(&self) -> bool {
+        self.outage_policy == OutagePolicy::Fail
+    }
+
+    /// Whether the caller has given up on a write that must not outlast it.
+    fn is_abandoned(&self) -> bool {
+        self.fails_in_outage() && self.responder.is_closed()
     }
 
     fn step(&self) -> Step {
@@ -119,8 +135,9 @@ pub(super) struct Writer {
     mirror: Mirror,
     history: Arc<History>,
     is_in_outage: watch::Receiver<bool>,
-    /// The limit for a write with [`OutagePolicy::Fail`]: one request timeout in the queue, and one for its own
-    /// transaction.
+    last_commit_at: Arc<Mutex<Instant>>,
+    /// A write with [`OutagePolicy::Fail`] fails if no transaction completes for this long: one request timeout for the
+    /// transaction in flight, and one for its own.
     time_limit: Duration,
 }
 
@@ -128,6 +145,7 @@ impl Writer {
     pub fn start(client: &Client, mirror: &Mirror, history: &Arc<History>) -> Writer {
         let (queue, writes) = mpsc::channel(MAX_QUEUED_WRITES);
         let (outage_sender, is_in_outage) = watch::channel(false);
+        let last_commit_at = Arc::new(Mutex::new(Instant::now()));
         let task = WriterTask {
             client: client.clone(),
             mirror: mirror.clone(),
@@ -136,6 +154,7 @@ impl Writer {
             receipt_revision: 0,
             outage_ended_at: None,
             is_in_outage: outage_sender,
+            last_commit_at: last_commit_at.clone(),
             own_writes: HashMap::new(),
         };
         tokio::spawn(async move {
@@ -152,6 +171,7 @@ impl Writer {
             mirror: mirror.clone(),
             history: history.clone(),
             is_in_outage,
+            last_commit_at,
             time_limit: 2 * client.0.timeout,
         }
     }
@@ -210,12 +230,27 @@ impl Writer {
         });
         match outage_policy {
             OutagePolicy::Wait | OutagePolicy::Defer => completion.await,
-            OutagePolicy::Fail => timeout(self.time_limit, completion).await.unwrap_or_else(|_| {
-                let limit_ms = self.time_limit.as_millis();
-                Err(Error::Uncertain(format!(
-                    "the metadata write did not complete within {limit_ms} ms; it may have been applied"
-                )))
-            }),
+            OutagePolicy::Fail => tokio::select! {
+                biased;
+                result = completion => result,
+                () = self.wait_for_stall() => Err(Error::Uncertain(format!(
+                    "no metadata write has completed for {} ms; this write may have been applied",
+                    self.time_limit.as_millis()
+                ))),
+            },
+        }
+    }
+
+    /// Returns when no transaction has completed for the time limit, counted from this call at the earliest.
+    async fn wait_for_stall(&self) {
+        let mut progress_at = Instant::now();
+        loop {
+            sleep_until(progress_at + self.time_limit).await;
+            let last_commit_at = *lock_mutex(&self.last_commit_at);
+            if last_commit_at <= progress_at {
+                return;
+            }
+            progress_at = last_commit_at;
         }
     }
 }
@@ -239,26 +274,27 @@ struct WriterTask {
     /// Whether the last attempt failed because the nodes were unavailable.
     is_in_outage: watch::Sender<bool>,
     outage_ended_at: Option<Instant>,
+    last_commit_at: Arc<Mutex<Instant>>,
     /// The writes that a queued write may not have seen in the mirror. They are no conflict, because they are older.
     own_writes: HashMap<String, OwnWrite>,
 }
 
 impl WriterTask {
     async fn run(mut self, mut queue: mpsc::Receiver<QueuedWrite>) {
-        let mut next_write = None;
+        let mut backlog = VecDeque::new();
         loop {
-            if next_write.is_none() && queue.is_empty() {
+            if backlog.is_empty() && queue.is_empty() {
                 self.forget_mirrored_writes();
             }
-            let first_write = match next_write.take() {
+            let first_write = match backlog.pop_front() {
                 Some(write) => Ok(Some(write)),
                 None => timeout(HEARTBEAT_INTERVAL, queue.recv()).await,
             };
             match first_write {
                 Ok(Some(QueuedWrite::Key(first_write))) => {
-                    let mut batch = vec![first_write];
-                    next_write = fill_batch(&mut batch, &mut queue);
-                    self.write_batch(batch).await;
+                    let free_slots = MAX_BACKLOG_WRITES - backlog.len();
+                    backlog.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(free_slots));
+                    self.write_batch(take_batch(first_write, &mut backlog)).await;
                 }
                 Ok(Some(QueuedWrite::Conditional(write, mut responder))) => {
                     let result = tokio::select! {
@@ -291,16 +327,21 @@ impl WriterTask {
                 (write.mod_revision, write.seen_revision) = (own_write.mod_revision, own_write.revision);
             }
         }
-        while let Some(outage_policy) = batch.first().map(|write| write.outage_policy) {
+        loop {
+            batch.retain(|write| !write.is_abandoned());
+            let Some(outage_policy) = batch.first().map(|write| write.outage_policy) else {
+                return;
+            };
             let unchanged_condition = |write: &KeyWrite| Condition::mod_revision(&write.key, write.mod_revision);
             let writes = ConditionalWrite {
                 conditions: batch.iter().map(unchanged_condition).collect(),
                 steps: batch.iter().map(KeyWrite::step).collect(),
             };
             let reads: Vec<Step> = batch.iter().map(|write| Step::get(&write.key)).collect();
+            let abandonment = join_all(batch.iter_mut().map(|write| write.responder.closed()));
             let result = tokio::select! {
                 biased;
-                () = batch[0].responder.closed(), if outage_policy == OutagePolicy::Fail => return,
+                _ = abandonment, if outage_policy == OutagePolicy::Fail => return,
                 result = self.commit(&writes, &reads, outage_policy) => result,
             };
             match result {
@@ -315,7 +356,11 @@ impl WriterTask {
                         .filter_map(|(write, record)| self.resolve_conflict(write, record, completion.revision))
                         .collect();
                 }
-                Err(error) if batch.len() == 1 => return drop(batch.remove(0).responder.send(Err(error))),
+                Err(error) if batch.len() == 1 || is_outage(&error) => {
+                    for write in batch.drain(..) {
+                        let _ = write.responder.send(Err(error.clone()));
+                    }
+                }
                 // One invalid write must not fail the others.
                 Err(_) => {
                     for write in batch.drain(..) {
@@ -375,6 +420,7 @@ impl WriterTask {
                 is_outage(error) && outage_policy != OutagePolicy::Fail
             };
             let outcome = retry("write metadata", should_retry, || self.client.transact(&transaction)).await?;
+            *lock_mutex(&self.last_commit_at) = Instant::now();
             if self.is_in_outage.send_replace(false) {
                 self.outage_ended_at = Some(Instant::now());
             }
@@ -410,17 +456,30 @@ impl WriterTask {
     }
 }
 
-/// Adds queued writes of distinct keys to a batch. Returns the first write that does not fit.
-fn fill_batch(batch: &mut Vec<KeyWrite>, queue: &mut mpsc::Receiver<QueuedWrite>) -> Option<QueuedWrite> {
+/// Returns a batch of `first_write` and the next writes of its kind, up to the first that does not fit.
+fn take_batch(first_write: KeyWrite, backlog: &mut VecDeque<QueuedWrite>) -> Vec<KeyWrite> {
+    let mut seen_keys = HashSet::from([first_write.key.clone()]);
+    let (mut batch, mut overtaken_writes) = (vec![first_write], Vec::new());
     while batch[0].can_be_batched() && batch.len() < MAX_BATCH_WRITES {
-        match queue.try_recv().ok()? {
-            QueuedWrite::Key(write) if write.can_be_batched() && batch.iter().all(|other| other.key != write.key) => {
+        match backlog.pop_front() {
+            Some(QueuedWrite::Key(write)) if write.fails_in_outage() != batch[0].fails_in_outage() => {
+                seen_keys.insert(write.key.clone());
+                overtaken_writes.push(QueuedWrite::Key(write));
+            }
+            Some(QueuedWrite::Key(write)) if write.can_be_batched() && !seen_keys.contains(&write.key) => {
+                seen_keys.insert(write.key.clone());
                 batch.push(write);
             }
-            other => return Some(other),
+            other => {
+                overtaken_writes.extend(other);
+                break;
+            }
         }
     }
-    None
+    for write in overtaken_writes.into_iter().rev() {
+        backlog.push_front(write);
+    }
+    batch
 }
 
 fn into_record(output: Output) -> Option<Record> {

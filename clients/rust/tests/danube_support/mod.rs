@@ -11,7 +11,7 @@ use serde_json::{json, Value};
 use tokio::io::{copy, sink, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::support::{wait_until, Cluster};
 
@@ -20,13 +20,22 @@ pub const ASSIGNMENT: &str = "/cluster/brokers/1/default/t";
 pub const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// The request timeout of a broker's client.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const SLOW_LINK_DELAY: Duration = Duration::from_millis(110);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
     Connected,
+    /// Each request is delayed by [`SLOW_LINK_DELAY`].
+    Slow,
     /// Open connections deliver requests but no responses.
     LosingResponses,
     Partitioned,
+}
+
+impl Link {
+    fn is_up(self) -> bool {
+        matches!(self, Link::Connected | Link::Slow)
+    }
 }
 
 /// Listens on a free port, and returns its address.
@@ -35,7 +44,7 @@ async fn start_proxy(target: String, link: watch::Receiver<Link>) -> String {
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            if *link.borrow() == Link::Connected {
+            if link.borrow().is_up() {
                 tokio::spawn(forward(client, target.clone(), link.clone()));
             }
         }
@@ -48,9 +57,21 @@ async fn forward(mut client: TcpStream, target: String, mut link: watch::Receive
     client.set_nodelay(true)?;
     node.set_nodelay(true)?;
     let ((mut requests, mut to_client), (mut responses, mut to_node)) = (client.split(), node.split());
+    let upstream_link = link.clone();
+    let upstream = async {
+        let mut buffer = vec![0; 1 << 20];
+        while requests.peek(&mut [0]).await? > 0 {
+            if *upstream_link.borrow() == Link::Slow {
+                sleep(SLOW_LINK_DELAY).await;
+            }
+            let count = requests.read(&mut buffer).await?;
+            to_node.write_all(&buffer[..count]).await?;
+        }
+        Ok(())
+    };
     let downstream = async {
         let mut buffer = vec![0; 1 << 16];
-        while *link.borrow_and_update() == Link::Connected {
+        while link.borrow_and_update().is_up() {
             tokio::select! {
                 biased;
                 changed = link.changed() => changed.map_err(std::io::Error::other)?,
@@ -70,7 +91,7 @@ async fn forward(mut client: TcpStream, target: String, mut link: watch::Receive
     tokio::select! {
         biased;
         result = downstream => result,
-        result = copy(&mut requests, &mut to_node) => result.map(drop),
+        result = upstream => result,
     }
 }
 
@@ -91,9 +112,13 @@ pub struct Broker {
 
 impl Broker {
     pub async fn start(cluster: &Cluster) -> Broker {
+        Broker::start_with_timeout(cluster, REQUEST_TIMEOUT).await
+    }
+
+    pub async fn start_with_timeout(cluster: &Cluster, request_timeout: Duration) -> Broker {
         let (link, state) = watch::channel(Link::Connected);
         let endpoint = start_proxy(cluster.endpoints(), state).await;
-        let client = Client::builder(&endpoint).key_file("").timeout(REQUEST_TIMEOUT);
+        let client = Client::builder(&endpoint).key_file("").timeout(request_timeout);
         let stop_message = Arc::new(Mutex::new(None));
         let slot = stop_message.clone();
         let on_stop = move |error: danube_raft_client::Error| *slot.lock().unwrap() = Some(error.to_string());
