@@ -1,10 +1,12 @@
 //! The behaviour that Danube's brokers rely on.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use danube_core::admin_proto::{AddNodeRequest, PromoteNodeRequest, RemoveNodeRequest};
 use danube_core::metadata::{MetaOptions, MetadataError, MetadataStore, WatchEvent};
-use danube_raft_client::danube::{Identity, Leadership, Nodes, Store};
+use danube_raft_client::danube::{join, Identity, Leadership, Nodes, Store};
 use danube_raft_client::Client;
 use futures_util::StreamExt as _;
 use serde_json::json;
@@ -203,26 +205,86 @@ fn broker_id_persists_in_the_data_directory() {
 }
 
 #[tokio::test]
-async fn admin_commands_add_promote_and_remove_nodes() {
-    let mut cluster = Cluster::start(3);
-    let store = Store::open(&cluster.client()).await.unwrap();
-    let nodes = Nodes::of(&store);
-    let status = async || nodes.status().await.unwrap();
-    let initial = eventually(status, |current| current.leader_id != 0 && current.last_applied > 0).await;
-    assert_eq!((initial.voters.len(), initial.learners.len()), (3, 0));
-    assert!(initial.voters.contains(&initial.leader_id) && initial.voters.contains(&initial.self_node_id));
-    assert!(initial.raft_addr.starts_with("127.0.0.1:") && initial.current_term > 0 && initial.last_applied > 0);
+async fn one_call_starts_a_broker_that_keeps_its_id() {
+    let cluster = Cluster::start(1);
+    let (data_dir, endpoints) = (cluster.directory.path().join("broker"), [cluster.endpoints()]);
+    let broker = join(&data_dir, &endpoints).await.unwrap();
+    wait_until(WAIT_LIMIT, || broker.leadership.current_leader() == Some(broker.id)).await;
+    assert_eq!(broker.nodes.status().await.unwrap().self_node_id, broker.id);
+    broker.store.put("/a", json!(1), MetaOptions::None).await.unwrap();
 
-    let addr = initial.raft_addr.clone();
-    let exists_error = nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap_err();
-    assert_eq!(tonic::Status::from(exists_error).code(), tonic::Code::AlreadyExists);
-    let addr = cluster.add();
-    let node_id = nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap().node_id;
-    assert_eq!(nodes.status().await.unwrap().learners, [node_id]);
-    nodes.promote(&PromoteNodeRequest { node_id }).await.unwrap();
-    assert!(nodes.status().await.unwrap().voters.contains(&node_id));
-    nodes.remove(&RemoveNodeRequest { node_id }).await.unwrap();
-    assert_eq!(nodes.status().await.unwrap().voters, initial.voters);
+    let restarted = join(&data_dir, &endpoints).await.unwrap();
+    assert_eq!(
+        (restarted.id, broker.was_restart, restarted.was_restart),
+        (broker.id, false, true)
+    );
+    assert_eq!(restarted.store.get_childrens("/").await.unwrap()[0], "/a");
+    let error = join(data_dir.join("node_id"), &endpoints).await.unwrap_err();
+    assert!(error.message().contains("failed to load the broker ID"), "{error}");
+}
+
+/// Starts a broker with the four calls that the guide listed up to release 0.5.0, which must keep compiling.
+async fn start_with_separate_calls(
+    data_dir: &String,
+    client: &Client,
+) -> Result<(u64, Arc<dyn MetadataStore>, Leadership, Nodes), Box<dyn std::error::Error>> {
+    let identity = Identity::of(data_dir.as_ref())?;
+    let store = Store::open(client).await?;
+    let leadership = Leadership::join(&store, identity.broker_id);
+    let nodes = Nodes::of(&store);
+    let key = format!("/cluster/register/{}", identity.broker_id);
+    store.put_with_ttl(&key, json!(null), WAIT_LIMIT).await?;
+    Ok((identity.broker_id, Arc::new(store), leadership, nodes))
+}
+
+#[tokio::test]
+async fn admin_commands_act_on_brokers_and_never_on_nodes() {
+    let mut cluster = Cluster::start(3);
+    let client = cluster.client();
+    let mut brokers = Vec::new();
+    for name in ["a", "b"] {
+        let data_dir = cluster.directory.path().join(name).display().to_string();
+        brokers.push(start_with_separate_calls(&data_dir, &client).await.unwrap());
+        wait_until(WAIT_LIMIT, || brokers[0].2.is_leader()).await;
+    }
+    let learner_id = client.add_learner(&cluster.add(), WAIT_LIMIT).await.unwrap();
+    let members = async || {
+        let members = client.members().await.unwrap().into_iter();
+        let members = members.map(|member| (member.node_id, (member.is_voter, member.raft_address)));
+        members.collect::<BTreeMap<_, _>>()
+    };
+    let initial_members = eventually(members, |members| members.len() == 4).await;
+    assert!(!initial_members[&learner_id].0);
+
+    // Danube's procedures for scaling up and down take each broker's ID and address from its own status.
+    let nodes = &brokers[1].3;
+    for (broker_id, _, _, own_nodes) in &brokers {
+        let status = async || own_nodes.status().await.unwrap();
+        let status = eventually(status, |status| status.leader_id != 0 && status.voters.len() >= 2).await;
+        assert_eq!((status.self_node_id, status.leader_id), (*broker_id, brokers[0].0));
+        assert_eq!((status.voters.len(), status.learners.len()), (2, 0));
+        assert!(status.voters.contains(&status.leader_id) && status.voters.contains(&status.self_node_id));
+        assert!(status.current_term > 0 && status.last_applied > 0);
+        let (node_id, addr) = (status.self_node_id, status.raft_addr);
+        assert!(nodes.add(&AddNodeRequest { node_id, addr }).await.unwrap().success);
+        assert!(nodes.promote(&PromoteNodeRequest { node_id }).await.unwrap().success);
+        assert!(nodes.remove(&RemoveNodeRequest { node_id }).await.unwrap().success);
+    }
+    // A broker that has already expired.
+    assert!(nodes.remove(&RemoveNodeRequest { node_id: 1 }).await.unwrap().success);
+
+    for (&node_id, (_, addr)) in &initial_members {
+        let addr = addr.clone();
+        for error in [
+            nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap_err(),
+            nodes.promote(&PromoteNodeRequest { node_id }).await.unwrap_err(),
+            nodes.remove(&RemoveNodeRequest { node_id }).await.unwrap_err(),
+        ] {
+            assert!(error.message().contains("`danube-raft members"), "{error}");
+            assert_eq!(tonic::Status::from(error).code(), tonic::Code::FailedPrecondition);
+        }
+    }
+    assert_eq!(members().await, initial_members);
     let not_found_error = nodes.promote(&PromoteNodeRequest { node_id: 1 }).await.unwrap_err();
     let status = tonic::Status::from(not_found_error.clone());
     assert_eq!(

@@ -1,7 +1,9 @@
 //! A broker that has been unresponsive gives up its leadership, and stops before it deletes a topic that has failed
 //! over.
 
-use danube_core::metadata::{MetadataStore as _, WatchEvent};
+use std::time::Duration;
+
+use danube_core::metadata::{MetadataStore as _, WatchEvent, WatchStream};
 use danube_raft_client::danube::{Leadership, Store};
 use futures_util::StreamExt as _;
 use serde_json::{json, Value};
@@ -56,6 +58,77 @@ async fn topic_failover_stops_only_the_previous_owner() {
         assert!(matches!(event, WatchEvent::Delete { .. }), "{event}");
         assert_eq!(leader.stop_message(), None);
     }
+}
+
+/// Handles the events of `/cluster/register` as Danube's load manager does, up to the put of `last_key`.
+async fn handle_expiries(broker: &Broker, registrations: &mut WatchStream, last_key: &str) {
+    loop {
+        match next_event(registrations).await {
+            WatchEvent::Put { key, .. } if key == last_key.as_bytes() => return,
+            WatchEvent::Put { .. } => {}
+            WatchEvent::Delete { key, .. } => {
+                let prefix = String::from_utf8(key).unwrap().replace("register", "brokers");
+                for assignment in broker.store.get_childrens(&prefix).await.unwrap() {
+                    broker.store.delete(&assignment).await.unwrap();
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn broker_that_returns_from_a_partition_fails_over_no_topic() {
+    const OTHER_ASSIGNMENT: &str = "/cluster/brokers/2/default/u";
+    let cluster = start_node().await;
+    let (broker, client) = (Broker::start(&cluster).await, cluster.client());
+    let _leadership = Leadership::join(&broker.store, 1);
+    for key in [ASSIGNMENT, OTHER_ASSIGNMENT, "/cluster/register/2"] {
+        broker.put(key, Value::Null).await.unwrap();
+    }
+    broker.register(1, Duration::from_secs(1)).await;
+    let (mut events, mut registrations) = (broker.watch(ASSIGNMENTS).await, broker.watch("/cluster/register").await);
+    broker.set_link(Link::Partitioned);
+    eventually(async || read_json(&client, REGISTRATION).await, Option::is_none).await;
+    // Broker 2 was partitioned too, and has not returned yet.
+    client.delete("/cluster/register/2").await.unwrap();
+    client.put("/cluster/register/3", "null").await.unwrap();
+
+    // The events can arrive before the renewal, or after it.
+    broker.set_link(Link::Connected);
+    handle_expiries(&broker, &mut registrations, "/cluster/register/3").await;
+    broker.register(1, WAIT_LIMIT).await;
+    client.delete("/cluster/register/3").await.unwrap();
+    client.put("/cluster/brokers/3/default/v", "null").await.unwrap();
+    client.put("/cluster/register/4", "null").await.unwrap();
+    handle_expiries(&broker, &mut registrations, "/cluster/register/4").await;
+
+    assert_eq!(client.count("/cluster/brokers/").await.unwrap(), 3);
+    broker.put("/cluster/brokers/1/state", "active").await.unwrap();
+    assert!(matches!(next_event(&mut events).await, WatchEvent::Put { .. }));
+    assert_eq!(broker.stop_message(), None);
+}
+
+#[tokio::test]
+async fn broker_handles_only_the_current_expiries_of_other_brokers() {
+    let cluster = start_node().await;
+    let (broker, client) = (Broker::start(&cluster).await, cluster.client());
+    let _leadership = Leadership::join(&broker.store, 1);
+    broker.register(1, 10 * WAIT_LIMIT).await;
+    let mut registrations = broker.watch("/cluster/register").await;
+    for broker_id in 1..=3 {
+        let key = format!("/cluster/register/{broker_id}");
+        let assignment = format!("/cluster/brokers/{broker_id}/default/t{broker_id}");
+        client.put(&assignment, "null").await.unwrap();
+        client.put(&key, "null").await.unwrap();
+        client.delete(&key).await.unwrap();
+    }
+    client.put("/cluster/register/2", "null").await.unwrap();
+    broker.put("/cluster/register/4", Value::Null).await.unwrap();
+    handle_expiries(&broker, &mut registrations, "/cluster/register/4").await;
+    assert_eq!(
+        broker.store.get_childrens("/cluster/brokers/").await.unwrap(),
+        ["/cluster/brokers/1/default/t1", "/cluster/brokers/2/default/t2"]
+    );
 }
 
 #[tokio::test]

@@ -123,7 +123,16 @@ async fn new_leader_is_notified_of_expired_brokers_that_own_topics() {
     }
     let ttl = Duration::from_secs(4);
     store.put_with_ttl("/cluster/register/2", json!(2), ttl).await.unwrap();
-    put(&store, "/cluster/register/2", json!("permanent")).await;
+    let renewing_store = store.clone();
+    tokio::spawn(async move {
+        while renewing_store
+            .put_with_ttl("/cluster/register/2", json!(2), ttl)
+            .await
+            .is_ok()
+        {
+            tokio::time::sleep(ttl / 8).await;
+        }
+    });
     let _leader = Leadership::join(&store, 2);
     let opened_at = Instant::now();
     let mut events = store.watch("/cluster/register").await.unwrap();

@@ -5,6 +5,8 @@ mod bad_endpoints;
 #[cfg(feature = "danube")]
 mod danube;
 #[cfg(feature = "danube")]
+mod danube_contract;
+#[cfg(feature = "danube")]
 mod danube_failover;
 #[cfg(feature = "danube")]
 mod danube_history;

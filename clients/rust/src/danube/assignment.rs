@@ -23,7 +23,10 @@ use futures_util::stream::{iter, unfold, Stream, StreamExt as _};
 use serde_json::Value;
 use tokio::time::{sleep, Instant};
 
-use super::keys::{parse_assignment, registered_broker, BROKERS_PREFIX, REGISTRATION_PREFIX, UNASSIGNED_PREFIX};
+use super::keys::{
+    parse_assignment, registered_broker, BROKERS_PREFIX, LOAD_REPORTS_PREFIX, REGISTRATION_PREFIX, UNASSIGNED_PREFIX,
+};
+use super::registration::Registration;
 use super::writer::ConditionalWrite;
 use crate::mirror::Mirror;
 use crate::record::{Event, Kind, Record};
@@ -39,8 +42,7 @@ pub(super) struct Assignments {
     mirror: Mirror,
     /// The number of candidates of this store that hold the election's lock.
     leader_count: AtomicUsize,
-    /// The TTL of this broker's registration.
-    registration_ttl: Mutex<Duration>,
+    registration: Arc<Registration>,
     /// The marker that a watch delivered last. Danube handles one event at a time.
     last_marker: Mutex<Option<DeliveredMarker>>,
     /// The registration whose expiry a watch delivered last, until a watch delivers its return.
@@ -68,11 +70,11 @@ impl Drop for LeaderGuard {
 }
 
 impl Assignments {
-    pub fn new(mirror: Mirror) -> Assignments {
+    pub fn new(mirror: Mirror, registration: Arc<Registration>) -> Assignments {
         Assignments {
             mirror,
             leader_count: AtomicUsize::new(0),
-            registration_ttl: Mutex::default(),
+            registration,
             last_marker: Mutex::default(),
             expired_registration: Mutex::default(),
         }
@@ -81,10 +83,6 @@ impl Assignments {
     pub fn register_leader(self: &Arc<Self>) -> LeaderGuard {
         self.leader_count.fetch_add(1, Ordering::Relaxed);
         LeaderGuard(self.clone())
-    }
-
-    pub fn set_registration_ttl(&self, ttl: Duration) {
-        *lock_mutex(&self.registration_ttl) = ttl;
     }
 
     /// Record that a watch hands an event to the broker.
@@ -134,7 +132,7 @@ impl Assignments {
             .source_broker
             .map(|broker| format!("{BROKERS_PREFIX}{broker}{topic}"));
         let existing_key = self
-            .registered_brokers()
+            .live_brokers()
             .into_iter()
             .map(|broker| format!("{BROKERS_PREFIX}{broker}{topic}"))
             .find(|key| Some(key) != source_key.as_ref() && self.key_exists(key));
@@ -207,7 +205,7 @@ impl Assignments {
                 Vec::new()
             } else if watches_markers {
                 this.unchanged_markers(revision)
-            } else if opened_at.elapsed() >= *lock_mutex(&this.registration_ttl) {
+            } else if opened_at.elapsed() >= this.registration.ttl() {
                 // After a restart of all brokers, the others get one TTL to register before they lose their topics.
                 this.expired_registrations()
             } else {
@@ -231,23 +229,25 @@ impl Assignments {
             .collect()
     }
 
-    /// The registration keys of the brokers that have topics but are not registered.
+    /// The registration keys of the brokers that have topics but have expired.
     fn expired_registrations(&self) -> Vec<String> {
         let records = self.records_under(BROKERS_PREFIX);
         let owner_ids: BTreeSet<&str> = records
             .iter()
             .filter_map(|record| Some(parse_assignment(&record.key)?.0))
             .collect();
-        let registration_keys = owner_ids
+        let expired_ids = owner_ids
             .into_iter()
-            .map(|broker| format!("{REGISTRATION_PREFIX}/{broker}"));
-        registration_keys.filter(|key| !self.key_exists(key)).collect()
+            .filter(|broker| self.registration.has_expired(broker));
+        expired_ids
+            .map(|broker| format!("{REGISTRATION_PREFIX}/{broker}"))
+            .collect()
     }
 
     /// The event for a registration that is still missing, or for a marker that still exists.
     fn repeated_event(&self, key: String) -> Option<WatchEvent> {
-        if registered_broker(&key).is_some() {
-            return (!self.key_exists(&key)).then(|| WatchEvent::Delete {
+        if let Some(broker) = registered_broker(&key) {
+            return self.registration.has_expired(broker).then(|| WatchEvent::Delete {
                 key: key.into_bytes(),
                 mod_revision: None,
                 version: None,
@@ -257,7 +257,7 @@ impl Assignments {
         let mut marker: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         if marker["ready"] == false {
             // The old broker is unloading the topic. It cannot report completion once it has expired.
-            if self.key_exists(&format!("{REGISTRATION_PREFIX}/{}", marker["from_broker"])) {
+            if !self.registration.has_expired(&marker["from_broker"].to_string()) {
                 return None;
             }
             marker["ready"] = true.into();
@@ -274,14 +274,14 @@ impl Assignments {
         self.leader_count.load(Ordering::Relaxed) > 0
     }
 
-    /// The IDs of the registered brokers.
-    fn registered_brokers(&self) -> Vec<String> {
-        let prefix = format!("{REGISTRATION_PREFIX}/");
-        let records = self.records_under(&prefix);
-        records
-            .iter()
-            .map(|record| record.key[prefix.len()..].to_owned())
-            .collect()
+    /// The IDs of the brokers that are registered, or whose expiry is withheld. Each of those has a load report.
+    fn live_brokers(&self) -> BTreeSet<String> {
+        let registrations = self.records_under(REGISTRATION_PREFIX);
+        let reports = self.records_under(LOAD_REPORTS_PREFIX);
+        let registered_ids = registrations.iter().filter_map(|record| registered_broker(&record.key));
+        let reporting_ids = reports.iter().map(|record| &record.key[LOAD_REPORTS_PREFIX.len()..]);
+        let withheld_ids = reporting_ids.filter(|broker| self.registration.should_withhold_expiry(broker));
+        registered_ids.chain(withheld_ids).map(str::to_owned).collect()
     }
 
     /// Returns no records if the mirror has failed. The broker gets the error from its own reads.

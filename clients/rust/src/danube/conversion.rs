@@ -41,7 +41,7 @@ impl From<Event> for WatchEvent {
             Kind::Delete => WatchEvent::Delete {
                 key,
                 mod_revision,
-                version,
+                version: None,
             },
         }
     }

@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, VecDeque};
 use danube_core::metadata::{MetadataError, WatchEvent};
 
 use super::conversion::to_metadata_error;
-use super::keys::{is_broker_prefix, is_unload_marker, parse_assignment, UNASSIGNED_PREFIX};
+use super::key_space::{escaped_prefix, to_danube_key};
+use super::keys::{is_broker_prefix, is_unload_marker, parse_assignment, registered_broker, UNASSIGNED_PREFIX};
 use super::outage::{is_outage, retry};
 use super::receipt::{has_legacy_broker, RECEIPTS_PREFIX};
 use super::store::Store;
@@ -47,6 +48,8 @@ impl EventStream {
             let records = records.filter(|record| parse_assignment(&record.key).is_some());
             assignments.extend(records.map(|record| (record.key, record.create_revision)));
             watch
+        } else if let Some(escaped_prefix) = escaped_prefix(prefix) {
+            client.watch(prefix).and(&escaped_prefix).await?
         } else {
             client.watch(prefix).await?
         };
@@ -68,6 +71,10 @@ impl EventStream {
                     .map_err(to_metadata_error)?;
                 // The broker may read related keys when it handles the event.
                 self.store.wait_for_mirror(event.record.mod_revision).await;
+                let expired_broker = registered_broker(&event.record.key).filter(|_| event.kind == Kind::Delete);
+                if expired_broker.is_some_and(|broker| self.store.registration.should_withhold_expiry(broker)) {
+                    continue;
+                }
                 return Ok(event.into());
             }
             match self.watch.changes().await {
@@ -83,8 +90,9 @@ impl EventStream {
         let is_receipt = |event: &&Event| event.kind == Kind::Put && event.record.key.starts_with(RECEIPTS_PREFIX);
         let receipts = events.iter().filter(is_receipt);
         let receipt_revisions: Vec<u64> = receipts.map(|event| event.record.mod_revision).collect();
-        for event in events {
-            if event.record.key.starts_with(&self.prefix) {
+        for mut event in events {
+            if let Some(key) = to_danube_key(&event.record.key, &self.prefix).map(str::to_owned) {
+                event.record.key = key;
                 let has_receipt = receipt_revisions.binary_search(&event.record.mod_revision).is_ok();
                 self.pending_events.push_back((event, has_receipt));
             }

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::record::Record;
 
-/// The prefix of all Danube keys.
+/// The prefix of all Danube keys, except the storage metadata, whose prefix is a setting of the brokers.
 pub(super) const ROOT_PREFIX: &str = "/";
 /// Followed by the broker ID.
 pub(super) const LOAD_REPORTS_PREFIX: &str = "/cluster/load/";

@@ -13,11 +13,12 @@ use tokio::time::{sleep, timeout};
 use super::Store;
 use crate::lease::{find_holder, Lock};
 use crate::mirror::Mirror;
+use crate::record::Record;
 use crate::session::lock_mutex;
 use crate::state::State;
 
 /// The name of the election's lock. It is outside the prefixes that Danube uses.
-const ELECTION_LOCK: &str = "/danube-raft/brokers/leader";
+pub(super) const ELECTION_LOCK: &str = "/danube-raft/brokers/leader";
 /// If the leader crashes, another broker is elected after this time.
 const LOCK_TTL: Duration = Duration::from_secs(10);
 const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -48,9 +49,11 @@ impl Leadership {
     /// runtime has been blocked for more than 7 s.
     ///
     /// While this broker is the leader, the store's watches on `/cluster/unassigned` and `/cluster/register` repeat
-    /// unhandled events every second: topics that have no broker, and expired brokers that still have topics.
+    /// unhandled events every second: topics that have no broker, and expired brokers that still have topics. They
+    /// never report this broker's own expiry.
     #[must_use]
     pub fn join(store: &Store, broker_id: u64) -> Leadership {
+        store.registration.set_broker_id(broker_id);
         let (drop_guard, drop_signal) = oneshot::channel();
         let lock = Arc::new(Mutex::new(None));
         let (task_store, held_lock) = (store.clone(), lock.clone());
@@ -96,8 +99,7 @@ impl Leadership {
         let other_waiters = waiters
             .iter()
             .filter(|waiter| waiter.value != own_broker_id.to_string().as_bytes());
-        let leader = find_holder(ELECTION_LOCK, other_waiters.map(|waiter| &**waiter))?;
-        std::str::from_utf8(&leader.value).ok()?.parse().ok()
+        candidate_id(find_holder(ELECTION_LOCK, other_waiters.map(|waiter| &**waiter))?)
     }
 
     /// Returns the ID of this broker.
@@ -105,6 +107,11 @@ impl Leadership {
     pub fn node_id(&self) -> u64 {
         self.0.broker_id
     }
+}
+
+/// Returns the broker ID in a waiter of the election's lock.
+pub(super) fn candidate_id(waiter: &Record) -> Option<u64> {
+    std::str::from_utf8(&waiter.value).ok()?.parse().ok()
 }
 
 async fn send_heartbeats(heartbeat_signal: &Notify) {

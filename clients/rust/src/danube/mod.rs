@@ -2,27 +2,27 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use danube_raft_client::{danube, Client};
-//!
-//! let client = Client::new("host1:7750,host2:7750,host3:7750")?;
-//! let identity = danube::Identity::of("./danube-data".as_ref())?;
-//! let store = danube::Store::open(&client).await?;
-//! let leadership = danube::Leadership::join(&store, identity.broker_id);
+//! let endpoints = ["host1:7750", "host2:7750", "host3:7750"].map(String::from);
+//! let broker = danube_raft_client::danube::join("./danube-data", &endpoints).await?;
+//! println!("broker {} follows {:?}", broker.id, broker.leadership.current_leader());
 //! # Ok(()) }
 //! ```
 //!
 //! `docs/guides/danube.md` in the danube-raft repository explains how to integrate this module into a broker.
 
 mod assignment;
+mod broker;
 mod conversion;
 mod events;
 mod history;
+mod key_space;
 mod keys;
 mod leadership;
 mod nodes;
 mod operations;
 mod outage;
 mod receipt;
+mod registration;
 mod status;
 mod store;
 mod writer;
@@ -31,6 +31,7 @@ use std::fs;
 use std::io::{Error, ErrorKind, Result, Write as _};
 use std::path::Path;
 
+pub use broker::{join, Broker};
 pub use history::STALE_BROKER_EXIT_CODE;
 pub use leadership::Leadership;
 pub use nodes::Nodes;

@@ -5,25 +5,32 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use danube_core::metadata::{KeyValueVersion, MetaOptions, MetadataStore, Result, WatchStream};
-use futures_util::stream::{iter, once, select, unfold, StreamExt as _};
+use futures_util::stream::{iter, once, select_with_strategy, unfold, PollNext, StreamExt as _};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::conversion::{to_i64, to_metadata_error};
 use super::events::EventStream;
+use super::key_space::{escaped_prefix, to_danube_key, to_stored_key};
 use super::keys::{registered_broker, LEADER_KEY, LOAD_REPORTS_PREFIX, UNASSIGNED_PREFIX};
 use super::outage::{is_outage, retry, RETRY_DELAY};
 use super::store::Store;
 use super::writer::{OutagePolicy, WriteCompletion};
 use crate::error::{Error, Reason};
-use crate::mirror::Mirror;
 use crate::record::Record;
 
 impl Store {
-    /// Returns the mirror for a read, unless the broker has been stopped.
-    fn readable_mirror(&self) -> Result<&Mirror> {
-        self.history.ensure_running().map_err(to_metadata_error)?;
-        Ok(&self.mirror)
+    /// Returns Danube's keys that start with `prefix`, in order and with their records.
+    async fn list(&self, prefix: &str) -> Result<Vec<(String, Arc<Record>)>> {
+        let mirror = self.mirror_for(prefix).await.map_err(to_metadata_error)?;
+        let mut records = mirror.range(prefix).map_err(to_metadata_error)?;
+        if let Some(escaped_prefix) = escaped_prefix(prefix) {
+            records.extend(mirror.range(&escaped_prefix).map_err(to_metadata_error)?);
+        }
+        let with_key = |record: Arc<Record>| Some((to_danube_key(&record.key, prefix)?.to_owned(), record));
+        let mut entries: Vec<_> = records.into_iter().filter_map(with_key).collect();
+        entries.sort_by(|(key, _), (other_key, _)| key.cmp(other_key));
+        Ok(entries)
     }
 
     /// Decides whether a put outlasts an outage.
@@ -79,26 +86,24 @@ fn decode_json(record: &Arc<Record>) -> Result<Value> {
 #[async_trait]
 impl MetadataStore for Store {
     async fn get(&self, key: &str, options: MetaOptions) -> Result<Option<Value>> {
-        let result = match options {
-            MetaOptions::WithPrefix => self.readable_mirror()?.first(key),
-            MetaOptions::None | MetaOptions::WithPrevKey => self.readable_mirror()?.get(key),
+        let record = match options {
+            MetaOptions::WithPrefix => self.list(key).await?.into_iter().next().map(|(_, record)| record),
+            MetaOptions::None | MetaOptions::WithPrevKey => {
+                let key = &*to_stored_key(key);
+                let mirror = self.mirror_for(key).await.map_err(to_metadata_error)?;
+                mirror.get(key).map_err(to_metadata_error)?
+            }
         };
-        result.map_err(to_metadata_error)?.as_ref().map(decode_json).transpose()
+        record.as_ref().map(decode_json).transpose()
     }
 
     async fn get_childrens(&self, path: &str) -> Result<Vec<String>> {
-        Ok(self
-            .readable_mirror()?
-            .range(path)
-            .map_err(to_metadata_error)?
-            .iter()
-            .map(|record| record.key.clone())
-            .collect())
+        Ok(self.list(path).await?.into_iter().map(|(key, _)| key).collect())
     }
 
     async fn put(&self, key: &str, value: Value, _: MetaOptions) -> Result<()> {
-        let value = serde_json::to_vec(&value)?;
-        let mirror = self.readable_mirror()?;
+        let (key, value) = (&*to_stored_key(key), serde_json::to_vec(&value)?);
+        let mirror = self.mirror_for(key).await.map_err(to_metadata_error)?;
         if let Some(assignment) = self.assignments.plan_assignment(key, &value) {
             // If this fails, the marker remains and its event is repeated.
             return self.finish_write(key, self.writer.transact(assignment).await).await;
@@ -111,7 +116,8 @@ impl MetadataStore for Store {
     }
 
     async fn delete(&self, key: &str) -> Result<()> {
-        self.history.ensure_running().map_err(to_metadata_error)?;
+        let key = &*to_stored_key(key);
+        self.mirror_for(key).await.map_err(to_metadata_error)?;
         if self.assignments.should_skip_marker_delete(key) {
             return Ok(());
         }
@@ -133,7 +139,8 @@ impl MetadataStore for Store {
         let repeated_events = iter(self.assignments.repeated_events(prefix)).flatten().map(Ok);
         let (assignments, history) = (self.assignments.clone(), self.history.clone());
         let stop_history = self.history.clone();
-        let events = select(changes, repeated_events)
+        // Repeating an event whose original is still in the backlog would only cost a failed transaction.
+        let events = select_with_strategy(changes, repeated_events, |()| PollNext::Left)
             .take_until(async move { stop_history.wait_for_stop().await })
             .chain(once(
                 async move { Err(to_metadata_error(history.wait_for_stop().await)) },
@@ -150,13 +157,10 @@ impl MetadataStore for Store {
             // A standalone broker's registration does not need to expire.
             return self.put(key, value, MetaOptions::None).await;
         }
-        let value = serde_json::to_vec(&value)?;
+        let (key, value) = (&*to_stored_key(key), serde_json::to_vec(&value)?);
         // Danube drains a broker after four failed renewals, although a TTL does not run while the cluster has no
         // leader.
         let (started_at, is_registration) = (Instant::now(), registered_broker(key).is_some());
-        if is_registration {
-            self.assignments.set_registration_ttl(ttl);
-        }
         let should_retry =
             |error: &Error| is_outage(error) && (is_registration || started_at.elapsed() + RETRY_DELAY < ttl);
         let operation_name = format!("renew {key}");
@@ -166,18 +170,20 @@ impl MetadataStore for Store {
             .run_unless_stopped(renewal)
             .await
             .map_err(to_metadata_error)?;
+        if is_registration {
+            self.registration.record_renewal(ttl);
+        }
         self.wait_for_mirror(revision).await;
         Ok(())
     }
 
     async fn get_bulk(&self, prefix: &str) -> Result<Vec<KeyValueVersion>> {
-        let records = self.readable_mirror()?.range(prefix).map_err(to_metadata_error)?;
-        let to_key_value = |record: &Arc<Record>| KeyValueVersion {
-            key: record.key.clone(),
+        let to_key_value = |(key, record): (String, Arc<Record>)| KeyValueVersion {
+            key,
             value: record.value.clone(),
             version: to_i64(record.version),
         };
-        Ok(records.iter().map(to_key_value).collect())
+        Ok(self.list(prefix).await?.into_iter().map(to_key_value).collect())
     }
 
     async fn allocate_monotonic_id(&self, counter_key: &str) -> Result<u64> {

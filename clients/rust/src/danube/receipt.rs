@@ -25,7 +25,7 @@ use crate::transaction::{Condition, Step, Transaction};
 /// Followed by a random ID of the process.
 pub(super) const RECEIPTS_PREFIX: &str = "/danube-raft/brokers/receipts/";
 /// Followed by `/BROKER`.
-const ANNOUNCEMENTS_PREFIX: &str = "/danube-raft/brokers/with-receipts";
+pub(super) const ANNOUNCEMENTS_PREFIX: &str = "/danube-raft/brokers/with-receipts";
 
 /// The receipt of this process.
 #[derive(Debug)]

@@ -7,8 +7,10 @@ use tokio::time::Instant;
 
 use super::assignment::Assignments;
 use super::history::{exit_process, History};
+use super::key_space::first_segment;
 use super::keys::ROOT_PREFIX;
 use super::outage::{is_outage, retry};
+use super::registration::Registration;
 use super::writer::Writer;
 use crate::client::Client;
 use crate::error::{Error, Reason};
@@ -20,6 +22,7 @@ const MIRROR_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A Danube `MetadataStore` backed by danube-raft. Clones share the mirror and the connections.
 ///
 /// - Reads are served from memory. They reflect this broker's completed writes and all events delivered to its watches.
+/// - The first use of a key outside `/` loads the keys that share its first segment, and waits for the nodes.
 /// - A write that Danube does not repeat waits for as long as the nodes are down, and continues if its caller is
 ///   cancelled.
 /// - During an outage, the put of a subscription's cursor returns early and completes later, so that message delivery
@@ -35,6 +38,7 @@ pub struct Store {
     pub(super) client: Client,
     pub(super) mirror: Mirror,
     pub(super) assignments: Arc<Assignments>,
+    pub(super) registration: Arc<Registration>,
     pub(super) history: Arc<History>,
     pub(super) writer: Writer,
     pub(super) opened_at: Instant,
@@ -77,12 +81,14 @@ impl Store {
         client.0.session.pin_cluster();
         let mirror = retry("load the metadata", should_retry, || client.mirror(ROOT_PREFIX)).await?;
         let history = Arc::new(History::new(client.clone(), Box::new(on_stop)));
+        let registration = Arc::new(Registration::new(mirror.clone()));
         Ok(Store {
             client: client.clone(),
-            assignments: Arc::new(Assignments::new(mirror.clone())),
+            assignments: Arc::new(Assignments::new(mirror.clone(), registration.clone())),
             writer: Writer::start(client, &mirror, &history),
             opened_at: Instant::now(),
             mirror,
+            registration,
             history,
         })
     }
@@ -97,6 +103,19 @@ impl Store {
     #[must_use]
     pub fn mirror(&self) -> &Mirror {
         &self.mirror
+    }
+
+    /// Returns the mirror once it covers a stored key or prefix, unless the broker has been stopped.
+    pub(super) async fn mirror_for(&self, key: &str) -> crate::Result<&Mirror> {
+        self.history.ensure_running()?;
+        if !self.mirror.covers(key) {
+            let load = retry("load the metadata", is_outage, || {
+                self.mirror.add_prefix(first_segment(key))
+            });
+            // The future is large, and nearly every call skips it.
+            Box::pin(self.history.run_unless_stopped(load)).await?;
+        }
+        Ok(&self.mirror)
     }
 
     /// Waits until the mirror has reached a revision. Logs a warning if it does not.

@@ -18,7 +18,7 @@ const CURSORS: [&str; 2] = [
     "/topics/default/a/subscriptions/s/cursor",
     "/topics/default/cursor/subscriptions/cursor/cursor",
 ];
-const KEYS: [&str; 8] = [
+const KEYS: [&str; 9] = [
     "/topics/default/cursor",
     "/topics/default/a/subscriptions/cursor",
     "/topics/default/a/subscriptions/s",
@@ -27,6 +27,7 @@ const KEYS: [&str; 8] = [
     "/cluster/brokers/1/default/a",
     "/auth/roles/r\u{f4}le \"1\"",
     "/danube/storage/topics/default/a/state",
+    "danube/storage/topics/default/a/state",
 ];
 
 impl State {

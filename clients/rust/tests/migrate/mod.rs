@@ -190,7 +190,7 @@ fn small_state() -> State {
 /// Returns all keys except those of the nodes and of other applications.
 async fn contents(store: &Client) -> BTreeMap<String, Value> {
     let records = store
-        .range("/")
+        .range("")
         .consistency(danube_raft_client::Consistency::Linearizable);
     let records = records.await.unwrap().records.into_iter();
     records
@@ -214,7 +214,9 @@ async fn migration_matches_the_model_for_random_writes_and_interruptions() {
     let store = cluster.client();
     for seed in seeds(4, 40) {
         eprintln!("SEEDS={seed}..{}", seed + 1);
-        store.delete_prefix("/").await.unwrap();
+        for prefix in ["/", "danube/"] {
+            store.delete_prefix(prefix).await.unwrap();
+        }
         // Counters cannot be deleted, so each seed has its own prefix for them.
         let mut expected = contents(&store).await;
         let mut rng = fastrand::Rng::with_seed(seed);

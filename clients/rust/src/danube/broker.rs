@@ -1,0 +1,50 @@
+//! The one call with which a broker starts.
+
+use std::path::Path;
+
+use super::{Identity, Leadership, Nodes, Store};
+use crate::client::Client;
+use crate::error::{Error, Result};
+
+/// Everything that a Danube broker otherwise gets from its embedded Raft node. Created by [`join`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Broker {
+    /// The broker ID, which is stable across restarts.
+    pub id: u64,
+    /// Whether the broker has run before with this data directory.
+    pub was_restart: bool,
+    /// The broker's `MetadataStore`.
+    pub store: Store,
+    /// The broker's candidacy in the leader election. Dropping it ends the candidacy.
+    pub leadership: Leadership,
+    /// The handlers of `danube-admin cluster`.
+    pub nodes: Nodes,
+}
+
+/// Loads the broker's [`Identity`] from `data_dir`, opens the [`Store`] on the nodes at `endpoints`, and joins the
+/// leader election.
+///
+/// Like [`Store::open`], this waits until a node is available, and **exits the process** if the broker later becomes
+/// stale. For another stop handler or other client options, create the parts of [`Broker`] separately.
+///
+/// # Errors
+/// Returns [`Error::Fatal`] if the broker ID cannot be read or saved. Otherwise fails like [`Client::new`] and
+/// [`Store::open`].
+pub async fn join(data_dir: impl AsRef<Path>, endpoints: &[String]) -> Result<Broker> {
+    let (data_dir, client) = (data_dir.as_ref(), Client::new(&endpoints.join(","))?);
+    let identity = Identity::of(data_dir).map_err(|error| {
+        Error::Fatal(format!(
+            "failed to load the broker ID from {}: {error}",
+            data_dir.display()
+        ))
+    })?;
+    let store = Store::open(&client).await?;
+    Ok(Broker {
+        id: identity.broker_id,
+        was_restart: identity.was_there,
+        leadership: Leadership::join(&store, identity.broker_id),
+        nodes: Nodes::of(&store),
+        store,
+    })
+}

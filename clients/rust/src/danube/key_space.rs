@@ -1,0 +1,68 @@
+//! Where Danube's keys are in the store.
+//!
+//! Danube's embedded store accepts any string as a key, and holds nothing but Danube's keys. Here a key is stored under
+//! its own name, with or without a leading slash, unless the nodes or this module reserve that name:
+//!
+//! ```text
+//! danube/storage/a     is stored as   danube/storage/a
+//! /counters/a          is stored as   /danube-raft/brokers/escaped//counters/a
+//! ```
+//!
+//! Danube never sees the records that have reserved names, such as counters and receipts.
+//!
+//! The mirror starts with the keys below `/`. It loads any other key at its first use, together with the keys that
+//! share its first segment, so a broker needs neither memory nor permissions for the rest of the store.
+
+use std::borrow::Cow;
+
+use super::leadership::ELECTION_LOCK;
+use super::receipt::{ANNOUNCEMENTS_PREFIX, RECEIPTS_PREFIX};
+
+/// Followed by a key whose own name is reserved.
+const ESCAPE_PREFIX: &str = "/danube-raft/brokers/escaped/";
+const COUNTERS_PREFIX: &str = "/counters/";
+const RESERVED_PREFIXES: [&str; 7] = [
+    COUNTERS_PREFIX,
+    "/danube-raft/counters/",
+    "/danube-raft/users/",
+    ANNOUNCEMENTS_PREFIX,
+    ELECTION_LOCK,
+    ESCAPE_PREFIX,
+    RECEIPTS_PREFIX,
+];
+
+fn is_reserved(key: &str) -> bool {
+    // Every release has stored the keys of `storage.metadata_prefix: /counters` under their own names.
+    let is_storage_metadata = key.starts_with(COUNTERS_PREFIX) && key.contains("/storage/topics/");
+    key.is_empty() || (RESERVED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) && !is_storage_metadata)
+}
+
+/// Returns the name under which a key of Danube is stored.
+pub(super) fn to_stored_key(key: &str) -> Cow<'_, str> {
+    if is_reserved(key) {
+        format!("{ESCAPE_PREFIX}{key}").into()
+    } else {
+        key.into()
+    }
+}
+
+/// Returns Danube's key for a stored key, if there is one and it starts with `prefix`.
+pub(super) fn to_danube_key<'a>(stored_key: &'a str, prefix: &str) -> Option<&'a str> {
+    let key = stored_key.strip_prefix(ESCAPE_PREFIX).unwrap_or(stored_key);
+    (key.starts_with(prefix) && to_stored_key(key) == stored_key).then_some(key)
+}
+
+/// Returns where else Danube's keys that start with `prefix` are stored, if not all of them are below `prefix`.
+pub(super) fn escaped_prefix(prefix: &str) -> Option<String> {
+    let overlaps = |reserved: &&str| reserved.starts_with(prefix) || prefix.starts_with(reserved);
+    let escaped_prefix = RESERVED_PREFIXES
+        .iter()
+        .any(overlaps)
+        .then(|| format!("{ESCAPE_PREFIX}{prefix}"));
+    escaped_prefix.filter(|escaped_prefix| !escaped_prefix.starts_with(prefix))
+}
+
+/// Returns the prefix that the mirror loads for a stored key or prefix: `a/` for `a/b/c`.
+pub(super) fn first_segment(key: &str) -> &str {
+    key.split_inclusive('/').next().unwrap_or(key)
+}
