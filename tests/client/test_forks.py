@@ -1,15 +1,17 @@
-"""A store inherited through fork is unusable in the child process, and every call reports that immediately."""
+"""A store that was used before a fork is unusable in the child, and says so immediately. An unused store works."""
 
 import asyncio
 import json
 import os
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import pytest
 from blocking_store import LoopThread
 
-from danube_raft import AsyncMetadataStore, State, errors
+from danube_raft import AsyncMetadataStore, MetadataStore, State, errors
 
 LIMIT_S = 10
 
@@ -161,3 +163,68 @@ def test_inherited_async_objects_fail_fast_in_forked_child(danube_node):
     for resource in (mirror, lease, lock, store):
         thread.run(resource.aclose())
     thread.stop()
+
+
+def allocate_in_threads(store):
+    with ThreadPoolExecutor(4) as threads:
+        return list(threads.map(store.allocate_monotonic_id, ["ids"] * 4))
+
+
+def hold_lock(store):
+    with store.lock("/l") as lock:
+        assert lock.state is State.CONNECTED
+
+
+def read_watch(store):
+    with store.watch("/a", from_revision=1) as watch:
+        assert next(watch).value == 1
+
+
+def wait_for_leader(store):
+    with store.leadership() as leadership:
+        while not leadership.is_leader:
+            leadership.wait(1_000)
+
+
+@pytest.mark.parametrize(
+    "first_use", [id, hold_lock, read_watch, wait_for_leader, lambda store: store.put_many([("/b", 2)])]
+)
+def test_unused_store_works_in_each_child_and_in_parent(danube_node, danube_store, first_use):
+    """With a shared client ID, a write would be answered with the result of another process's write."""
+    danube_store.put("/a", 1)
+    with MetadataStore(danube_node.endpoint) as store:
+
+        def allocate():
+            first_use(store)
+            return allocate_in_threads(store)
+
+        steps = (allocate, lambda: run_in_child(store.revision), store.close, store.revision)
+        ids = []
+        for _ in range(2):
+            child_ids, *outcomes = run_in_child(*steps)
+            assert outcomes == [["before a fork"], None, "the store is closed"]
+            ids += child_ids
+        ids += allocate()
+        assert len(set(ids)) == 12
+        assert run_in_child(store.revision) == ["before a fork"]
+
+
+def test_unused_store_that_is_closed_stays_closed_in_child(danube_node):
+    with MetadataStore(danube_node.endpoint) as store:
+        assert run_in_child(store.close, store.revision) == [None, "the store is closed"]
+    assert run_in_child(store.revision) == ["the store is closed"]
+
+
+def test_unused_async_store_works_in_each_child_and_in_parent(danube_node):
+    store = AsyncMetadataStore(danube_node.endpoint)
+    lock = store.lock("/l")
+
+    async def allocate():
+        async with store, lock:
+            return await store.allocate_monotonic_id("ids")
+
+    def run():
+        return asyncio.run(allocate())
+
+    first_id, *later_ids = [*run_in_child(run), *run_in_child(run), run()]
+    assert later_ids == [first_id + 1, first_id + 2]

@@ -66,7 +66,7 @@ class AsyncPool:
     def __init__(self, keyring: Keyring) -> None:
         self.channel = AsyncChannel(keyring)
         self.session = ClientSession()
-        self.owner = ForkGuard()
+        self.owner = ForkGuard(self)
         self._discovery_lock = asyncio.Lock()
         """Held by the request that performs cluster discovery."""
         self._event_loop_binding_lock = threading.Lock()
@@ -102,6 +102,12 @@ class AsyncPool:
         finally:
             self._discovery_lock.release()
         return True
+
+    def reopen_after_fork(self) -> None:
+        """See `ForkGuard`."""
+        inherited_channel, self.channel = self.channel, AsyncChannel(self.channel.keyring)
+        self.session = ClientSession()
+        inherited_channel.abandon()
 
     def connect(self, endpoint: str) -> Link:
         """Open a link."""

@@ -17,17 +17,19 @@ Every loop over such keys therefore yields after ITEMS_PER_YIELD items.
 
 from __future__ import annotations
 
+import _thread
 import itertools
 import math
 import os
 import struct
 import time
 import types
+import weakref
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from time import sleep  # the simulator replaces `time` with its own clock
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import zmq
 import zmq.backend
@@ -87,21 +89,33 @@ def poll_timeout_ms(remaining_ms: float) -> int:
 FORKED_MESSAGE = "the store was opened before a fork: open a new store in the child process"
 
 
+class Reopenable(Protocol):
+    """The pool of a client."""
+
+    def reopen_after_fork(self) -> None:
+        """Replace the inherited context and session, which have never been used."""
+
+
 class ForkGuard:
     """Records the process that opened a store or handle, to detect use after a fork.
 
     A ZeroMQ socket does not survive a fork, and two processes with one session would receive each other's replies. So
     a child process must not use or release what it inherited.
+
+    A guard with a `pool` has no owner until its first check, which precedes every use of the pool's context and
+    session. If that check is in a child process, the pool reopens, so no two processes send the same client ID.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, pool: Reopenable | None = None) -> None:
         self.closed = False
         self._pid = os.getpid()
+        self._unused_pool = None if pool is None else weakref.ref(pool)
+        self._reopen_locks_by_pid: dict[int, _thread.RLock] = {}
 
     @property
     def is_forked(self) -> bool:
         """Whether this process is a child of the owner."""
-        return os.getpid() != self._pid
+        return os.getpid() != self._pid and self._unused_pool is None
 
     def check_usable(self) -> None:
         """Raise Rejected if the store is closed, or belongs to the parent process."""
@@ -111,8 +125,19 @@ class ForkGuard:
 
     def check_process(self) -> None:
         """Raise Rejected if the store belongs to the parent process."""
-        if self.is_forked:
+        if self._unused_pool is not None:
+            if os.getpid() != self._pid:
+                run_shielded(self._reopen_pool)
+            self._unused_pool = None
+        if os.getpid() != self._pid:
             raise Rejected(FORKED_MESSAGE)
+
+    def _reopen_pool(self) -> None:
+        # The lock is this process's own, because a thread of the parent may have held another one during the fork.
+        with self._reopen_locks_by_pid.setdefault(os.getpid(), _thread.RLock()):
+            if self._unused_pool is not None and (pool := self._unused_pool()) is not None:
+                pool.reopen_after_fork()
+                self._pid, self._unused_pool = os.getpid(), None
 
 
 def open_context() -> zmq.Context[Any]:

@@ -59,7 +59,7 @@ class Pool:
         self.keyring = keyring
         self.context = open_context()
         self.session = ClientSession()
-        self.owner = ForkGuard()
+        self.owner = ForkGuard(self)
         self.background: Closeable | None = None
         """The background thread (`background.py`), which starts on first use."""
         self.background_store: object = None
@@ -89,6 +89,12 @@ class Pool:
     def check_usable(self) -> None:
         """Raise Rejected if the store is closed, or belongs to the parent process."""
         self.owner.check_usable()
+
+    def reopen_after_fork(self) -> None:
+        """See `ForkGuard`."""
+        inherited_context, self.context, self.session = self.context, open_context(), ClientSession()
+        # In a child process, this only marks the context as closed.
+        inherited_context.term()
 
     def new_connector(self) -> Connector:
         """Return a connector for one channel or watch."""

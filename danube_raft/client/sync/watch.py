@@ -56,6 +56,7 @@ class Watch:
     def __init__(
         self, pool: Pool, open_connection: Callable[[Connect, int | None], WatchConnection], from_revision: int | None
     ) -> None:
+        pool.check_usable()
         connector = pool.new_connector()
         self._connection = open_connection(connector, from_revision)
         self._receiver = _WatchEventReceiver(pool, self._connection, connector)
