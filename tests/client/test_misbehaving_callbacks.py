@@ -1,6 +1,7 @@
 """Slow or late listeners and `on_change` callbacks, and bugs in a store's background work."""
 
 import asyncio
+import logging
 import select
 import threading
 import traceback
@@ -229,3 +230,32 @@ def test_async_listener_is_rejected(danube_store):
 
     with danube_store.lease() as lease, pytest.raises(errors.InvalidArgument, match="a regular function"):
         lease.add_listener(listener)
+
+
+def test_sync_callbacks_and_log_handlers_see_no_running_loop(danube_store):
+    """Django rejects a query wherever a loop runs, and `asyncio.run` fails there too."""
+    calls = []
+
+    async def record(name):
+        calls.append(name)
+
+    def on_change(events):
+        asyncio.run(record("change" if events else "listing"))
+        if events:
+            raise_bug()
+
+    handler = logging.Handler()
+    handler.emit = lambda _: asyncio.run(record("log"))
+    logging.getLogger("asyncio").addHandler(handler)
+    try:
+        with danube_store.mirror("/m/", on_change=on_change):
+            danube_store.put("/m/a", 1)
+            until(lambda: len(calls) == 3, "the change and its error")
+    finally:
+        logging.getLogger("asyncio").removeHandler(handler)
+    lease = danube_store.lease()
+    lease.add_listener(lambda state: asyncio.run(record(state)))
+    lease.open()
+    danube_store._pool.background._loop.call_soon_threadsafe(lease._async_resource._mark_lost, "it has ended")
+    until(lambda: len(calls) == 4, "the listener")
+    assert calls == ["listing", "change", "log", State.LOST]

@@ -1,7 +1,8 @@
-"""A node on a third-party Python build, in the newest version for which all dependencies have packages. conda-forge's
-build lacks every system call that is newer than the oldest Linux that it supports.
+"""A node and a client on a third-party Python build, in the newest version for which all dependencies have packages.
+conda-forge's build lacks every system call that is newer than the oldest Linux that it supports.
 """
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -10,13 +11,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+from gunicorn_trial import check_django_under_gunicorn
 from optional_tools import CACHE_DIR, require_tool
 from real_node import RealNode
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parent.parent.parent
-DEPENDENCIES = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+DEPENDENCIES = [*PROJECT["dependencies"], "django", "gevent", "gunicorn", "packaging"]
 CONSTRAINTS = ROOT / "constraints.txt"
 STEP_TIMEOUT_S = 120
 VERSION = "3.14"
@@ -36,9 +39,18 @@ def run(*command, **variables):
 
 @pytest.fixture
 def python():
-    """An environment with a node's dependencies. It stays in the cache directory until its requirements change."""
+    """An environment with the dependencies. It stays in the cache directory until its requirements change."""
     micromamba = require_tool("micromamba")
     prefix = CACHE_DIR / "conda-python"
+    CACHE_DIR.mkdir(parents=True, exist_ok=True)
+    # The tests of this file may run in different workers.
+    with prefix.with_suffix(".lock").open("w") as lock_file:
+        fcntl.flock(lock_file, fcntl.LOCK_EX)
+        update_environment(micromamba, prefix)
+    return prefix / "bin/python"
+
+
+def update_environment(micromamba, prefix):
     stamp, requirements = prefix / "requirements", "\n".join([VERSION, *DEPENDENCIES, CONSTRAINTS.read_text()])
     if not stamp.exists() or stamp.read_text() != requirements:
         shutil.rmtree(prefix, ignore_errors=True)
@@ -48,7 +60,6 @@ def python():
                 result = run(*step, MAMBA_ROOT_PREFIX=downloads)
                 assert result.returncode == 0, result.stdout + result.stderr
         stamp.write_text(requirements)
-    return prefix / "bin/python"
 
 
 class NodeOnOtherPython(RealNode):
@@ -76,3 +87,8 @@ def test_node_serves_and_restarts_on_conda_forge_python(python, tmp_path):
         assert store.get("/a").value == 1
         assert node.stop()[0] == 0
         assert not node.count_in_log("Traceback")
+
+
+def test_django_works_under_gunicorn_on_conda_forge_python(python, danube_node, danube_store, tmp_path):
+    """Python 3.14 records the running asyncio task per thread, which all greenlets share."""
+    check_django_under_gunicorn(python, tmp_path, danube_store, danube_node.endpoint, "preloaded")

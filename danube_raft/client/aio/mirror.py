@@ -255,7 +255,12 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         records, revision, watch = await self._store.list_and_watch(contents.prefix, max_bytes=contents.max_bytes)
         async with AsyncExitStack() as exit_stack:
             exit_stack.push_async_exit(watch)
-            self._notify_on_change(await contents.replace(records, revision))
+            changes = await contents.replace(records, revision)
+            if self._watch_task is None and self._on_change is not None:
+                # If the first call fails, `open` raises its error. Later errors are only logged.
+                await get_callback_timer().run_and_wait(self._on_change, changes)
+            else:
+                self._notify_on_change(changes)
             exit_stack.pop_all()
         return watch
 
@@ -263,12 +268,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         self._notify_on_change(await self._contents.apply((event.record for event in events), revision))
 
     def _notify_on_change(self, changes: list[Event]) -> None:
-        if self._on_change is None:
-            return
-        if self._watch_task is None:
-            # If the first call fails, `open` raises its error. Later errors are logged by the event loop.
-            get_callback_timer().run(self._on_change, changes)
-        elif changes:
+        if self._on_change is not None and changes:
             call_soon(self._on_change, changes)
 
     def _stop(self, error: DanubeRaftError) -> None:

@@ -2,6 +2,8 @@
 
 A running callback blocks everything else in the event loop, including requests and lease renewals. Each call is timed,
 so that the error for a lost lease can name the slow callback instead of blaming the network.
+
+The synchronous client installs a subclass of `CallbackTimer`, which keeps the event loop out of the callbacks' sight.
 """
 
 from __future__ import annotations
@@ -40,12 +42,32 @@ class CallbackTimer:
         self._running_calls: tuple[_Invocation, ...] = ()
         """The call in progress, if any."""
 
+    @property
+    def has_pending_calls(self) -> bool:
+        """Whether calls have left the event loop and have not returned yet."""
+        return False
+
+    def schedule(self, callback: Callable[[Any], object], argument: Any) -> None:
+        """Call a callback after those that were scheduled before. Its exception is logged."""
+        asyncio.get_running_loop().call_soon(self.run, callback, argument)
+
+    async def run_and_wait(self, callback: Callable[[Any], object], argument: Any) -> None:
+        """Call a callback, and raise its exception."""
+        self.run(callback, argument)
+
+    def run_after_callbacks(self, function: Callable[[], object]) -> None:
+        """Call a function of the client once no calls are pending."""
+        function()
+
+    def _invoke(self, callback: Callable[[Any], object], argument: Any) -> None:
+        callback(argument)
+
     def run(self, callback: Callable[[Any], object], argument: Any) -> None:
         """Call a callback, in the event loop."""
         started_at = now_ms()
         self._running_calls = (_Invocation(callback, started_at, math.inf),)
         try:
-            callback(argument)
+            self._invoke(callback, argument)
         finally:
             ended_at = now_ms()
             if ended_at - started_at >= SLOW_CALLBACK_THRESHOLD_MS:
@@ -84,9 +106,14 @@ def get_callback_timer(loop: asyncio.AbstractEventLoop | None = None) -> Callbac
     return _TIMERS_BY_LOOP.setdefault(loop or asyncio.get_running_loop(), CallbackTimer())
 
 
+def set_callback_timer(loop: asyncio.AbstractEventLoop, timer: CallbackTimer) -> None:
+    """Let `timer` run the callbacks of an event loop that has not run any. It must not refer to the loop."""
+    _TIMERS_BY_LOOP[loop] = timer
+
+
 def call_soon(callback: Callable[[T], object], argument: T) -> None:
     """Schedule a timed callback on the running event loop."""
-    asyncio.get_running_loop().call_soon(get_callback_timer().run, callback, argument)
+    get_callback_timer().schedule(callback, argument)
 
 
 def _describe_callback(callback: Callable[..., object]) -> str:

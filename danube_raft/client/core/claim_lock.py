@@ -9,13 +9,16 @@ A signal handler may interrupt any of these methods and call them itself, so non
 from __future__ import annotations
 
 import math
+import queue
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 from danube_raft.client.core.claim import Claim, list_first_claims, new_atomic_section, run_claimed
 from danube_raft.client.core.link import now_ms
+from danube_raft.client.core.poller import Inbox, new_inbox
 
 T = TypeVar("T")
 
@@ -27,38 +30,36 @@ class WaitQueue:
     """The threads that wait for one resource, in arrival order. Each one wakes the next when it stops waiting."""
 
     def __init__(self) -> None:
-        self._wakeup_locks_by_claim: dict[Claim, Iterator[threading.Lock]] = {}
-        """Each iterator yields the lock on which its thread sleeps, so that only one thread releases that lock."""
+        self._inboxes_by_claim: dict[Claim, Inbox[None]] = {}
+        """The inbox on which each thread sleeps."""
 
     def wait(self, claim: Claim, condition: Callable[[], bool], timeout_ms: float) -> bool:
         """Wait until `condition` returns True. Returns False on timeout."""
         deadline = now_ms() + timeout_ms
         try:
             while True:
-                wakeup_lock = threading.Lock()
-                wakeup_lock.acquire()
-                self._wakeup_locks_by_claim[claim] = iter([wakeup_lock])
+                inbox: Inbox[None] = new_inbox()
+                self._inboxes_by_claim[claim] = inbox
                 if condition():
                     return True
                 remaining_ms = deadline - now_ms()
                 if remaining_ms <= 0:
                     return False
-                wakeup_lock.acquire(
-                    timeout=min(remaining_ms, RECHECK_INTERVAL_MS + len(self._wakeup_locks_by_claim)) / 1000
-                )
+                with suppress(queue.Empty):
+                    inbox.get(timeout=min(remaining_ms, RECHECK_INTERVAL_MS + len(self._inboxes_by_claim)) / 1000)
         finally:
-            self._wakeup_locks_by_claim.pop(claim, None)
+            self._inboxes_by_claim.pop(claim, None)
             self.wake_first()
 
     def wake_first(self) -> None:
         """Make the first waiting thread recheck its condition."""
-        while self._wakeup_locks_by_claim and (first_claims := list_first_claims(self._wakeup_locks_by_claim, 1)):
+        while self._inboxes_by_claim and (first_claims := list_first_claims(self._inboxes_by_claim, 1)):
             claim = first_claims[0]
             if claim.is_active:
-                for wakeup_lock in self._wakeup_locks_by_claim.get(claim, ()):
-                    wakeup_lock.release()
+                if (inbox := self._inboxes_by_claim.get(claim)) is not None:
+                    inbox.put(None)
                 return
-            self._wakeup_locks_by_claim.pop(claim, None)
+            self._inboxes_by_claim.pop(claim, None)
 
 
 class ClaimLock:

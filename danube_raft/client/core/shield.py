@@ -13,7 +13,6 @@ from __future__ import annotations
 import _thread
 import atexit
 import contextvars
-import queue
 import sys
 import threading
 import time
@@ -23,7 +22,7 @@ from functools import partial
 from itertools import starmap
 from typing import Any, TypeVar
 
-from danube_raft.client.core.poller import has_greenlets
+from danube_raft.client.core.poller import Inbox, has_greenlets, new_inbox
 
 T = TypeVar("T")
 
@@ -54,7 +53,7 @@ def run_shielded(function: Callable[..., T], *args: Any) -> T:
     """
     if threading.get_ident() in _shielded_thread_ids or not can_wait_for_thread():
         return function(*args)
-    outcome_queue: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
+    outcome_queue: Inbox[tuple[Any, BaseException | None]] = new_inbox()
     try:
         _thread.start_new_thread(
             _run_in_shielded_thread,
@@ -86,7 +85,7 @@ def _run_in_shielded_thread(function: Callable[..., object], args: tuple[object,
 
 
 def _run_and_queue_outcome(
-    function: Callable[..., object], args: tuple[object, ...], outcome_queue: queue.SimpleQueue[Any]
+    function: Callable[..., object], args: tuple[object, ...], outcome_queue: Inbox[Any]
 ) -> None:
     try:
         outcome_queue.put((function(*args), None))
@@ -155,12 +154,18 @@ def release_in_thread_after_gc(owner: object, resource: object) -> None:
 
 def join_thread(thread: threading.Thread) -> None:
     """Wait until a thread has exited, unless it is the calling thread. An interrupt can corrupt `Thread.join`."""
-    if thread.ident != threading.get_ident() and can_wait_for_thread():
-        run_shielded(_wait_for_exit, thread)
+    if thread.ident != threading.get_ident():
+        wait_for_exit(thread.is_alive)
 
 
-def _wait_for_exit(thread: threading.Thread) -> None:
+def wait_for_exit(is_alive: Callable[[], bool]) -> None:
+    """Wait until another thread has exited, if the caller may wait."""
+    if can_wait_for_thread():
+        run_shielded(_poll_until_exit, is_alive)
+
+
+def _poll_until_exit(is_alive: Callable[[], bool]) -> None:
     delay_s = JOIN_POLL_MIN_S
-    while thread.is_alive():
+    while is_alive():
         time.sleep(delay_s)
         delay_s = min(1.5 * delay_s, MAX_JOIN_POLL_S)

@@ -11,6 +11,9 @@ that client.
 Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself. They
 start, stop and wake the thread in shielded code (`core/shield.py`), because asyncio is not safe against interrupts.
 
+The application never sees the event loop, because libraries such as Django reject blocking calls wherever a loop runs.
+Callbacks run in this thread while the loop is hidden. Under gevent, see `native_thread.py` and `greenlet_callbacks.py`.
+
 The thread does not run in a forked process, or during interpreter shutdown, when Python stops threads before it
 collects the remaining objects. If one of those objects closes a lease, the lease is revoked without the thread.
 """
@@ -27,20 +30,21 @@ import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 from danube_raft.client.aio.store import AsyncMetadataStore
 from danube_raft.client.core.call import MAX_TIMEOUT_MS
-from danube_raft.client.core.callback import get_callback_timer
+from danube_raft.client.core.callback import CallbackTimer, get_callback_timer, set_callback_timer
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import lease_revoke
+from danube_raft.client.core.poller import Inbox, has_greenlets, new_inbox
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.shield import (
     ThreadFinalizer,
     can_wait_for_thread,
-    join_thread,
     run_shielded,
     run_with_cleanup_on_error,
+    wait_for_exit,
 )
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.requests import StoreBase
@@ -60,7 +64,7 @@ class _BackgroundJob(Generic[T]):
     """A job for the background thread. `concurrent.futures.Future` is unsuitable, because it takes a lock."""
 
     def __init__(self, make_coroutine: CoroutineFactory[T], pending_jobs: set[_BackgroundJob[Any]]) -> None:
-        self.outcome: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
+        self.outcome: Inbox[tuple[Any, BaseException | None]] = new_inbox()
         """Receives the result and the error. The task stays in the background thread, because it has a finalizer."""
         self._make_coroutine = make_coroutine
         self._task: asyncio.Task[T] | None = None
@@ -70,10 +74,20 @@ class _BackgroundJob(Generic[T]):
     def start(self) -> None:
         """Start the job, unless its cancellation has overtaken it. Must be called in the background thread."""
         if self._is_cancelled:
-            self.complete(None)
+            self.reject()
         else:
             self._task = asyncio.get_running_loop().create_task(self._make_coroutine())
-            self._task.add_done_callback(self.complete)
+            self._task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[T]) -> None:
+        self._task = None
+        self._pending_jobs.discard(self)
+        if task.cancelled():
+            self.reject()
+            return
+        error = task.exception()
+        outcome = (task.result() if error is None else None, error)
+        get_callback_timer().run_after_callbacks(partial(self.outcome.put, outcome))
 
     def cancel(self) -> None:
         """Cancel the job. Must be called in the background thread."""
@@ -81,15 +95,73 @@ class _BackgroundJob(Generic[T]):
         if self._task is not None:
             self._task.cancel()
 
-    def complete(self, task: asyncio.Task[T] | None) -> None:
-        """Report the completed task, or None for a job that will not start."""
+    def reject(self) -> None:
+        """Report that the job will not start or finish."""
         self._task = None
         self._pending_jobs.discard(self)
-        if task is None or task.cancelled():
-            self.outcome.put((None, Rejected("the store is closed")))
-        else:
-            error = task.exception()
-            self.outcome.put((task.result() if error is None else None, error))
+        self.outcome.put((None, Rejected("the store is closed")))
+
+
+class LoopThread(Protocol):
+    """A thread that has been started with a new event loop."""
+
+    loop: asyncio.AbstractEventLoop
+
+    def is_alive(self) -> bool:
+        """Whether the thread runs."""
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is the thread or one of its callbacks."""
+
+    @property
+    def callbacks(self) -> CallbackTimer:
+        """Runs the application's callbacks where they see no running loop."""
+
+
+class _StandardThread:
+    """The `LoopThread` of an application whose threads are not greenlets."""
+
+    def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> None:
+        # The default loop of Windows cannot wait for the sockets of ZeroMQ.
+        self.loop: asyncio.AbstractEventLoop = asyncio.SelectorEventLoop()
+        self.callbacks = _HiddenLoopCallbacks()
+        self._thread = threading.Thread(target=run_loop, args=(self.loop,), name="danube-raft-background", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:
+            self.loop.close()
+            raise
+
+    def is_alive(self) -> bool:
+        return self._thread.is_alive()
+
+    @property
+    def is_current(self) -> bool:
+        return threading.get_ident() == self._thread.ident and not self.loop.is_closed()
+
+
+class _HiddenLoopCallbacks(CallbackTimer):
+    def _invoke(self, callback: Callable[[Any], object], argument: Any) -> None:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        # Since Python 3.14, a task that is still entered keeps the callback from running a loop of its own.
+        if task is not None:
+            asyncio._leave_task(loop, task)
+        asyncio._set_running_loop(None)
+        try:
+            callback(argument)
+        finally:
+            asyncio._set_running_loop(loop)
+            if task is not None:
+                asyncio._enter_task(loop, task)
+
+
+def _start_loop_thread(run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> LoopThread:
+    if not has_greenlets("threading"):
+        return _StandardThread(run_loop)
+    from danube_raft.client.sync.native_thread import NativeThread  # noqa: PLC0415 -- it needs gevent
+
+    return NativeThread(run_loop)
 
 
 class BackgroundThread:
@@ -107,19 +179,18 @@ class BackgroundThread:
         self.owner = pool.owner
         self._pending_jobs: set[_BackgroundJob[Any]] = set()
         """The unfinished jobs."""
-        # The default loop of Windows cannot wait for the sockets of ZeroMQ.
-        self._loop = asyncio.SelectorEventLoop()
         self._stop_event = asyncio.Event()
         self._stopped = False
         self._shutdown_deadline = 0.0
         """The deadline of all revocations during interpreter shutdown."""
-        self._thread = threading.Thread(target=self._run_loop, name="danube-raft-background", daemon=True)
         try:
-            self._thread.start()
+            self._thread = _start_loop_thread(self._run_loop)
         except RuntimeError as error:
             # The process has too many threads, or is shutting down.
-            self._loop.close()
             raise Rejected(f"cannot start the thread for mirrors, leases and locks: {error}") from None
+        self._loop = self._thread.loop
+        set_callback_timer(self._loop, self._thread.callbacks)
+        self._loop.set_exception_handler(_log_error)
         pool.background_store, self._async_store_ref = async_store, weakref.ref(async_store)
         self._finalizer = ThreadFinalizer(async_store, self.close)
 
@@ -148,6 +219,11 @@ class BackgroundThread:
         """Whether the thread runs, and belongs to this process."""
         return not self._stopped and not self.owner.is_forked and not sys.is_finalizing()
 
+    @property
+    def has_pending_callbacks(self) -> bool:
+        """Whether a job would end only after callbacks that are due, and the caller is not one of them."""
+        return self._thread.callbacks.has_pending_calls and not self._thread.is_current
+
     def check_usable(self) -> None:
         """Raise Rejected if the thread does not run, or belongs to the parent process."""
         self.owner.check_process()
@@ -162,7 +238,7 @@ class BackgroundThread:
         `timeout_ms` is the coroutine's own timeout. If a callback still blocks the thread after it, this raises
         Timeout.
         """
-        if self._is_current_thread:
+        if self._thread.is_current:
             raise Rejected(
                 "this call would deadlock, because listeners run in the background thread: make it from another thread"
             )
@@ -194,7 +270,7 @@ class BackgroundThread:
         job = _BackgroundJob(make_coroutine, self._pending_jobs)
         run_shielded(self._submit, job)
         # The garbage collector may exit a `with` block in the background thread itself.
-        if should_wait and can_wait_for_thread() and not self._is_current_thread:
+        if should_wait and can_wait_for_thread() and not self._thread.is_current:
             _, failure = job.outcome.get()
             if failure is not None and not isinstance(failure, Rejected):
                 raise failure
@@ -218,11 +294,8 @@ class BackgroundThread:
         if self.owner.is_forked or sys.is_finalizing():
             return
         run_shielded(self._signal_thread_to_stop)
-        join_thread(self._thread)
-
-    @property
-    def _is_current_thread(self) -> bool:
-        return threading.get_ident() == self._thread.ident and not self._loop.is_closed()
+        if not self._thread.is_current:
+            wait_for_exit(self._thread.is_alive)
 
     def _signal_thread_to_stop(self) -> None:
         self._stopped = True
@@ -232,7 +305,7 @@ class BackgroundThread:
     def _submit(self, job: _BackgroundJob[Any]) -> None:
         self._pending_jobs.add(job)
         if not self._call_soon(job.start):
-            job.complete(None)
+            job.reject()
 
     def _call_soon(self, callback: Callable[[], None]) -> bool:
         """Schedule a callback in the thread. Returns False if its event loop is closed."""
@@ -242,18 +315,26 @@ class BackgroundThread:
             return False
         return True
 
-    def _run_loop(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+    def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        with asyncio.Runner(loop_factory=lambda: loop) as runner:
             main_task = runner.get_loop().create_task(self._run_until_stopped())
             while not main_task.done():
                 # A listener that calls sys.exit must not stop the renewal of other locks.
                 with suppress(SystemExit):
-                    self._loop.run_until_complete(main_task)
+                    loop.run_until_complete(main_task)
         for job in list(self._pending_jobs):
-            job.complete(None)
+            job.reject()
 
     async def _run_until_stopped(self) -> None:
         try:
             await self._stop_event.wait()
         finally:
             await self._pool.aclose()
+
+
+def _log_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log an error of the loop. Logging handlers are callbacks too, and may write to a database."""
+    if asyncio._get_running_loop() is loop:
+        get_callback_timer().run(loop.default_exception_handler, context)
+    else:
+        loop.default_exception_handler(context)

@@ -11,6 +11,7 @@ from danube_raft.client.core.shield import release_in_thread_after_gc
 from danube_raft.client.record import Event
 from danube_raft.client.sync.managed import ManagedResource
 from danube_raft.client.sync.requests import StoreBase
+from danube_raft.errors import Timeout
 
 if TYPE_CHECKING:
     from danube_raft.client.aio.mirror import AsyncMirror
@@ -63,5 +64,10 @@ class Mirror(ManagedResource, MirrorMapping):
             Timeout: The revision was not reached within `timeout_ms` milliseconds.
         """
         self._contents.raise_if_failed()
-        if self._contents.revision < revision:
-            self._background_thread.run(partial(self._async_resource.wait, revision, timeout_ms), timeout_ms)
+        # Under gevent, the contents can be ahead of `on_change`.
+        if self._contents.revision < revision or self._background_thread.has_pending_callbacks:
+            try:
+                self._background_thread.run(partial(self._async_resource.wait, revision, timeout_ms), timeout_ms)
+            except Timeout:
+                if self._contents.revision < revision:
+                    raise

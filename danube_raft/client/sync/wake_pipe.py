@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import _thread
 import os
-import threading
 
 
 class WakePipe:
@@ -17,7 +17,8 @@ class WakePipe:
         """The descriptor to poll, while the pipe is open."""
         self._write_end = -1
         self._is_closed = False
-        self._lock = threading.RLock()
+        self._lock = _thread.RLock()
+        """gevent does not patch this lock, so greenlets can share it with the background thread."""
 
     def open(self) -> None:
         """Create the descriptors, unless the pipe is open or has been closed."""
@@ -40,6 +41,6 @@ class WakePipe:
         """Close the descriptors. No thread may be polling the pipe."""
         with self._lock:
             read_end, self.read_end, self._is_closed = self.read_end, None, True
-            if read_end is not None:
-                os.close(read_end)
-                os.close(self._write_end)
+        if read_end is not None:
+            os.close(read_end)
+            os.close(self._write_end)

@@ -3,6 +3,7 @@
 import sys
 
 import pytest
+from gunicorn_trial import SETTINGS_BY_MODE, check_django_under_gunicorn
 from real_node import run_command
 
 PATCH_LINE = "from gevent import monkey; monkey.patch_all()\n"
@@ -61,3 +62,83 @@ with MetadataStore(sys.argv[1]) as observer:
 def test_close_works_from_signal_handler_in_gevent_hub(danube_node):
     process = run_command(sys.executable, "-c", PATCH_LINE + IMPORT_LINE + CLOSE_IN_HUB_SCRIPT, danube_node.endpoint)
     assert (process.returncode, process.stderr) == (0, "")
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("mode", SETTINGS_BY_MODE)
+def test_django_works_under_gunicorn_with_gevent(danube_node, danube_store, tmp_path, mode):
+    check_django_under_gunicorn(sys.executable, tmp_path, danube_store, danube_node.endpoint, mode)
+
+
+CALLBACK_SCRIPT = """
+import gc, logging, os, resource, sys
+import gevent, gevent.event, psutil
+from danube_raft import errors
+from danube_raft.client.sync import greenlet_callbacks
+
+logging.disable()
+greenlet_callbacks.MAX_PENDING_CALLBACKS = 8
+# A busy server has descriptors that `select` rejects.
+if (limit := resource.getrlimit(resource.RLIMIT_NOFILE)[1]) > 2_000:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (2_000, limit))
+    for _ in range(1_024):
+        os.dup(0)
+store = MetadataStore(sys.argv[1])
+values, may_continue = [], gevent.event.Event()
+
+def on_change(events):
+    for event in events:
+        may_continue.wait()
+        gevent.idle()
+        values.append(event.value)
+        if event.value == 2:
+            raise ZeroDivisionError
+        if event.value == 3:
+            sys.exit()
+
+def until(condition):
+    while not condition():
+        store.revision()
+
+with store.mirror("/a", on_change=on_change) as mirror:
+    # The loop runs ahead of a blocked callback, but not without limit.
+    for value in range(20):
+        store.put("/a", value)
+    until(lambda: "/a" in mirror and mirror["/a"].value >= 7)
+    try:
+        mirror.wait(store.revision(), timeout_ms=0)
+    except errors.Timeout:
+        print(mirror["/a"].value, values)
+    may_continue.set()
+    mirror.wait(store.revision())
+    print(values == list(range(20)))
+    # `wait` and `close` return after the callbacks that are due.
+    for value, finish in (20, lambda: mirror.wait(0)), (21, mirror.close):
+        may_continue.clear()
+        store.put("/a", value)
+        until(lambda: mirror["/a"].value == value and mirror._background_thread.has_pending_callbacks)
+        gevent.spawn_later(0.05, may_continue.set)
+        finish()
+        print(values[-1])
+
+for first_call in lambda _: 1 / 0, lambda _: store.lease().open():
+    try:
+        store.mirror("/a", on_change=first_call).open()
+    except Exception as error:
+        print(type(error).__name__)
+
+# A client releases its thread and that thread's hub, whether a callback closes it or it is dropped.
+process = psutil.Process()
+usage = process.num_fds(), process.num_threads()
+other_store = MetadataStore(sys.argv[1])
+other_store.mirror("/b", on_change=lambda events: events and other_store.close()).open()
+store.put("/b", 1)
+MetadataStore(sys.argv[1]).connection().open()
+until(lambda: gc.collect() >= 0 and process.num_fds() <= usage[0] and process.num_threads() <= usage[1])
+"""
+
+
+@pytest.mark.process
+def test_callbacks_keep_their_order_and_errors_under_gevent(danube_node):
+    process = run_command(sys.executable, "-c", PATCH_LINE + IMPORT_LINE + CALLBACK_SCRIPT, danube_node.endpoint)
+    assert (process.stdout, process.stderr) == ("7 []\nTrue\n20\n21\nZeroDivisionError\nRejected\n", "")

@@ -1,0 +1,100 @@
+"""The background thread under gevent: a thread of the operating system, although `threading` creates greenlets.
+
+asyncio records the running loop per thread, and since Python 3.14 also the running task. If the loop ran in a greenlet,
+it would seem to run in all of them: Django would reject every query, and no second loop could start. A fork would also
+copy it into the child.
+
+    application's thread                          native thread, with its own hub
+    greenlets ──── call_soon_threadsafe ────────► event loop
+    greenlets ◄─── results, through an inbox ──── event loop
+    callback greenlet ◄─── through an inbox ───── event loop
+
+The threads share no queue, event or socket of gevent, because each belongs to one hub. This module needs gevent, so
+`background.py` imports it on demand.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import queue
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar, TypeVarTuple
+
+import gevent
+from gevent import monkey
+
+from danube_raft.client.sync.greenlet_callbacks import GreenletCallbacks, NativeQueue
+
+T = TypeVar("T")
+Args = TypeVarTuple("Args")
+
+_start_native_thread = monkey.get_original("_thread", "start_new_thread")
+_get_native_thread_id = monkey.get_original("_thread", "get_ident")
+
+
+class _NativeThreadLoop(asyncio.SelectorEventLoop):
+    """An event loop without a thread pool, whose workers the main thread could not join at exit from another hub."""
+
+    def run_in_executor(self, executor: Any, func: Callable[[*Args], T], *args: *Args) -> asyncio.Future[T]:
+        """Call a function in a greenlet of the loop's thread."""
+        assert executor is None
+        future: asyncio.Future[T] = self.create_future()
+
+        def resolve(set_outcome: Callable[[Any], None], outcome: object) -> None:
+            if not future.cancelled():
+                set_outcome(outcome)
+
+        def call() -> None:
+            try:
+                report = partial(resolve, future.set_result, func(*args))
+            except Exception as error:  # noqa: BLE001 -- the future raises it
+                report = partial(resolve, future.set_exception, error)
+            if not self.is_closed():
+                self.call_soon_threadsafe(report)
+
+        _thread.start_new_thread(call, ())
+        return future
+
+
+class NativeThread:
+    """See `background.LoopThread`."""
+
+    def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> None:
+        self._thread_id: int | None = None
+        """The ID of the thread, while it runs."""
+        startup_outcome = NativeQueue()
+        _start_native_thread(self._run, (run_loop, startup_outcome))
+        outcome = startup_outcome.get()
+        if isinstance(outcome, Exception):
+            raise outcome
+        self.loop: asyncio.AbstractEventLoop = outcome
+        self.callbacks = GreenletCallbacks()
+
+    def is_alive(self) -> bool:
+        """Whether the thread runs, or has left callbacks to run."""
+        return self._thread_id is not None or self.callbacks.has_pending_calls
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is the thread or one of its callbacks."""
+        return _get_native_thread_id() == self._thread_id or gevent.getcurrent() is self.callbacks.greenlet
+
+    def _run(self, run_loop: Callable[[asyncio.AbstractEventLoop], None], outcome: queue.SimpleQueue[Any]) -> None:
+        try:
+            # The loop's selector and sockets belong to the hub of the thread that creates them.
+            hub, loop = gevent.get_hub(), _NativeThreadLoop()
+        except Exception as error:  # noqa: BLE001 -- the constructor raises it
+            outcome.put(error)
+            return
+        self._thread_id = _get_native_thread_id()
+        outcome.put(loop)
+        try:
+            run_loop(loop)
+        finally:
+            self._thread_id = None
+            self.callbacks.stop()
+            # Let the hub finish its deferred work, which includes closing the loop's sockets.
+            gevent.idle()
+            hub.destroy(destroy_loop=True)
