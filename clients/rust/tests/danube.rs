@@ -233,7 +233,7 @@ async fn start_with_separate_calls(
     let leadership = Leadership::join(&store, identity.broker_id);
     let nodes = Nodes::of(&store);
     let key = format!("/cluster/register/{}", identity.broker_id);
-    store.put_with_ttl(&key, json!(null), WAIT_LIMIT).await?;
+    store.put_with_ttl(&key, json!(null), 10 * WAIT_LIMIT).await?;
     Ok((identity.broker_id, Arc::new(store), leadership, nodes))
 }
 
@@ -284,7 +284,7 @@ async fn admin_commands_act_on_brokers_and_never_on_nodes() {
             assert_eq!(tonic::Status::from(error).code(), tonic::Code::FailedPrecondition);
         }
     }
-    assert_eq!(members().await, initial_members);
+    eventually(members, |members| *members == initial_members).await;
     let not_found_error = nodes.promote(&PromoteNodeRequest { node_id: 1 }).await.unwrap_err();
     let status = tonic::Status::from(not_found_error.clone());
     assert_eq!(

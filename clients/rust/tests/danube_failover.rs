@@ -88,6 +88,7 @@ async fn broker_that_returns_from_a_partition_fails_over_no_topic() {
     broker.register(1, Duration::from_secs(1)).await;
     let (mut events, mut registrations) = (broker.watch(ASSIGNMENTS).await, broker.watch("/cluster/register").await);
     broker.set_link(Link::Partitioned);
+    broker.outlast_request_timeout().await;
     eventually(async || read_json(&client, REGISTRATION).await, Option::is_none).await;
     // Broker 2 was partitioned too, and has not returned yet.
     client.delete("/cluster/register/2").await.unwrap();
