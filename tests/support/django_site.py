@@ -1,11 +1,13 @@
 """A Django application that uses the client in every request. `gunicorn_trial.py` serves it with gevent workers."""
 
 import atexit
+import faulthandler
 import functools
 import os
 import signal
 import threading
 import time
+import traceback
 
 import django
 from django.conf import settings
@@ -112,15 +114,22 @@ def fork():
         reader.start()
         while not watch.connected:
             store.revision()
+        master_pid = os.getppid()
         child = os.fork()
         if not child:
+            # The child also inherits the worker's main greenlet, which exits within a second if its parent changes.
+            os.getppid = lambda: master_pid
             exit_code = 1
             try:
                 signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                faulthandler.register(signal.SIGALRM, chain=True)
                 signal.alarm(LIMIT_S)
                 with MetadataStore(os.environ["STORE_ENDPOINT"]) as own_store, own_store.lock("/locks/child"):
-                    own_store.put("/forked", query_database("child"))
+                    # SQLite is not safe to use after a fork, because another thread may have held its mutex.
+                    own_store.put("/forked", "child")
                 exit_code = len(events)
+            except BaseException:  # noqa: BLE001 -- the test shows the log
+                traceback.print_exc()
             finally:
                 os._exit(exit_code)
         exit_code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
