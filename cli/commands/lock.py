@@ -25,6 +25,7 @@ from ..output import Format, escape_controls, fail, format_value, show, value_to
 from .kv import encode_value_argument
 
 if TYPE_CHECKING:
+    from danube_raft import MetadataStore
     from danube_raft.client.record import Record
 
 COMMAND_NOT_FOUND = 127
@@ -151,8 +152,25 @@ def _show_holder(settings: Settings, name: str, should_force_release: bool) -> N
         if not queue:
             fail(f"lock {name!r} is not held", NOT_FOUND)
         if should_force_release:
-            store.delete(queue[0].key)
+            _delete_holder(store, name, queue[0])
     _print_holder(queue[0], len(queue) - 1, settings.format(), was_released=should_force_release)
+
+
+def _delete_holder(store: MetadataStore, name: str, holder: Record) -> None:
+    """Delete the holder's key, unless it is an ordinary record that only looks like a waiter, such as /orders/1001."""
+    from danube_raft import Key, when
+    from danube_raft.wire.lock_keys import is_ordinary_record
+
+    if is_ordinary_record(holder.key, holder.lease):
+        reason = "is not named after its lease" if holder.lease else "has no lease"
+        fail(
+            f"cannot break lock {name!r}: the key {holder.key!r} {reason}, so it is an ordinary record. Use another "
+            "name for the lock, or remove the record with `danube-raft delete`",
+            FAILED,
+        )
+    key = Key(holder.key)
+    if not store.txn(when(key.has(mod_revision=holder.mod_revision)).then(key.delete())):
+        fail(f"cannot break lock {name!r}: the key {holder.key!r} has just changed. Check it with --who", FAILED)
 
 
 def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, was_released: bool) -> None:

@@ -35,6 +35,11 @@ def ends_with_lease_id(key: str | bytes, lease: int) -> bool:
     return bool(slash) and segment in _spell_lease_id(lease)
 
 
+def is_ordinary_record(waiter_key: str, lease: int) -> bool:
+    """Whether a waiter is data whose name ends with a number, such as `/orders/1001`, and not the key of a client."""
+    return not lease or (waiter_key.rpartition("/")[2].isdecimal() and not ends_with_lease_id(waiter_key, lease))
+
+
 def is_key_collision(key: str | bytes, attached_lease: int, joining_lease: int) -> bool:
     """Whether two leases need the same waiter key, as lease 10 of a native client and lease 16 of an etcd client do."""
     return (

@@ -147,6 +147,23 @@ def test_lock_timeout_leaves_no_queue_entry(danube_store):
         assert danube_store.keys("/locks/a/") == [held_lock.key]
 
 
+def test_lock_timeout_names_blocking_key(danube_store, monkeypatch):
+    monkeypatch.setattr(async_lease, "HOLDER_LOOKUP_TIMEOUT_MS", 20_000)
+    with danube_store.lock("/orders/nested"), danube_store.lock("/orders") as held_lock:
+        danube_store.put("/orders/1001", "paid")
+        with pytest.raises(errors.Timeout, match=f"within 0 ms: it is held by the key {held_lock.key}$"):
+            danube_store.lock("/orders", wait_ms=0).open()
+    with pytest.raises(errors.Timeout, match="blocked by the key /orders/1001, which is an ordinary record"):
+        danube_store.election("/orders").campaign("b1", wait_ms=10).open()
+
+
+def test_lock_times_out_if_its_holder_cannot_be_read(danube_store, monkeypatch):
+    lock_list = async_lease.lock_list
+    monkeypatch.setattr(async_lease, "lock_list", lambda *args: lock_list(*args)._replace(op="unknown"))
+    with danube_store.lock("/locks/a"), pytest.raises(errors.Timeout, match=r"was not free within 0 ms$"):
+        danube_store.lock("/locks/a", wait_ms=0).open()
+
+
 def test_election_reports_current_leader(danube_store):
     election = danube_store.election("/leader/broker")
     assert election.leader() is None

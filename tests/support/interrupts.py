@@ -120,13 +120,13 @@ class Interrupt:
         sys.setprofile(self._count)
 
 
-def every_interrupt(twice, stride=1):
+def every_interrupt(twice, stride=1, kind=Alarm):
     """Yield an `Interrupt` for each point in turn, until none is left. The caller must `run` each one."""
     history, visited = [], set()
     stride = max(stride, PAIR_STRIDE) if twice else stride
     for number in itertools.count():
         gap = random.Random(number).randrange(MAX_SECOND_INTERRUPT_GAP) if twice else None
-        history.append(Interrupt(number, visited, KeyboardInterrupt if twice else Alarm, gap, stride))
+        history.append(Interrupt(number, visited, KeyboardInterrupt if twice else kind, gap, stride))
         yield history[-1]
         if not history[-1].raised:
             assert len(visited) > 3, "the operation has too few calls to be the intended one"

@@ -25,7 +25,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -47,6 +47,7 @@ from danube_raft.client.core.operation import (
     lease_keep_alive,
     lease_revoke,
     lock,
+    lock_list,
 )
 from danube_raft.client.state import State, should_report_loss
 from danube_raft.client.transaction import Condition, Key
@@ -59,6 +60,7 @@ from danube_raft.errors import (
     Timeout,
     Unauthenticated,
 )
+from danube_raft.wire.lock_keys import is_ordinary_record
 
 T = TypeVar("T")
 
@@ -77,6 +79,8 @@ The store may be closed right afterwards.
 """
 LOCK_LONG_POLL_MS = 20_000
 """How long a single lock request waits before the next request is sent."""
+HOLDER_LOOKUP_TIMEOUT_MS = 1_000
+"""How long a lock that has timed out waits for the holder's key, which its error names."""
 
 
 class AsyncLease(AsyncManagedResource):
@@ -175,10 +179,7 @@ class AsyncLease(AsyncManagedResource):
 
         Without a block, no task is cancelled if the lease is lost. Use `check` or `add_listener` to detect the loss.
         """
-        if self._id:
-            raise Rejected(f"{self._name} was opened before: create a new lease or lock")
-        await self._grant()
-        return self
+        return await self._open_once(self._grant, self._name)
 
     async def aclose(self) -> None:
         """Revoke the lease. In a forked process, this does nothing.
@@ -466,27 +467,27 @@ class AsyncLock(AsyncLease):
 
         Raises:
             Timeout: The lock was not acquired within `wait_ms`.
+            Rejected: This object has been opened before, or another task is opening it.
         """
+        return await self._open_once(self._start, self._name)
+
+    async def _start(self) -> None:
         deadline = math.inf if self._wait_ms is None else now_ms() + self._wait_ms
-        await super().open()
+        await self._grant()
         close_callbacks = self._store._pool.pending_lock_close_callbacks  # noqa: SLF001 -- the client closes waiting locks
         close_callbacks.add(self.aclose)
-        async with AsyncExitStack() as exit_stack:
-            exit_stack.push_async_callback(self.aclose)
-            try:
-                async with asyncio.timeout(None) as self._acquire_cancel_scope:
-                    await self._acquire(deadline)
-            except TimeoutError:
-                raise Rejected(f"the lock {self._name} was closed before it was acquired") from None
-            finally:
-                close_callbacks.discard(self.aclose)
-                self._acquire_cancel_scope = None
-            exit_stack.pop_all()
+        try:
+            async with asyncio.timeout(None) as self._acquire_cancel_scope:
+                await self._acquire(deadline)
+        except TimeoutError:
+            raise Rejected(f"the lock {self._name} was closed before it was acquired") from None
+        finally:
+            close_callbacks.discard(self.aclose)
+            self._acquire_cancel_scope = None
         self._update_state()
         self._background_tasks.append(
             asyncio.create_task(self._run_background_task(self._watch_key), name="danube-raft-lock")
         )
-        return self
 
     async def aclose(self) -> None:
         """Release the lock. If a task is still waiting to acquire this lock object, it gets `Rejected`."""
@@ -515,12 +516,26 @@ class AsyncLock(AsyncLease):
                         f"could not determine within {self._wait_ms} ms whether {self._name} is free: "
                         f"{self._last_error}"
                     ) from self._last_error
-                raise Timeout(f"{self._name} was not free within {self._wait_ms} ms")
+                raise Timeout(f"{self._name} was not free within {self._wait_ms} ms{await self._explain_holder()}")
             # The lease is lost, and its queue position with it. Revoke it, and queue again with a new lease.
             self._mark_lost(self._explain_missed_renewals())
             await asyncio.sleep(RETRY_BACKOFF_MIN_MS / 1_000)
             with suppress(*TRANSIENT_ERRORS):
                 await self._grant()
+
+    async def _explain_holder(self) -> str:
+        """Return the end of the timeout's message, which is empty if the key that blocks the lock cannot be read."""
+        request = lock_list(self._store._codec, f"{self._name}/")  # noqa: SLF001 -- internal to the client
+        try:
+            locks, _ = await self._send(request, HOLDER_LOOKUP_TIMEOUT_MS)
+        except DanubeRaftError:
+            return ""
+        holder = next((held_lock.holder for held_lock in locks if held_lock.name == self._name), None)
+        if holder is None or holder.key == self.key:
+            return ""
+        if not is_ordinary_record(holder.key, holder.lease):
+            return f": it is held by the key {holder.key}"
+        return f": it is blocked by the key {holder.key}, which is an ordinary record: use another name for the lock"
 
     async def _wait_in_queue(self, deadline: float) -> bool:
         """Wait for the lock. Returns False on timeout, or if the lease is lost during the wait."""

@@ -3,6 +3,10 @@
 These objects are opened with `async with` or `open`, and closed by leaving the block or with `aclose`. Each has a
 state, and calls its listeners when the state changes. The event loop logs any exception that a listener raises.
 
+An object is opened once, by the first caller. Any other caller is rejected immediately, and changes nothing. It does
+not wait for its turn, because LOST is final: if a lock object were acquired again, work that outlasts the first holder
+would read the second holder's fence, and a repeated close would release the second holder's lock.
+
 A listener assumes CONNECTED until its first call, so a listener that is added in another state is called immediately.
 """
 
@@ -11,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from types import TracebackType
 from typing import Self
@@ -41,6 +46,8 @@ class AsyncManagedResource(ABC):
 
     def __init__(self, store: AsyncStoreBase) -> None:
         self._store = store
+        self._is_claimed = False
+        """Whether a call of `open` is in progress, or has started the background task."""
         self._listeners: list[Listener] = []
         self._notified_state = State.CONNECTED
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -87,6 +94,21 @@ class AsyncManagedResource(ABC):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.aclose()
+
+    async def _open_once(self, start: Callable[[], Awaitable[None]], description: str) -> Self:
+        """Run `start` for the first caller. If it fails before it has set `_loop`, the object can be opened again."""
+        if self._is_claimed:
+            raise Rejected(f"{description} was opened before: create a new object for each use, thread and task")
+        self._is_claimed = True
+        try:
+            await start()
+        except BaseException:
+            if self._loop is None:
+                self._is_claimed = False
+            else:
+                await self.aclose()
+            raise
+        return self
 
     @property
     def _is_forked(self) -> bool:

@@ -82,7 +82,10 @@ class AsyncConnection(AsyncManagedResource):
 
     async def open(self) -> Self:
         """Open the connection or mirror without an `async with` block, and return it. Call `aclose` after use."""
-        if self._watch_task is not None or self._is_stopped:
+        return await self._open_once(self._start, "the mirror or connection")
+
+    async def _start(self) -> None:
+        if self._is_stopped:
             raise Rejected("the mirror or connection was opened or closed before: create a new one")
         self._set_watch(await self._open_first_watch())
         if self._is_stopped:
@@ -92,7 +95,6 @@ class AsyncConnection(AsyncManagedResource):
         self._loop = asyncio.get_running_loop()
         self._watch_task = self._loop.create_task(self._run(), name="danube-raft-mirror")
         self._notify_listeners(self.state)
-        return self
 
     async def aclose(self) -> None:
         """Close the connection or mirror, and stop its background task. In a forked process, this does nothing."""
@@ -103,6 +105,9 @@ class AsyncConnection(AsyncManagedResource):
         self._stop(Rejected("the mirror or connection is closed"))
         if self._watch_task is not None:
             self._watch_task.cancel()
+            # A task that is cancelled before its first step does not close its watch.
+            if self._watch is not None:
+                await self._watch.aclose()
             await asyncio.wait([self._watch_task])
 
     # ---------------------------------------------------------------- what a mirror overrides
@@ -256,7 +261,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         async with AsyncExitStack() as exit_stack:
             exit_stack.push_async_exit(watch)
             changes = await contents.replace(records, revision)
-            if self._watch_task is None and self._on_change is not None:
+            if self._watch_task is None and self._on_change is not None and not self._is_stopped:
                 # If the first call fails, `open` raises its error. Later errors are only logged.
                 await get_callback_timer().run_and_wait(self._on_change, changes)
             else:
@@ -268,7 +273,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         self._notify_on_change(await self._contents.apply((event.record for event in events), revision))
 
     def _notify_on_change(self, changes: list[Event]) -> None:
-        if self._on_change is not None and changes:
+        if self._on_change is not None and changes and not self._is_stopped:
             call_soon(self._on_change, changes)
 
     def _stop(self, error: DanubeRaftError) -> None:

@@ -107,7 +107,7 @@ class LeadershipHandle(LeaderView):
         self._finalizer.cancel()
 
     def __enter__(self) -> Self:
-        enter_block(self)
+        enter_block(self, self.close)
         return self
 
     @guarded_exit

@@ -71,20 +71,25 @@ class ManagedResource:
 
         Raises:
             Timeout: A lock was not acquired within its `wait_ms`.
-            Rejected: The object has been opened before.
+            Rejected: The object has been opened before, or another thread is opening it.
         """
-        start_cleanup = prepare_cleanup(self._schedule_close)
+        attempt = _OpenAttempt(self._async_resource)
+        abandon = partial(self._background_thread.run_cleanup, attempt.abandon, should_wait=False)
+        with_block = enter_block(self, abandon)
+        start_cleanup = prepare_cleanup(abandon)
         try:
-            self._background_thread.run(self._async_resource.open)
+            self._background_thread.run(attempt.open)
             return self  # noqa: TRY300 -- a debugger may still interrupt this line
         except DanubeRaftError:
+            if with_block is not None:
+                with_block.close = None
             raise
-        except (Exception, KeyboardInterrupt, SystemExit):
+        except BaseException:
             # An interrupt may arrive after the object was opened, and the caller would then never close it.
             try:
                 start_cleanup(None)
             except RuntimeError as failure:
-                clean_up_without_thread(failure, self._schedule_close)
+                clean_up_without_thread(failure, abandon)
             raise
 
     def close(self) -> None:
@@ -95,14 +100,7 @@ class ManagedResource:
         self._cancel_finalizer()
 
     def __enter__(self) -> Self:
-        with_block = enter_block(self)
-        try:
-            return self.open()
-        except DanubeRaftError:
-            # If the object was opened before, it belongs to the caller that opened it.
-            if with_block is not None:
-                with_block.is_entered = False
-            raise
+        return self.open()
 
     @guarded_exit
     def __exit__(
@@ -113,6 +111,31 @@ class ManagedResource:
     def _cancel_finalizer(self) -> None:
         if self._finalizer is not None:
             self._finalizer.cancel()
+
+
+class _OpenAttempt:
+    """One call of `open`. Its methods run in the background thread, in either order."""
+
+    def __init__(self, resource: AsyncManagedResource) -> None:
+        self._resource = resource
+        self._is_owner = self._is_abandoned = False
+
+    async def open(self) -> None:
+        """Open the object, unless the caller has left."""
+        if self._is_abandoned:
+            return
+        self._is_owner = not self._resource._is_claimed  # noqa: SLF001 -- internal to the client
+        try:
+            await self._resource.open()
+        except BaseException:
+            self._is_owner = False
+            raise
+
+    async def abandon(self) -> None:
+        """Close the object after an interrupt, unless it belongs to another caller, which may be holding the lock."""
+        self._is_abandoned = True
+        if self._is_owner or not self._resource._is_claimed:  # noqa: SLF001 -- internal to the client
+            await self._resource.aclose()
 
 
 def _get_background_thread(store: StoreBase) -> BackgroundThread:

@@ -116,7 +116,7 @@ class Watch:
         self._finalizer.cancel()
 
     def __enter__(self) -> Self:
-        enter_block(self)
+        enter_block(self, self.close)
         return self
 
     @guarded_exit

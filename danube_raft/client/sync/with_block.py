@@ -31,33 +31,34 @@ _WITH_OPCODE = opcode.opmap.get("LOAD_SPECIAL", opcode.opmap.get("BEFORE_WITH"))
 class WithBlock:
     """One execution of a `with` statement."""
 
-    def __init__(self, close: Callable[[], None]) -> None:
-        self.is_entered = False
-        self.thread_id = threading.get_ident()
+    def __init__(self) -> None:
+        self.close: Callable[[], None] | None = None
+        """Closes what the statement has entered. None if it has entered nothing."""
         self.finalizer: ThreadFinalizer | None = None
-        self._close = close
 
     def close_if_entered(self) -> None:
         """Close the object, unless the statement has not entered it."""
-        if self.is_entered:
-            self._close()
+        if self.close is not None:
+            self.close()
 
 
-def enter_block(context_manager: object) -> WithBlock | None:
+def enter_block(context_manager: object, close: Callable[[], None]) -> WithBlock | None:
     """Call this first in `__enter__`. Returns the block, or None if no `with` statement has called `__enter__`."""
-    block: WithBlock | None = vars(context_manager).pop("_with_block", lambda: None)()
-    # Another thread may be starting a `with` statement on the same object.
-    if block is None or block.thread_id != threading.get_ident():
+    block: WithBlock | None = vars(context_manager).pop(_block_attribute_name(), lambda: None)()
+    if block is None or block.finalizer is None or not block.finalizer.is_pending:
         return None
-    if block.finalizer is None or not block.finalizer.is_pending:
-        return None
-    block.is_entered = True
+    block.close = close
     return block
 
 
 def guarded_exit(method: MethodT) -> MethodT:
     """Decorate `__exit__`, so that `close` runs in a thread if an entered block ends before `__exit__` has returned."""
     return cast("MethodT", _GuardedExit(method))
+
+
+def _block_attribute_name() -> str:
+    """Each thread has its own attribute, because several may be starting a `with` statement on the same object."""
+    return f"_with_block_{threading.get_ident()}"
 
 
 def _is_at_with_statement(frame: FrameType | None) -> bool:
@@ -73,11 +74,11 @@ class _GuardedExit:
             return self._method
         if not _is_at_with_statement(sys._getframe().f_back):  # noqa: SLF001 -- a documented function
             return MethodType(self._method, context_manager)
-        block = WithBlock(context_manager.close)
+        block = WithBlock()
         # Python would release a bound method before calling it, but keeps a partial until the call returns.
         bound_exit = partial(self._exit, context_manager, block)
         block.finalizer = ThreadFinalizer(bound_exit, block.close_if_entered)
-        vars(context_manager)["_with_block"] = weakref.ref(block)
+        vars(context_manager)[_block_attribute_name()] = weakref.ref(block)
         return bound_exit
 
     def _exit(self, context_manager: object, block: WithBlock, *exc_info: object) -> None:

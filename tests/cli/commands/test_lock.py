@@ -64,6 +64,46 @@ def test_forced_lock_release_kills_command_that_ignores_sigterm(live_node, run_l
     until(lambda: not any(map(is_running, processes)), "the killed processes to exit")
 
 
+@pytest.mark.parametrize("command", ["lock", "elect"])
+@pytest.mark.parametrize("kind", ["permanent", "ttl", "leased"])
+def test_break_refuses_ordinary_record(live_node, run_live, command, kind):
+    name = f"/orders/{command}/{kind}"
+    with MetadataStore(live_node.endpoint) as store, store.lease() as lease:
+        if kind == "ttl":
+            store.put_with_ttl(f"{name}/1001", "paid", 600_000)
+        else:
+            store.put(f"{name}/1001", "paid", lease=lease if kind == "leased" else 0)
+        result = run_live(command, name, "--break")
+        assert (result.code, result.out) == (1, "")
+        assert result.err.startswith(f"error: cannot break lock '{name}': the key '{name}/1001' ")
+        assert "is an ordinary record" in result.err
+        assert store.get(f"{name}/1001").value == "paid"
+        store.delete(f"{name}/1001")
+
+
+def test_break_releases_etcd_leader_that_resumed_with_another_lease(live_node, run_live):
+    with MetadataStore(live_node.endpoint) as store, store.lease() as lease:
+        store.put("/lock/resumed/10000000000abc", "b1", lease=lease)
+        assert run_live("elect", "/lock/resumed", "--break").code == 0
+        assert store.keys("/lock/resumed/") == []
+
+
+def test_break_keeps_key_that_changed_after_it_was_read(live_node, run_live, monkeypatch):
+    get_prefix = MetadataStore.get_prefix
+
+    def read_then_overwrite(store, *args, **options):
+        records = get_prefix(store, *args, **options)
+        store.put(records[0].key, b"permanent")
+        return records
+
+    with MetadataStore(live_node.endpoint) as store, store.lease() as lease:
+        store.try_lock("/lock/changed", lease)
+        monkeypatch.setattr(MetadataStore, "get_prefix", read_then_overwrite)
+        result = run_live("lock", "/lock/changed", "--break")
+        assert (result.code, "has just changed" in result.err) == (1, True)
+        assert store.delete(f"/lock/changed/{lease.id}")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [("lock", "/lock/chld", "--"), ("watch", "/chld", "--exec", "exit 3", "--from-revision")]
@@ -87,12 +127,15 @@ def test_exit_code_is_reported_when_sigchld_is_ignored(live_node, command, run_l
 
 
 @pytest.mark.slow
-def test_signal_is_forwarded_to_command_and_releases_lock(live_node, run_live, spawn_cli):
+def test_signal_is_forwarded_to_command_and_releases_lock(live_node, run_live, spawn_cli, monkeypatch):
+    monkeypatch.setattr("danube_raft.client.aio.lease.HOLDER_LOOKUP_TIMEOUT_MS", TIMEOUT_S * 1_000)
     script = "trap 'echo ended; exit 3' TERM; echo; sleep 1000 & wait"
     holder = spawn_cli("lock", "/lock/signal", "--", "sh", "-c", script)
     read_line(holder)
     result = run_live("lock", "/lock/signal", "--wait", "0", "--", "true")
-    assert (result.code, result.err) == (1, "error: Timeout: /lock/signal was not free within 0 ms\n")
+    key = run_live("lock", "/lock/signal", "--who", "-o", "json").json["key"]
+    message = f"error: Timeout: /lock/signal was not free within 0 ms: it is held by the key {key}\n"
+    assert (result.code, result.err) == (1, message)
     waiter = spawn_cli("lock", "/lock/signal", "--", "true")
     await_queue(live_node, "/lock/signal", 2)
     waiter.send_signal(signal.SIGINT)
