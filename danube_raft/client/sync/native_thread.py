@@ -9,6 +9,9 @@ copy it into the child.
     greenlets ◄─── results, through an inbox ──── event loop
     callback greenlet ◄─── through an inbox ───── event loop
 
+Before Python 3.14, an exiting interpreter ends the remaining threads by unwinding their stacks. If a thread is in its
+hub, greenlet's destructors then run without the GIL and crash the process. The thread is therefore parked before that.
+
 The threads share no queue, event or socket of gevent, because each belongs to one hub. This module needs gevent, so
 `background.py` imports it on demand.
 """
@@ -17,8 +20,11 @@ from __future__ import annotations
 
 import _thread
 import asyncio
+import atexit
+import os
 import queue
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar, TypeVarTuple
 
@@ -29,6 +35,9 @@ from danube_raft.client.sync.greenlet_callbacks import GreenletCallbacks, Native
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
+
+PARK_TIMEOUT_S = 1
+"""How long an exiting interpreter waits for a thread to be parked."""
 
 _start_native_thread = monkey.get_original("_thread", "start_new_thread")
 _get_native_thread_id = monkey.get_original("_thread", "get_ident")
@@ -64,6 +73,9 @@ class NativeThread:
     def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> None:
         self._thread_id: int | None = None
         """The ID of the thread, while it runs."""
+        self._pid = os.getpid()
+        self._left_hub = NativeQueue()
+        """Receives an item once the thread will not enter its hub again."""
         startup_outcome = NativeQueue()
         _start_native_thread(self._run, (run_loop, startup_outcome))
         outcome = startup_outcome.get()
@@ -81,6 +93,19 @@ class NativeThread:
         """Whether the caller is the thread or one of its callbacks."""
         return _get_native_thread_id() == self._thread_id or gevent.getcurrent() is self.callbacks.greenlet
 
+    def park(self) -> None:
+        """Stop the thread outside its hub, without releasing anything."""
+        if self._pid != os.getpid():
+            return
+        with suppress(RuntimeError):  # the loop is closed, so the thread is exiting
+            self.loop.call_soon_threadsafe(self._block_forever)
+        with suppress(queue.Empty):
+            self._left_hub.get(timeout=PARK_TIMEOUT_S)
+
+    def _block_forever(self) -> None:
+        self._left_hub.put(None)
+        NativeQueue().get()
+
     def _run(self, run_loop: Callable[[asyncio.AbstractEventLoop], None], outcome: queue.SimpleQueue[Any]) -> None:
         try:
             # The loop's selector and sockets belong to the hub of the thread that creates them.
@@ -89,12 +114,39 @@ class NativeThread:
             outcome.put(error)
             return
         self._thread_id = _get_native_thread_id()
+        _running_threads.add(self)
         outcome.put(loop)
         try:
             run_loop(loop)
         finally:
-            self._thread_id = None
             self.callbacks.stop()
             # Let the hub finish its deferred work, which includes closing the loop's sockets.
             gevent.idle()
             hub.destroy(destroy_loop=True)
+            self._thread_id = None
+            _running_threads.discard(self)
+            self._left_hub.put(None)
+
+
+_running_threads: set[NativeThread] = set()
+
+
+class _ThreadParker:
+    """Parks the threads after the last exit handler, because any handler may still release a lock.
+
+    `atexit` releases its handlers when it has called them all, just before the interpreter stops its threads.
+    """
+
+    def __init__(self) -> None:
+        self._is_exiting = False
+
+    def __call__(self) -> None:
+        self._is_exiting = True
+
+    def __del__(self) -> None:
+        if self._is_exiting:
+            for thread in list(_running_threads):
+                thread.park()
+
+
+atexit.register(_ThreadParker())

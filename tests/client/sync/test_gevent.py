@@ -142,3 +142,29 @@ until(lambda: gc.collect() >= 0 and process.num_fds() <= usage[0] and process.nu
 def test_callbacks_keep_their_order_and_errors_under_gevent(danube_node):
     process = run_command(sys.executable, "-c", PATCH_LINE + IMPORT_LINE + CALLBACK_SCRIPT, danube_node.endpoint)
     assert (process.stdout, process.stderr) == ("7 []\nTrue\n20\n21\nZeroDivisionError\nRejected\n", "")
+
+
+EXIT_SCRIPT = """
+import atexit, os, sys
+
+class Reporter:
+    def __del__(self, frames=sys._current_frames, write=os.write):
+        frame = frames()[self.thread_id]
+        write(1, b"hub" if frame.f_globals["__name__"].startswith("gevent") else b"parked")
+
+# Exit handlers run in reverse order, and are then released in order.
+atexit.register(lambda: (lock.close(), print(store.keys("/held/"), flush=True)))
+store = MetadataStore(sys.argv[1])
+lock = store.lock("/held").open()
+reporter = Reporter()
+reporter.thread_id = lock._background_thread._thread._thread_id
+atexit.register(id, reporter)
+del reporter
+"""
+
+
+@pytest.mark.process
+def test_background_thread_leaves_its_hub_after_exit_handlers(danube_node):
+    """The process would crash if the thread woke in its hub while the interpreter exits."""
+    process = run_command(sys.executable, "-c", PATCH_LINE + IMPORT_LINE + EXIT_SCRIPT, danube_node.endpoint)
+    assert (process.returncode, process.stdout, process.stderr) == (0, "[]\nparked", "")
