@@ -91,4 +91,4 @@ def test_node_serves_and_restarts_on_conda_forge_python(python, tmp_path):
 
 def test_django_works_under_gunicorn_on_conda_forge_python(python, danube_node, danube_store, tmp_path):
     """Python 3.14 records the running asyncio task per thread, which all greenlets share."""
-    check_django_under_gunicorn(python, tmp_path, danube_store, danube_node.endpoint, "preloaded")
+    check_django_under_gunicorn(python, tmp_path, danube_store, danube_node.endpoint, "patched and preloaded")

@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from gunicorn_trial import SETTINGS_BY_MODE, check_django_under_gunicorn
+from gunicorn_trial import check_django_under_gunicorn
 from real_node import run_command
 
 PATCH_LINE = "from gevent import monkey; monkey.patch_all()\n"
@@ -65,8 +65,9 @@ def test_close_works_from_signal_handler_in_gevent_hub(danube_node):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("mode", SETTINGS_BY_MODE)
+@pytest.mark.parametrize("mode", ["patched first", "preloaded"])
 def test_django_works_under_gunicorn_with_gevent(danube_node, danube_store, tmp_path, mode):
+    """`test_other_pythons.py` runs the third mode."""
     check_django_under_gunicorn(sys.executable, tmp_path, danube_store, danube_node.endpoint, mode)
 
 
