@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use danube_raft_client::{Client, Reason, State, Step, Transaction};
 use tokio::time::{sleep, timeout};
 
-use crate::support::Cluster;
+use crate::support::{eventually, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(20);
 /// Long enough that a renewal can be more than a second late on a busy machine.
@@ -83,6 +83,27 @@ async fn lock_is_lost_when_its_cluster_is_replaced() {
         timeout(LONG_TTL / 4, second.lost()).await.is_err(),
         "the old holder revoked the lease of the new cluster"
     );
+}
+
+#[tokio::test]
+async fn lock_timeout_names_the_key_that_blocks_it() {
+    let cluster = Cluster::start(1);
+    let store = cluster.client();
+    let lock = store.lock("/locks/a").await.unwrap();
+    let _nested_lock = store.lock("/orders/0/nested").await.unwrap();
+    store.put("/orders/1001", "1").await.unwrap();
+    for (name, explanation) in [
+        ("/locks/a", format!("it is held by the key {}", lock.key())),
+        (
+            "/orders",
+            "it is blocked by the key /orders/1001, which is an ordinary record: use another name for the lock".into(),
+        ),
+    ] {
+        let time_out = async || store.lock(name).wait(Duration::ZERO).await.unwrap_err();
+        // On a busy machine, the lookup of the key may time out.
+        let error = eventually(time_out, |error| error.message().ends_with(&explanation)).await;
+        assert_eq!(error.reason(), Some(Reason::Timeout));
+    }
 }
 
 #[tokio::test]

@@ -16,11 +16,14 @@ use crate::error::{Error, Reason, Result};
 use crate::record::Record;
 use crate::state::{deadline_after, State};
 use crate::transaction::Condition;
+use crate::wire::Fields;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(2);
 /// How long one lock request blocks on the node before the client sends another.
 const MAX_LONG_POLL_TIME: Duration = Duration::from_secs(20);
+/// How long a request that has timed out waits for the holder's key, which its error names.
+const HOLDER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Acquires a distributed lock. Waiters are served in FIFO order.
@@ -105,7 +108,7 @@ impl<'a> LockRequest<'a> {
 
     /// Limits how long to wait for the lock. By default there is no limit.
     ///
-    /// The total time can exceed `limit` by the client's request timeout.
+    /// The total time can exceed `limit` by the client's request timeout, plus one second to look up the holder.
     pub fn wait(mut self, limit: Duration) -> LockRequest<'a> {
         self.options.max_wait = Some(limit);
         self
@@ -179,14 +182,35 @@ impl LockOptions {
                 }
             }
             if remaining_time == Some(Duration::ZERO) {
-                let message = format!(
-                    "timed out after {:?} waiting for lock {}",
-                    self.max_wait.unwrap_or_default(),
-                    self.name
-                );
+                let (name, max_wait) = (&self.name, self.max_wait.unwrap_or_default());
+                let holder = self.look_up_holder(client).await.ok().flatten();
+                let other_holder = holder.filter(|holder| holder.lease != lease.id());
+                let explanation = other_holder.as_ref().map(explain_holder).unwrap_or_default();
+                let message = format!("timed out after {max_wait:?} waiting for lock {name}{explanation}");
                 return Err(Error::Rejected(Reason::Timeout, message));
             }
         }
+    }
+
+    /// Unlike [`Client::holder`], this does not transfer the data that shares the lock's name.
+    async fn look_up_holder(&self, client: &Client) -> Result<Option<Record>> {
+        let mut request = client.0.request("lock_list", vec![format!("{}/", self.name).into()]);
+        request.timeout = request.timeout.min(HOLDER_LOOKUP_TIMEOUT);
+        let read_lock = |mut row: Fields| Ok((row.read_string()?, row.read_array()?));
+        let locks = client.0.execute(request).await?.result.read_rows(read_lock)?;
+        let lock = locks.into_iter().find(|(name, _)| *name == self.name);
+        lock.and_then(|(_, holder)| holder).map(Record::read).transpose()
+    }
+}
+
+/// Returns the end of a timeout's message. Data that is named like a waiter, such as `/orders/1001`, blocks a lock too.
+fn explain_holder(Record { key, lease, .. }: &Record) -> String {
+    let segment = key.rsplit('/').next().unwrap_or(key);
+    let is_lease_id = segment == lease.to_string() || segment == format!("{lease:x}");
+    if *lease == 0 || (segment.bytes().all(|byte| byte.is_ascii_digit()) && !is_lease_id) {
+        format!(": it is blocked by the key {key}, which is an ordinary record: use another name for the lock")
+    } else {
+        format!(": it is held by the key {key}")
     }
 }
 
