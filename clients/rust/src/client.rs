@@ -176,6 +176,8 @@ impl Client {
 
     /// Lists all records whose keys start with `prefix`, in key order and at a single revision.
     ///
+    /// Keys that are not valid UTF-8 are skipped.
+    ///
     /// # Errors
     /// The request returns an [`Error`] if it fails. See also [`Range::at`].
     pub fn range<'a>(&'a self, prefix: &'a str) -> Range<'a> {
@@ -650,7 +652,7 @@ impl Pages<'_> {
             return Ok(None);
         };
         let mut reply = self.client.0.call(request.clone()).await?;
-        let mut records = reply.result.read_rows(Record::read)?;
+        let mut records = Record::read_all(&mut reply.result)?;
         let (page_token, revision) = (reply.result.next(), reply.result.read_u64()?);
         (self.revision, self.cluster_id) = (revision, reply.cluster_id);
         if let Some(remaining_records) = &mut self.remaining_records {

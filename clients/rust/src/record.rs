@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use rmpv::Value;
+
 use crate::error::Result;
 use crate::wire::{unexpected_response, Fields};
 
@@ -36,6 +38,17 @@ impl Record {
             created_at_ms: fields.read_u64()?,
         })
     }
+
+    /// Reads an array of records, without those whose keys are not valid UTF-8.
+    pub(crate) fn read_all(fields: &mut Fields) -> Result<Vec<Record>> {
+        let read = |row: Fields| (!has_binary_key(&row)).then(|| Record::read(row)).transpose();
+        Ok(fields.read_rows(read)?.into_iter().flatten().collect())
+    }
+}
+
+/// Whether the key of a record is not valid UTF-8. etcd clients can write such keys, and this client cannot name them.
+fn has_binary_key(record: &Fields) -> bool {
+    matches!(record.peek(0), Value::Binary(_))
 }
 
 impl fmt::Debug for Record {
@@ -80,16 +93,22 @@ pub struct Event {
 }
 
 impl Event {
-    pub(crate) fn read(mut fields: Fields) -> Result<Event> {
-        Ok(Event {
-            kind: if fields.read_u64()? == 0 {
-                Kind::Put
-            } else {
-                Kind::Delete
-            },
-            record: Record::read(fields.read_array()?.ok_or_else(unexpected_response)?)?,
+    /// Returns `None` if the key is not valid UTF-8.
+    pub(crate) fn read(mut fields: Fields) -> Result<Option<Event>> {
+        let kind = if fields.read_u64()? == 0 {
+            Kind::Put
+        } else {
+            Kind::Delete
+        };
+        let record = fields.read_array()?.ok_or_else(unexpected_response)?;
+        if has_binary_key(&record) {
+            return Ok(None);
+        }
+        Ok(Some(Event {
+            kind,
+            record: Record::read(record)?,
             previous: fields.read_array()?.map(Record::read).transpose()?,
-        })
+        }))
     }
 }
 

@@ -149,7 +149,7 @@ impl Step {
             "allocate_id" => Output::Allocated(fields.read_u64()?),
             "get" => Output::Read(fields.read_array()?.map(Record::read).transpose()?),
             _ => Output::Listed {
-                records: fields.read_rows(Record::read)?,
+                records: Record::read_all(&mut fields)?,
                 more: fields.read_bool()?,
             },
         })

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{Engine as _, BASE64_STANDARD};
 use danube_core::admin_proto::{AddNodeRequest, PromoteNodeRequest, RemoveNodeRequest};
 use danube_core::metadata::{MetaOptions, MetadataError, MetadataStore, WatchEvent};
 use danube_raft_client::danube::{join, Identity, Leadership, Nodes, Store};
@@ -12,7 +13,8 @@ use futures_util::StreamExt as _;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::support::{eventually, wait_until, Cluster};
+use crate::danube_support::start_node_above_level_1;
+use crate::support::{danube_raft, eventually, wait_until, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
@@ -291,4 +293,46 @@ async fn admin_commands_act_on_brokers_and_never_on_nodes() {
         (status.code(), status.message()),
         (tonic::Code::NotFound, not_found_error.message())
     );
+}
+
+/// Writes a key that is not valid UTF-8 under each prefix, as an etcd client can.
+fn put_binary_keys(cluster: &Cluster, prefixes: &[&str]) {
+    let to_record = |prefix: &&str| {
+        let key = BASE64_STANDARD.encode([prefix.as_bytes(), b"\xff"].concat());
+        json!({"key": key, "value": BASE64_STANDARD.encode("1")})
+    };
+    let records: Vec<_> = prefixes.iter().map(to_record).collect();
+    let directory = cluster.directory.path();
+    std::fs::write(directory.join("keys.json"), json!({"kvs": records}).to_string()).unwrap();
+    danube_raft(directory, &["import", "keys.json", "--endpoints", &cluster.endpoints()]);
+}
+
+#[tokio::test]
+async fn store_skips_keys_that_are_not_utf8() {
+    let cluster = start_node_above_level_1().await;
+    let (client, prefixes) = (cluster.client(), ["/topics/", "danube/"]);
+    let running_store = Store::open(&client).await.unwrap();
+    running_store.get_childrens("danube/").await.unwrap();
+    let mut events = running_store.watch("").await.unwrap();
+    put_binary_keys(&cluster, &prefixes);
+
+    let new_store = timeout(WAIT_LIMIT, Store::open(&client)).await.unwrap().unwrap();
+    for prefix in prefixes {
+        let key = format!("{prefix}a");
+        running_store.put(&key, json!(1), MetaOptions::None).await.unwrap();
+        let event = timeout(WAIT_LIMIT, events.next()).await.unwrap().unwrap().unwrap();
+        assert!(matches!(&event, WatchEvent::Put { key: event_key, .. } if event_key == key.as_bytes()));
+        new_store
+            .mirror()
+            .wait(running_store.mirror().revision())
+            .await
+            .unwrap();
+        for store in [&running_store, &new_store] {
+            assert_eq!(store.get_childrens(prefix).await.unwrap(), [&*key]);
+        }
+        assert_eq!(client.count(prefix).await.unwrap(), 2);
+        // The first page holds only the binary key.
+        let listing = client.range(prefix).reverse().limit(1).await.unwrap();
+        assert_eq!(listing.records[0].key, key);
+    }
 }

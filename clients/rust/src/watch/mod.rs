@@ -76,7 +76,8 @@ pub struct WatchRequest<'a> {
 impl Client {
     /// Watches all changes under `prefix`, starting at the next revision.
     ///
-    /// To watch a single key, pass it as the prefix and filter the events, because longer keys match too.
+    /// To watch a single key, pass it as the prefix and filter the events, because longer keys match too. Keys
+    /// that are not valid UTF-8 are skipped.
     ///
     /// ```no_run
     /// # async fn example(store: danube_raft_client::Client) -> danube_raft_client::Result<()> {
@@ -721,9 +722,11 @@ impl WatchTask {
             ));
         }
         let (mut rows, mut events) = (frame.read_array()?.ok_or_else(unexpected_response)?, Vec::new());
+        let mut row_count = 0;
         while let Some(row) = rows.read_array()? {
-            events.push(Event::read(row)?);
-            if events.len() % EVENTS_PER_YIELD == 0 {
+            events.extend(Event::read(row)?);
+            row_count += 1;
+            if row_count % EVENTS_PER_YIELD == 0 {
                 tokio::task::yield_now().await;
             }
         }
