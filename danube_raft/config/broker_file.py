@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from danube_raft.config.addresses import (
     LOOPBACK_HOST,
+    is_address,
     is_loopback,
     is_on_this_host,
     normalize_address,
@@ -93,7 +94,7 @@ def derive_addresses(broker: Broker, specified: Mapping[str, Any]) -> dict[str, 
     with suppress(ConfigInvalid):
         _, raft_port = split_listen_address("", specified.get("raft_listen", addresses["raft_listen"]).split(",")[0])
         advertised_address = f"{broker.advertised_host}:{raft_port}"
-        if normalize_address(advertised_address) in normalize_addresses(seeds):
+        if is_address(advertised_address) and normalize_address(advertised_address) in normalize_addresses(seeds):
             addresses["raft_advertise"] = advertised_address
         # The file has no other port of the node. These follow the Raft port, so that nodes can share a host.
         for name in ("client_listen", "health_listen") if raft_port else ():

@@ -76,6 +76,11 @@ def test_remote_seeds_use_the_host_of_the_broker_only_with_consent(load_text):
     assert load_text(text + BLOCK).raft_address == "127.0.0.1:7651"
 
 
+def test_wildcard_broker_url_is_not_advertised(load_text):
+    text = SECTIONS + "  advertised_listeners: {broker_url: 'http://0.0.0.0:6651'}\n"
+    assert load_text(text + BLOCK).raft_address == "127.0.0.1:7651"
+
+
 def test_patched_broker_keeps_its_directory(load_text):
     with pytest.raises(ConfigInvalid, match=r"^data_dir is not set.*--data-dir.*; seed_nodes is not set"):
         load_text(PATCHED_BLOCK)
