@@ -109,7 +109,9 @@ class Client:
                 yield kind, key, value
 
     def _attempt(self, request: bytes, timeout_ms: int) -> tuple[int, Sequence[Any]]:
-        self._socket.send(request)
+        # ZeroMQ does not reconnect after some failed handshakes. A blocking send would then never return.
+        with suppress(zmq.Again):
+            self._socket.send(request, zmq.DONTWAIT)
         if not self._socket.poll(timeout_ms):
             return UNCERTAIN, [f"no response from {self._endpoints[0]}; check the endpoints and the access key"]
         _version, _request_id, status, cluster_id, _node_id, _term, revision, *result = msgpack.unpackb(

@@ -12,6 +12,7 @@ import pytest
 import zmq
 from ports import free_ports
 from real_cluster import RealCluster
+from real_node import until
 
 from danube_raft import errors
 from examples import req_client
@@ -130,6 +131,18 @@ def test_request_without_response_is_uncertain(monkeypatch):
         for _ in range(2):
             with pytest.raises(Uncertain, match="put: no response from 127"):
                 client.call("put", "/a", b"1")
+
+
+def test_request_after_failed_handshake_does_not_block(cluster, monkeypatch):
+    monkeypatch.setattr(req_client, "RETRY_S", 0)
+    monkeypatch.setattr(req_client, "ATTEMPT_MS", 10)
+    public, secret = (key.decode() for key in zmq.curve_keypair())
+    curve = {"ZMQ_CURVE_SERVERKEY": public, "ZMQ_CURVE_PUBLICKEY": public, "ZMQ_CURVE_SECRETKEY": secret}
+    with closing(Client([cluster.await_leader().endpoint], curve)) as client:
+        client._socket.sndtimeo = 1_000  # a blocking send fails the test instead of hanging it
+        until(lambda: not client._socket.poll(0, zmq.POLLOUT), "ZeroMQ to stop reconnecting")
+        with pytest.raises(Uncertain, match="check the endpoints and the access key"):
+            client.call("get", "/a")
 
 
 def test_program_prints_keys_and_then_changes(cluster):
