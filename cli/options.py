@@ -436,7 +436,9 @@ def parse_duration_ms(option_name: str, text: str) -> int:
     except ValueError:
         duration_ms = 0
     if duration_ms < 1:
-        raise typer.BadParameter(f"{option_name} {text!r}: expected a positive duration such as 500ms, 32s, 5m or 10")
+        raise typer.BadParameter(
+            f"{option_name} {text!r}: expected a positive duration with one unit, such as 500ms, 32s, 90m or 1.5h"
+        )
     return duration_ms
 
 

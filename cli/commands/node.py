@@ -40,7 +40,7 @@ if TYPE_CHECKING:
         error: str
 
 
-app = command_group("node", "Start, inspect, verify or recover a node.")
+app = command_group("node", "Start, verify or recover a node, or show its status.")
 
 STATUS_TIMEOUT = "1s"
 """Short, because the status is often requested when a node is down."""

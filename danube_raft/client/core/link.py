@@ -86,7 +86,7 @@ def poll_timeout_ms(remaining_ms: float) -> int:
     return max(0, math.ceil(remaining_ms))
 
 
-FORKED_MESSAGE = "the store was opened before a fork: open a new store in the child process"
+FORKED_MESSAGE = "the store was used before a fork: create a new store in the child, or do not use it in the parent"
 
 
 class Reopenable(Protocol):
