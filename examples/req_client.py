@@ -81,12 +81,13 @@ class Client:
             can_retry = status in (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN) or status >= FIRST_FATAL
             if can_retry:
                 self._fail_over()
+                time.sleep(backoff_s * random.uniform(0.5, 1))
+                backoff_s = min(2 * backoff_s, 0.5)
+            # The deadline is checked last, because the process may have been paused during the sleep.
             if not can_retry or time.monotonic() > deadline:
                 if may_be_applied and status not in FINAL_STATUSES:
                     raise Uncertain(f"{op}: {result[0]}")
                 raise Rejected(status, result[0])
-            time.sleep(backoff_s * random.uniform(0.5, 1))
-            backoff_s = min(2 * backoff_s, 0.5)
 
     def read(self, prefix: str) -> tuple[dict[str, bytes], int]:
         """Return the values under a prefix, and the revision from which `watch` continues."""

@@ -7,6 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import takewhile
+from types import SimpleNamespace
 
 import pytest
 import zmq
@@ -158,3 +159,14 @@ def test_program_prints_keys_and_then_changes(cluster):
             finally:
                 program.send_signal(signal.SIGINT)
     assert program.returncode == 0
+
+
+def test_write_is_not_retried_after_a_long_pause(monkeypatch):
+    """The nodes may have forgotten the first attempt by then, and would apply the write again."""
+    pauses, attempts = [], []
+    clock = SimpleNamespace(monotonic=lambda: 3_600 * len(pauses), sleep=pauses.append)
+    monkeypatch.setattr(req_client, "time", clock)
+    monkeypatch.setattr(Client, "_attempt", lambda *args: attempts.append(args) or (req_client.UNCERTAIN, ["lost"]))
+    with closing(Client([f"127.0.0.1:{free_ports(1)[0]}"])) as client, pytest.raises(Uncertain):
+        client.call("put", "/a", b"1")
+    assert len(attempts) == 1
