@@ -427,15 +427,15 @@ def _warn_about_misspelled_variables() -> None:
             warn(text)
 
 
-def parse_duration_ms(option_name: str, text: str) -> int:
+def parse_duration_ms(option_name: str, text: str, *, allows_zero: bool = False) -> int:
     """Parse a positive duration into milliseconds. A bare number means seconds. Raises typer.BadParameter."""
     from danube_raft import quantity
 
     try:
         duration_ms = quantity.parse_duration_ms(text, bare_unit="s", is_exact=False)
     except ValueError:
-        duration_ms = 0
-    if duration_ms < 1:
+        duration_ms = -1
+    if duration_ms < (0 if allows_zero else 1):
         raise typer.BadParameter(
             f"{option_name} {text!r}: expected a positive duration with one unit, such as 500ms, 32s, 90m or 1.5h"
         )

@@ -21,7 +21,7 @@ from ..options import (
     parse_text_argument,
     with_settings,
 )
-from ..output import Format, escape_controls, fail, format_value, show, value_to_json
+from ..output import Format, escape_controls, fail, format_value, show, value_to_json, warn
 from .kv import encode_value_argument
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ def _dispatch_lock_command(
 
     encoded_value = encode_value_argument(f"{socket.gethostname()}, process {os.getpid()}" if value is None else value)
     ttl_ms = parse_duration_ms("--ttl", ttl)
-    wait_ms = None if wait is None else 0 if wait == "0" else parse_duration_ms("--wait", wait)
+    wait_ms = None if wait is None else parse_duration_ms("--wait", wait, allows_zero=True)
     store = settings.async_store()
     raise typer.Exit(asyncio.run(run_command_under_lock(store, command, name, encoded_value, ttl_ms, wait_ms)))
 
@@ -146,6 +146,7 @@ def _dispatch_lock_command(
 def _show_holder(settings: Settings, name: str, should_force_release: bool) -> None:
     """Show the holder of the lock. With `should_force_release`, also delete the holder's key."""
     from danube_raft.client.record import sort_lock_queue
+    from danube_raft.wire.lock_keys import is_ordinary_record
 
     with settings.store() as store:
         queue = sort_lock_queue(name, store.get_prefix(f"{name}/", consistency="linearizable"))
@@ -153,6 +154,8 @@ def _show_holder(settings: Settings, name: str, should_force_release: bool) -> N
             fail(f"lock {name!r} is not held", NOT_FOUND)
         if should_force_release:
             _delete_holder(store, name, queue[0])
+        elif is_ordinary_record(queue[0].key, queue[0].lease):
+            warn(f"the key {queue[0].key!r} is an ordinary record, which blocks the lock: use another lock name")
     _print_holder(queue[0], len(queue) - 1, settings.format(), was_released=should_force_release)
 
 

@@ -77,6 +77,7 @@ def test_break_refuses_ordinary_record(live_node, run_live, command, kind):
         assert (result.code, result.out) == (1, "")
         assert result.err.startswith(f"error: cannot break lock '{name}': the key '{name}/1001' ")
         assert "is an ordinary record" in result.err
+        assert "is an ordinary record" in run_live(command, name, "--who").err
         assert store.get(f"{name}/1001").value == "paid"
         store.delete(f"{name}/1001")
 
@@ -144,7 +145,7 @@ def test_signal_is_forwarded_to_command_and_releases_lock(live_node, run_live, s
     holder.send_signal(signal.SIGTERM)
     assert (holder.communicate(timeout=TIMEOUT_S), holder.returncode) == (("ended\n", ""), 3)
     await_queue(live_node, "/lock/signal", 0)
-    assert run_live("lock", "/lock/signal", "--wait", "0", "--", "true").code == 0
+    assert run_live("lock", "/lock/signal", "--wait", "0s", "--", "true").code == 0
 
 
 @pytest.mark.slow
