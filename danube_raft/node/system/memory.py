@@ -61,7 +61,8 @@ def _read_number(path: Path) -> int | None:
     return int(text) if text.isdecimal() else None
 
 
-def _unescape_mount_path(path: str) -> str:
+def unescape_mount_path(path: str) -> str:
+    """Decode a path in /proc/PID/mountinfo."""
     return re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path)
 
 
@@ -77,13 +78,13 @@ def _find_cgroups(proc_dir: Path, pid: int = 0) -> Iterator[Path]:
         r"^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)$", _read_text(proc_dir / "self/mountinfo"), re.MULTILINE
     )
     for escaped_root, mount_point, file_system, options in mounts:
-        cgroup, root = path_by_file_system.get(file_system), _unescape_mount_path(escaped_root)
+        cgroup, root = path_by_file_system.get(file_system), unescape_mount_path(escaped_root)
         has_memory_controller = file_system == "cgroup2" or "memory" in options.split(",")
         # A container often mounts only its own part of the hierarchy.
         if cgroup is not None and has_memory_controller and cgroup.is_relative_to(root):
             relative_path = cgroup.relative_to(root)
             for directory in (relative_path, *relative_path.parents):
-                yield Path(_unescape_mount_path(mount_point), directory)
+                yield Path(unescape_mount_path(mount_point), directory)
 
 
 def _read_cgroup_v2_limit(cgroup: Path) -> MemoryLimit | None:
