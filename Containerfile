@@ -42,7 +42,7 @@ EXPOSE 7650 7750 7850
 HEALTHCHECK --start-period=15m --interval=10s --timeout=5s CMD ["python", "-c", "\
 import http.client, sys; \
 node = http.client.HTTPConnection('127.0.0.1', 7850); \
-node.request('GET', '/ready'); \
+node.request('GET', '/ready?exclude=NOSPACE'); \
 sys.exit(node.getresponse().status != 200)"]
 
 # No init process is needed: as PID 1, the node handles signals and reaps its children.

@@ -95,8 +95,8 @@ spec:
             - {name: raft, containerPort: 7650}
             - {name: client, containerPort: 7750}
             - {name: health, containerPort: 7850}
-          readinessProbe:
-            httpGet: {path: /ready, port: health}
+          readinessProbe: # a full store stays reachable, so that clients can read and delete keys
+            httpGet: {path: "/ready?exclude=NOSPACE", port: health}
             timeoutSeconds: 3
           livenessProbe:
             httpGet: {path: /health, port: health}

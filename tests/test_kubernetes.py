@@ -37,6 +37,13 @@ def test_disruption_budget_preserves_quorum(objects):
     assert budget["selector"]["matchLabels"].items() <= labels.items()
 
 
+def test_manifest_and_image_use_the_probe_that_passes_when_full(pod):
+    (container,) = pod["containers"]
+    path = container["readinessProbe"]["httpGet"]["path"]
+    assert path == "/ready?exclude=NOSPACE"
+    assert f"'{path}'" in (ROOT / "Containerfile").read_text()
+
+
 def test_pods_are_spread_across_hosts(objects, pod):
     (spread,) = pod["topologySpreadConstraints"]
     assert (spread["topologyKey"], spread["maxSkew"]) == ("kubernetes.io/hostname", 1)

@@ -9,8 +9,10 @@ the node's own client port, which requires a leader, a quorum and an up-to-date 
 when the node is probed, and `http_port.py` limits concurrent probes. The etcd port, if configured, must also be
 listening (`etcd_process.py`).
 
-A lack of memory stops growth on all nodes, but only the node that lacks it is not ready. Otherwise a load balancer
-would block the deletes that make room, and a rolling restart with more memory would stall after its first node.
+A node that rejects growth for lack of space is not ready. A lack of memory stops growth on all nodes, but counts only
+on the node that lacks it. `/ready?exclude=NOSPACE` passes in these states, in which the node still votes, reads and
+deletes. Otherwise a load balancer would block the deletes that make room, and a rolling restart would stall. It fails
+on a node that cannot write to its disk at all, because that node does not count towards the quorum.
 
 Both checks return human-readable reasons, such as a missing node, with advice. An empty list means success.
 """
@@ -53,7 +55,7 @@ def unhealthy_reasons(view: NodeView, now: int) -> list[str]:
     return reasons
 
 
-def unready_reasons(view: NodeView, now: int) -> list[str]:
+def unready_reasons(view: NodeView, now: int, *, excludes_no_space: bool = False) -> list[str]:
     """Reasons why the node is not ready; may take up to `RESPONSE_TIMEOUT_MS`."""
     if view.phase == BOOTSTRAPPING:
         return [view.wait_reason() or "the node is starting"]
@@ -62,6 +64,8 @@ def unready_reasons(view: NodeView, now: int) -> list[str]:
     status = view.report(CONSENSUS) | view.report(KV)
     if status.get("memory_node_id") != view.identity.node_id:
         status["low_memory"] = False
+    if excludes_no_space:
+        status["full"] = status["low_memory"] = status["low_space"] = False
     if reasons:
         reasons += missing_member_reasons(status)
     elif etcd_unready_reason := view.etcd_unready_reason:
@@ -98,7 +102,7 @@ def check_health(view: NodeView, now: int) -> dict[str, Any]:
     return {"status": status, "reasons": reasons}
 
 
-def check_readiness(view: NodeView, now: int) -> dict[str, Any]:
+def check_readiness(view: NodeView, now: int, *, excludes_no_space: bool = False) -> dict[str, Any]:
     """The body of /ready; its status is "ready" or "not ready". May take up to `RESPONSE_TIMEOUT_MS`."""
-    reasons = unready_reasons(view, now)
+    reasons = unready_reasons(view, now, excludes_no_space=excludes_no_space)
     return {"status": "not ready" if reasons else "ready", "reasons": reasons}

@@ -28,6 +28,7 @@ from http.server import BaseHTTPRequestHandler
 from io import BytesIO
 from socketserver import TCPServer, ThreadingMixIn
 from typing import Any
+from urllib.parse import parse_qs
 
 from danube_raft.config import Config, is_loopback, split_address
 from danube_raft.errors import PortInUse
@@ -169,11 +170,13 @@ class _RequestHandler(BaseHTTPRequestHandler):
         return request_head
 
     def do_GET(self) -> None:
-        view, path = self.server.view, self.path.partition("?")[0]
+        view = self.server.view
+        path, _, query = self.path.partition("?")
         if path == "/health":
             self._respond_json(check_health(view, monotonic_ms()), ("ok", "forming"))
         elif path == "/ready":
-            readiness = check_readiness(view, monotonic_ms())
+            excludes_no_space = "NOSPACE" in parse_qs(query).get("exclude", ())
+            readiness = check_readiness(view, monotonic_ms(), excludes_no_space=excludes_no_space)
             self._respond_json(readiness, ("ready",))
         elif path == "/metrics" and not self.server.exposes_reasons_and_metrics:
             body = b'{"status": "forbidden", "reasons": ["remote access to metrics requires health_open: true"]}\n'

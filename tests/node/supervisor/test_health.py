@@ -247,6 +247,30 @@ def http(node, loopback):
     fixture.port.close()
 
 
+@pytest.mark.parametrize(
+    ("report", "probe_status"),
+    [
+        ({"full": True}, 200),
+        ({"low_memory": True, "memory_capacity_bytes": 1}, 200),
+        ({"low_space": True}, 200),
+        ({"low_space": True, "read_only": True}, 503),
+        ({"full": True, "lost_file": "log"}, 503),
+        ({"full": True, "blocked_by_disk": True}, 503),
+    ],
+)
+def test_exclude_nospace_passes_only_if_deletes_work(http, report, probe_status):
+    http.view.processes[-1].report = report | {"memory_node_id": http.view.identity.node_id}
+    paths = ("/ready?exclude=NOSPACE", "/ready", "/ready?exclude=CORRUPT")
+    assert [http.request("GET", path)[0].status for path in paths] == [probe_status, 503, 503]
+
+
+def test_exclude_nospace_fails_without_a_leader(http, node):
+    http.view.processes[-1].report = {"full": True}
+    node.script.append(NoLeader("no leader"))
+    response, body = http.request("GET", "/ready?exclude=NOSPACE")
+    assert (response.status, json.loads(body)["reasons"]) == (503, ["no leader"])
+
+
 def test_endpoints_return_status_code_and_reasons(http):
     response, body = http.request("GET", "/health?verbose")
     assert (response.status, json.loads(body)) == (200, {"status": "ok", "reasons": []})
