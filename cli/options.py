@@ -56,8 +56,8 @@ def duration_option(help_text: str) -> Any:
 
 
 def file_argument(help_text: str) -> Any:
-    """An argument that names a file, which must exist."""
-    return typer.Argument(metavar="FILE", exists=True, dir_okay=False, help=help_text)
+    """An argument that names a file, which must exist. The command explains why it cannot read the file."""
+    return typer.Argument(metavar="FILE", exists=True, dir_okay=False, readable=False, help=help_text)
 
 
 def timeout_option(default: str) -> Any:

@@ -103,13 +103,16 @@ def parse_server(address: str, environment: Mapping[str, str]) -> Server:
 
 
 def _create_tls_context(environment: Mapping[str, str]) -> ssl.SSLContext:
+    from danube_raft.wire.key_file_access import describe_read_error
+
     try:
         context = ssl.create_default_context(cafile=environment.get("ETCDCTL_CACERT") or None)
         if certificate := environment.get("ETCDCTL_CERT"):
             context.load_cert_chain(certificate, environment.get("ETCDCTL_KEY") or None)
     except OSError as error:
         variable_names = "ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY"
-        raise typer.BadParameter(f"cannot load the files in {variable_names}: {error}") from None
+        cause = describe_read_error(error, *(environment.get(f"ETCDCTL_{name}", "") for name in ("CERT", "KEY")))
+        raise typer.BadParameter(f"cannot load the files in {variable_names}: {cause}") from None
     # Like etcdctl, accept a CA without a key usage, which Python 3.13 rejects by default, and an intermediate CA.
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     return context

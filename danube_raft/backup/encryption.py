@@ -23,6 +23,7 @@ from typing import IO, Any
 from danube_raft.backup.location import CHUNK_BYTES
 from danube_raft.errors import Corrupt, InvalidArgument
 from danube_raft.wire.credentials import decode_key_file
+from danube_raft.wire.key_file_access import describe_read_error
 
 MAX_KEY_FILE_BYTES = 1 << 20
 SIGNATURES = (b"age-encryption.org/", b"-----BEGIN AGE ENCRYPTED FILE-----")
@@ -51,7 +52,7 @@ def _read_key_lines(path: Path | None, kind: str) -> list[tuple[str, str]]:
     except OSError as error:
         if "AGE-SECRET-KEY-" in name:
             raise InvalidArgument(f"expected the name of the {kind} file, but got a private key") from None
-        raise InvalidArgument(f"cannot read the {kind} file {name}: {error.strerror}") from None
+        raise InvalidArgument(f"cannot read the {kind} file {name}: {describe_read_error(error, path or '')}") from None
     if len(data) > MAX_KEY_FILE_BYTES:
         raise InvalidArgument(f"the {kind} file {name} is larger than {MAX_KEY_FILE_BYTES} bytes")
     if data.startswith(SIGNATURES):

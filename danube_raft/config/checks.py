@@ -26,6 +26,7 @@ from danube_raft.config.peer_urls import check_member_settings
 from danube_raft.config.settings import DEFAULT_HISTORY_MAX_EVENTS, FRAME_OVERHEAD_BYTES, Config
 from danube_raft.config.values import is_url
 from danube_raft.errors import ConfigInvalid
+from danube_raft.wire.key_file_access import describe_read_error
 from danube_raft.wire.limits import MIN_QUOTA_BYTES
 
 MAX_SEEDS = 7
@@ -183,7 +184,9 @@ def _file_mode(setting_name: str, path: str) -> int:
     except (FileNotFoundError, NotADirectoryError, ValueError):
         return 0
     except OSError as error:
-        raise ConfigInvalid(f"{setting_name} = {path!r}: cannot access the file: {error.strerror}") from None
+        raise ConfigInvalid(
+            f"{setting_name} = {path!r}: cannot access the file: {describe_read_error(error, path)}"
+        ) from None
 
 
 def _check_etcd_certificates(config: Config) -> None:

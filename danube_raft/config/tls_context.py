@@ -20,6 +20,7 @@ from danube_raft.config import x509
 from danube_raft.config.certificate_faults import UNKNOWN_ISSUER_CODES, describe_load_error, describe_rejected_chain
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
+from danube_raft.wire.key_file_access import describe_read_error
 
 ANONYMOUS_CIPHERS = "AECDH-AES256-SHA:@SECLEVEL=0"
 """An ephemeral key exchange without certificates, which only TLS 1.2 has."""
@@ -76,6 +77,8 @@ class TlsContext(ssl.SSLContext):
             self.load_cert_chain(certificate, key or None, password="")
         except (OSError, ValueError) as error:
             cause = describe_load_error(error, "" if key else f"{prefix}_key_file")
+            if isinstance(error, PermissionError):
+                cause = describe_read_error(error, certificate, key)
             raise ConfigInvalid(f"{prefix}_cert_file = {certificate!r} and its key cannot be used: {cause}") from None
 
     def require_certificate(self, config: Config, ca_setting: str) -> None:

@@ -26,6 +26,7 @@ import zmq
 from zmq.utils import z85
 
 from danube_raft.errors import ConfigInvalid
+from danube_raft.wire.key_file_access import describe_public_file, describe_read_error
 
 VERSION = 1
 KEY_BYTES = 32
@@ -105,14 +106,18 @@ def parse_keys(text: str, kind: type[Key], source: str) -> tuple[Key, ...]:
 def read_file(path: str | Path, kind: type[Key], *, check_mode: bool = True) -> tuple[Key, ...]:
     """Read a key file. The active key comes first. Raises ConfigInvalid."""
     path = Path(path)
+    return parse_keys(read_text(path, check_mode=check_mode), kind, str(path))
+
+
+def read_text(path: Path, *, check_mode: bool) -> str:
+    """Read a key file without parsing it. Raises ConfigInvalid."""
     try:
         # Group access is allowed, because secrets mounted into a container are owned by root and a group.
-        if check_mode and path.stat().st_mode & 0o007:
-            raise ConfigInvalid(f"key file {path} is accessible to all users: chmod 600 {path}")
-        text = decode_key_file(path.read_bytes())
+        if check_mode and (status := path.stat()).st_mode & 0o007:
+            raise ConfigInvalid(f"key file {path} is accessible to all users: {describe_public_file(path, status)}")
+        return decode_key_file(path.read_bytes())
     except OSError as error:
-        raise ConfigInvalid(f"cannot read key file {path}: {error.strerror or error}") from None
-    return parse_keys(text, kind, str(path))
+        raise ConfigInvalid(f"cannot read key file {path}: {describe_read_error(error, path)}") from None
 
 
 def _parse_line(line: str, kind: type[Key], source: str) -> Key:

@@ -21,6 +21,7 @@ from danube_raft.config.certificates import describe_client_rejection, read_revo
 from danube_raft.config.tls_context import TlsContext
 from danube_raft.config.x509 import earliest_expiry, parse_revoked_serials, read_common_name
 from danube_raft.errors import ConfigInvalid
+from danube_raft.wire.key_file_access import describe_read_error
 from danube_raft.wire.status import CertificateStatus
 
 log = logging.getLogger("danube_raft.etcd")
@@ -107,7 +108,7 @@ class Certificates:
             return tuple(Path(path).read_bytes() if path else b"" for path in paths)
         except OSError as error:
             self._last_file_contents = ()
-            raise ConfigInvalid(f"cannot read {error.filename}: {error.strerror}") from None
+            raise ConfigInvalid(f"cannot read {error.filename}: {describe_read_error(error, *paths)}") from None
 
     def _load(self, contents: tuple[bytes, ...]) -> bool:
         """Returns False if the files changed while OpenSSL read them. Raises ConfigInvalid."""
