@@ -27,13 +27,11 @@ EXPOSE 2379 2380
 CMD ["/usr/local/bin/etcd"]
 
 FROM programs
-# Mount your own configuration over this file. Environment variables are not used here: they would override it.
-RUN mkdir -p /etc /var/lib/danube-raft && chown 1000:1000 /var/lib/danube-raft && printf '%s\n' \
-    'data_dir: /var/lib/danube-raft' \
-    'raft_listen: 0.0.0.0:7650' \
-    'client_listen: 0.0.0.0:7750' \
-    'health_listen: 0.0.0.0:7850' \
-    > /etc/danube-raft.yaml
+# image.json enables the defaults of cli/container_image.py. Environment variables would override a mounted file.
+# Group 0 may write to the volume, because OpenShift runs a container as an arbitrary user in that group.
+RUN mkdir -p /etc /var/lib && mkdir -m 0770 /var/lib/danube-raft && chown 1000:0 /var/lib/danube-raft \
+    && echo '# Mount your own configuration over this file.' > /etc/danube-raft.yaml \
+    && echo '{"config": "/etc/danube-raft.yaml", "volume": "/var/lib/danube-raft"}' > /opt/danube-raft/image.json
 USER 1000:1000
 VOLUME /var/lib/danube-raft
 EXPOSE 7650 7750 7850

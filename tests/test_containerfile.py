@@ -7,7 +7,7 @@ That directory acts as `/` for each stage. Steps that a test must not perform ar
 - `compileall` does nothing. The modules get the bytecode of the checkout.
 - etcd's image holds only two placeholders for its tools.
 - `chown` does nothing, and the node runs as the user who runs the tests.
-- 0.0.0.0 is replaced with a dedicated loopback address, so the default ports can be used.
+- The configuration file specifies a dedicated loopback address, so the default ports can be used.
 
 When the tests run as root, the node is PID 1 in its own PID namespace, as in a container. The nightly
 `etcd_command/launchers/test_real_image.py` builds the image with buildah.
@@ -177,7 +177,8 @@ class Container(ClusterNode):
             "DANUBE_RAFT_INSECURE": "true",
         }
         settings = image.root / "etc" / "danube-raft.yaml"
-        settings.write_text(settings.read_text().replace("0.0.0.0", self.address))
+        ports = {"raft": 7650, "client": 7750, "health": 7850}
+        settings.write_text("".join(f"{name}_listen: {self.address}:{port}\n" for name, port in ports.items()))
         self._rebase_paths = image.rebase_paths
         self._has_pid_namespace = (
             os.geteuid() == 0
@@ -253,7 +254,7 @@ def test_dockerignore_matches_gitignore():
 def test_image_user_is_not_root_and_owns_the_volume():
     user, volume = final_stage_argument("USER"), final_stage_argument("VOLUME")
     assert re.fullmatch(r"[1-9]\d*:[1-9]\d*", user)
-    assert f"chown {user} {volume}" in final_stage_argument("RUN")
+    assert f"chown {user.partition(':')[0]}:0 {volume}" in final_stage_argument("RUN")
 
 
 def test_kubernetes_example_matches_image_ports_and_user():
@@ -274,7 +275,7 @@ def test_documented_docker_run_command_matches_image():
     systemd = (ROOT / "docs" / "guides" / "deployment.md").read_text()
     (configuration,) = re.findall(r"^```yaml\n.*?^```$", systemd, re.DOTALL | re.MULTILINE)
     assert configuration in text
-    (command,) = re.findall(r"^docker run (.*?)\n```$", text, re.DOTALL | re.MULTILINE)
+    (command,) = re.findall(r"^docker run (--detach --name danube-raft .*?)\n```$", text, re.DOTALL | re.MULTILINE)
     words = shlex.split(command.replace("\\\n", ""))
     mounted = {after.split(":")[1] for word, after in pairwise(words) if word == "--volume"}
     start = words[words.index("danube-raft", words.index("--network")) :]

@@ -157,6 +157,8 @@ def _load_node_config(options: Mapping[str, Any]) -> Config:
     """Load the settings that a node would start with, given these command-line options."""
     from danube_raft.config import load
 
+    from ..container_image import IMAGE_FILE, load_in_image
+
     flags = {name: value for name, value in options.items() if value not in (None, False, [])}
     if "seed_nodes" in flags:
         flags["seed_nodes"] = ",".join(flags["seed_nodes"])
@@ -165,7 +167,8 @@ def _load_node_config(options: Mapping[str, Any]) -> Config:
     if len(config_files) > 1:
         warn(f"--config was given more than once; only the last file is read: {config_files[-1]}")
     assignments = flags.pop("set", None)
-    return load(config_files[-1], flags | parse_assignments(assignments, flags))
+    load_config = load_in_image if IMAGE_FILE.exists() else load
+    return load_config(config_files[-1], flags | parse_assignments(assignments, flags))
 
 
 def _warn_about_unknown_variables() -> None:

@@ -7,7 +7,7 @@ value, the message names the setting, the value, its source and the allowed valu
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import Field, fields, replace
 from pathlib import Path
@@ -30,6 +30,7 @@ def load(
     base_values: Mapping[str, Any] | None = None,
     file_settings: FileSettings | None = None,
     guard: Guard = nullcontext,
+    derive_defaults: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda _specified: {},
 ) -> Config:
     """Load and validate the settings from all sources.
 
@@ -37,6 +38,8 @@ def load(
     checked like flags, but every other source overrides them. A caller that has already read `file` passes
     `file_settings`, because a pipe can be read only once. Raises ConfigInvalid with one line that names the setting,
     its value and the allowed values.
+
+    `derive_defaults` receives the values of all sources, and returns defaults that depend on them.
     """
     path = None if file is None else parse_path("configuration file", file)
     if file_settings is None:
@@ -60,6 +63,7 @@ def load(
             addresses = derive_addresses(file_settings.broker, specified)
             source_by_setting |= dict.fromkeys(addresses.keys() - specified.keys(), f"derived from {path}")
             specified = addresses | specified
+        specified = {**derive_defaults(specified), **specified}
         config = Config(**(scale_defaults(measure_volume_bytes(Config(**specified).data_dir)) | specified))
         config = replace(config, seed_nodes=resolve_wildcard_seeds(config))
         with guard():

@@ -1,0 +1,101 @@
+"""The defaults of the `node` commands in the container image. Every other source of settings overrides them.
+
+The Containerfile writes `image.json`, which names the image's configuration file and volume, into the installation.
+Without that file, nothing here applies. The defaults depend on the other settings, so no file could hold them:
+
+- The ports stay on loopback until the node has a cluster key or `insecure`.
+- No default contains the container's host name or IP address, because the next container has others.
+- Up to release 0.5.0, only the image's own configuration file had defaults. Any other command stored its data in
+  `./danube-data` and listened on loopback. Such a container must find its store, and must still start.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from danube_raft.config import WILDCARD_HOSTS, Config, is_address, load, parse_path, split_address
+from danube_raft.config.addresses import LOOPBACK_HOST, is_on_this_host
+from danube_raft.config.file import FileSettings, read_config_file
+from danube_raft.errors import ConfigInvalid, Fatal
+from danube_raft.storage.auth_marker import AuthMarker
+from danube_raft.storage.data_dir import DataDir, locate_store
+
+from .output import warn
+
+IMAGE_FILE = Path(sys.prefix, "image.json")
+
+_DECLARED = Config()
+
+
+def load_in_image(file: str | None, flags: Mapping[str, Any]) -> Config:
+    """Like `load`, but with the image's defaults, and with the image's configuration file if `file` is None."""
+    image = json.loads(IMAGE_FILE.read_bytes())
+    image_config = Path(image["config"])
+    path = image_config if file is None else parse_path("configuration file", file)
+    settings = read_config_file(path) if file is not None or path.exists() else FileSettings({}, {})
+    if file is None and _has_store(_DECLARED.data_dir):
+        # The command that created this store did not read the file.
+        settings.values.pop("data_dir", None)
+    is_default_command = file is not None and path == image_config and not settings.values
+    if is_default_command and (ignored_file := os.environ.get("DANUBE_RAFT_CONFIG", file)) not in (file, ""):
+        warn(f"{ignored_file} is not read, because --config overrides DANUBE_RAFT_CONFIG: use the command `node start`")
+    derive_defaults = partial(_derive_defaults, image["volume"], is_default_command)
+    return load(path, flags, file_settings=settings, derive_defaults=derive_defaults)
+
+
+def _derive_defaults(volume: str, is_default_command: bool, specified: Mapping[str, Any]) -> dict[str, str]:
+    data_dir = specified.get("data_dir") or _choose_data_dir(volume, is_default_command)
+    config = Config(**specified)
+    is_open = config.has_cluster_key or (config.insecure and (is_default_command or not _requires_login(data_dir)))
+    # Validation asks for the missing key, which is better than a node that its peers and clients cannot reach.
+    may_open = is_open or is_default_command
+    is_reachable_by_setting = {
+        "raft_listen": may_open and (config.raft_advertise or not all(map(is_on_this_host, config.seed_nodes))),
+        "client_listen": is_open or (may_open and config.client_advertise),
+        "health_listen": is_open or (may_open and "client_listen" in specified),
+    }
+    defaults = {
+        name: getattr(_DECLARED, name).replace(LOOPBACK_HOST, WILDCARD_HOSTS[0])
+        for name, is_reachable in is_reachable_by_setting.items()
+        if is_reachable
+    }
+    # Validation reports a malformed address.
+    with suppress(ConfigInvalid):
+        host, port = split_address("", {**defaults, **specified}.get("client_listen", _DECLARED.client_listen))
+        if host in WILDCARD_HOSTS:
+            raft_host = config.raft_advertise.rpartition(":")[0] if is_address(config.raft_advertise) else ""
+            defaults["client_advertise"] = f"{raft_host or LOOPBACK_HOST}:{port}"
+    return defaults | {"data_dir": data_dir}
+
+
+def _choose_data_dir(volume: str, is_default_command: bool) -> str:
+    """Return the directory that has a store. If both or neither have one, a mounted `./danube-data` counts too."""
+    directory = Path(_DECLARED.data_dir).absolute()
+    has_store = _has_store(_DECLARED.data_dir)
+    if has_store != _has_store(volume):
+        return _DECLARED.data_dir if has_store else volume
+    is_provided = has_store or directory.is_dir() or any(map(os.path.ismount, directory.parents[:-1]))
+    return _DECLARED.data_dir if is_provided and not is_default_command else volume
+
+
+def _has_store(data_dir: str) -> bool:
+    """An unreadable directory counts, so that the node reports it instead of starting empty elsewhere."""
+    try:
+        return not DataDir(locate_store(data_dir)).is_new()
+    except Fatal:
+        return True
+
+
+def _requires_login(data_dir: str) -> bool:
+    """Whether the store has authentication enabled, with which a node rejects a port that is open without a key."""
+    try:
+        return bool(AuthMarker(locate_store(data_dir)).read())
+    except Fatal:
+        return False
