@@ -28,12 +28,14 @@ spec:
         requests: {cpu: 1000m, memory: 2Gi}
         limits: {memory: 2Gi}
       env:
+        - name: NAMESPACE
+          valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
         - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
         - {name: DANUBE_RAFT_QUOTA_BYTES, value: "536870912"} # 512 MiB
         - {name: DANUBE_RAFT_RAFT_LISTEN, value: "[::]:7650"}
         - {name: DANUBE_RAFT_RAFT_ADVERTISE, value: "danube-raft-0.danube-raft:7650"}
         - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "[::]:7750"}
-        - {name: DANUBE_RAFT_CLIENT_ADVERTISE, value: "danube-raft-0.danube-raft:7750"}
+        - {name: DANUBE_RAFT_CLIENT_ADVERTISE, value: "danube-raft-0.danube-raft.$(NAMESPACE).svc:7750"}
         - {name: DANUBE_RAFT_HEALTH_LISTEN, value: "[::]:7850"}
         - name: DANUBE_RAFT_SEED_NODES
           value: danube-raft-0.danube-raft:7650,danube-raft-1.danube-raft:7650,danube-raft-2.danube-raft:7650

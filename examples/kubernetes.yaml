@@ -21,7 +21,7 @@
 #   kubectl create secret generic danube-raft-backups --from-literal=DANUBE_RAFT_BACKUP_DIR=s3://BUCKET/danube-raft \
 #     --from-literal=AWS_REGION=REGION --from-literal=AWS_ACCESS_KEY_ID=ID --from-file=AWS_SECRET_ACCESS_KEY=FILE
 #
-# Clients in the same namespace use the endpoint danube-raft:7750.
+# Clients use the endpoint danube-raft:7750, or danube-raft.NAMESPACE:7750 from another namespace.
 apiVersion: v1
 kind: Service
 metadata:
@@ -77,13 +77,16 @@ spec:
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
             - {name: DANUBE_RAFT_QUOTA_BYTES, value: "536870912"} # 512 MiB
             # [::] accepts IPv4 and IPv6, and also works on a host without IPv6.
             - {name: DANUBE_RAFT_RAFT_LISTEN, value: "[::]:7650"}
             - {name: DANUBE_RAFT_RAFT_ADVERTISE, value: "$(POD).danube-raft:7650"}
             - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "[::]:7750"}
-            - {name: DANUBE_RAFT_CLIENT_ADVERTISE, value: "$(POD).danube-raft:7750"}
+            # This name resolves in every namespace, whatever the cluster's domain is.
+            - {name: DANUBE_RAFT_CLIENT_ADVERTISE, value: "$(POD).danube-raft.$(NAMESPACE).svc:7750"}
             - {name: DANUBE_RAFT_HEALTH_LISTEN, value: "[::]:7850"}
             - name: DANUBE_RAFT_SEED_NODES
               value: danube-raft-0.danube-raft:7650,danube-raft-1.danube-raft:7650,danube-raft-2.danube-raft:7650

@@ -44,6 +44,15 @@ def test_manifest_and_image_use_the_probe_that_passes_when_full(pod):
     assert f"'{path}'" in (ROOT / "Containerfile").read_text()
 
 
+def test_client_address_resolves_in_every_namespace(objects, pod):
+    """Kubernetes expands only the variables that are defined earlier in the list."""
+    variables = {item["name"]: item.get("value") or item["valueFrom"] for item in pod["containers"][0]["env"]}
+    service = objects["StatefulSet"]["serviceName"]
+    assert variables["DANUBE_RAFT_CLIENT_ADVERTISE"] == f"$(POD).{service}.$(NAMESPACE).svc:7750"
+    assert variables["NAMESPACE"] == {"fieldRef": {"fieldPath": "metadata.namespace"}}
+    assert list(variables).index("NAMESPACE") < list(variables).index("DANUBE_RAFT_CLIENT_ADVERTISE")
+
+
 def test_pods_are_spread_across_hosts(objects, pod):
     (spread,) = pod["topologySpreadConstraints"]
     assert (spread["topologyKey"], spread["maxSkew"]) == ("kubernetes.io/hostname", 1)
@@ -116,8 +125,8 @@ def test_recovery_pod_matches_first_statefulset_pod(objects, pod):
     assert spec["securityContext"] == pod["securityContext"]
     for field in ("image", "securityContext", "resources", "envFrom"):
         assert container[field] == node[field]
-    settings = [item for item in node["env"] if "value" in item]
-    assert container["env"] == [item | {"value": item["value"].replace("$(POD)", "danube-raft-0")} for item in settings]
+    variables = [item for item in node["env"] if item["name"] != "POD"]
+    assert container["env"] == yaml.safe_load(yaml.safe_dump(variables).replace("$(POD)", "danube-raft-0"))
     assert container["volumeMounts"] == [*node["volumeMounts"], {"name": "tmp", "mountPath": "/tmp"}]
     (claim,) = [item["metadata"]["name"] for item in objects["StatefulSet"]["volumeClaimTemplates"]]
     data = {"name": claim, "persistentVolumeClaim": {"claimName": f"{claim}-danube-raft-0"}}

@@ -214,12 +214,12 @@ def _format_node(response: MemberChangeProgress) -> str:
 
 
 def _show_members(store: MetadataStore, settings: Settings) -> None:
-    rows = store.members()
+    rows = store.members() or _survey_members(store, settings)
     if not any(row.get("is_leader") and row.get("match_index") is not None for row in rows):
         warn("the leader did not respond, so this member list comes from another node and may be stale")
     versions = _query_versions(rows, settings)
     members_json: list[ListedMember] = [
-        {**row, "version": versions.get(row["client_addr"] or row["node_id"])} for row in rows
+        {**row, "version": versions.get(row["client_addr"]) or versions.get(row["node_id"])} for row in rows
     ]
     display_rows: list[ListedMember] = [{**row, "version": row["version"] or UNKNOWN_VERSION} for row in members_json]
     cells = [[_format_cell(row.get(name)) for name in _COLUMNS] for row in display_rows]
@@ -227,17 +227,25 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
     show(settings.format(Format.TABLE), members_json, column_headers(_COLUMNS), cells, lines)
 
 
-def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict[str | int, str]:
-    """Return the version of each responding member, by its client address, or by its node ID if it has none."""
+def _survey_members(store: MetadataStore, settings: Settings) -> list[MemberStatus]:
+    """Query every address of the endpoints for the members, because a node without data lists none."""
+    from ..diagnostics.survey import Surveyor
+
+    survey = Surveyor(store, settings.endpoints, diagnostics=False).collect()
+    return [node.member for node in survey.nodes if node.member]
+
+
+def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict[str | int, str | None]:
+    """Return the version of each responding member, by its client address, or by its node ID if a peer relayed it."""
     from danube_raft.errors import DanubeRaftError
 
     rows = [row for row in member_rows if row.get("reachable") is not False]
-    versions: dict[str | int, str] = {}
+    versions: dict[str | int, str | None] = {}
     with replace(settings, timeout_ms=min(settings.timeout_ms, VERSION_TIMEOUT_MS)).store() as store:
         if addresses := [row["client_addr"] for row in rows if row["client_addr"]]:
             *_, statuses = query_statuses(store, addresses)
-            versions = {status["endpoint"]: status["version"] for status in statuses if "version" in status}
-        for node_id in [row["node_id"] for row in rows if not row["client_addr"]]:
+            versions = {status["endpoint"]: status.get("version") for status in statuses if "error" not in status}
+        for node_id in [row["node_id"] for row in rows if row["client_addr"] not in versions]:
             with suppress(DanubeRaftError):
                 if version := store.member_report(node_id, "status").get("version"):
                     versions[node_id] = version

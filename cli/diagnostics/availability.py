@@ -1,7 +1,7 @@
 """The `doctor` checks for availability: which nodes serve clients, and whether the cluster has a quorum.
 
 - Only the leader observes the Raft links. Its report outweighs a failed connection from this host, which shows only
-  that the advertised client address does not work from here.
+  that the advertised client address does not work from here. That alone is never a problem.
 - A node opens its client port after it has joined a cluster. A refused connection therefore does not show that the node
   is stopped.
 - A member without a client address is queried over a peer link. If that fails, the link may be at fault, so the member
@@ -24,13 +24,15 @@ from danube_raft.node.readiness import (
 from .connections import CONNECTION_LIMIT_ADVICE
 from .data_loss import find_log_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
-from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
+from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, NO_ROUTE_PROBES, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
 
 FSYNC_STUCK_MS = 5_000
 """A voter whose fsync has taken this long does not count towards the quorum."""
 
 _READINESS_HINT = "its log shows what it is waiting for"
 _ADVERTISE_ADVICE = "check that its client_advertise address routes to its client_listen address"
+_TUNNEL_ADVICE = f"unless you connect through a tunnel or from outside its network, {_ADVERTISE_ADVICE}"
+_VOLUME_ADVICE = "check whether its data volume is mounted and data_dir is correct"
 _SEED_ADVICE = "If the addresses of all nodes have changed, update seed_nodes on each node and restart it"
 _SNAPSHOT_ADVICE = "To save the data of a running node, use `danube-raft snapshot save FILE --consistency stale`"
 _PROBE_DIAGNOSES = {
@@ -86,6 +88,21 @@ def _diagnose_member_without_client_port(node: SurveyedNode) -> Finding:
     return Finding(PROBLEM, f"{node.name} is not responding over the peer link: {cause}", advice)
 
 
+def _diagnose_member_that_only_peers_reach(node: SurveyedNode) -> Finding:
+    """Diagnose a member that the leader reaches, but whose status this host has not received."""
+    cause = f"it participates in Raft, but {_ADDRESS_ERROR_BY_PROBE_RESULT[node.client_port_probe]}"
+    if node.client_port_probe == PORT_OPEN:
+        advice = f"{_PROBE_DIAGNOSES[PORT_OPEN][1]}; {_ADVERTISE_ADVICE}"
+    elif node.client_port_probe == CONNECTION_REFUSED and node.has_relay_timed_out:
+        advice = f"unless it is still starting, {_ADVERTISE_ADVICE}"
+    else:
+        remedy = (
+            _OWN_HOST_ADVICE if node.has_relay_timed_out else "use an admin's access key to check it through a peer"
+        )
+        return Finding(WARNING, f"{node.name} was not checked: {cause}", f"{remedy}; {_TUNNEL_ADVICE}")
+    return Finding(PROBLEM, f"{node.name} is not responding: {cause}", advice)
+
+
 def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     if node.member.get("node_id") in find_log_conflicts(survey):
         return Finding(PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history")
@@ -98,18 +115,18 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
         cause, _, _ = node.error.partition(f"; {OUT_OF_MEMORY_REMEDY}")
         return Finding(PROBLEM, f"{node.name} is not serving: {cause}", OUT_OF_MEMORY_REMEDY)
     is_reachable_by_leader = node.member.get("reachable")
+    if node.is_replaced_by_empty_node and not is_reachable_by_leader:
+        return Finding(PROBLEM, f"{node.name} is not serving: {node.error}, and that node is empty", _VOLUME_ADVICE)
     if not node.client_port_probe:
         return Finding(
             PROBLEM, f"{node.name} is not serving: {node.error}", _ADVERTISE_ADVICE if is_reachable_by_leader else ""
         )
-    cause, advice = _PROBE_DIAGNOSES[node.client_port_probe]
     if is_reachable_by_leader:
-        cause = f"it participates in Raft, but {_ADDRESS_ERROR_BY_PROBE_RESULT[node.client_port_probe]}"
-        advice = (
-            f"{advice}; {_ADVERTISE_ADVICE}"
-            if node.client_port_probe == PORT_OPEN
-            else f"unless it is still starting, {_ADVERTISE_ADVICE}"
-        )
+        return _diagnose_member_that_only_peers_reach(node)
+    cause, advice = _PROBE_DIAGNOSES[node.client_port_probe]
+    if is_reachable_by_leader is False and node.client_port_probe == DNS_LOOKUP_FAILED:
+        cause = "the leader cannot reach it, and its hostname cannot be resolved on this host"
+        advice = "start the node if it is stopped; otherwise check its log, and the network and DNS between the nodes"
     elif _is_down(node):
         cause = "its client port and its Raft port refuse connections"
         advice = "start the node if it is stopped; its log shows why it exited or is restarting"
@@ -149,6 +166,13 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     status = node.status
     if status.get("lost_file"):
         pass  # this explains the other symptoms, whose advice to restart the node would discard its data
+    elif node.is_empty and not node.member and not status.get("leader_id"):
+        yield Finding(
+            PROBLEM,
+            f"{node.name} has no data and no leader, so it cannot report on the cluster",
+            f"add the addresses of the other nodes to --endpoints. If the node had data, {_VOLUME_ADVICE}; otherwise "
+            f"{_READINESS_HINT}",
+        )
     elif not status.get("leader_id"):
         yield from _diagnose_leaderless(node, survey)
     elif status.get("serves") is False:
@@ -167,14 +191,19 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     if etcd_unready_reason := node.diagnostics.get("etcd_unready"):
         finding = _reason_to_finding(node, etcd_unready_reason)
         yield finding._replace(advice=finding.advice or "check its log; the node retries automatically")
-    if node.advertised_port_probe not in ("", PORT_OPEN):
-        # An address that this host cannot reach is normal behind a tunnel or outside a container network.
-        yield Finding(
-            WARNING if node.advertised_port_probe == CONNECTION_REFUSED else NOTE,
-            f"the node at {node.endpoint} advertises {node.name}, "
-            f"but {_ADDRESS_ERROR_BY_PROBE_RESULT[node.advertised_port_probe]}",
-            f"unless you connect through a tunnel, {_ADVERTISE_ADVICE}",
-        )
+
+
+def _diagnose_advertised_address(node: SurveyedNode) -> Iterator[Finding]:
+    """Report a member that has responded, but not at its advertised address."""
+    probe_result = node.advertised_port_probe
+    if not probe_result or (probe_result == PORT_OPEN and not node.relayed_node_id):
+        return
+    route = "through a peer" if node.relayed_node_id else f"at {node.endpoint}"
+    yield Finding(
+        NOTE if probe_result in NO_ROUTE_PROBES else WARNING,
+        f"{node.name} responds {route}, but {_ADDRESS_ERROR_BY_PROBE_RESULT[probe_result]}",
+        _TUNNEL_ADVICE,
+    )
 
 
 def check_nodes(survey: Survey) -> list[Finding]:
@@ -186,9 +215,12 @@ def check_nodes(survey: Survey) -> list[Finding]:
     ]
     node_count, leader = len(survey.nodes), survey.leader
     leader_text = "" if leader is None else f"; {leader.name} is the leader in term {leader.status['term']}"
-    return findings_or_ok(
-        findings, f"{'the only node is' if node_count == 1 else f'all {node_count} nodes are'} ready{leader_text}"
-    )
+    return [
+        *findings_or_ok(
+            findings, f"{'the only node is' if node_count == 1 else f'all {node_count} nodes are'} ready{leader_text}"
+        ),
+        *(finding for node in survey.responding_nodes for finding in _diagnose_advertised_address(node)),
+    ]
 
 
 def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
@@ -199,7 +231,7 @@ def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
         return bool(node.member["reachable"])
     if node.status:
         return True
-    return False if _is_down(node) else None
+    return False if _is_down(node) or node.is_replaced_by_empty_node else None
 
 
 def _diagnose_quorum_loss(
@@ -215,6 +247,14 @@ def _diagnose_quorum_loss(
     )
     if any(node.status.get("lost_file") for node in survey.nodes):
         advice = f"keep the nodes that have lost files running, and start any voter that is down. {_SNAPSHOT_ADVICE}"
+    elif survey.nodes_with_state and any(node.is_replaced_by_empty_node for node in survey.nodes):
+        newest_node = max(survey.nodes_with_state, key=lambda node: node.status.get("applied_index", 0))
+        endpoint = newest_node.name if newest_node.relayed_node_id else newest_node.endpoint
+        advice = (
+            "keep the nodes that have data running, and save it with `danube-raft snapshot save FILE --consistency "
+            f"stale --endpoints {endpoint}`. Then restart the empty nodes on their own "
+            "volumes. If those volumes are lost, see docs/guides/recover.md"
+        )
     if not is_quorum_possible:
         return Finding(PROBLEM, f"{health_text}: the cluster cannot accept writes", advice)
     unknown_voters_text = f"the state of {unknown_voter_count} more is unknown"

@@ -26,7 +26,7 @@ def _state_memory_bytes(status: NodeStatus) -> int:
 def _check_quota_fits(survey: Survey) -> list[Finding]:
     """Report the nodes whose memory is too small for the quota, in one finding about the smallest of them."""
     findings_by_name = {}
-    nodes = [node for node in survey.responding_nodes if "memory_limit_bytes" in node.status]
+    nodes = [node for node in survey.nodes_with_state if "memory_limit_bytes" in node.status]
     store_bytes = max((_state_memory_bytes(node.status) for node in nodes), default=0)
     for node in sorted(nodes, key=lambda node: node.status["memory_limit_bytes"]):
         status = node.status
@@ -57,7 +57,7 @@ def check_quota_fits_cluster(status: NodeStatus, quota_bytes: int) -> list[Findi
 
 def _check_capacity(survey: Survey) -> list[Finding]:
     """Warn before the store fills the memory. The `nodes` check reports a store that has filled it."""
-    statuses = [node.status for node in survey.responding_nodes if "memory_capacity_bytes" in node.status]
+    statuses = [node.status for node in survey.nodes_with_state if "memory_capacity_bytes" in node.status]
     if not statuses or any(status["low_memory"] for status in statuses):
         return []
     status = min(statuses, key=lambda status: status["memory_capacity_bytes"])

@@ -67,7 +67,7 @@ def check_versions(survey: Survey) -> list[Finding]:
         text = "; ".join(f"{version} on {', '.join(node_names)}" for version, node_names in nodes_by_version.items())
         return [Finding(WARNING, text, "finish the rolling upgrade")]
     feature_level = max(
-        (node.status.get("feature_level", features.BASE) for node in survey.responding_nodes), default=0
+        (node.status.get("feature_level", features.BASE) for node in survey.nodes_with_state), default=0
     )
     if 0 < feature_level < FEATURE_LEVEL:
         text = f"{next(iter(nodes_by_version))}, with feature level {feature_level} of {FEATURE_LEVEL}"

@@ -25,7 +25,7 @@ def node_quota_bytes(status: NodeStatus) -> int:
 
 def find_usage(survey: Survey) -> QuotaStatus | None:
     """The quota and the size of the store on the most up-to-date node, or None if no node has reported them."""
-    statuses = [node.status for node in survey.responding_nodes if "state_bytes" in node.status]
+    statuses = [node.status for node in survey.nodes_with_state if "state_bytes" in node.status]
     if not statuses:
         return None
     newest_status = max(statuses, key=lambda status: status.get("applied_index", 0))
@@ -42,7 +42,7 @@ def check_storage_quota(survey: Survey) -> list[Finding]:
     usage = find_usage(survey)
     if usage is None:
         return []
-    statuses = [node.status for node in survey.responding_nodes]
+    statuses = [node.status for node in survey.nodes_with_state]
     return [
         *_check_usage(statuses, usage),
         *_check_quota_settings(survey, usage["quota_bytes"]),
@@ -65,7 +65,7 @@ def _check_quota_settings(survey: Survey, quota_bytes: int) -> list[Finding]:
     """Report each node whose setting `quota_bytes` has no effect."""
     findings = []
     required_level = features.STORED_QUOTA
-    for node in survey.responding_nodes:
+    for node in survey.nodes_with_state:
         configured_bytes = node.status.get("configured_quota_bytes", 0)
         if configured_bytes in (0, quota_bytes):
             continue
@@ -94,7 +94,7 @@ def check_history_fits_quota(statuses: Iterable[NodeStatus], quota_bytes: int) -
 
 def check_alarms(survey: Survey) -> list[Finding]:
     """Report alarms activated by etcd clients. They are replicated, so the most up-to-date node is used."""
-    statuses = [node.status for node in survey.responding_nodes if "alarms" in node.status]
+    statuses = [node.status for node in survey.nodes_with_state if "alarms" in node.status]
     if not statuses:
         return []
     findings = [

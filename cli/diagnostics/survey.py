@@ -1,7 +1,9 @@
 """Collects the status of all nodes in a cluster, for `doctor`, `top` and the web UI.
 
 The nodes are queried concurrently, so dead nodes cost one timeout. A survey needs no leader and writes nothing.
-A member without a client address is queried through a responding node, which relays the request over its peer link.
+Every address of an endpoint's name is queried, because the name of a service stands for several nodes.
+A member that has no client address, or that this host cannot reach, is queried through a responding node, which relays
+the request over its peer link.
 Any field may be missing, because nodes return fewer fields to non-admin users and 0.1.0 nodes report fewer fields.
 """
 
@@ -14,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -22,7 +25,7 @@ from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
-from danube_raft.net import UNIX_PREFIX, is_unix_endpoint, resolve
+from danube_raft.net import UNIX_PREFIX, is_unix_endpoint, lookup, resolve
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 
@@ -33,6 +36,8 @@ PROBE_TIMEOUT_S = 0.5
 """Timeout of the TCP connection probe that is sent to an unresponsive node."""
 
 CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED = "refuses", "hangs", "unreachable", "unresolved"
+NO_ROUTE_PROBES = (UNREACHABLE, DNS_LOOKUP_FAILED)
+"""The probe results that are normal behind a tunnel or outside a container network."""
 
 
 @dataclass
@@ -56,7 +61,11 @@ class SurveyedNode:
     raft_port_probe: str = ""
     """For a member that refuses clients, or whose relayed query timed out: the result of probing its Raft port."""
     advertised_port_probe: str = ""
-    """For a member that responds at an endpoint it does not advertise: the result of probing the advertised address."""
+    """For a member that responds, but not at its advertised address: the result of probing that address."""
+    has_relay_timed_out: bool = False
+    """For an unresponsive member with a client address: whether it did not respond over the peer link either."""
+    is_replaced_by_empty_node: bool = False
+    """Whether another node, which has applied nothing, responds at the member's address."""
     is_in_other_cluster: bool = False
     """Whether the node's cluster ID differs from the most common cluster ID in the survey."""
     round_trip_ms: float = 0.0
@@ -78,6 +87,11 @@ class SurveyedNode:
     def is_leader(self) -> bool:
         return self.status.get("role") == "leader"
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the node has applied nothing. It then reports defaults instead of the cluster's state."""
+        return self.status.get("applied_index") == 0
+
 
 @dataclass
 class Survey:
@@ -92,6 +106,11 @@ class Survey:
     @property
     def responding_nodes(self) -> list[SurveyedNode]:
         return [node for node in self.nodes if node.status]
+
+    @property
+    def nodes_with_state(self) -> list[SurveyedNode]:
+        """The nodes whose reports of replicated state, such as the quota and the feature level, are meaningful."""
+        return [node for node in self.responding_nodes if not node.is_empty]
 
     @property
     def nodes_with_diagnostics(self) -> list[SurveyedNode]:
@@ -136,17 +155,37 @@ def _probe_port(endpoint: str) -> str:
     return PORT_OPEN
 
 
+def _expand_endpoint(endpoint: str) -> list[str]:
+    """Return the addresses of a name that has several, or else the endpoint itself."""
+    addresses = [] if is_unix_endpoint(endpoint) else list(lookup(endpoint))
+    return addresses if len(addresses) > 1 else [endpoint]
+
+
+def _should_relay(row: MemberStatus, node: SurveyedNode | None) -> bool:
+    """Whether a member may respond over the peer link. `node` is the result of querying its client address."""
+    if node is None:
+        return True
+    if not node.client_port_probe or node.is_at_connection_limit:
+        return False
+    return node.client_port_probe in NO_ROUTE_PROBES if row["reachable"] is None else row["reachable"]
+
+
 def _probe_raft_or_advertised_port(node: SurveyedNode) -> None:
     """Check the member's other address where the endpoint alone would mislead."""
     if node.client_port_probe == CONNECTION_REFUSED:
         node.raft_port_probe = _probe_port(node.member["raft_addr"])
-    elif node.status and node.member["client_addr"] not in ("", node.endpoint):
+    elif node.status and not node.relayed_node_id and node.member["client_addr"] not in ("", node.endpoint):
         node.advertised_port_probe = _probe_port(node.name)
 
 
 def _mark_nodes_of_other_clusters(nodes: list[SurveyedNode]) -> None:
     """Mark nodes outside the most common cluster ID as not serving."""
-    cluster_id_counts = Counter(node.status["cluster_id"] for node in nodes if node.status.get("cluster_id"))
+    # A node counts once, however many of its addresses were queried. Empty nodes cannot outvote a node with data.
+    survey = Survey(nodes)
+    statuses = {node.status["node_id"]: node.status for node in survey.nodes_with_state or survey.responding_nodes}
+    cluster_id_counts = Counter(status["cluster_id"] for status in statuses.values() if status.get("cluster_id"))
+    if not cluster_id_counts:
+        return
     for node in nodes:
         if (cluster_id := node.status.get("cluster_id")) and cluster_id != (
             majority_cluster_id := cluster_id_counts.most_common(1)[0][0]
@@ -178,9 +217,8 @@ class Surveyor:
         return survey
 
     def _query_cluster(self) -> Survey:
-        nodes_by_endpoint = self._query_new_endpoints(
-            [*self._endpoints, *(row["client_addr"] for row in self._members)], {}
-        )
+        endpoints = list(chain.from_iterable(map_concurrently(_expand_endpoint, self._endpoints)))
+        nodes_by_endpoint = self._query_new_endpoints([*endpoints, *(row["client_addr"] for row in self._members)], {})
         _mark_nodes_of_other_clusters(list(nodes_by_endpoint.values()))
         self._members = self._find_members(Survey(list(nodes_by_endpoint.values())))
         if not self._members:
@@ -190,7 +228,10 @@ class Surveyor:
             [row["client_addr"] for row in self._members if row["node_id"] not in nodes_by_id], nodes_by_endpoint
         )
         nodes_by_id |= {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
-        relayed_nodes = self._query_through_relay(nodes_by_id, nodes_by_endpoint[self._endpoints[0]].error)
+        if any(row["reachable"] and row["client_addr"] and row["node_id"] not in nodes_by_id for row in self._members):
+            # A member that has just exited would cost another timeout on the peer link.
+            self._refresh_members(Survey(list(nodes_by_endpoint.values())))
+        relayed_nodes = self._query_through_relay(nodes_by_id, nodes_by_endpoint)
         nodes_by_id |= {node_id: node for node_id, node in relayed_nodes.items() if node.status}
         if any(row["reachable"] and row["node_id"] not in nodes_by_id for row in self._members):
             # The member may have exited just before the survey. The leader has had the time of our timeout to notice.
@@ -206,6 +247,7 @@ class Surveyor:
                 node = SurveyedNode(
                     node.endpoint,
                     error=f"the address is served by node {node.status['node_id']} instead of member {row['node_id']}",
+                    is_replaced_by_empty_node=node.is_empty,
                 )
             # Several members may advertise one address.
             nodes.append(replace(node, member=row))
@@ -226,21 +268,29 @@ class Surveyor:
         return survey
 
     def _query_through_relay(
-        self, responding_nodes: dict[int, SurveyedNode], endpoint_error: str
+        self, responding_nodes: dict[int, SurveyedNode], nodes_by_endpoint: dict[str, SurveyedNode]
     ) -> dict[int, SurveyedNode]:
-        """Query the members that have no client address and have not responded. Returns them by node ID.
-
-        `endpoint_error` is why the first endpoint did not respond.
-        """
-        rows = [row for row in self._members if not row["client_addr"] and row["node_id"] not in responding_nodes]
-        relay = next(iter(responding_nodes.values()), None)
+        """Query the members that have not responded, but may do so over a peer link. Returns them by node ID."""
+        rows = [
+            row
+            for row in self._members
+            if row["node_id"] not in responding_nodes and _should_relay(row, nodes_by_endpoint.get(row["client_addr"]))
+        ]
+        relay = max(responding_nodes.values(), key=lambda node: (node.is_leader, not node.is_empty), default=None)
 
         def query(row: MemberStatus) -> SurveyedNode:
+            direct_node = nodes_by_endpoint.get(row["client_addr"])
             if relay is None:
-                return SurveyedNode(row["raft_addr"], error=f"no node can relay the request ({endpoint_error})")
+                error = f"no node can relay the request ({next(iter(nodes_by_endpoint.values())).error})"
+                return direct_node or SurveyedNode(row["raft_addr"], error=error)
             node = SurveyedNode(relay.endpoint, relayed_node_id=row["node_id"])
-            if isinstance(self._fetch_reports(node), Timeout):
-                node.raft_port_probe = _probe_port(row["raft_addr"])
+            has_timed_out = isinstance(self._fetch_reports(node), Timeout)
+            if direct_node is None:
+                node.raft_port_probe = _probe_port(row["raft_addr"]) if has_timed_out else ""
+            elif node.status:
+                node.advertised_port_probe = direct_node.client_port_probe
+            else:
+                return replace(direct_node, has_relay_timed_out=has_timed_out)
             return node
 
         return {row["node_id"]: node for row, node in zip(rows, map_concurrently(query, rows), strict=True)}
@@ -257,7 +307,11 @@ class Surveyor:
         """Return the members as reported by the leader, or else by any node, or else from the previous survey."""
         source_node = survey.leader or max(
             survey.responding_nodes,
-            key=lambda node: (bool(node.status.get("leader_id")), node.status.get("commit_index", 0)),
+            key=lambda node: (
+                not node.is_empty,
+                bool(node.status.get("leader_id")),
+                node.status.get("commit_index", 0),
+            ),
             default=None,
         )
         if (
@@ -268,7 +322,9 @@ class Surveyor:
             return list(source_node.status["members"])
         if source_node is not None:
             with suppress(DanubeRaftError):
-                return self._store.members()
+                # The request may reach an empty node, which lists no members.
+                if rows := self._store.members():
+                    return rows
             if source_node.status.get("members"):
                 return list(source_node.status["members"])
         return [row | {"is_leader": False, "reachable": None, "lag_entries": None} for row in self._members]

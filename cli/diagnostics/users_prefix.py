@@ -10,7 +10,7 @@ from .survey import Survey
 
 def check_users_prefix(survey: Survey) -> list[Finding]:
     """Suggest turning off the copies if other keys exist beside them."""
-    nodes = [node for node in survey.responding_nodes if "user_copies" in node.diagnostics]
+    nodes = [node for node in survey.nodes_with_state if "user_copies" in node.diagnostics]
     if not nodes:
         return []
     most_up_to_date_node = max(nodes, key=lambda node: node.status.get("applied_index", 0))

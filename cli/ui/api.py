@@ -109,7 +109,7 @@ def _node_json(node: SurveyedNode) -> dict[str, Any]:
             name: status.get(name)
             for name in ("role", "term", "disk_free_bytes", "keys", "revision", "state_bytes", "watchers")
         },
-        "quota_bytes": node_quota_bytes(status) if "state_bytes" in status else None,
+        "quota_bytes": node_quota_bytes(status) if "state_bytes" in status and not node.is_empty else None,
         "is_stuck": diagnostics.get("sync_waits_ms", 0) > FSYNC_STALL_MS,
         "low_space": bool(status.get("low_space") or status.get("read_only")),
         "version": status.get("version", "0.1.0") if status else None,

@@ -8,7 +8,8 @@ import os
 import shutil
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from itertools import count
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -16,11 +17,14 @@ from urllib.request import urlopen
 import pytest
 import yaml
 from namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
+from node_reports import doctor, unready_reasons
 from real_cluster import ClusterNode, Guard, has_voters
 from real_node import WAIT_S, until
 from warm_cli import forking_commands, run_warm
 
 from danube_raft import MetadataStore
+from danube_raft.errors import NoSpace
+from danube_raft.wire.limits import MIN_QUOTA_BYTES
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
@@ -38,18 +42,23 @@ class Pod(ClusterNode):
         self.host = f"{self.pod}.{service['metadata']['name']}"
         (container,) = pods["spec"]["template"]["spec"]["containers"]
         self._settings = {
-            variable["name"]: variable["value"].replace("$(POD)", self.pod).replace("/keys", str(directory))
+            variable["name"]: variable["value"]
+            .replace("$(POD)", self.pod)
+            .replace("$(NAMESPACE)", "default")
+            .replace("/keys", str(directory))
             for variable in container["env"]
             if variable["name"].startswith(PREFIX)
         }
+        self._settings[f"{PREFIX}MEMORY_LIMIT_BYTES"] = str(int(container["resources"]["limits"]["memory"][:-2]) << 30)
+        self.probe_path = container["readinessProbe"]["httpGet"]["path"]
         super().__init__(number, directory / self.pod, guard)
         self.address = ""
 
-    def schedule(self, host):
-        """Start at another address."""
+    def schedule(self, host, **overrides):
+        """Start at another address, with `overrides` in place of the example's environment variables."""
         self.address = f"127.0.{host}.{self.number + 1}"
         settings = {name: value.replace(WILDCARD_HOST, self.address) for name, value in self._settings.items()}
-        self.environment.update(settings)
+        self.environment.update(settings | overrides)
         self.endpoint, self.raft_endpoint = (settings[f"{PREFIX}{role}_LISTEN"] for role in ("CLIENT", "RAFT"))
         self.node_id = 0
         self.spawn()
@@ -65,7 +74,7 @@ class Pod(ClusterNode):
     def _unready_reason(self):
         """Return why the pod is not ready: empty if it is ready, None if it does not respond yet."""
         try:
-            with urlopen(f"http://{self.address}:7850/ready", timeout=WAIT_S):
+            with urlopen(f"http://{self.address}:7850{self.probe_path}", timeout=WAIT_S):
                 return ""
         except HTTPError as error:
             with error:
@@ -92,6 +101,25 @@ def _await_all_ready(pods, hosts, step_name):
     print(f"{step_name}: {time.monotonic() - started_at:.1f} s")
 
 
+def _roll_out_on_full_store(pods, store):
+    """Replace the pods in Kubernetes' order, each when the previous pod is ready, and then empty the store."""
+    quota_bytes = store.set_quota(MIN_QUOTA_BYTES)["previous_quota_bytes"]
+    with suppress(NoSpace):
+        for number in count():
+            store.put(f"/fill/{number}", "v" * (MIN_QUOTA_BYTES // 32))
+    for pod in reversed(pods):
+        pod.stop()
+        pod.schedule(1)
+        pod.await_ready()
+        until(pod.is_ready, f"{pod.pod} to be ready")
+    until(lambda: all("the store is full" in unready_reasons(pod) for pod in pods), "/ready to fail on all pods")
+    until(lambda: all(pod.is_ready() for pod in pods), "the probe to pass on all pods")
+    expected_addresses = {f"{pod.host}.default.svc:7750" for pod in pods}
+    until(lambda: {row["client_addr"] for row in store.members()} == expected_addresses, "the new client addresses")
+    assert store.delete_prefix("/fill/") == number
+    store.set_quota(quota_bytes)
+
+
 def _run_pods(directory, hosts):
     guard = Guard()
     run_warm([sys.executable, "-m", "danube_raft_cli", "key", "new"], cwd=directory, check=True, timeout=WAIT_S)
@@ -104,12 +132,17 @@ def _run_pods(directory, hosts):
             stack.callback(pod.__exit__, None, None, None)
 
         for pod in initial_pods:
-            pod.schedule(1)
+            # The manifest of 0.5.0 advertised this address.
+            pod.schedule(1, DANUBE_RAFT_CLIENT_ADVERTISE=f"{pod.host}:7750")
         for pod in initial_pods:
             until(pod.is_waiting_for_peers, f"{pod.pod} to wait for the others")
         _await_all_ready(initial_pods, hosts, "names appeared")
         with MetadataStore([f"{pod.host}:7750" for pod in initial_pods]) as store:
             store.put("/k", 1)
+            assert not any(pod.count_in_log("does not fit") for pod in initial_pods)
+            _roll_out_on_full_store(initial_pods, store)
+            # The new client addresses do not resolve here, as behind `kubectl port-forward`.
+            until(lambda: "nodes" not in dict(doctor(pods[0].endpoint, timeout_ms=500)), "doctor to find no fault")
 
             for pod in initial_pods:
                 pod.kill_all()

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.quota import clamp_quota
 from danube_raft.node.kv_server.admission import Admission
+from danube_raft.node.kv_server.memory_monitor import FEATURE_LEVEL_WAIT_MS
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
@@ -31,8 +32,6 @@ from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 CHECK_INTERVAL_MS = 1_000
 """Interval between comparisons of the setting with the quota."""
-FEATURE_LEVEL_WAIT_MS = 30_000
-"""Cluster time after which a low feature level is reported. A new cluster raises its level well before."""
 
 log = logging.getLogger("danube_raft.kv_server")
 

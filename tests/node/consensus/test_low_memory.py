@@ -221,6 +221,13 @@ def test_oversized_quota_is_logged_once(caplog):
     assert caplog.text.count("the quota of 2048 MiB does not fit in the memory limit of 32 MiB (cgroup)") == 1
 
 
+def test_default_quota_is_not_logged_if_a_quota_is_configured(caplog, monkeypatch):
+    monkeypatch.setattr(LimitedNode, "limit", SMALL_LIMIT)
+    start_cluster(quota_bytes=1 << 30)
+    assert "the quota of 1024 MiB does not fit" in caplog.text
+    assert "the quota of 2048 MiB" not in caplog.text
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", series(4, long=20))
 def test_random_bursts_stay_within_capacity_and_match_model(seed):

@@ -1,0 +1,129 @@
+"""`doctor` behind a service's name or a tunnel, where the advertised addresses do not resolve."""
+
+import pytest
+from fake_resolver import FakeResolver
+
+from danube_raft import MetadataStore
+from danube_raft.errors import NoConnection, PermissionDenied, Timeout
+from danube_raft_cli.diagnostics import survey
+from danube_raft_cli.diagnostics.checks import NOTE, OK, PROBLEM, WARNING, run_checks
+
+NODE_IDS = (1, 2, 3)
+ENDPOINTS = {node_id: f"127.0.0.{node_id}:7750" for node_id in NODE_IDS}
+SERVICE = "service:7750"
+QUOTA_BYTES = 512 << 20
+
+
+class Cluster:
+    """A client's view of three nodes, of which node 3 is the leader. The service's name leads a client to node 1."""
+
+    def __init__(self, status):
+        self.rows = [
+            status["members"][0]
+            | {"node_id": node_id, "client_addr": f"pod{node_id}:7750", "raft_addr": f"pod{node_id}:7650"}
+            for node_id in NODE_IDS
+        ]
+        status = status | {"quota_bytes": QUOTA_BYTES, "configured_quota_bytes": QUOTA_BYTES, "members": self.rows}
+        status |= {"memory_limit_bytes": 2 << 30, "leader_id": 3}
+        self.statuses = {
+            node_id: status | {"node_id": node_id, "role": "leader" if node_id == 3 else "follower"}
+            for node_id in NODE_IDS
+        }
+        self.routes = {endpoint: node_id for node_id, endpoint in ENDPOINTS.items()} | {SERVICE: 1}
+        self.relay_error = None
+
+    def lose_volumes_of_followers(self):
+        self.statuses[3] |= {"role": "follower", "leader_id": 0}
+        for row in self.rows[:2]:
+            row["reachable"] = None
+            self.routes[row["client_addr"]] = row["node_id"]
+            self.statuses[row["node_id"]] |= {
+                "node_id": 10 + row["node_id"], "leader_id": 0, "members": [], "applied_index": 0, "commit_index": 0,
+                "feature_level": 1, "quota_bytes": 2 << 30, "digest_index": 0,
+            }  # fmt: skip
+
+    def status(self, endpoint):
+        if endpoint not in self.routes:
+            raise NoConnection("no connection")
+        return self.statuses[self.routes[endpoint]]
+
+    def diagnostics(self, endpoint):
+        raise PermissionDenied("not for this test")
+
+    def members(self):
+        return self.statuses[1]["members"]
+
+    def member_report(self, node_id, report, endpoint):
+        if self.relay_error or report != "status":
+            raise self.relay_error or PermissionDenied("not for this test")
+        return self.statuses[node_id]
+
+    def doctor(self, endpoint):
+        return run_checks(survey.Surveyor(self, endpoint).collect())
+
+
+@pytest.fixture
+def cluster(live_node, monkeypatch):
+    with MetadataStore(live_node.endpoint) as store:
+        status = store.status()
+    FakeResolver(monkeypatch).addresses["service"] = [f"127.0.0.{node_id}" for node_id in NODE_IDS]
+    return Cluster(status)
+
+
+def levels(results, check):
+    return [result.level for result in results if result.check == check]
+
+
+@pytest.mark.parametrize("endpoint", [SERVICE, ENDPOINTS[1]])
+def test_healthy_cluster_with_unresolvable_addresses_gets_only_notes(cluster, endpoint):
+    results = cluster.doctor(endpoint)
+    assert {result.level for result in results} == {NOTE, OK}
+    assert levels(results, "nodes") == [NOTE, NOTE, NOTE, OK]
+
+
+def test_fault_of_a_node_behind_the_tunnel_is_found(cluster):
+    cluster.statuses[2]["low_space"] = True
+    (problem,) = (result for result in cluster.doctor(ENDPOINTS[1]) if result.level == PROBLEM)
+    assert problem.text.startswith("pod2:7750: no space")
+
+
+@pytest.mark.parametrize(
+    ("probe_result", "relay_error", "level"),
+    [
+        (survey.UNREACHABLE, None, NOTE),
+        (survey.CONNECTION_REFUSED, None, WARNING),
+        (survey.DNS_LOOKUP_FAILED, PermissionDenied("not an admin"), WARNING),
+        (survey.CONNECTION_REFUSED, PermissionDenied("not an admin"), WARNING),
+        (survey.DNS_LOOKUP_FAILED, Timeout("an old node"), WARNING),
+        (survey.CONNECTION_REFUSED, Timeout("still starting"), PROBLEM),
+    ],
+)
+def test_level_for_a_member_that_only_the_leader_reaches(cluster, monkeypatch, probe_result, relay_error, level):
+    monkeypatch.setattr(survey, "_probe_port", lambda _: probe_result)
+    cluster.relay_error = relay_error
+    results = cluster.doctor(ENDPOINTS[3])
+    assert [result.level for result in results if result.text.startswith("pod2:7750")] == [level]
+    assert levels(results, "majority") == [OK]
+
+
+def test_member_that_the_leader_has_lost_is_a_problem(cluster):
+    cluster.rows[1]["reachable"] = False
+    (problem,) = (result for result in cluster.doctor(ENDPOINTS[1]) if result.level == PROBLEM)
+    assert problem.text.startswith("pod2:7750 is not responding: the leader cannot reach it")
+
+
+def test_survivor_is_found_among_the_addresses_of_a_name(cluster):
+    cluster.lose_volumes_of_followers()
+    results = cluster.doctor(SERVICE)
+    assert results[0].text == "1 of 3 voters are healthy (quorum is 2): the cluster cannot accept writes"
+    assert f"--consistency stale --endpoints {ENDPOINTS[3]}" in results[0].step
+    assert sum("that node is empty" in result.text for result in results) == 2
+    assert any("of 512 MiB" in result.text for result in results)
+    assert levels(results, "versions") == [OK]
+
+
+def test_empty_node_yields_no_finding_about_the_cluster(cluster):
+    cluster.lose_volumes_of_followers()
+    problem, *other_results = cluster.doctor(ENDPOINTS[1])
+    assert (problem.level, "cannot report on the cluster" in problem.text) == (PROBLEM, True)
+    assert [(result.check, result.level) for result in other_results] == [("rights", NOTE), ("versions", OK)]
