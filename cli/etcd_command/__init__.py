@@ -10,6 +10,7 @@ The command only translates. It produces ordinary settings, and the node never l
     topology.py      the URLs of this member and of its peers, with etcd's defaults and checks
     translation.py   converts the options to settings
     check.py         `--check`: the same steps, without starting a node
+    running_etcd.py  finds the etcd whose flags, variables and user `--check` takes
     usage.py         the output of `--help` and `--version`
 
 The package does not import typer, because launchers wait for the node to start.

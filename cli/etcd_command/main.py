@@ -97,16 +97,20 @@ def _check(arguments: Sequence[str], client_certificate: str) -> int:
     """Print the findings of `--check`, and return the exit code. Raises HelpRequested."""
     from danube_raft.node.swap_check import Findings
 
-    from .check import check_options, format_findings
+    from .check import check_options, choose_etcd, format_findings, volunteer_for_oom_killer
 
+    volunteer_for_oom_killer()
     try:
+        if etcd := choose_etcd(arguments):
+            client_certificate = client_certificate and str(Path(client_certificate).absolute())
+            arguments = etcd.adopt()
         options = read_options(arguments)
     except (FlagSyntaxError, Fatal) as error:
         findings = Findings(obstacles=[f"{error}. Nothing else can be checked until the flags can be read"])
     else:
         target = _choose_log_target(options)
         is_stream = target in (*STDOUT_LOG_TARGETS, *STDERR_LOG_TARGETS)
-        findings = check_options(options, client_certificate, "" if is_stream else target)
+        findings = check_options(options, client_certificate, "" if is_stream else target, etcd)
     _print_text(format_findings(findings))
     return INVALID_CONFIGURATION if findings.obstacles else 0
 

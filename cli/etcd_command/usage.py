@@ -24,6 +24,7 @@ Usage:
 
   danube-raft-etcd --check[=CLIENT_CERT] [flags]
     Report whether a node would start in etcd's place, and change nothing. etcd may be running.
+    Without flags and ETCD_* variables, it takes them from the running etcd. --data-dir selects one of several.
     CLIENT_CERT is a PEM file with the certificate of a client. Exits with 1 if there are obstacles.
     As for any boolean flag, --check=true means --check, and --check=false starts the node.
 

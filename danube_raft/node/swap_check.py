@@ -3,7 +3,8 @@
 - It follows the steps of `start.py`, and calls their `check_…` functions. A rule of the start belongs there.
 - It changes nothing: it leaves no file, listens on no port, and holds no lock beyond an instant.
 - A failed step is recorded, and the steps that do not depend on it still run.
-- What the running etcd holds is no obstacle: its lock, its ports and its memory.
+- What the running etcd holds is no obstacle: its lock, its ports, its memory and its threads.
+- The node inherits etcd's limits from their launcher. A limit of a running etcd that cannot be seen is an obstacle.
 """
 
 from __future__ import annotations
@@ -34,10 +35,11 @@ from danube_raft.node.bootstrap.conversion.phase import list_other_addresses
 from danube_raft.node.certificate_check import find_certificate_obstacles
 from danube_raft.node.key_delivery.channel import NotListening, connect, is_local_connection
 from danube_raft.node.key_delivery.listeners import fetch_etcd_cluster
-from danube_raft.node.memory_budget import IDLE_BYTES, OVERHEAD_BYTES, apply_limit_setting
+from danube_raft.node.memory_budget import OVERHEAD_BYTES, apply_limit_setting
 from danube_raft.node.start import check_port_is_free, check_prerequisites, resolve_config
+from danube_raft.node.system.cgroups import Visibility, find_cgroups, read_kernel_text, read_task_limit
 from danube_raft.node.system.descriptors import max_etcd_connections
-from danube_raft.node.system.memory import MemoryLimit, SystemMemory
+from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_counters
 from danube_raft.node.system.syscall_filter import check_syscall_filter, check_unit_syscall_filter
 from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.storage import store_migration
@@ -49,6 +51,14 @@ from danube_raft.storage.ownership import user_name
 
 ETCD_RESERVED_DESCRIPTORS = 150
 """Each listener of etcd accepts this many clients fewer than the limit on open files."""
+MIN_TASK_COUNT = 64
+"""A node has 44 processes and threads with any number of cores or peers, and no more while it converts.
+
+The rest is for threads that start on demand: up to 6 resolve the peers' names, up to 4 hash passwords (one for every
+two cores), and others run background jobs.
+"""
+MIN_MEMORY_BYTES = 128 * MIB
+"""An empty node with an etcd port cannot serve at 100 MiB, and serves at 112 MiB. The rest is a margin."""
 
 
 @dataclass
@@ -120,7 +130,9 @@ def check_swap(config: Config, findings: Findings, client_certificate: str = "")
         _check_certificates(config, report, client_certificate, findings)
     # With an unusable certificate, every peer would appear to be down.
     can_query_peers = len(findings.obstacles) == obstacle_count
+    _check_limits_are_visible(occupant, findings)
     _check_open_files(config, occupant, findings)
+    _check_task_limit(occupant, findings)
     memory_limit = _check_memory_limit(config, occupant, findings)
     if report is not None:
         with guard():
@@ -152,7 +164,7 @@ def _find_occupant(data_dir: ConvertedDir) -> _Occupant | None:
             with path.open("rb") as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
-            return _Occupant(_find_lock_holder(path))
+            return _Occupant(find_lock_holder(path))
         except PermissionError:
             return _Occupant(0)
         except OSError:
@@ -160,8 +172,11 @@ def _find_occupant(data_dir: ConvertedDir) -> _Occupant | None:
     return None
 
 
-def _find_lock_holder(path: Path) -> int:
-    """On some file systems, /proc/locks and `stat` report different devices, so the open files decide."""
+def find_lock_holder(path: Path) -> int:
+    """Return the process that has locked a file; 0 if none is visible.
+
+    On some file systems, /proc/locks and `stat` report different devices, so the open files decide.
+    """
     with suppress(OSError):
         pattern = rf"^\d+: FLOCK +\w+ +WRITE +(\d+) \w+:\w+:{path.stat().st_ino} "
         for pid in re.findall(pattern, Path("/proc/locks").read_text(), re.MULTILINE):
@@ -335,13 +350,73 @@ def _check_certificates(config: Config, report: MemberDirReport | None, client_f
 # ---------------------------------------------------------------- limits
 
 
+def _check_limits_are_visible(occupant: _Occupant | None, findings: Findings) -> None:
+    if occupant is None:
+        findings.warnings.append(
+            "no etcd runs on the data directory, so the limits on memory, threads and open files are those of this "
+            "check: run it while etcd runs, or under the limits of etcd's launcher"
+        )
+        return
+    if not occupant.pid:
+        findings.obstacles.append(
+            "cannot see the process of etcd, and therefore its limits on memory, threads and open files: run the check "
+            "as root on etcd's host, or in a container with --pid container:ETCD_CONTAINER"
+        )
+        return
+    visibilities = {find_cgroups(controller, occupant.pid).visibility for controller in ("memory", "pids")}
+    if visibilities & {Visibility.NONE, Visibility.WITHOUT_ANCESTORS}:
+        subject = "cgroup" if Visibility.NONE in visibilities else "parent cgroups"
+        findings.obstacles.append(
+            f"cannot see the limits on memory and threads in the {subject} of etcd: run the check on etcd's host, "
+            "or in a container with --cgroupns host --volume /sys/fs/cgroup:/sys/fs/cgroup:ro"
+        )
+    elif Visibility.UP_TO_OWN_CONTAINER in visibilities:
+        findings.warnings.append(
+            "etcd and this check run in one container, which hides the cgroups around it: verify on the host that "
+            f"they allow the memory that the data needs, and {MIN_TASK_COUNT} processes and threads"
+        )
+
+
+def _read_resource_limit(pid: int, name: str) -> tuple[int, int] | None:
+    """Return the soft and hard limit; None if unlimited or unknown. Unlike prlimit, this needs no privilege."""
+    match = re.search(rf"Max {name} +(\d+) +(\d+)?", read_kernel_text(Path(f"/proc/{pid or 'self'}/limits")))
+    return (int(match[1]), int(match[2] or resource.RLIM_INFINITY)) if match else None
+
+
+def _check_task_limit(occupant: _Occupant | None, findings: Findings) -> None:
+    """The kernel counts threads as processes. libzmq aborts if it cannot start a thread."""
+    pid = occupant.pid if occupant is not None else 0
+    status, rooms = read_counters(Path(f"/proc/{pid or 'self'}/status")), []
+    if limit := read_task_limit(find_cgroups("pids", pid)):
+        other_count = max(limit.used_count - _count_threads(pid), 0)
+        source = f"pids.max of {limit.max_count}" + f", of which other processes use {other_count}" * (other_count > 0)
+        rooms.append((limit.max_count - other_count, source, "pids_limit, podPidsLimit or TasksMax"))
+    # This limit does not apply to root.
+    if status.get("Uid") and (user_limit := _read_resource_limit(pid, "processes")):
+        rooms.append((user_limit[0], f"RLIMIT_NPROC of {user_limit[0]}", "the ulimit nproc or LimitNPROC"))
+    description = min(rooms)[1] if rooms else "no limit"
+    findings.facts.append(f"processes and threads: {description} for {_name_limit_origin(pid)}")
+    findings.obstacles += [
+        f"a node needs {MIN_TASK_COUNT} processes and threads, but the limit leaves {room} ({source}): raise {setting} "
+        f"by at least {MIN_TASK_COUNT - room}"
+        for room, source, setting in rooms
+        if room < MIN_TASK_COUNT
+    ]
+
+
+def _count_threads(pid: int) -> int:
+    """Count the threads of a process and its descendants. The `pid` 0 is this process."""
+    with suppress(psutil.Error):
+        parent = psutil.Process(pid or None)
+        return sum(each.num_threads() for each in (parent, *parent.children(recursive=True)))
+    return 0
+
+
 def _check_open_files(config: Config, occupant: _Occupant | None, findings: Findings) -> None:
     """The node inherits etcd's hard limit from their launcher, and both raise the soft limit to it."""
     pid, limit = 0, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    with suppress(OSError):
-        limits = Path(f"/proc/{occupant.pid}/limits").read_text() if occupant else ""
-        if occupant and (match := re.search(r"Max open files +\d+ +(\d+)", limits)):
-            pid, limit = occupant.pid, int(match[1])
+    if occupant and (limits := _read_resource_limit(occupant.pid, "open files")):
+        pid, limit = occupant.pid, limits[1]
     capacity, etcd_capacity = max_etcd_connections(limit, config.connections_max), limit - ETCD_RESERVED_DESCRIPTORS
     findings.facts.append(f"open files: {capacity} etcd clients fit the limit of {limit} for {_name_limit_origin(pid)}")
     ports = {url.address.rpartition(":")[2] for url in config.parse_etcd_urls("etcd_listen") if not url.is_unix}
@@ -359,17 +434,16 @@ def _name_limit_origin(pid: int) -> str:
 def _check_memory_limit(config: Config, occupant: _Occupant | None, findings: Findings) -> MemoryLimit | None:
     """Return the limit that the node would have. It inherits the limits of etcd from their launcher."""
     pid = occupant.pid if occupant is not None else 0
-    if not SystemMemory(pid=pid).has_cgroup and SystemMemory().has_cgroup:
-        pid = 0
-    limit = apply_limit_setting(config, SystemMemory(pid=pid).read_limit())
+    system_limit = SystemMemory(pid=pid).read_limit()
+    limit = apply_limit_setting(config, system_limit)
     if limit is None:
         return None
     findings.facts.append(
         f"memory limit: {limit.limit_bytes // MIB} MiB ({limit.source}) for {_name_limit_origin(pid)}"
     )
-    if limit.limit_bytes < IDLE_BYTES and not config.memory_limit_bytes:
+    if system_limit is not None and system_limit.limit_bytes < MIN_MEMORY_BYTES:
         findings.obstacles.append(
-            f"the memory limit of {limit.limit_bytes // MIB} MiB ({limit.source}) is too low even for an empty node: "
-            f"raise it to at least {OVERHEAD_BYTES // MIB} MiB"
+            f"the memory limit of {system_limit.limit_bytes // MIB} MiB ({system_limit.source}) is too low even for an "
+            f"empty node: raise it to at least {OVERHEAD_BYTES // MIB} MiB"
         )
     return limit

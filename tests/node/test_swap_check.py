@@ -21,6 +21,7 @@ from danube_raft.node import swap_check
 from danube_raft.node.bootstrap.conversion import forecast
 from danube_raft.node.key_delivery.listeners import EtcdCluster
 from danube_raft.node.swap_check import Findings, check_swap
+from danube_raft.node.system.cgroups import Cgroups, Visibility
 from danube_raft.node.system.memory import MemoryLimit
 
 
@@ -143,3 +144,29 @@ def test_peer_certificate_needs_a_system_ca_without_a_ca_file(tmp_path, monkeypa
     assert any("add its CA to raft_ca_file" in each for each in check(tmp_path / "data", **settings).obstacles)
     monkeypatch.setenv("SSL_CERT_FILE", ca_file)
     assert check(tmp_path / "data", **settings).obstacles == []
+
+
+@pytest.mark.parametrize(
+    ("occupant", "visibility", "obstacle", "warning"),
+    [
+        (swap_check._Occupant(1), Visibility.ALL, "", ""),
+        (swap_check._Occupant(1), Visibility.UP_TO_OWN_CONTAINER, "", "verify on the host"),
+        (swap_check._Occupant(1), Visibility.WITHOUT_ANCESTORS, "--cgroupns host --volume /sys/fs/cgroup", ""),
+        (swap_check._Occupant(1), Visibility.NONE, "--cgroupns host --volume /sys/fs/cgroup", ""),
+        (swap_check._Occupant(0), Visibility.ALL, "--pid container:", ""),
+        (None, Visibility.NONE, "", "run it while etcd runs"),
+    ],
+)
+def test_hidden_limit_of_a_running_etcd_is_no_pass(monkeypatch, occupant, visibility, obstacle, warning):
+    monkeypatch.setattr(swap_check, "find_cgroups", lambda *_: Cgroups([], visibility))
+    swap_check._check_limits_are_visible(occupant, findings := Findings())
+    assert [obstacle in each for each in findings.obstacles] == [True] * bool(obstacle)
+    assert [warning in each for each in findings.warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(("user_id", "obstacle_count"), [(0, 0), (1_000, 1)])
+def test_process_limit_of_the_user_applies_unless_it_is_root(monkeypatch, user_id, obstacle_count):
+    monkeypatch.setattr(swap_check, "read_counters", lambda _: {"Uid": user_id})
+    monkeypatch.setattr(swap_check, "read_kernel_text", lambda _: "Max processes   40   unlimited   processes")
+    swap_check._check_task_limit(None, findings := Findings())
+    assert ["RLIMIT_NPROC of 40" in each for each in findings.obstacles] == [True] * obstacle_count

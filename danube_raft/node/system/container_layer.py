@@ -13,7 +13,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from danube_raft.node.system.memory import unescape_mount_path
+from danube_raft.node.system.cgroups import unescape_mount_path
 
 MAX_SYMBOLIC_LINKS = 40
 """Linux follows as many in one path."""

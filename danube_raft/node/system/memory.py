@@ -1,8 +1,7 @@
 """The memory limits of this process, from the operating system: cgroups, resource limits and the host's RAM.
 
-- A cgroup limit applies to all processes in the cgroup and below it, so every ancestor counts. Both cgroup versions are
-  read, because a host may mount both. `memory.high` counts as a limit, because a process above it is throttled until it
-  misses its heartbeats.
+- The limits of all cgroups that `cgroups.py` finds count. `memory.high` is a limit too, because a process above it is
+  throttled until it misses its heartbeats.
 - The page cache counts as free, because the kernel reclaims it before it kills a process. Swap does not count.
 - A resource limit applies to each process separately. It has no free amount here, because the address space of a
   process includes memory that its allocator has freed and will reuse.
@@ -16,10 +15,11 @@ from __future__ import annotations
 import os
 import re
 import resource
-from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import NamedTuple
+
+from danube_raft.node.system.cgroups import find_cgroups, read_kernel_number, read_kernel_text
 
 RESOURCE_LIMITS = {"RLIMIT_DATA": resource.RLIMIT_DATA, "RLIMIT_AS": resource.RLIMIT_AS}
 _USAGE_COUNTERS = {"RLIMIT_DATA": "VmData", "RLIMIT_AS": "VmSize"}
@@ -41,7 +41,8 @@ class MemoryLimit(NamedTuple):
 
 def read_counters(path: Path) -> dict[str, int]:
     """Parse a kernel file with a name and a number on each line. The result is empty if the file is unreadable."""
-    return {name: int(number) for name, number in re.findall(r"^(\w+):?\s+(\d+)", _read_text(path), re.MULTILINE)}
+    pairs = re.findall(r"^(\w+):?\s+(\d+)", read_kernel_text(path), re.MULTILINE)
+    return {name: int(number) for name, number in pairs}
 
 
 def read_process_memory_bytes(counter_name: str, pid: int = 0) -> int:
@@ -49,51 +50,14 @@ def read_process_memory_bytes(counter_name: str, pid: int = 0) -> int:
     return 1_024 * read_counters(Path(f"/proc/{pid or 'self'}/status")).get(counter_name, 0)
 
 
-def _read_text(path: Path) -> str:
-    with suppress(OSError):
-        return path.read_text(errors="replace")
-    return ""
-
-
-def _read_number(path: Path) -> int | None:
-    """Read a file with one number. Returns None if the file is missing or says "max"."""
-    text = _read_text(path).strip()
-    return int(text) if text.isdecimal() else None
-
-
-def unescape_mount_path(path: str) -> str:
-    """Decode a path in /proc/PID/mountinfo."""
-    return re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), path)
-
-
-def _find_cgroups(proc_dir: Path, pid: int = 0) -> Iterator[Path]:
-    """Yield the memory cgroups of a process, each followed by its visible ancestors. 0 is this process."""
-    path_by_file_system = {}
-    cgroups_text = _read_text(proc_dir / str(pid or "self") / "cgroup")
-    for controllers, path in re.findall(r"^\d+:([^:]*):(.*)$", cgroups_text, re.MULTILINE):
-        # A cgroup outside this cgroup namespace has a path that starts with `/..`.
-        if (not controllers or "memory" in controllers.split(",")) and not path.startswith("/.."):
-            path_by_file_system["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
-    mounts = re.findall(
-        r"^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)$", _read_text(proc_dir / "self/mountinfo"), re.MULTILINE
-    )
-    for escaped_root, mount_point, file_system, options in mounts:
-        cgroup, root = path_by_file_system.get(file_system), unescape_mount_path(escaped_root)
-        has_memory_controller = file_system == "cgroup2" or "memory" in options.split(",")
-        # A container often mounts only its own part of the hierarchy.
-        if cgroup is not None and has_memory_controller and cgroup.is_relative_to(root):
-            relative_path = cgroup.relative_to(root)
-            for directory in (relative_path, *relative_path.parents):
-                yield Path(unescape_mount_path(mount_point), directory)
-
-
 def _read_cgroup_v2_limit(cgroup: Path) -> MemoryLimit | None:
-    limits = [limit for name in ("memory.max", "memory.high") if (limit := _read_number(cgroup / name)) is not None]
+    numbers = (read_kernel_number(cgroup / name) for name in ("memory.max", "memory.high"))
+    limits = [limit for limit in numbers if limit is not None]
     if not limits:
         return None
     counters = read_counters(cgroup / "memory.stat")
     reclaimable_bytes = sum(counters.get(name, 0) for name in _RECLAIMABLE_COUNTERS)
-    used_bytes = (_read_number(cgroup / "memory.current") or 0) - reclaimable_bytes
+    used_bytes = (read_kernel_number(cgroup / "memory.current") or 0) - reclaimable_bytes
     return MemoryLimit(min(limits), "cgroup", min(limits) - used_bytes)
 
 
@@ -122,14 +86,9 @@ class SystemMemory:
 
     def __init__(self, proc_dir: Path = Path("/proc"), pid: int = 0) -> None:
         self._proc_dir, self._pid = proc_dir, pid
-        self._cgroups = list(_find_cgroups(proc_dir, pid))
+        self._cgroups = find_cgroups("memory", pid, proc_dir).directories
         cgroup_files = [cgroup / name for cgroup in self._cgroups for name in ("memory.events", "memory.oom_control")]
         self._oom_counter_files = [*cgroup_files, proc_dir / "vmstat"]
-
-    @property
-    def has_cgroup(self) -> bool:
-        """Whether a memory cgroup of the process is visible."""
-        return bool(self._cgroups)
 
     def read_limit(self) -> MemoryLimit | None:
         """Return the lowest limit, with the least free memory under any limit. None if no limit can be determined."""
@@ -156,7 +115,7 @@ class SystemMemory:
         return min(limits, key=lambda limit: limit.limit_bytes)._replace(free_bytes=free_bytes)
 
     def _read_cgroup_limit(self, cgroup: Path) -> MemoryLimit | None:
-        v1_limit_bytes = _read_number(cgroup / "memory.limit_in_bytes")
+        v1_limit_bytes = read_kernel_number(cgroup / "memory.limit_in_bytes")
         if v1_limit_bytes is None:
             return _read_cgroup_v2_limit(cgroup)
         # The statistics of a cgroup with many descendants are slow to read, so skip the ancestors without a limit.

@@ -17,6 +17,7 @@ GUIDES = Path(__file__).parents[3] / "docs" / "guides"
 DATA_DIR = "/var/lib/etcd/default"
 START_TIMEOUT_S = 15
 """Replaces systemd's 90 s, so that the test need not wait as long."""
+CHECK = "danube-raft-etcd --check"
 REMEDY = "add the line SystemCallFilter=sched_setscheduler"
 HARDENING = """\
 RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX
@@ -121,7 +122,7 @@ def test_hardened_cluster_swaps_and_returns_with_new_writes(directory):
         first.run("etcdctl put before 1")
         members = first.run("etcdctl member list")
         for host in hosts:
-            assert "found no obstacle" in host.run(guide_block("MainPID"))
+            assert "found no obstacle" in host.run(guide_block(CHECK))
         for host in hosts:
             host.run("systemctl stop etcd")
 
@@ -158,7 +159,7 @@ def test_hardened_cluster_swaps_and_returns_with_new_writes(directory):
 def test_member_with_debians_defaults_swaps_and_returns_without_writes(directory):
     with boot_hosts(directory, 1) as (host,):
         host.run("systemctl start etcd; etcdctl put before 1")
-        assert "found no obstacle" in host.run(guide_block("MainPID"))
+        assert "found no obstacle" in host.run(guide_block(CHECK))
         host.run("systemctl stop etcd")
         host.run(guide_block("--rename --add"))
         host.await_state("etcd", "active")
@@ -177,7 +178,7 @@ def test_member_with_debians_defaults_swaps_and_returns_without_writes(directory
 def test_denied_system_call_is_named_before_data_changes(directory, directives):
     with boot_hosts(directory, 1) as (host,):
         configure_etcd([host], directives)
-        assert re.search(f"obstacle: etcd.service: .*{REMEDY}", host.run(guide_block("MainPID"), check=False))
+        assert re.search(f"obstacle: etcd.service: .*{REMEDY}", host.run(guide_block(CHECK), check=False))
         host.run("systemctl stop etcd")
         list_files = f"find {DATA_DIR} -type f -exec sha256sum {{}} +"
         files = host.run(list_files)

@@ -114,4 +114,4 @@ def test_limit_of_another_process_comes_from_its_cgroup(tmp_path):
     write_files(tmp_path / "proc/1", {"cgroup": "0::/etcd.service"})
     assert SystemMemory(tmp_path / "proc", pid=1).read_limit() == MemoryLimit(10_000, "cgroup", 1_000)
     write_files(tmp_path / "proc/1", {"cgroup": "0::/../etcd.service"})
-    assert not SystemMemory(tmp_path / "proc", pid=1).has_cgroup
+    assert SystemMemory(tmp_path / "proc", pid=1).read_limit().source == "RAM"
