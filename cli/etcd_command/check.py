@@ -92,9 +92,10 @@ def _check_volume(etcd: RunningEtcd, subject: str, file_dir: Path, findings: Fin
             f"{subject} is not on a volume, so a new container would start without it: {remedy}"
         )
     elif not is_shared:
+        hint = "" if file_dir.is_absolute() else ", and give both it and the new container etcd's working directory"
         findings.obstacles.append(
             f"{subject} of etcd is not the one that this check sees. If it is on a volume, run the check in a "
-            f"container with --volumes-from ETCD_CONTAINER. If it is not, {remedy}"
+            f"container with --volumes-from ETCD_CONTAINER{hint}. If it is not, {remedy}"
         )
 
 

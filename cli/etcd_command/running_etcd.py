@@ -17,6 +17,7 @@ from typing import NamedTuple
 from danube_raft.config import ENV_PREFIX
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.system.cgroups import read_kernel_text
+from danube_raft.node.system.container_layer import is_on_container_layer
 from danube_raft.storage.etcd_fence import DATABASE
 from danube_raft.storage.ownership import user_name
 
@@ -82,9 +83,11 @@ class RunningEtcd(NamedTuple):
             # The check's own variables win, so that a setting can be tried before the swap.
             if name.startswith(ADOPTED_PREFIXES) and not os.environ.get(name):
                 os.environ[name] = value
-        # Only relative paths need it, and the check reports those that lead nowhere.
+        # Only relative paths need the directory, and the check reports those that lead nowhere.
         with suppress(OSError):
-            os.chdir(working_dir)
+            # A container of the new image does not inherit the working directory of etcd's image.
+            if not is_on_container_layer("/") or (self._proc_dir / "root").samefile("/"):
+                os.chdir(working_dir)
         return arguments[1:]
 
     def _read_launch(self) -> tuple[list[str], list[str], Path]:

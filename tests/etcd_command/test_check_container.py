@@ -4,6 +4,7 @@ import os
 import resource
 import subprocess
 from contextlib import ExitStack
+from pathlib import Path
 
 import psutil
 import pytest
@@ -19,6 +20,7 @@ from danube_raft.config import MIB
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.system.child_process import fork_child
 from danube_raft_cli.etcd_command import check as check_module
+from danube_raft_cli.etcd_command import running_etcd
 from danube_raft_cli.etcd_command.running_etcd import RunningEtcd
 from tests.etcd_command.launchers.debian_host import in_cgroups, new_cgroup, own_cgroup
 from tests.etcd_command.test_check import assert_obstacles
@@ -143,6 +145,16 @@ def test_check_without_flags_needs_exactly_one_etcd(monkeypatch, tmp_path, pids,
     assert check_module.choose_etcd(["--name=own"]) is None
     monkeypatch.setenv("ETCD_NAME", "own")
     assert check_module.choose_etcd([]) is None
+
+
+@pytest.mark.parametrize(("is_in_container", "shares_root"), [(False, False), (True, True), (True, False)])
+def test_new_container_keeps_the_working_directory_of_its_image(monkeypatch, tmp_path, is_in_container, shares_root):
+    monkeypatch.chdir("/")
+    monkeypatch.setattr(running_etcd, "is_on_container_layer", lambda _: is_in_container)
+    monkeypatch.setattr(Path, "samefile", lambda *_: shares_root)
+    monkeypatch.setattr(RunningEtcd, "_read_launch", lambda _: (["etcd"], [], tmp_path))
+    RunningEtcd(os.getpid()).adopt()
+    assert Path.cwd() == (Path("/") if is_in_container and not shares_root else tmp_path)
 
 
 @needs_root
