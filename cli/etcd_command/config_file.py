@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from danube_raft.config.file import read_yaml
+from danube_raft.config.problems import Problems, collect_problems
 from danube_raft.errors import ConfigInvalid
 
 from .flags import FLAGS, Flag
@@ -53,25 +54,26 @@ _YAML_BOOLEANS = dict.fromkeys(("y", "yes", "on"), "true") | dict.fromkeys(("n",
 _YAML_FLOAT_PATTERN = re.compile(r"[+-]?[0-9]{1,30}(\.[0-9]{0,30}([eE][+-]?[0-9]{1,2})?|[eE][+-]?[0-9]{1,2})")
 
 
-def read_options_file(path: Path) -> EtcdOptions:
-    """Read the file. Raises ConfigInvalid."""
+def read_options_file(path: Path, problems: Problems | None = None) -> EtcdOptions:
+    """Read the file. Raises ConfigInvalid. If given, `problems` receives the errors of single keys instead."""
     content = read_yaml(path, like_etcd=True)
     if not isinstance(content, dict | None):
         raise ConfigInvalid(f"configuration file {path} must contain lines of the form `key: value`")
     options, unknown_keys = EtcdOptions(is_from_file=True), []
-    for key, flag_name, value in _flatten(path, content or {}):
-        if value in (None, []):
-            continue
-        origin = f"{key} in {path}"
-        if key.lower() in _UNSUPPORTED_KEYS:
-            raise ConfigInvalid(f"{origin} is not supported, and ignoring it would let more clients connect")
-        if flag_name is None:
-            unknown_keys.append(key)
-        elif value != "" or not (FLAGS[flag_name].type is URLS or flag_name in _FLAGS_WITH_EMPTY_DEFAULT):
-            try:
-                options.assign(FLAGS[flag_name], _to_flag_syntax(FLAGS[flag_name], value, origin), origin)
-            except ValueError as error:
-                raise ConfigInvalid(str(error)) from None
+    with collect_problems(problems) as found:
+        for key, flag_name, value in _flatten(path, content or {}):
+            if value in (None, []):
+                continue
+            origin = f"{key} in {path}"
+            if key.lower() in _UNSUPPORTED_KEYS:
+                found.add(f"{origin} is not supported, and ignoring it would let more clients connect")
+            elif flag_name is None:
+                unknown_keys.append(key)
+            elif value != "" or not (FLAGS[flag_name].type is URLS or flag_name in _FLAGS_WITH_EMPTY_DEFAULT):
+                try:
+                    options.assign(FLAGS[flag_name], _to_flag_syntax(FLAGS[flag_name], value, origin), origin)
+                except ValueError as error:
+                    options.reject(FLAGS[flag_name], str(error), found)
     if unknown_keys:
         options.warnings.append(f"unknown keys in {path} have no effect, as in etcd: {', '.join(unknown_keys)}")
     return options

@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from danube_raft.config.problems import Problems
 from danube_raft.errors import ConfigInvalid, Fatal, RemovedFromCluster
 from danube_raft.node.system import logs
 from danube_raft.node.system.garbage_collection import defer_garbage_collection
@@ -31,7 +32,7 @@ from .options import (
     parse_command_line,
 )
 from .topology import list_initial_member_urls
-from .translation import build_config, name_flags_in_error
+from .translation import build_config, draft_config, name_flags_in_error
 from .usage import format_help, format_version
 from .values import parse_bool
 
@@ -119,14 +120,23 @@ def read_options(arguments: Sequence[str]) -> EtcdOptions:
     """Read the options from the sources that apply. Raises HelpRequested, FlagSyntaxError or ConfigInvalid."""
     if arguments and arguments[0] in UNSUPPORTED_SUBCOMMANDS:
         raise ConfigInvalid(f"the subcommand {arguments[0]} is not implemented: run it with the real etcd")
-    options = parse_command_line(arguments)
-    if options["version"]:
+    problems = Problems()
+    options = parse_command_line(arguments, problems)
+    has_malformed_flags = bool(problems.messages)
+    if not has_malformed_flags and options["version"]:
         return options
-    if path := options["config-file"] or os.environ.get(CONFIG_FILE_VARIABLE):
-        options = read_options_file(Path(path))
-        options.notices.append(f"loaded {path}; as in etcd, other flags and ETCD_* variables are ignored")
-    else:
-        apply_variables(options, os.environ)
+    with problems.guard():
+        if path := options["config-file"] or os.environ.get(CONFIG_FILE_VARIABLE):
+            options = read_options_file(Path(path), problems)
+            options.notices.append(f"loaded {path}; as in etcd, other flags and ETCD_* variables are ignored")
+        else:
+            apply_variables(options, os.environ, problems)
+        if problems.messages:
+            # The start has failed. This finds the errors among the options that could be read.
+            draft_config(options, problems)
+    if has_malformed_flags:
+        raise FlagSyntaxError(problems.describe())
+    problems.raise_if_any()
     return options
 
 

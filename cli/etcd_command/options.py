@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from danube_raft.config.problems import Problems, Undecidable, collect_problems
 from danube_raft.config.variables import closest_name
 from danube_raft.errors import ConfigInvalid
 
@@ -40,9 +41,13 @@ class EtcdOptions:
     notices: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     """The notices and warnings are logged once logging is configured."""
+    doubtful_flags: set[str] = field(default_factory=set)
+    """The flags whose values could not be read. A check that needs one is abandoned (see `config/problems.py`)."""
 
     def __getitem__(self, name: str) -> Any:
-        """Return the value of a flag, or etcd's default."""
+        """Return the value of a flag, or etcd's default. Raises Undecidable."""
+        if name in self.doubtful_flags:
+            raise Undecidable(name)
         flag = FLAGS[name]
         return self.values[name] if name in self.values else flag.type.parse(flag.default)
 
@@ -59,32 +64,48 @@ class EtcdOptions:
         name = flag.current_name or flag.name
         self.values[name], self.origins[name] = value, origin
 
+    def reject(self, flag: Flag | None, message: str, problems: Problems) -> None:
+        """Record an error. The flag that it is about, if known, counts as specified with an unknown value."""
+        problems.add(message)
+        if flag is not None:
+            flag = FLAGS[flag.current_name or flag.name]
+            self.doubtful_flags.add(flag.name)
+            self.values.setdefault(flag.name, flag.type.parse(flag.default))
+            problems.doubtful_settings.update([flag.setting] if flag.is_copied else [])
 
-def parse_command_line(arguments: Sequence[str]) -> EtcdOptions:
-    """Parse the arguments. Raises HelpRequested, FlagSyntaxError, or ConfigInvalid for an argument that is no flag."""
-    options, remaining = EtcdOptions(), list(arguments)
+
+def parse_command_line(arguments: Sequence[str], problems: Problems | None = None) -> EtcdOptions:
+    """Parse the arguments. Raises HelpRequested, FlagSyntaxError, or ConfigInvalid for an argument that is no flag.
+
+    If given, `problems` receives the errors of malformed flags, unless they leave the later flags unread.
+    """
+    options, remaining, found = EtcdOptions(), list(arguments), problems or Problems()
     while remaining and remaining[0].startswith("-") and remaining[0] != "-":
         argument = remaining.pop(0)
         if argument == "--":
             break
         name, equals_sign, text = argument[1:].removeprefix("-").partition("=")
-        if not name or name.startswith("-"):
-            raise FlagSyntaxError(f"bad flag syntax: {argument}")
-        if name in ("h", "help"):
-            raise HelpRequested
         flag = FLAGS.get(name)
-        if flag is None:
-            suggestion = closest_name(name, FLAGS, 0.8)
-            hint = f"; did you mean --{suggestion}?" if suggestion else ""
-            raise FlagSyntaxError(f"flag provided but not defined: -{name}{hint}")
-        if not equals_sign:
-            if not flag.type.is_switch and not remaining:
-                raise FlagSyntaxError(f"flag needs an argument: -{name}")
-            text = "true" if flag.type.is_switch else remaining.pop(0)
-        try:
-            options.assign(flag, text, f"--{name}")
-        except ValueError as error:
-            raise FlagSyntaxError(str(error)) from None
+        if name in ("h", "help"):
+            if not found.messages:
+                raise HelpRequested
+        elif flag is None:
+            _reject_unknown_flag(options, argument, name, found)
+            if not equals_sign and remaining and not remaining[0].startswith("-"):
+                # This is probably its value.
+                remaining.pop(0)
+        elif not equals_sign and not flag.type.is_switch and not remaining:
+            options.reject(flag, f"flag needs an argument: -{name}", found)
+        else:
+            if not equals_sign:
+                text = "true" if flag.type.is_switch else remaining.pop(0)
+            try:
+                options.assign(flag, text, f"--{name}")
+            except ValueError as error:
+                options.reject(flag, str(error), found)
+    # A flag whose value is missing takes the next flag as its value, and leaves the value of that flag behind.
+    if found.messages and (problems is None or remaining):
+        raise FlagSyntaxError(found.describe())
     if remaining:
         is_boolean = remaining[0].lower() in ("true", "false")
         hint = f": the value of a boolean flag needs an equals sign, as in --flag={remaining[0]}" if is_boolean else ""
@@ -92,30 +113,39 @@ def parse_command_line(arguments: Sequence[str]) -> EtcdOptions:
     return options
 
 
+def _reject_unknown_flag(options: EtcdOptions, argument: str, name: str, problems: Problems) -> None:
+    suggestion = closest_name(name, FLAGS, 0.8)
+    if not name or name.startswith("-"):
+        message = f"bad flag syntax: {argument}"
+    else:
+        message = f"flag provided but not defined: -{name}" + (f"; did you mean --{suggestion}?" if suggestion else "")
+    options.reject(FLAGS.get(suggestion or ""), message, problems)
+
+
 def variable_name(flag_name: str) -> str:
     """Return the environment variable that specifies a flag."""
     return VARIABLE_PREFIX + flag_name.upper().replace("-", "_")
 
 
-def apply_variables(options: EtcdOptions, environment: Mapping[str, str]) -> None:
-    """Add the `ETCD_*` variables to the options of the command line. Raises ConfigInvalid."""
+def apply_variables(options: EtcdOptions, environment: Mapping[str, str], problems: Problems | None = None) -> None:
+    """Add the `ETCD_*` variables to the options. Raises ConfigInvalid, unless `problems` receives the errors."""
     flag_by_variable = {variable_name(name): flag for name, flag in FLAGS.items() if name != "version"}
     command_line_flags = set(options.origins.values())
     unrecognized_variables = []
-    for variable, text in sorted(environment.items()):
-        flag = flag_by_variable.get(variable)
-        if flag is None:
-            if variable.startswith(VARIABLE_PREFIX):
-                unrecognized_variables.append(variable)
-        elif f"--{flag.name}" in command_line_flags:
-            raise ConfigInvalid(
-                f"conflicting environment variable {variable} is shadowed by the flag --{flag.name}: remove one of them"
-            )
-        elif text and options.origins.get(flag.current_name or flag.name) not in command_line_flags:
-            try:
-                options.assign(flag, text, variable)
-            except ValueError as error:
-                raise ConfigInvalid(str(error)) from None
+    with collect_problems(problems) as found:
+        for variable, text in sorted(environment.items()):
+            flag = flag_by_variable.get(variable)
+            if flag is None:
+                if variable.startswith(VARIABLE_PREFIX):
+                    unrecognized_variables.append(variable)
+            elif f"--{flag.name}" in command_line_flags:
+                conflict = f"conflicting environment variable {variable} is shadowed by the flag --{flag.name}"
+                options.reject(flag, f"{conflict}: remove one of them", found)
+            elif text and options.origins.get(flag.current_name or flag.name) not in command_line_flags:
+                try:
+                    options.assign(flag, text, variable)
+                except ValueError as error:
+                    options.reject(flag, str(error), found)
     if unrecognized_variables:
         # The values are not logged, because some images keep passwords in such variables.
         options.warnings.append(

@@ -9,12 +9,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Collection
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import Any
 
 from danube_raft.config import ENV_PREFIX, Config, load
 from danube_raft.config.checks import Guard
 from danube_raft.config.file import FileSettings, read_config_file
+from danube_raft.config.problems import Problems, collect_problems
 from danube_raft.config.sources import parse_path
 from danube_raft.config.values import parse_setting
 from danube_raft.errors import ConfigInvalid, Fatal
@@ -45,24 +46,41 @@ _DURATION_RANGES_MS = {
 _LOG_LEVELS = {"": "info", "debug": "debug", "info": "info", "warn": "warning"}
 
 
-def build_config(options: EtcdOptions, guard: Guard = nullcontext) -> Config:
+def build_config(options: EtcdOptions, guard: Guard | None = None) -> Config:
     """Return the validated settings, and add what the user should know to `options.warnings`. Raises Fatal.
 
-    The addresses are the effective ones. This changes no file and takes no lock, so etcd may still be running.
+    The addresses are the effective ones. This changes no file and takes no lock, so etcd may still be running. With a
+    `guard`, each error is raised inside it, and the settings are returned unless a value could not be read.
     """
+    problems = Problems()
+    config = draft_config(options, problems)
+    if guard is not None:
+        if problems.has_unreadable_values:
+            messages, problems.messages = problems.messages[:-1], problems.messages[-1:]
+        else:
+            messages, problems.messages = problems.messages, []
+        for message in messages:
+            with guard():
+                raise ConfigInvalid(message)
+    problems.raise_if_any()
+    return config
+
+
+def draft_config(options: EtcdOptions, problems: Problems) -> Config:
+    """Return the settings, and add their errors to `problems`. Raises Undecidable if an essential flag is doubtful."""
     data_dir = options["data-dir"] or f"{member_name(options)}.etcd"
     own_file = os.environ.get(f"{ENV_PREFIX}CONFIG") or None
     file_settings = read_config_file(parse_path("configuration file", own_file)) if own_file else FileSettings({}, {})
     is_new_member, stored = False, None
-    with guard():
+    with problems.guard():
         is_new_member, stored = _inspect_data_dir(
             options,
-            _effective_path("data_dir", data_dir, file_settings),
-            _effective_path("etcd_wal_dir", options["wal-dir"], file_settings),
+            _effective_path("data_dir", data_dir, file_settings, problems),
+            _effective_path("etcd_wal_dir", options["wal-dir"], file_settings, problems),
         )
-    settings = translate(options, is_new_member, guard, stored)
+    settings = translate(options, is_new_member, problems, stored)
     settings["data_dir"] = data_dir
-    config = load(own_file, base_values=settings, file_settings=file_settings, guard=guard)
+    config = load(own_file, base_values=settings, file_settings=file_settings, problems=problems)
     for name in options.values:
         setting = FLAGS[name].setting
         if setting and (variable := ENV_PREFIX + setting.upper()) in os.environ:
@@ -78,11 +96,13 @@ def _is_overridden(config: Config, setting: str, value: Any) -> bool:
     return bool(getattr(config, setting) != value)
 
 
-def _effective_path(setting: str, flag_value: str, file_settings: FileSettings) -> str:
+def _effective_path(setting: str, flag_value: str, file_settings: FileSettings, problems: Problems) -> str:
     value = os.environ.get(ENV_PREFIX + setting.upper(), file_settings.values.get(setting, flag_value))
     try:
         return str(parse_setting(setting, "str", value))
     except ValueError as error:
+        problems.doubtful_settings.add(setting)
+        problems.has_unreadable_values = True
         raise ConfigInvalid(f"{setting} = {value!r}: {error}") from None
 
 
@@ -99,35 +119,55 @@ def _inspect_data_dir(options: EtcdOptions, data_dir: str, wal_dir: str) -> tupl
 
 
 def translate(
-    options: EtcdOptions, is_new_member: bool, guard: Guard = nullcontext, stored: StoredAddresses | None = None
+    options: EtcdOptions, is_new_member: bool, problems: Problems | None = None, stored: StoredAddresses | None = None
 ) -> dict[str, Any]:
-    """Return the value of each setting that the options determine, except `data_dir`. Raises ConfigInvalid."""
+    """Return the value of each setting that the options determine, except `data_dir`.
+
+    Raises ConfigInvalid, unless `problems` receives the errors.
+    """
     scopes = _active_scopes(options, is_new_member)
-    for check in (_check_rejected_flags, _check_certificate_flags):
-        with guard():
-            check(options, scopes)
-    _warn_about_ignored_flags(options, scopes)
     settings: dict[str, Any] = dict(FIXED_SETTINGS)
-    fallible_steps: tuple[Callable[[EtcdOptions], dict[str, Any]], ...] = (
-        translate_client_urls,
-        lambda options: translate_peer_urls(options, is_new_member, stored or StoredAddresses()),
-        _translate_timing,
-        _translate_compaction,
-        lambda options: {"etcd_token_ttl_ms": _token_ttl_ms(options)},
+    fallible_steps: tuple[tuple[Callable[[EtcdOptions], dict[str, Any]], tuple[str, ...]], ...] = (
+        (translate_client_urls, ("etcd_listen",)),
+        (
+            lambda options: translate_peer_urls(options, is_new_member, stored or StoredAddresses()),
+            ("raft_listen", "raft_advertise", "seed_nodes"),
+        ),
+        (_translate_timing, ("heartbeat_ms", "election_min_ms", "election_max_ms")),
+        (_translate_compaction, ()),
+        (_translate_tokens, ()),
+        (_translate_limits, ()),
+        (_translate_logging, ()),
     )
-    for step in fallible_steps:
-        with guard():
-            settings |= step(options)
+    with collect_problems(problems) as found:
+        with found.guard():
+            _check_rejected_flags(options, scopes)
+        _check_certificate_flags(options, scopes, found)
+        with found.guard():
+            _warn_about_ignored_flags(options, scopes)
+        for step, results in fallible_steps:
+            with found.guard():
+                settings |= step(options)
+            found.doubtful_settings |= set(results) - settings.keys()
     verifies_dialers = options["peer-trusted-ca-file"] or options.values.get("peer-client-cert-auth")
     if Scope.PEER_TLS in scopes and options["peer-cert-file"] and not verifies_dialers:
         # etcd requests no certificate of a dialer then, so the certificates need not name the source addresses.
         settings["raft_skip_client_san"] = True
+    return settings | _copy_flags(options, scopes)
+
+
+def _translate_tokens(options: EtcdOptions) -> dict[str, Any]:
+    is_simple = options["auth-token"].partition(",")[0] == "simple"
+    return {"etcd_token_ttl_ms": _token_ttl_ms(options), "etcd_token_renewal": is_simple}
+
+
+def _translate_limits(options: EtcdOptions) -> dict[str, Any]:
+    limits = {FLAGS[name].setting: options[name] for name in ("max-request-bytes", "max-txn-ops") if options[name]}
+    return _translate_quota(options) | limits
+
+
+def _translate_logging(options: EtcdOptions) -> dict[str, str]:
     return {
-        **settings,
-        **_copy_flags(options, scopes),
-        **_translate_quota(options),
-        **{FLAGS[name].setting: options[name] for name in ("max-request-bytes", "max-txn-ops") if options[name]},
-        "etcd_token_renewal": options["auth-token"].partition(",")[0] == "simple",
         "log_level": "debug" if options["debug"] else _LOG_LEVELS.get(options["log-level"], "error"),
         "log_format": "text" if options["log-format"] == "console" else "json",
     }
@@ -189,16 +229,18 @@ def _warn_about_ignored_flags(options: EtcdOptions, scopes: Collection[Scope]) -
             options.warnings.append(f"{origin} is ignored, as in etcd, because no {kind} URL uses TLS")
 
 
-def _check_certificate_flags(options: EtcdOptions, scopes: Collection[Scope]) -> None:
+def _check_certificate_flags(options: EtcdOptions, scopes: Collection[Scope], problems: Problems) -> None:
     for scope, prefix, kind in ((Scope.CLIENT_TLS, "", "client"), (Scope.PEER_TLS, "peer-", "peer")):
-        files = options[f"{prefix}cert-file"], options[f"{prefix}key-file"]
-        if scope in scopes and not all(files) and (any(files) or not options[f"{prefix}auto-tls"]):
-            raise ConfigInvalid(f"a {kind} URL uses TLS, which requires --{prefix}cert-file and --{prefix}key-file")
-    if Scope.CLIENT_TLS in scopes and options["client-cert-auth"] and not options["trusted-ca-file"]:
-        raise ConfigInvalid(
-            f"{options.origin('client-cert-auth')} requires --trusted-ca-file, because any public CA could otherwise "
-            "issue the certificate of a user"
-        )
+        with problems.guard(FLAGS[f"{prefix}cert-file"].setting, FLAGS[f"{prefix}key-file"].setting):
+            files = options[f"{prefix}cert-file"], options[f"{prefix}key-file"]
+            if scope in scopes and not all(files) and (any(files) or not options[f"{prefix}auto-tls"]):
+                raise ConfigInvalid(f"a {kind} URL uses TLS, which requires --{prefix}cert-file and --{prefix}key-file")
+    with problems.guard("etcd_client_ca_file"):
+        if Scope.CLIENT_TLS in scopes and options["client-cert-auth"] and not options["trusted-ca-file"]:
+            raise ConfigInvalid(
+                f"{options.origin('client-cert-auth')} requires --trusted-ca-file, because any public CA could "
+                "otherwise issue the certificate of a user"
+            )
 
 
 def _copy_flags(options: EtcdOptions, scopes: Collection[Scope]) -> dict[str, Any]:

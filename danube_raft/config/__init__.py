@@ -9,6 +9,7 @@ values.py        parses a single value: `10s`, `64MiB`, `~/data`
 volume.py        scales defaults to a small volume
 variables.py     detects unrecognized environment variables
 checks.py        validates constraints that span several settings
+problems.py      collects all errors, without those that follow from another
 native_ports.py  validates the addresses of the Raft port and the client port
 peer_urls.py     parses etcd's peer URLs
 etcd_port.py     validates the settings of the etcd port

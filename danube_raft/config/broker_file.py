@@ -25,6 +25,7 @@ from danube_raft.config.addresses import (
     normalize_addresses,
     split_listen_address,
 )
+from danube_raft.config.problems import Problems
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 
@@ -65,21 +66,20 @@ def _look_up(value: Any, *names: str) -> Any:
     return value
 
 
-def check_required_settings(broker: Broker, specified_names: Collection[str]) -> None:
-    """Raise ConfigInvalid if the file of a broker with `endpoints` leaves open what the node needs."""
-    problems = []
+def check_required_settings(broker: Broker, specified_names: Collection[str], problems: Problems) -> None:
+    """Add an error for each setting that the node needs, and that the file of a broker with `endpoints` leaves open."""
     if broker.endpoint_count and "data_dir" not in specified_names:
-        problems.append(
+        problems.add(
             "data_dir is not set, because a broker with meta_store.endpoints keeps its ID in meta_store.data_dir: "
-            "specify the node's directory with --data-dir, or with data_dir at the top level of the file"
+            "specify the node's directory with --data-dir, or with data_dir at the top level of the file",
+            "data_dir",
         )
     if broker.endpoint_count > 1 and "seed_nodes" not in specified_names:
-        problems.append(
+        problems.add(
             f"seed_nodes is not set, but meta_store.endpoints lists {broker.endpoint_count} nodes, each of which would "
-            "bootstrap a separate cluster: specify their Raft addresses with --seed-nodes, or with seed_nodes"
+            "bootstrap a separate cluster: specify their Raft addresses with --seed-nodes, or with seed_nodes",
+            "seed_nodes",
         )
-    if problems:
-        raise ConfigInvalid("; ".join(problems))
 
 
 def derive_addresses(broker: Broker, specified: Mapping[str, Any]) -> dict[str, str]:

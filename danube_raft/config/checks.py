@@ -1,14 +1,15 @@
 """Validates the constraints on settings that go beyond the range of a single value.
 
 An error message starts with the name of the setting, so that `sources.py` can append the source of its value.
+Each block under `guard` is one check. `problems.py` describes how a failed check silences those that depend on it.
 """
 
 from __future__ import annotations
 
+import os
 import stat
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
-from itertools import combinations
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import TypeAlias
 
@@ -20,9 +21,10 @@ from danube_raft.config.addresses import (
     split_listen_address,
 )
 from danube_raft.config.broker_dir import check_is_not_broker_dir
-from danube_raft.config.etcd_port import check_etcd_port
+from danube_raft.config.etcd_port import check_etcd_access, check_etcd_addresses
 from danube_raft.config.native_ports import check_native_ports, has_other_seeds
 from danube_raft.config.peer_urls import check_member_settings
+from danube_raft.config.problems import Problems
 from danube_raft.config.settings import DEFAULT_HISTORY_MAX_EVENTS, FRAME_OVERHEAD_BYTES, Config
 from danube_raft.config.values import is_url
 from danube_raft.errors import ConfigInvalid
@@ -31,6 +33,17 @@ from danube_raft.wire.limits import MIN_QUOTA_BYTES
 
 MAX_SEEDS = 7
 """The maximum number of voters in a cluster."""
+
+_PEER_FILES = (
+    "raft_cert_file",
+    "raft_key_file",
+    "raft_ca_file",
+    "raft_client_cert_file",
+    "raft_client_key_file",
+    "raft_crl_file",
+)
+_PEER_NAME_LISTS = ("raft_allowed_cns", "raft_allowed_hostnames")
+_ETCD_FILES = ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file", "etcd_client_crl_file")
 
 
 def _require(condition: object, error_message: str) -> None:
@@ -42,74 +55,110 @@ Guard: TypeAlias = Callable[[], AbstractContextManager[None]]
 """Encloses a step on which later steps do not depend. A guard that records the step's error lets them continue."""
 
 
-def validate_config(config: Config, guard: Guard = nullcontext) -> None:
-    """Validate the settings as a whole. Raises ConfigInvalid."""
-    _require(bool(config.data_dir), "data_dir must not be empty")
-    check_is_not_broker_dir("data_dir =", config.data_dir)
-    if config.seed_nodes != (config.raft_address,):
-        _check_seeds(config.seed_nodes)
+def validate_config(config: Config) -> None:
+    """Validate the settings as a whole. Raises ConfigInvalid, which lists every error."""
+    problems = Problems()
+    find_problems(config, problems)
+    problems.raise_if_any()
+
+
+def find_problems(config: Config, problems: Problems) -> None:
+    """Add the errors of the settings as a whole. The files come last, because many checks ask whether they are set."""
+    config = problems.watch(config)
+    for check in (
+        _check_directories,
+        _check_addresses,
+        _check_bootstrap,
+        check_member_settings,
+        _check_key_settings,
+        _check_open_ports,
+        check_etcd_access,
+        _check_history_retention,
+        _check_limits,
+        _check_logging,
+        _check_cluster_key,
+        _check_peer_certificates,
+        _check_etcd_certificates,
+    ):
+        with problems.guard():
+            check(config, problems)
+
+
+def _check_directories(config: Config, problems: Problems) -> None:
+    with problems.guard("data_dir"):
+        _require(bool(config.data_dir), "data_dir must not be empty")
+        check_is_not_broker_dir("data_dir =", config.data_dir)
+    if config.backup_dir and not is_url(config.backup_dir):
+        with suppress(ValueError):  # A path cannot be encoded.
+            _require(
+                not Path(os.path.realpath(config.backup_dir)).is_relative_to(os.path.realpath(config.data_dir)),
+                f"backup_dir = {config.backup_dir!r} is inside data_dir and would be lost with it: use a directory on "
+                "another disk",
+            )
+
+
+def _check_bootstrap(config: Config, problems: Problems) -> None:
+    with problems.guard("seed_nodes"):
+        if len(config.seed_nodes) != 1 or config.seed_nodes[0] != config.raft_address:
+            _check_seeds(config.seed_nodes)
     _require(
         not config.join or has_other_seeds(config),
         "join = True needs seed_nodes with the Raft address of a member of the cluster to join",
     )
-    _check_cluster_key(config)
-    with guard():
-        _check_key_delivery(config)
-    with guard():
-        _check_addresses(config)
-    check_member_settings(config)
-    _check_history_retention(config)
-    _require(
-        not 0 < config.quota_bytes < MIN_QUOTA_BYTES,
-        f"quota_bytes = {config.quota_bytes} must be at least {MIN_QUOTA_BYTES >> 20} MiB, or 0",
-    )
-    for min_setting_name, max_setting_name in (
-        ("election_min_ms", "election_max_ms"),
-        ("retry_min_ms", "retry_max_ms"),
-    ):
-        min_setting_value, max_setting_value = getattr(config, min_setting_name), getattr(config, max_setting_name)
+
+
+def _check_limits(config: Config, problems: Problems) -> None:
+    with problems.guard():
         _require(
-            min_setting_value < max_setting_value,
-            f"{min_setting_name} = {min_setting_value} must be below {max_setting_name} = {max_setting_value}",
+            not 0 < config.quota_bytes < MIN_QUOTA_BYTES,
+            f"quota_bytes = {config.quota_bytes} must be at least {MIN_QUOTA_BYTES >> 20} MiB, or 0",
         )
-    _require(
-        config.heartbeat_ms * 3 <= config.election_min_ms,
-        f"heartbeat_ms = {config.heartbeat_ms} must be at most a third of election_min_ms = {config.election_min_ms}",
-    )
+    for min_name, max_name in (("election_min_ms", "election_max_ms"), ("retry_min_ms", "retry_max_ms")):
+        with problems.guard():
+            minimum, maximum = getattr(config, min_name), getattr(config, max_name)
+            _require(minimum < maximum, f"{min_name} = {minimum} must be below {max_name} = {maximum}")
+    with problems.guard():
+        heartbeat_ms, election_min_ms = config.heartbeat_ms, config.election_min_ms
+        _require(
+            heartbeat_ms * 3 <= election_min_ms,
+            f"heartbeat_ms = {heartbeat_ms} must be at most a third of election_min_ms = {election_min_ms}",
+        )
     for name in ("consensus_stuck_ms", "kv_stuck_ms", "log_stuck_ms"):
-        stuck_timeout_ms, progress_interval_ms = getattr(config, name), config.progress_ms
-        _require(
-            stuck_timeout_ms >= 3 * progress_interval_ms,
-            f"{name} = {stuck_timeout_ms} must be at least three times progress_ms = {progress_interval_ms}",
-        )
+        with problems.guard():
+            stuck_timeout_ms, progress_interval_ms = getattr(config, name), config.progress_ms
+            _require(
+                stuck_timeout_ms >= 3 * progress_interval_ms,
+                f"{name} = {stuck_timeout_ms} must be at least three times progress_ms = {progress_interval_ms}",
+            )
     for name in ("append_max_bytes", "batch_max_bytes", "snapshot_chunk_bytes"):
-        size, frame_max_bytes = getattr(config, name), config.peer_frame_max_bytes
+        with problems.guard():
+            size, frame_max_bytes = getattr(config, name), config.peer_frame_max_bytes
+            _require(
+                size + FRAME_OVERHEAD_BYTES <= frame_max_bytes,
+                f"{name} = {size} does not fit into peer_frame_max_bytes = {frame_max_bytes}",
+            )
+
+
+def _check_logging(config: Config, problems: Problems) -> None:
+    with problems.guard():
         _require(
-            size + FRAME_OVERHEAD_BYTES <= frame_max_bytes,
-            f"{name} = {size} does not fit into peer_frame_max_bytes = {frame_max_bytes}",
+            config.log_level in ("debug", "info", "warning", "error"),
+            f"log_level = {config.log_level!r}: expected debug, info, warning or error",
         )
-    log_level, log_format = config.log_level, config.log_format
-    _require(
-        log_level in ("debug", "info", "warning", "error"),
-        f"log_level = {log_level!r}: expected debug, info, warning or error",
-    )
-    _require(log_format in ("text", "json"), f"log_format = {log_format!r}: expected text or json")
-    _require(
-        not config.backup_dir
-        or is_url(config.backup_dir)
-        or not Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve()),
-        f"backup_dir = {config.backup_dir!r} is inside data_dir and would be lost with it: use a directory on another "
-        "disk",
-    )
+    _require(config.log_format in ("text", "json"), f"log_format = {config.log_format!r}: expected text or json")
 
 
-def _check_history_retention(config: Config) -> None:
-    max_events, age_ms = config.history_max_events, config.history_retention_ms
-    _require(not 0 < max_events < 10, f"history_max_events = {max_events} must be at least 10, or 0 for no limit")
-    _require(
-        not 0 < age_ms < 1_000,
-        f"history_retention_ms = {age_ms} must be at least 1s, or 0: specify a unit, as in 24h",
-    )
+def _check_history_retention(config: Config, problems: Problems) -> None:
+    with problems.guard("history_max_events"):
+        max_events = config.history_max_events
+        _require(not 0 < max_events < 10, f"history_max_events = {max_events} must be at least 10, or 0 for no limit")
+    with problems.guard("history_retention_ms"):
+        age_ms = config.history_retention_ms
+        _require(
+            not 0 < age_ms < 1_000,
+            f"history_retention_ms = {age_ms} must be at least 1s, or 0: specify a unit, as in 24h",
+        )
+    max_events = config.history_max_events
     _require(
         not config.has_history_retention or max_events in (0, DEFAULT_HISTORY_MAX_EVENTS),
         f"history_max_events = {max_events} has no effect with history_retention_ms or history_retention_revisions: "
@@ -132,46 +181,95 @@ def _check_seeds(seeds: tuple[str, ...]) -> None:
     )
 
 
-def _check_cluster_key(config: Config) -> None:
-    if config.cluster_key_file:
-        from danube_raft.wire import credentials  # noqa: PLC0415 -- only the supervisor reads files
-
-        _require(not config.insecure, "insecure and cluster_key_file are mutually exclusive")
-        # A pipe can be read only once, and the node must read the cluster key at startup.
-        if not stat.S_ISFIFO(_file_mode("cluster_key_file", config.cluster_key_file)):
-            credentials.read_file(config.cluster_key_file, credentials.ClusterKey)
-
-
-def _check_key_delivery(config: Config) -> None:
-    certificate_files = (
-        "raft_key_file",
-        "raft_ca_file",
-        "raft_client_cert_file",
-        "raft_client_key_file",
-        "raft_crl_file",
-    )
-    for name in (*certificate_files, "raft_allowed_cns", "raft_allowed_hostnames"):
-        _require(config.raft_cert_file or not getattr(config, name), f"{name} needs raft_cert_file")
+def _check_key_settings(config: Config, problems: Problems) -> None:
+    """Check that the settings select at most one of `insecure`, a key file and key delivery."""
+    for name in (*_PEER_FILES[1:], *_PEER_NAME_LISTS):
+        with problems.guard("raft_cert_file"):
+            _require(not getattr(config, name) or config.raft_cert_file, f"{name} needs raft_cert_file")
+    with problems.guard():
+        _require(
+            not (config.cluster_key_file and config.insecure), "insecure and cluster_key_file are mutually exclusive"
+        )
     if not config.has_key_delivery:
         return
-    from danube_raft.config import peer_certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
-
     enabling_setting = "raft_cert_file" if config.raft_cert_file else "raft_auto_tls"
-    for name in ("insecure", "cluster_key_file"):
-        _require(not getattr(config, name), f"{name} and {enabling_setting} are mutually exclusive")
+    with problems.guard():
+        for name in ("insecure", "cluster_key_file"):
+            _require(not getattr(config, name), f"{name} and {enabling_setting} are mutually exclusive")
     _require(
         config.raft_client_cert_file or not config.raft_client_key_file,
         "raft_client_key_file needs raft_client_cert_file",
     )
-    for name in ("raft_cert_file", *certificate_files):
-        path = getattr(config, name)
-        _require(not path or stat.S_ISREG(_file_mode(name, path)), f"{name} = {path!r}: no such file")
-    for name in ("raft_allowed_cns", "raft_allowed_hostnames"):
-        names = getattr(config, name)
-        _require(not names or peer_certificates.split_names(names), f"{name} = {names!r} lists no name")
+
+
+def _check_cluster_key(config: Config, _problems: Problems) -> None:
+    if config.cluster_key_file:
+        from danube_raft.wire import credentials  # noqa: PLC0415 -- only the supervisor reads files
+
+        # A pipe can be read only once, and the node must read the cluster key at startup.
+        if not stat.S_ISFIFO(_file_mode("cluster_key_file", config.cluster_key_file)):
+            try:
+                credentials.read_file(config.cluster_key_file, credentials.ClusterKey)
+            except ValueError:  # The path cannot be encoded.
+                raise ConfigInvalid(f"cluster_key_file = {config.cluster_key_file!r}: no such file") from None
+
+
+def _check_peer_certificates(config: Config, problems: Problems) -> None:
+    if not config.has_key_delivery:
+        return
+    from danube_raft.config import peer_certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
+
+    if config.raft_cert_file:
+        for name in _PEER_NAME_LISTS:
+            with problems.guard():
+                names = getattr(config, name)
+                _require(not names or peer_certificates.split_names(names), f"{name} = {names!r} lists no name")
+        _check_files_exist(config, problems, _PEER_FILES)
+        with problems.guard():
+            peer_certificates.read_revoked_serials(config)
+    _check_tls_parts(config, problems, ("raft", "raft_client"), "raft_ca_file")
     for is_listener in (True, False):
         peer_certificates.build_peer_context(config, is_listener=is_listener)
-    peer_certificates.read_revoked_serials(config)
+
+
+def _check_etcd_certificates(config: Config, problems: Problems) -> None:
+    if not config.etcd_listen:
+        return
+    has_certificate = config.has_etcd_certificate
+    _check_files_exist(config, problems, _ETCD_FILES)
+    if has_certificate:
+        from danube_raft.config import certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
+
+        with problems.guard():
+            certificates.read_revoked_client_serials(config)
+        _check_tls_parts(config, problems, ("etcd",), "etcd_client_ca_file")
+        certificates.server_context(config)
+
+
+def _check_files_exist(config: Config, problems: Problems, names: tuple[str, ...]) -> None:
+    for name in names:
+        with problems.guard(name):
+            path = getattr(config, name)
+            _require(not path or stat.S_ISREG(_file_mode(name, path)), f"{name} = {path!r}: no such file")
+
+
+def _check_tls_parts(config: Config, problems: Problems, prefixes: tuple[str, ...], ca_setting: str) -> None:
+    """Try each part of a TLS context separately, because building the whole stops at the first error."""
+    import ssl  # noqa: PLC0415 -- it takes 10 ms
+
+    from danube_raft.config.tls_context import TlsContext  # noqa: PLC0415
+    from danube_raft.config.tls_policy import restrict_context  # noqa: PLC0415
+
+    for name in ("tls_min_version", "tls_max_version", "tls_cipher_suites"):
+        with problems.guard(name):
+            restrict_context(TlsContext(ssl.PROTOCOL_TLS_SERVER), Config(**{name: getattr(config, name)}))
+    for prefix in prefixes:
+        with problems.guard():
+            if getattr(config, f"{prefix}_cert_file"):
+                TlsContext(ssl.PROTOCOL_TLS_SERVER).load_certificate(config, prefix)
+    with problems.guard():
+        if getattr(config, ca_setting):
+            TlsContext(ssl.PROTOCOL_TLS_SERVER).require_certificate(config, ca_setting)
 
 
 def _file_mode(setting_name: str, path: str) -> int:
@@ -189,34 +287,40 @@ def _file_mode(setting_name: str, path: str) -> int:
         ) from None
 
 
-def _check_etcd_certificates(config: Config) -> None:
-    for name in ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file", "etcd_client_crl_file"):
-        path = getattr(config, name)
-        _require(not path or stat.S_ISREG(_file_mode(name, path)), f"{name} = {path!r}: no such file")
-    if config.has_etcd_certificate:
-        from danube_raft.config import certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
+def _check_addresses(config: Config, problems: Problems) -> None:
+    check_native_ports(config, problems)
+    with problems.guard("health_listen"):
+        if config.health_listen:
+            split_address("health_listen", config.health_listen)
+    listeners = _list_native_listeners(config, problems) + check_etcd_addresses(config, problems)
+    for index, (name, address) in enumerate(listeners):
+        for earlier_name, earlier_address in listeners[:index]:
+            if is_same_address(earlier_address, address) and not earlier_address.endswith(":0"):
+                problems.add(f"{earlier_name} and {name} are both {earlier_address}")
+                break
 
-        certificates.server_context(config)
-        certificates.read_revoked_client_serials(config)
+
+def _list_native_listeners(config: Config, problems: Problems) -> list[tuple[str, str]]:
+    """Return the setting and address of each TCP listener, except those of the etcd port and the malformed ones."""
+    listeners = []
+    with problems.guard():
+        listeners += [("health_listen", config.health_listen)] if config.health_listen else []
+    with problems.guard():
+        listeners += [("raft_listen", address) for address in config.raft_listen_addresses]
+    with problems.guard():
+        listeners += [("client_listen", config.client_listen)] if config.has_client_port else []
+    return listeners
 
 
-def _check_addresses(config: Config) -> None:
-    listeners = check_native_ports(config)
-    if config.health_listen:
-        split_address("health_listen", config.health_listen)
-        listeners.insert(0, ("health_listen", config.health_listen))
-    for name, address in listeners:
-        may_be_open = config.insecure or (name == "raft_listen" and config.access_policy.allows_open_raft_port)
-        _require(
-            may_be_open or config.has_cluster_key or is_loopback(split_listen_address(name, address)[0]),
-            f"{name} = {address!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or set "
-            "insecure: true to give everyone on the network full access",
-        )
-    listeners += check_etcd_port(config)
-    if config.etcd_listen:
-        _check_etcd_certificates(config)
-    for (name_a, address), (name_b, other_address) in combinations(listeners, 2):
-        _require(
-            not is_same_address(address, other_address) or address.endswith(":0"),
-            f"{name_a} and {name_b} are both {address}",
-        )
+def _check_open_ports(config: Config, problems: Problems) -> None:
+    """One key, or `insecure`, is the remedy for all ports, so only the first is reported."""
+    for name, address in _list_native_listeners(config, problems):
+        with problems.guard("insecure"):
+            _require(
+                is_loopback(split_listen_address(name, address)[0])
+                or config.insecure
+                or config.has_cluster_key
+                or (name == "raft_listen" and config.access_policy.allows_open_raft_port),
+                f"{name} = {address!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or "
+                "set insecure: true to give everyone on the network full access",
+            )

@@ -50,20 +50,26 @@ class FileSettings(NamedTuple):
     line_numbers: dict[str, int]
     broker: Broker | None = None
     """Set if the file has the block `meta_store`."""
+    duplicates: tuple[tuple[str, str], ...] = ()
+    """The name and the error message of each setting that is specified twice. `load` reports them."""
 
 
 def read_config_file(file: Path) -> FileSettings:
     """Read the file. Names and values are checked later. Raises ConfigInvalid."""
     line_numbers: dict[str, int] = {}
     block_line_numbers: dict[str, int] = {}
+    duplicates: dict[str, str] = {}
 
     def record_line_numbers(text: str, root_node: Any) -> None:
-        line_numbers.update(_setting_line_numbers(file, text, root_node))
+        line_numbers.update(_setting_line_numbers(file, text, root_node, duplicates))
         for key, value in root_node.value:
             if value.id == "mapping" and key.id == "scalar" and normalize_setting_name(key.value) == BLOCK_NAME:
-                block_line_numbers.update(_setting_line_numbers(file, text, value))
+                block_line_numbers.update(_setting_line_numbers(file, text, value, duplicates))
 
-    settings = FileSettings(_normalize_names(read_yaml(file, record_line_numbers) or {}), line_numbers)
+    values = _normalize_names(read_yaml(file, record_line_numbers) or {})
+    if BLOCK_NAME in duplicates:
+        raise ConfigInvalid(duplicates[BLOCK_NAME])
+    settings = FileSettings(values, line_numbers, None, tuple(duplicates.items()))
     return _merge_block(file, settings, block_line_numbers) if BLOCK_NAME in settings.values else settings
 
 
@@ -83,19 +89,20 @@ def _merge_block(file: Path, top_level: FileSettings, block_line_numbers: dict[s
         block.pop("data_dir", None)
     values = {name: value for name, value in top_level.values.items() if name not in {BLOCK_NAME, *BROKER_SECTIONS}}
     line_numbers = {name: number for name, number in top_level.line_numbers.items() if name in values}
+    duplicates = dict(top_level.duplicates)
     for name, value in block.items():
         if name in values:
             # A value that a merge key provides has no line.
             first, second = (
                 f" (line {lines[name]})" if name in lines else "" for lines in (line_numbers, block_line_numbers)
             )
-            raise ConfigInvalid(
+            duplicates[name] = (
                 f"configuration file {file} sets {name} both at the top level{first} and in {BLOCK_NAME}{second}: "
                 "remove one of them"
             )
         values[name] = value
     line_numbers |= {name: number for name, number in block_line_numbers.items() if name in block}
-    return FileSettings(values, line_numbers, broker)
+    return FileSettings(values, line_numbers, broker, tuple(duplicates.items()))
 
 
 def read_yaml(
@@ -165,8 +172,8 @@ def normalize_setting_name(raw_name: str) -> str:
     return strip_quotes(raw_name).lower().replace("-", "_")
 
 
-def _setting_line_numbers(file: Path, text: str, root_node: Any) -> dict[str, int]:
-    """Return the line of each setting. Raises ConfigInvalid for a duplicate, or if the root is not a mapping."""
+def _setting_line_numbers(file: Path, text: str, root_node: Any, duplicates: dict[str, str]) -> dict[str, int]:
+    """Return the line of each setting, and add to `duplicates`. Raises ConfigInvalid if the root is not a mapping."""
     pairs = root_node.value if root_node.id == "mapping" else [(root_node, root_node)]
     line_numbers: dict[str, int] = {}
     for key, _ in pairs:
@@ -177,9 +184,10 @@ def _setting_line_numbers(file: Path, text: str, root_node: Any) -> dict[str, in
             cause = _explain_syntax_error(text, "unexpected syntax", line_number)
             raise ConfigInvalid(f"configuration file {file} must contain lines of the form `setting: value`: {cause}")
         if name in line_numbers:
-            raise ConfigInvalid(
+            duplicates.setdefault(
+                name,
                 f"configuration file {file} sets {name} twice, in lines {line_numbers[name]} and {line_number}: "
-                "remove one of them"
+                "remove one of them",
             )
         line_numbers[name] = line_number
     return line_numbers

@@ -6,6 +6,8 @@ because nothing connects to it. Consensus keeps such a node from gaining peers (
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from danube_raft.config.addresses import (
     LOOPBACK_HOST,
     WILDCARD_HOSTS,
@@ -15,6 +17,7 @@ from danube_raft.config.addresses import (
     split_address,
     split_listen_address,
 )
+from danube_raft.config.problems import Problems, Undecidable
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 
@@ -39,32 +42,41 @@ def resolve_wildcard_seeds(config: Config) -> tuple[str, ...]:
     return tuple(seeds)
 
 
-def check_native_ports(config: Config) -> list[tuple[str, str]]:
-    """Validate the addresses, and return the setting and address of each TCP listener. Raises ConfigInvalid."""
-    _check_raft_port(config)
-    listeners = [("raft_listen", address) for address in config.raft_listen_addresses]
-    if config.has_client_port:
-        host, _ = split_address("client_listen", config.client_listen)
-        if config.client_advertise:
-            _check_advertised_address("client_advertise", config.client_advertise)
-        elif host in WILDCARD_HOSTS:
-            raise _wildcard_listen_error(config, "client", config.client_listen)
-        listeners.append(("client_listen", config.client_listen))
-    elif config.client_advertise:
-        raise ConfigInvalid("client_advertise must be empty with client_listen = local, which opens no port")
-    return listeners
+def check_native_ports(config: Config, problems: Problems) -> None:
+    """Add the errors of the listen addresses and the advertised addresses."""
+    with problems.guard("raft_listen"):
+        for address in config.raft_listen_addresses:
+            split_listen_address("raft_listen", address)
+    with problems.guard():
+        _check_raft_address(config)
+    with problems.guard("client_listen"):
+        if config.has_client_port:
+            split_address("client_listen", config.client_listen)
+    with problems.guard():
+        _check_client_address(config)
 
 
-def _check_raft_port(config: Config) -> None:
-    (host, port), *_ = [split_listen_address("raft_listen", address) for address in config.raft_listen_addresses]
-    if not config.raft_advertise and host in WILDCARD_HOSTS:
+def _check_raft_address(config: Config) -> None:
+    if config.raft_advertise:
+        split_listen_address("raft_advertise", config.raft_advertise)
+        if has_other_seeds(config):
+            _check_advertised_address("raft_advertise", config.raft_advertise)
+        return
+    host, port = split_listen_address("raft_listen", config.raft_address)
+    if host in WILDCARD_HOSTS:
         raise _wildcard_listen_error(config, "raft", config.raft_listen)
-    if not has_other_seeds(config):
-        split_listen_address("raft_advertise", config.raft_address)
-    elif config.raft_advertise:
-        _check_advertised_address("raft_advertise", config.raft_advertise)
-    elif not port:
+    if not port and has_other_seeds(config):
         raise ConfigInvalid(f"raft_listen = {config.raft_listen!r}: a node with peers needs a fixed port")
+
+
+def _check_client_address(config: Config) -> None:
+    if not config.client_advertise:
+        if config.has_client_port and split_address("client_listen", config.client_listen)[0] in WILDCARD_HOSTS:
+            raise _wildcard_listen_error(config, "client", config.client_listen)
+    elif config.has_client_port:
+        _check_advertised_address("client_advertise", config.client_advertise)
+    else:
+        raise ConfigInvalid("client_advertise must be empty with client_listen = local, which opens no port")
 
 
 def _check_advertised_address(setting_name: str, address: str) -> None:
@@ -75,7 +87,9 @@ def _check_advertised_address(setting_name: str, address: str) -> None:
 
 
 def _wildcard_listen_error(config: Config, port_name: str, address: str) -> ConfigInvalid:
-    is_local_cluster = config.seed_nodes and all(map(is_on_this_host, config.seed_nodes))
+    is_local_cluster = False
+    with suppress(Undecidable):
+        is_local_cluster = bool(config.seed_nodes) and all(map(is_on_this_host, config.seed_nodes))
     return ConfigInvalid(
         f"{port_name}_listen = {address!r} is a wildcard: set {port_name}_advertise to the address at which this node "
         "is reachable" + (f", or listen on {LOOPBACK_HOST}, as all seeds are on this host" if is_local_cluster else "")

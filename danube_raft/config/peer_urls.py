@@ -13,6 +13,7 @@ from danube_raft.config.addresses import (
     split_listen_address,
 )
 from danube_raft.config.native_ports import has_other_seeds
+from danube_raft.config.problems import Problems
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.entry import MAX_ETCD_MEMBER_BYTES, Configuration, EtcdMember
@@ -72,18 +73,23 @@ def find_reservation(configuration: Configuration, raft_address: str) -> EtcdMem
 
 def configured_etcd_member(config: Config, node_id: int) -> EtcdMember:
     """Return the name and URLs with which the node's settings describe it. The member ID is the node ID."""
-    peer_urls = tuple(url.strip() for url in config.etcd_peer_urls.split(",") if url.strip())
-    return EtcdMember(node_id, node_id, config.member_name, peer_urls, config.etcd_urls)
+    return EtcdMember(node_id, node_id, config.member_name, _split_peer_urls(config), config.etcd_urls)
 
 
-def check_member_settings(config: Config) -> None:
+def _split_peer_urls(config: Config) -> tuple[str, ...]:
+    return tuple(url.strip() for url in config.etcd_peer_urls.split(",") if url.strip())
+
+
+def check_member_settings(config: Config, problems: Problems) -> None:
     """Validate `member_name`, `etcd_peer_urls` and the size of the member's description. Raises ConfigInvalid."""
+    with problems.guard("member_name"):
+        if not config.member_name.isprintable():
+            raise ConfigInvalid(f"member_name = {config.member_name!r} contains a character that is not printable")
+    with problems.guard("etcd_peer_urls"):
+        for url in _split_peer_urls(config):
+            if not peer_url_address(url):
+                raise ConfigInvalid(f"etcd_peer_urls = {url!r}: expected http://host:port or https://host:port")
     member = configured_etcd_member(config, 0)
-    if not member.name.isprintable():
-        raise ConfigInvalid(f"member_name = {member.name!r} contains a character that is not printable")
-    for url in member.peer_urls:
-        if not peer_url_address(url):
-            raise ConfigInvalid(f"etcd_peer_urls = {url!r}: expected http://host:port or https://host:port")
     if not member.is_within_size_limit:
         raise ConfigInvalid(
             f"member_name, etcd_peer_urls and etcd_advertise take {member.size_bytes} bytes together, over the limit "

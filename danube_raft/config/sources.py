@@ -1,24 +1,30 @@
 """Loads the settings of a node from a file, environment variables and flags. Later sources take precedence.
 
-`load` merges the sources, validates the result, and raises `ConfigInvalid` with a one-line message. For each invalid
-value, the message names the setting, the value, its source and the allowed values.
+`load` merges the sources, validates the result, and raises `ConfigInvalid` with one line that lists all errors. For
+each invalid value, it names the setting, the value, its source and the allowed values.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
 from dataclasses import Field, fields, replace
 from pathlib import Path
 from typing import Any
 
 from danube_raft.config import values, variables
-from danube_raft.config.broker_file import BLOCK_NAME, BROKER_SECTIONS, check_required_settings, derive_addresses
-from danube_raft.config.checks import Guard, validate_config
+from danube_raft.config.broker_file import (
+    BLOCK_NAME,
+    BROKER_SECTIONS,
+    Broker,
+    check_required_settings,
+    derive_addresses,
+)
+from danube_raft.config.checks import find_problems
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.native_ports import resolve_wildcard_seeds
-from danube_raft.config.settings import Config
+from danube_raft.config.problems import Problems, collect_problems
+from danube_raft.config.settings import Config, setting_descriptions
 from danube_raft.config.volume import measure_volume_bytes, scale_defaults
 from danube_raft.errors import ConfigInvalid
 
@@ -29,49 +35,71 @@ def load(
     defaults: Mapping[str, Any] | None = None,
     base_values: Mapping[str, Any] | None = None,
     file_settings: FileSettings | None = None,
-    guard: Guard = nullcontext,
+    problems: Problems | None = None,
     derive_defaults: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda _specified: {},
 ) -> Config:
     """Load and validate the settings from all sources.
 
     A flag whose value is None is treated as unset. `defaults` override the declared defaults. `base_values` are
     checked like flags, but every other source overrides them. A caller that has already read `file` passes
-    `file_settings`, because a pipe can be read only once. Raises ConfigInvalid with one line that names the setting,
-    its value and the allowed values.
+    `file_settings`, because a pipe can be read only once. Raises ConfigInvalid with one line that lists every error.
+    With `problems`, the errors are added to it instead, and the result may be invalid.
 
     `derive_defaults` receives the values of all sources, and returns defaults that depend on them.
     """
-    path = None if file is None else parse_path("configuration file", file)
-    if file_settings is None:
-        file_settings = FileSettings({}, {}) if path is None else read_config_file(path)
-    raw_values = {**(base_values or {}), **file_settings.values}
-    source_by_setting = {
-        name: f"line {line_number} of {path}" for name, line_number in file_settings.line_numbers.items()
-    }
+    with collect_problems(problems) as found:
+        earlier_error_count = len(found.messages)
+        path = None
+        with found.guard():
+            path = None if file is None else parse_path("configuration file", file)
+            file_settings = file_settings or (FileSettings({}, {}) if path is None else read_config_file(path))
+        raw_values, source_by_setting = _read_overrides(flags or {})
+        if file_settings is None:
+            found.doubtful_settings |= setting_descriptions().keys() - raw_values.keys()
+            file_settings = FileSettings({}, {})
+        for name, message in file_settings.duplicates:
+            found.add(message, name)
+        for name in file_settings.line_numbers.keys() - raw_values.keys():
+            source_by_setting[name] = f"line {file_settings.line_numbers[name]} of {path}"
+        raw_values = {**(base_values or {}), **file_settings.values, **raw_values}
+        specified = {**(defaults or {}), **_parse_values(raw_values, source_by_setting, found)}
+        if file_settings.broker is not None:
+            addresses = _derive_from_broker(file_settings.broker, specified, found)
+            source_by_setting |= dict.fromkeys(addresses.keys() - specified.keys(), f"derived from {path}")
+            specified = addresses | specified
+        specified = {**derive_defaults(specified), **specified}
+        found.has_unreadable_values |= len(found.messages) > earlier_error_count
+        config = Config(**(scale_defaults(measure_volume_bytes(Config(**specified).data_dir)) | specified))
+        config = replace(config, seed_nodes=resolve_wildcard_seeds(config))
+        _validate_and_name_sources(config, source_by_setting, found)
+        if len(found.messages) > earlier_error_count:
+            # A misspelled environment variable may be the cause.
+            found.hints = variables.unknown_variable_warnings(os.environ)
+    return config
+
+
+def _read_overrides(flags: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the values of the environment variables and flags, and the source of each that is a variable."""
+    raw_values: dict[str, Any] = {}
+    source_by_setting = {}
     for variable, value in os.environ.items():
         name = variables.setting_for_variable(variable)
         if name:
             raw_values[name], source_by_setting[name] = value, f"environment variable {variable}"
-    for name, value in (flags or {}).items():
+    for name, value in flags.items():
         if value is not None:
             raw_values[name] = value
             source_by_setting.pop(name, None)
-    try:
-        specified = {**(defaults or {}), **_parse_values(raw_values, source_by_setting)}
-        if file_settings.broker is not None:
-            check_required_settings(file_settings.broker, specified)
-            addresses = derive_addresses(file_settings.broker, specified)
-            source_by_setting |= dict.fromkeys(addresses.keys() - specified.keys(), f"derived from {path}")
-            specified = addresses | specified
-        specified = {**derive_defaults(specified), **specified}
-        config = Config(**(scale_defaults(measure_volume_bytes(Config(**specified).data_dir)) | specified))
-        config = replace(config, seed_nodes=resolve_wildcard_seeds(config))
-        with guard():
-            _validate_and_name_source(config, source_by_setting, guard)
-    except ConfigInvalid as error:
-        # A misspelled environment variable may be the cause.
-        raise ConfigInvalid("; ".join([error.message, *variables.unknown_variable_warnings(os.environ)])) from None
-    return config
+    return raw_values, source_by_setting
+
+
+def _derive_from_broker(broker: Broker, specified: Mapping[str, Any], problems: Problems) -> dict[str, str]:
+    """Return the addresses that a broker's file implies. They are as doubtful as the settings that they follow."""
+    check_required_settings(broker, specified.keys() | problems.doubtful_settings, problems)
+    addresses = derive_addresses(broker, specified)
+    if not problems.doubtful_settings.isdisjoint(("seed_nodes", "raft_listen", "raft_advertise")):
+        problems.doubtful_settings |= {*addresses, "raft_advertise"} - specified.keys()
+    return addresses
 
 
 def parse_path(label: str, text: str | Path) -> Path:
@@ -82,26 +110,26 @@ def parse_path(label: str, text: str | Path) -> Path:
         raise ConfigInvalid(f"{label} {str(text)!r}: {error}") from None
 
 
-def _validate_and_name_source(config: Config, origins: Mapping[str, str], guard: Guard) -> None:
-    """Run `validate_config` and add the source of the offending setting, whose name is the first word of the error."""
-    try:
-        validate_config(config, guard)
-    except ConfigInvalid as error:
-        origin = origins.get(error.message.partition(" ")[0])
-        raise ConfigInvalid(f"{error.message} ({origin})" if origin else error.message) from None
+def _validate_and_name_sources(config: Config, origins: Mapping[str, str], problems: Problems) -> None:
+    """Run the checks, and add to each error the source of its setting, whose name is the first word of the error."""
+    first_index = len(problems.messages)
+    find_problems(config, problems)
+    for index, message in enumerate(problems.messages[first_index:], first_index):
+        if origin := origins.get(message.partition(" ")[0]):
+            problems.messages[index] = f"{message} ({origin})"
 
 
-def _parse_values(raw_values: Mapping[str, Any], origins: Mapping[str, str]) -> dict[str, Any]:
-    """Convert each value to the type of its setting. Raises ConfigInvalid, which lists every invalid value."""
+def _parse_values(raw_values: Mapping[str, Any], origins: Mapping[str, str], problems: Problems) -> dict[str, Any]:
+    """Convert each value to the type of its setting. An invalid value is added to `problems` instead."""
     settings = {setting.name: setting for setting in fields(Config)}
     parsed_values: dict[str, Any] = {}
-    problems = []
     for name, value in raw_values.items():
         origin = origins.get(name)
         setting = settings.get(name)
         if setting is None:
-            problems.append(
-                f"unknown setting {name!r}" + (f" in {origin}" if origin else "") + _unknown_setting_hint(name, value)
+            problems.add(
+                f"unknown setting {name!r}" + (f" in {origin}" if origin else "") + _unknown_setting_hint(name, value),
+                *_guess_intended_settings(name, value) - raw_values.keys(),
             )
             continue
         try:
@@ -109,9 +137,9 @@ def _parse_values(raw_values: Mapping[str, Any], origins: Mapping[str, str]) -> 
         except ValueError as error:
             setting_text = f"{name} has no value" if value is None else f"{name} = {value!r}"
             description = _first_description_sentence(setting) + (f"; {origin}" if origin else "")
-            problems.append(f"{setting_text}: {error} ({description})")
-    if problems:
-        raise ConfigInvalid("; ".join(problems))
+            # The caller may have reported this value already.
+            if f"{setting_text}: {error}" not in problems.messages:
+                problems.add(f"{setting_text}: {error} ({description})", name)
     return parsed_values
 
 
@@ -131,6 +159,12 @@ def _unknown_setting_hint(name: str, value: Any) -> str:
         return f": did you mean {BLOCK_NAME}?" if is_misspelled_block else ": settings cannot be nested"
     suggestion = variables.closest_name(name)
     return f": did you mean {suggestion}?" if suggestion else ""
+
+
+def _guess_intended_settings(name: str, value: Any) -> set[str]:
+    """Return the settings that may be missing only because of this unknown name."""
+    names = [f"{name}_{key}" for key in value] + list(map(str, value)) if isinstance(value, dict) else [name]
+    return set(filter(None, map(variables.closest_name, names)))
 
 
 def _parse_value(setting: Field[Any], value: Any) -> Any:

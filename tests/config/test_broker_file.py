@@ -82,7 +82,7 @@ def test_wildcard_broker_url_is_not_advertised(load_text):
 
 
 def test_patched_broker_keeps_its_directory(load_text):
-    with pytest.raises(ConfigInvalid, match=r"^data_dir is not set.*--data-dir.*; seed_nodes is not set"):
+    with pytest.raises(ConfigInvalid, match=r"\(1\) data_dir is not set.*--data-dir.*; \(2\) seed_nodes is not set"):
         load_text(PATCHED_BLOCK)
     assert load_text(PATCHED_BLOCK, data_dir="node", seed_nodes="a:1,b:1").data_dir == "node"
     assert load_text("data_dir: node\n" + PATCHED_BLOCK.replace(", b:7750", "")).data_dir == "node"

@@ -5,8 +5,9 @@ import re
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.config.etcd_port import check_etcd_port
+from danube_raft.config.etcd_port import check_etcd_access, check_etcd_addresses
 from danube_raft.config.etcd_urls import make_socket_paths_absolute, parse_urls
+from danube_raft.config.problems import collect_problems
 from danube_raft.errors import ConfigInvalid
 
 LOCAL = "http://127.0.0.1:2379"
@@ -60,6 +61,13 @@ def test_absolute_socket_paths_survive_special_characters(tmp_path, monkeypatch)
 def test_advertised_urls_are_sorted_and_default_to_listen_urls():
     assert Config(etcd_listen="http://b:1,a:1").etcd_urls == ("http://a:1", "http://b:1")
     assert Config(etcd_listen=LOCAL, etcd_advertise="https://c:1").etcd_urls == ("https://c:1",)
+
+
+def check_etcd_port(config):
+    with collect_problems(None) as problems, problems.guard():
+        listeners = check_etcd_addresses(config, problems)
+        check_etcd_access(config, problems)
+    return listeners
 
 
 def test_check_returns_each_tcp_listener_once():

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Self
 from danube_raft import errors
 from danube_raft.client.sync.leadership import LeadershipHandle
 from danube_raft.config import Config, load
+from danube_raft.config.problems import Problems
 from danube_raft.node.embed.launcher import SupervisorProcess
 
 if TYPE_CHECKING:
@@ -37,17 +38,19 @@ class Node:
         **settings: Node settings by name, which override the configuration file.
 
     Raises:
-        ConfigInvalid: A setting is unknown or invalid.
+        ConfigInvalid: Settings are unknown or invalid. The message lists all errors.
     """
 
     def __init__(self, config: str | Path | None = None, *, threads: bool = False, **settings: Any) -> None:
-        self.config: Config = load(config, settings, {"health_listen": ""})
+        problems = Problems()
+        self.config: Config = load(config, settings, {"health_listen": ""}, problems=problems)
         """The effective settings of the node."""
+        for name in ("etcd_listen", "backup_dir", "convert_etcd_data"):
+            if threads and getattr(self.config, name):
+                problems.add(f"{name} requires a separate process: remove threads=True")
+        problems.raise_if_any()
         self._threaded_node: ThreadedNode | None = None
         if threads:
-            for name in ("etcd_listen", "backup_dir", "convert_etcd_data"):
-                if getattr(self.config, name):
-                    raise errors.ConfigInvalid(f"{name} requires a separate process: remove threads=True")
             # Imported lazily, because it requires Linux and clients import this module on every platform.
             from danube_raft.node.embed.threads import ThreadedNode  # noqa: PLC0415
 
