@@ -70,11 +70,16 @@ def find_cgroups(controller: str, pid: int = 0, proc_dir: Path = Path("/proc")) 
         for mount_point, relative_path in _list_mounts(viewer_dir, v1_controller, cgroup):
             top = root_dir / mount_point.relative_to("/")
             # A later mount may cover this one, and the root directory of another user's process is private.
-            if not pid or os.path.isdir(top / relative_path):  # noqa: PTH112 -- `is_dir` raises PermissionError
-                is_root = (top / "release_agent").exists() if v1_controller else not (top / "cgroup.type").exists()
+            if not pid or _is_visible(top / relative_path):
+                is_root = _is_visible(top / "release_agent") if v1_controller else not _is_visible(top / "cgroup.type")
                 directories = [top / each for each in (relative_path, *relative_path.parents)]
                 return Cgroups(directories, Visibility.ALL if is_root else partial_visibility)
     return Cgroups([], Visibility.NONE if cgroup.name else Visibility.UP_TO_OWN_CONTAINER)
+
+
+def _is_visible(path: Path) -> bool:
+    """Unlike `Path.exists`, this never raises PermissionError."""
+    return os.access(path, os.F_OK, effective_ids=True)
 
 
 def _list_mounts(process_dir: Path, v1_controller: str, cgroup: PurePosixPath) -> list[tuple[Path, PurePosixPath]]:

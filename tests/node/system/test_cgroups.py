@@ -1,6 +1,7 @@
 """The cgroups of a process in another container, read from imitations of the kernel's files."""
 
 import pytest
+from other_user import as_user, needs_root, public_directory
 
 from danube_raft.node.system.cgroups import TaskLimit, Visibility, find_cgroups, read_task_limit
 from danube_raft.node.system.memory import SystemMemory
@@ -68,3 +69,17 @@ def test_host_that_is_a_container_hides_the_cgroups_around_it(tmp_path, version)
 def test_kernel_without_the_controller_hides_no_limit(tmp_path):
     write_files(tmp_path / str(PID), {"cgroup": "1:cpu:/etcd"})
     assert find_cgroups("pids", PID, tmp_path) == ([], Visibility.ALL)
+
+
+@needs_root
+def test_mount_that_the_user_may_not_enter_is_no_error():
+    with public_directory() as directory:
+        proc_dir = write_proc(directory, 2, "/etcd", "/", "/")
+        write_files(proc_dir / "self", {"cgroup": "0::/etcd"})
+        write_cgroup(directory / "own/etcd", 2, 32, 10, 9_000)
+        for path in (proc_dir, *proc_dir.rglob("*")):
+            path.chmod(0o755)
+        (directory / "own").chmod(0o700)
+        with as_user():
+            assert find_cgroups("pids", 0, proc_dir).directories[0] == directory / "own/etcd"
+            assert find_cgroups("pids", PID, proc_dir).visibility == Visibility.NONE
