@@ -222,8 +222,11 @@ def test_oversized_quota_is_logged_once(caplog):
 
 
 def test_default_quota_is_not_logged_if_a_quota_is_configured(caplog, monkeypatch):
-    monkeypatch.setattr(LimitedNode, "limit", SMALL_LIMIT)
-    start_cluster(quota_bytes=1 << 30)
+    with monkeypatch.context() as patch:
+        # Real nodes run for a while before the feature level lets them store the setting.
+        patch.setattr("danube_raft.node.kv_server.quota.should_init_quota", lambda *_: False)
+        cluster, *_ = start_cluster(quota_bytes=1 << 30)
+    cluster.advance(3_000)
     assert "the quota of 1024 MiB does not fit" in caplog.text
     assert "the quota of 2048 MiB" not in caplog.text
 
