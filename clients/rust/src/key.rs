@@ -157,15 +157,51 @@ fn from_environment(read_variable: impl Fn(&str) -> Option<String>, home: Option
     }
 }
 
+/// Returns both users and the remedy if another user owns the file, because `chmod` alone would not make it usable.
+#[cfg(unix)]
+fn describe_other_owner(path: &Path) -> Option<String> {
+    use std::os::unix::fs::MetadataExt as _;
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let user_ids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
+    let user: u32 = user_ids.split_whitespace().nth(1)?.parse().ok()?;
+    describe_owner_remedy(path, std::fs::metadata(path).ok()?.uid(), user)
+}
+
+#[cfg(not(unix))]
+fn describe_other_owner(_path: &Path) -> Option<String> {
+    None
+}
+
+#[cfg(unix)]
+fn describe_owner_remedy(path: &Path, owner: u32, user: u32) -> Option<String> {
+    let path = path.display();
+    (owner != user).then(|| {
+        format!(
+            "it is owned by user {owner}, and this process runs as user {user}; as root, run: chown {user} {path} && \
+             chmod 600 {path}"
+        )
+    })
+}
+
 fn read_key_file(path: &Path) -> Result<LoadedKeys> {
     let display_path = path.display();
-    let read_error = |error: std::io::Error| Error::invalid(format!("key file {display_path} cannot be read: {error}"));
+    let read_error = |error: std::io::Error| {
+        let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
+        let remedy = describe_other_owner(path)
+            .filter(|_| is_denied)
+            .map(|text| format!("; {text}"));
+        Error::invalid(format!(
+            "key file {display_path} cannot be read: {error}{}",
+            remedy.unwrap_or_default()
+        ))
+    };
     #[cfg(unix)]
     {
         use std::os::unix::fs::PermissionsExt as _;
         if std::fs::metadata(path).map_err(read_error)?.permissions().mode() & 0o007 != 0 {
+            let remedy = describe_other_owner(path).unwrap_or_else(|| format!("run: chmod 600 {display_path}"));
             return Err(Error::invalid(format!(
-                "key file {display_path} is accessible to all users; run: chmod 600 {display_path}"
+                "key file {display_path} is accessible to all users; {remedy}"
             )));
         }
     }
@@ -403,5 +439,12 @@ mod tests {
             !debug_output.contains("AAEC") && !debug_output.contains("1, 2, 3"),
             "{debug_output}"
         );
+    }
+
+    #[test]
+    fn remedy_for_key_file_of_another_user_changes_the_owner() {
+        let remedy = describe_owner_remedy(Path::new("k"), 7, 1000).unwrap();
+        assert!(remedy.contains("owned by user 7") && remedy.ends_with("chown 1000 k && chmod 600 k"));
+        assert_eq!(describe_owner_remedy(Path::new("k"), 7, 7), None);
     }
 }
