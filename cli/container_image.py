@@ -59,7 +59,7 @@ def _derive_defaults(volume: str, is_default_command: bool, specified: Mapping[s
     is_reachable_by_setting = {
         "raft_listen": may_open and (config.raft_advertise or not all(map(is_on_this_host, config.seed_nodes))),
         "client_listen": is_open or (may_open and config.client_advertise),
-        "health_listen": is_open or (may_open and "client_listen" in specified),
+        "health_listen": is_open,
     }
     defaults = {
         name: getattr(_DECLARED, name).replace(LOOPBACK_HOST, WILDCARD_HOSTS[0])
