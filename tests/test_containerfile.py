@@ -10,7 +10,7 @@ That directory acts as `/` for each stage. Steps that a test must not perform ar
 - The configuration file specifies a dedicated loopback address, so the default ports can be used.
 
 When the tests run as root, the node is PID 1 in its own PID namespace, as in a container. The nightly
-`etcd_command/launchers/test_real_image.py` builds the image with buildah.
+`etcd_command/launchers/test_real_image.py` builds the image with buildah, and `image/` runs it with real users.
 """
 
 import json
@@ -214,6 +214,7 @@ def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path):
     assert run_for_stdout("danube-raft", "--version", **image.environment) == f"danube-raft {version}\n"
     assert f"danube-raft {version}," in run_for_stdout("etcd", "--version", **image.environment)
     assert not (image.root / "opt/danube-raft/bin/etcd").exists(), "pip must not shadow an installed etcd"
+    assert not list(tmp_path.glob("stages/*/opt/danube-raft/image.json")), "the target etcd must not get the defaults"
     for tool in ETCD_TOOLS:
         assert run_for_stdout(tool, **image.environment) == f"{tool}\n"
     with ExitStack() as stack:

@@ -1,0 +1,131 @@
+"""The settings of the `node` commands in the container image."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from danube_raft.errors import ConfigInvalid
+from danube_raft.storage.auth_marker import AuthMarker
+from danube_raft.wire.credentials import ClusterKey, encode_key_file
+from danube_raft_cli import container_image
+from danube_raft_cli.container_image import load_in_image
+
+STOCK = "image.yaml"
+"""The image's configuration file, which its default command names."""
+OLD_DIR = "./danube-data"
+LOOPBACK = ("127.0.0.1:7650", "127.0.0.1:7750", "127.0.0.1:7850")
+PUBLISHED = ("127.0.0.1:7650", "0.0.0.0:7750", "0.0.0.0:7850")
+WILDCARDS = ("0.0.0.0:7650", "0.0.0.0:7750", "0.0.0.0:7850")
+PEERS = {"seed_nodes": "a:7650,b:7650,c:7650", "raft_advertise": "a:7650"}
+
+
+@pytest.fixture(autouse=True)
+def _image(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in [name for name in os.environ if name.startswith("DANUBE_RAFT_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setattr(container_image, "IMAGE_FILE", tmp_path / "image.json")
+    monkeypatch.setattr(os.path, "ismount", lambda _: False)
+    Path("image.json").write_text(json.dumps({"config": STOCK, "volume": "volume"}))
+    Path("volume").mkdir()
+    Path(STOCK).write_text("# no settings\n")
+    Path("own.yaml").write_text("log_level: debug\n")
+    Path("cluster.key").touch(0o600)
+    Path("cluster.key").write_text(encode_key_file([ClusterKey(bytes(32), bytes(32))]))
+
+
+def listeners(config):
+    return config.raft_listen, config.client_listen, config.health_listen
+
+
+def create_store(directory):
+    Path(directory, "log").mkdir(parents=True)
+
+
+@pytest.mark.parametrize("file", [STOCK, None, "own.yaml"])
+@pytest.mark.parametrize(
+    ("flags", "expected", "client_address"),
+    [
+        ({}, LOOPBACK, "127.0.0.1:7750"),
+        ({"insecure": True}, PUBLISHED, "127.0.0.1:7750"),
+        ({"cluster_key_file": "cluster.key"}, PUBLISHED, "127.0.0.1:7750"),
+        ({"cluster_key_file": "cluster.key", **PEERS}, WILDCARDS, "a:7750"),
+        ({"insecure": True, **PEERS, "client_advertise": "x:1"}, WILDCARDS, "x:1"),
+        ({"insecure": True, "client_listen": "[::]:9"}, (LOOPBACK[0], "[::]:9", WILDCARDS[2]), "127.0.0.1:9"),
+        ({"insecure": True, "client_listen": "local", "health_listen": ""}, (LOOPBACK[0], "local", ""), ""),
+    ],
+)
+def test_ports_open_only_with_key_or_insecure(file, flags, expected, client_address):
+    config = load_in_image(file, flags)
+    assert (listeners(config), config.client_address, config.data_dir) == (expected, client_address, "volume")
+
+
+@pytest.mark.parametrize(
+    ("flags", "remedy"),
+    [
+        (PEERS, "set cluster_key_file"),
+        ({"client_advertise": "a:7750"}, "set cluster_key_file"),
+        ({"insecure": True, "seed_nodes": PEERS["seed_nodes"]}, "set raft_advertise"),
+    ],
+)
+def test_unreachable_node_is_rejected_with_the_missing_setting(flags, remedy):
+    with pytest.raises(ConfigInvalid, match=remedy):
+        load_in_image(STOCK, flags)
+
+
+@pytest.mark.parametrize("file", [STOCK, None])
+def test_mounted_file_overrides_defaults_and_flags_override_it(file):
+    Path(STOCK).write_text("data_dir: mine\nclient_listen: 127.0.0.1:1\nhealth_listen: 127.0.0.1:2\n")
+    config = load_in_image(file, {"insecure": True, "health_listen": "127.0.0.1:3"})
+    assert (config.data_dir, listeners(config)) == ("mine", (LOOPBACK[0], "127.0.0.1:1", "127.0.0.1:3"))
+
+
+@pytest.mark.parametrize(
+    ("stores", "with_default_command", "with_own_settings"),
+    [
+        ([OLD_DIR], OLD_DIR, OLD_DIR),
+        (["volume"], "volume", "volume"),
+        ([OLD_DIR, "volume"], "volume", OLD_DIR),
+        ([], "volume", OLD_DIR),
+    ],
+)
+def test_container_keeps_the_directory_that_release_0_5_used(stores, with_default_command, with_own_settings):
+    Path(OLD_DIR).mkdir()
+    for store in stores:
+        create_store(store)
+    directories = [load_in_image(file, {}).data_dir for file in (STOCK, None, "own.yaml")]
+    assert directories == [with_default_command, with_own_settings, with_own_settings]
+
+
+def test_working_directory_on_a_volume_keeps_the_data(tmp_path, monkeypatch):
+    monkeypatch.setattr(os.path, "ismount", tmp_path.samefile)
+    assert [load_in_image(file, {}).data_dir for file in (None, STOCK)] == [OLD_DIR, "volume"]
+
+
+def test_file_that_release_0_5_ignored_does_not_move_the_store():
+    create_store(OLD_DIR)
+    Path(STOCK).write_text("data_dir: volume\n")
+    assert [load_in_image(file, {}).data_dir for file in (None, STOCK)] == [OLD_DIR, "volume"]
+
+
+def test_store_with_authentication_stays_on_loopback_without_key():
+    """`insecure` may be set only for the etcd port, and the node would reject an open client port."""
+    create_store(OLD_DIR)
+    AuthMarker(Path(OLD_DIR)).write(True)
+    assert not load_in_image(None, {"insecure": True}).is_exposed
+
+
+def test_other_loopback_port_needs_no_key():
+    assert listeners(load_in_image(STOCK, {"client_listen": "127.0.0.1:1"})) == (
+        LOOPBACK[0],
+        "127.0.0.1:1",
+        LOOPBACK[2],
+    )
+
+
+def test_config_variable_that_the_command_overrides_is_reported(monkeypatch, capsys):
+    monkeypatch.setenv("DANUBE_RAFT_CONFIG", "own.yaml")
+    load_in_image(STOCK, {})
+    assert "own.yaml is not read" in capsys.readouterr().err
