@@ -152,7 +152,9 @@ class Image:
     def _copy(self, words):
         *options, source, target = words
         source_root = ROOT if not options else self._stages / options[0].removeprefix("--from=")
-        names = [] if options else [pattern.rpartition("/")[2] for pattern in dockerignore_patterns() if "/" in pattern]
+        # These names are ignored in every directory, so a pattern for the files of one directory must not count.
+        patterns = [pattern for pattern in dockerignore_patterns() if pattern.startswith(("**/", "clients/"))]
+        names = [] if options else [pattern.rpartition("/")[2] for pattern in patterns]
         if (source_root / source.lstrip("/")).is_file():
             shutil.copy(source_root / source.lstrip("/"), self.rebase_paths(target))
             return
