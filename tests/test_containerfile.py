@@ -31,6 +31,7 @@ from typing import NamedTuple
 
 import pytest
 import yaml
+from build_context import is_left_out
 from bytecode import copy_bytecode
 from real_cluster import ClusterNode, Guard
 from real_node import WAIT_S, until
@@ -72,12 +73,6 @@ def final_stage_argument(name):
     """The argument of an instruction that occurs exactly once in the final stage."""
     (argument,) = [step.text for step in stages()[-1] if step.name == name]
     return argument
-
-
-def dockerignore_patterns():
-    """The patterns of .dockerignore."""
-    lines = (ROOT / ".dockerignore").read_text().splitlines()
-    return [line for line in lines if not line.startswith("#")]
 
 
 def run_for_stdout(*command, **variables):
@@ -152,9 +147,12 @@ class Image:
     def _copy(self, words):
         *options, source, target = words
         source_root = ROOT if not options else self._stages / options[0].removeprefix("--from=")
-        # These names are ignored in every directory, so a pattern for the files of one directory must not count.
-        patterns = [pattern for pattern in dockerignore_patterns() if pattern.startswith(("**/", "clients/"))]
-        names = [] if options else [pattern.rpartition("/")[2] for pattern in patterns]
+
+        def select_omitted(directory, names):
+            transient_names = shutil.ignore_patterns("index.lock", "tmp_obj_*")(directory, names)
+            parent = Path(directory).relative_to(source_root)
+            return transient_names | {name for name in names if not options and is_left_out(parent / name)}
+
         if (source_root / source.lstrip("/")).is_file():
             shutil.copy(source_root / source.lstrip("/"), self.rebase_paths(target))
             return
@@ -162,7 +160,7 @@ class Image:
             source_root / source.lstrip("/"),
             self.rebase_paths(target),
             symlinks=True,
-            ignore=shutil.ignore_patterns(*names, "index.lock", "tmp_obj_*"),
+            ignore=select_omitted,
         )
 
 
@@ -241,17 +239,6 @@ def test_etcd_target_starts_like_the_image_of_etcd():
         ("CMD", '["/usr/local/bin/etcd"]'),
     ]  # fmt: skip
     assert {step.name for step in steps_by_stage["programs"]} == {"FROM", "COPY", "RUN", "ENV"}
-
-
-def test_dockerignore_matches_gitignore():
-    """If a tracked file were missing, git would report the checkout in the image as modified."""
-    expected = set()
-    for file in (".gitignore", "clients/rust/.gitignore"):
-        directory = file.removesuffix(".gitignore")
-        for pattern in (ROOT / file).read_text().split():
-            name = pattern.strip("/")
-            expected.add(f"{directory}{name}" if pattern.startswith("/") else f"{directory}**/{name}")
-    assert set(dockerignore_patterns()) == expected
 
 
 def test_image_user_is_not_root_and_owns_the_volume():
