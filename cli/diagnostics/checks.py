@@ -27,6 +27,7 @@ from .retention import check_history_retention
 from .space import check_alarms, check_storage_quota
 from .survey import Survey
 from .users_prefix import check_users_prefix
+from .volumes import check_volumes
 
 __all__ = ["LEVELS", "NOTE", "OK", "PROBLEM", "WARNING", "CheckResult", "run_checks"]
 
@@ -66,6 +67,7 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "round trips": check_round_trips,
     "writes": check_write_latency,
     "space": check_storage_quota,
+    "volumes": check_volumes,
     "history": check_history_retention,
     "memory": check_memory,
     "descriptors": check_file_descriptors,

@@ -55,6 +55,7 @@ from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import BOOTSTRAPPING, NodeView
 from danube_raft.node.system import logs
 from danube_raft.node.system.child_process import ERROR, read_request, send_message
+from danube_raft.node.system.container_layer import is_on_container_layer
 from danube_raft.node.system.fork_server import ForkServer
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.inherited import reset_inherited_state
@@ -149,6 +150,12 @@ def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
         check_store(config, data_dir)
         for warning in repair_secret_files(Path(config.data_dir), (getattr(config, name) for name in PATH_SETTINGS)):
             log.warning("%s", warning)
+        if is_on_container_layer(config.data_dir):
+            log.warning(
+                "the data directory %s is on the container's writable layer, which is deleted with the container: "
+                "keep it on a volume",
+                config.data_dir,
+            )
         ensure_identity(config, data_dir)
         yield data_dir
     finally:

@@ -240,6 +240,8 @@ class KvStatus(_SharedStatus, total=False):
     """This node's memory limit, in bytes; absent if it is unknown."""
     memory_limit_source: str
     """What imposes the memory limit: `cgroup`, `RAM`, `RLIMIT_AS`, `RLIMIT_DATA` or `memory_limit_bytes`."""
+    on_container_layer: bool
+    """Whether the data directory is on a container's writable layer, and so is deleted with the container."""
     alarms: Sequence[tuple[int, str]]
     """The member ID and kind of each active alarm."""
     auth_enabled: bool

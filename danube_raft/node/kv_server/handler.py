@@ -125,6 +125,7 @@ class KvServer(Handler):
         self._applied_entry_count = 0
         self._snapshot_index = 0
         """Last index of the snapshot that the state was loaded from."""
+        self._is_on_container_layer = host.is_on_container_layer(config.data_dir)
         self._applied_index_reporter = AppliedIndexReporter(config)
         self._create_services(boot, files, create_job, host)
         self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)
@@ -464,6 +465,7 @@ class KvServer(Handler):
             "quota_bytes": machine.quota_bytes,
             "configured_quota_bytes": replica.config.quota_bytes,
             "full": machine.is_full,
+            "on_container_layer": self._is_on_container_layer,
             "alarms": machine.alarms.active,
             "auth_enabled": machine.users.accounts.is_enabled,
             "auth_revision": machine.users.accounts.revision,

@@ -14,6 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from danube_raft.node.system.container_layer import is_on_container_layer
 from danube_raft.node.system.descriptors import read_descriptor_limit
 from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_process_memory_bytes
 from danube_raft.wire.status import HostDiagnostics
@@ -28,6 +29,7 @@ class Host(NamedTuple):
     facts: Callable[[], HostDiagnostics] = HostDiagnostics
     peer_address: Callable[[int], tuple[str, int]] = lambda _: ("", 0)
     memory_limit: Callable[[], MemoryLimit | None] = lambda: None
+    is_on_container_layer: Callable[[str], bool] = lambda _: False
 
 
 _system_memory = cache(SystemMemory)
@@ -81,4 +83,4 @@ def peer_address(descriptor: int) -> tuple[str, int]:
 
 
 NO_HOST = Host()
-THIS_HOST = Host(read_host_diagnostics, peer_address, read_memory_limit)
+THIS_HOST = Host(read_host_diagnostics, peer_address, read_memory_limit, is_on_container_layer)

@@ -41,7 +41,7 @@ def healthy_survey(surveyed_node):
             "raft_addr": f"host{number}:7650",
         }
         node.status |= {"node_id": number, "leader_id": 1, "role": "leader" if number == 1 else "follower"}
-        node.status |= {"memory_limit_bytes": 1 << 35}
+        node.status |= {"memory_limit_bytes": 1 << 35, "on_container_layer": False}
         node.diagnostics |= {
             "syncs": [(0, 10, 20, 3)],
             "requests": [],
@@ -64,6 +64,15 @@ def test_oversized_quota_is_reported_once_with_safe_advice(healthy_survey, store
     (finding,) = problems_and_warnings(healthy_survey)
     assert re.search(r"host2.*limit of 400 MiB.*host1.*host3", finding.text)
     assert ("quota set 142MiB" in str(finding)) == advises_quota
+
+
+def test_data_on_a_container_layer_is_a_warning(healthy_survey):
+    healthy_survey.nodes[1].status["on_container_layer"] = True
+    # An earlier release does not report it.
+    del healthy_survey.nodes[2].status["on_container_layer"]
+    (finding,) = problems_and_warnings(healthy_survey)
+    assert (finding.check, finding.level) == ("volumes", checks.WARNING)
+    assert re.search("host2.*writable layer", finding.text)
 
 
 def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):

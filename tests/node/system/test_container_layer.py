@@ -6,8 +6,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from node_reports import doctor
+from real_node import embedded_node
 
-from danube_raft.node.system import container_layer
+from danube_raft.node import start
+from danube_raft.node.system import container_layer, host
 from danube_raft.node.system.container_layer import is_on_container_layer
 
 ID = "5c" * 32
@@ -77,3 +80,16 @@ def test_links_and_relative_paths_are_those_of_the_process(tmp_path, monkeypatch
         assert is_on_container_layer("to_mount/../new", process.pid)
         assert is_on_container_layer(Path("to_root/new"), process.pid)
         assert is_on_container_layer("loop", process.pid) == is_on_container_layer(tmp_path)
+
+
+@pytest.mark.parametrize("is_on_layer", [True, False])
+def test_node_warns_in_its_log_and_in_doctor(tmp_path, monkeypatch, caplog, is_on_layer):
+    def detect(path):
+        text = mountinfo(CONTAINER_ROOTS["docker"], *([] if is_on_layer else [tmp_path]))
+        return is_on_container_layer(path, mountinfo=text)
+
+    monkeypatch.setattr(start, "is_on_container_layer", detect)
+    monkeypatch.setattr(host, "THIS_HOST", host.THIS_HOST._replace(is_on_container_layer=detect))
+    with embedded_node(tmp_path / "data", threads=True) as node:
+        assert ("volumes" in dict(doctor(node.endpoint))) == is_on_layer
+    assert caplog.text.count(f"{tmp_path}/data is on the container's writable layer") == is_on_layer
