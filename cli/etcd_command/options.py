@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -70,7 +71,9 @@ class EtcdOptions:
         if flag is not None:
             flag = FLAGS[flag.current_name or flag.name]
             self.doubtful_flags.add(flag.name)
-            self.values.setdefault(flag.name, flag.type.parse(flag.default))
+            # An ignored flag may have no default.
+            with suppress(ValueError):
+                self.values.setdefault(flag.name, flag.type.parse(flag.default))
             problems.doubtful_settings.update([flag.setting] if flag.is_copied else [])
 
 

@@ -14,6 +14,7 @@ from danube_raft import Node
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.swap_check import Findings
+from danube_raft_cli.etcd_command.flags import FLAGS
 from danube_raft_cli.etcd_command.main import read_options
 from danube_raft_cli.etcd_command.options import FlagSyntaxError
 from danube_raft_cli.etcd_command.translation import build_config
@@ -199,6 +200,18 @@ def test_independent_faults_of_etcd_flags_are_reported_together(directory, monke
     assert sorted(errors) == sorted(error for (error,), _ in alone)
     # The type determines the exit code.
     assert (error_type is FlagSyntaxError) == any(kind is FlagSyntaxError for _, kind in alone)
+
+
+def test_each_unreadable_flag_of_etcd_is_one_error():
+    rejected_count = 0
+    for name, flag in FLAGS.items():
+        try:
+            flag.type.parse("?")
+        except ValueError:
+            (error,), error_type = errors_of_etcd([f"--{name}=?"])
+            assert (error.partition(":")[0], error_type) == (f"invalid value '?' for --{name}", FlagSyntaxError)
+            rejected_count += 1
+    assert rejected_count > 50
 
 
 def test_open_ports_need_both_addresses_and_one_key():
