@@ -40,7 +40,8 @@ def test_compose_accepts_file_with_least_privileges():
 
 
 def test_git_ignores_the_keys_beside_the_compose_file():
-    assert "/examples/*.key" in (ROOT / ".gitignore").read_text().split()
+    keys = ["examples/cluster.key", "examples/admin.key"]
+    assert subprocess.check_output(["git", "check-ignore", *keys], cwd=ROOT, text=True).split() == keys
 
 
 @needs_namespaces
