@@ -28,8 +28,9 @@ CMD ["/usr/local/bin/etcd"]
 
 FROM programs
 # image.json enables the defaults of cli/container_image.py. Environment variables would override a mounted file.
-# Group 0 may write to the volume, because OpenShift runs a container as an arbitrary user in that group.
-RUN mkdir -p /etc /var/lib && mkdir -m 0770 /var/lib/danube-raft && chown 1000:0 /var/lib/danube-raft \
+# Group 0 may write to the volume, because OpenShift runs a container as an arbitrary user in that group. Other
+# users must see that it is empty, or a node with its data elsewhere would take it for an unreadable store.
+RUN mkdir -p /etc /var/lib && mkdir -m 0775 /var/lib/danube-raft && chown 1000:0 /var/lib/danube-raft \
     && echo '# Mount your own configuration over this file.' > /etc/danube-raft.yaml \
     && echo '{"config": "/etc/danube-raft.yaml", "volume": "/var/lib/danube-raft"}' > /opt/danube-raft/image.json
 USER 1000:1000

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from container_host import ContainerHost, run_on_container_host
+from container_host import WAIT_S, ContainerHost, run_on_container_host
 from namespaces import needs_namespaces
 
 
@@ -19,6 +19,10 @@ def test_bare_node_is_private_and_own_flags_keep_its_volume(tmp_path):
 
 def main(directory):
     host = ContainerHost(directory)
+    # A node with its data in its working directory first verifies that the image's volume has no store.
+    lister = host.start("lister", {"user": "2000:2000", "entrypoint": ["ls", "/var/lib/danube-raft"]})
+    assert lister.process.wait(WAIT_S) == 0
+
     service = {"user": "12345:0", "volumes": ["data:/var/lib/danube-raft"]}
     bare = host.start("bare", service)
     bare.await_ready()
