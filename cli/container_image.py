@@ -7,6 +7,8 @@ Without that file, nothing here applies. The defaults depend on the other settin
 - No default contains the container's host name or IP address, because the next container has others.
 - Up to release 0.5.0, only the image's own configuration file had defaults. Any other command stored its data in
   `./danube-data` and listened on loopback. Such a container must find its store, and must still start.
+- That release read a mounted configuration file only with `--config`. A command that has its own data directory worked
+  without the file, which may contradict it, so it still does not read the file.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from typing import Any
 from danube_raft.config import WILDCARD_HOSTS, Config, is_address, load, parse_path, split_address
 from danube_raft.config.addresses import LOOPBACK_HOST, is_on_this_host
 from danube_raft.config.file import FileSettings, read_config_file
+from danube_raft.config.variables import setting_for_variable
 from danube_raft.errors import ConfigInvalid, Fatal
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import DataDir, locate_store
@@ -35,19 +38,28 @@ _DECLARED = Config()
 
 
 def load_in_image(file: str | None, flags: Mapping[str, Any]) -> Config:
-    """Like `load`, but with the image's defaults, and with the image's configuration file if `file` is None."""
+    """Like `load`, but with the image's defaults. If `file` is None, the image's configuration file may apply."""
     image = json.loads(IMAGE_FILE.read_bytes())
     image_config = Path(image["config"])
     path = image_config if file is None else parse_path("configuration file", file)
-    settings = read_config_file(path) if file is not None or path.exists() else FileSettings({}, {})
-    if file is None and _has_store(_DECLARED.data_dir):
-        # The command that created this store did not read the file.
-        settings.values.pop("data_dir", None)
+    settings = FileSettings({}, {})
+    if file is None and _has_own_data_dir(flags, image["volume"]):
+        with suppress(ConfigInvalid):
+            if read_config_file(path).values:
+                warn(f"{path} is not read, because this command has its own data directory: add `--config {path}`")
+    elif file is not None or path.exists():
+        settings = read_config_file(path)
     is_default_command = file is not None and path == image_config and not settings.values
     if is_default_command and (ignored_file := os.environ.get("DANUBE_RAFT_CONFIG", file)) not in (file, ""):
         warn(f"{ignored_file} is not read, because --config overrides DANUBE_RAFT_CONFIG: use the command `node start`")
     derive_defaults = partial(_derive_defaults, image["volume"], is_default_command)
     return load(path, flags, file_settings=settings, derive_defaults=derive_defaults)
+
+
+def _has_own_data_dir(flags: Mapping[str, Any], volume: str) -> bool:
+    """Whether a flag or a variable specifies the data directory, or the container provides `./danube-data`."""
+    is_specified = "data_dir" in (*flags, *map(setting_for_variable, os.environ))
+    return is_specified or _choose_data_dir(volume, is_default_command=False) != volume
 
 
 def _derive_defaults(volume: str, is_default_command: bool, specified: Mapping[str, Any]) -> dict[str, str]:

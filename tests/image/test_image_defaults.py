@@ -110,6 +110,19 @@ def test_file_that_release_0_5_ignored_does_not_move_the_store():
     assert [load_in_image(file, {}).data_dir for file in (None, STOCK)] == [OLD_DIR, "volume"]
 
 
+@pytest.mark.parametrize("source", ["flag", "variable", "mount"])
+@pytest.mark.parametrize("text", ["cluster_key_file: cluster.key\ndata_dir: other\n", "not: [yaml\n"])
+def test_command_with_own_data_dir_ignores_the_file_as_release_0_5_did(monkeypatch, capsys, source, text):
+    Path(STOCK).write_text(text)
+    if source == "variable":
+        monkeypatch.setenv("DANUBE_RAFT_DATA_DIR", OLD_DIR)
+    if source == "mount":
+        Path(OLD_DIR).mkdir()
+    config = load_in_image(None, {"insecure": True} | ({"data_dir": OLD_DIR} if source == "flag" else {}))
+    assert (Path(config.data_dir).name, config.cluster_key_file) == ("danube-data", "")
+    assert (f"--config {STOCK}" in capsys.readouterr().err) == ("data_dir" in text)
+
+
 def test_store_with_authentication_stays_on_loopback_without_key():
     """`insecure` may be set only for the etcd port, and the node would reject an open client port."""
     create_store(OLD_DIR)
