@@ -213,6 +213,12 @@ def lookup(address: str) -> Mapping[str, tuple[int, Any]]:
     return {f"{_format_ip(family, sockaddr)}:{port}": (family, sockaddr) for family, *_, sockaddr in address_infos}
 
 
+def expand_endpoint(endpoint: str) -> list[str]:
+    """Return the addresses of a name that has several, or else the endpoint itself."""
+    addresses = [] if is_unix_endpoint(endpoint) else list(lookup(endpoint))
+    return addresses if len(addresses) > 1 else [endpoint]
+
+
 def resolvable_host(host: str) -> str:
     """Drop a trailing dot that makes the lookup fail. Unlike Go, the C library finds no such name in /etc/hosts."""
     if host.endswith("."):

@@ -95,10 +95,14 @@ def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistenc
     """Save a snapshot from the first endpoint that can take one. Returns the endpoint and the snapshot's metadata."""
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout
+    from danube_raft.net import expand_endpoint
 
     from .snapshot_download import save
 
-    endpoints = Endpoints.parse(settings.endpoints).addresses
+    endpoints = list(Endpoints.parse(settings.endpoints).addresses)
+    if consistency == CopyConsistency.STALE:
+        # The name of a service leads to any of its nodes, and after quorum loss, only one may still have data.
+        endpoints = list(dict.fromkeys(each for name in endpoints for each in (name, *expand_endpoint(name))))
     node_error: Exception | None = None
     for endpoint, next_endpoint in zip_longest(endpoints, endpoints[1:]):
         try:

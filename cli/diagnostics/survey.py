@@ -25,7 +25,7 @@ from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
-from danube_raft.net import UNIX_PREFIX, is_unix_endpoint, lookup, resolve
+from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 
@@ -155,12 +155,6 @@ def _probe_port(endpoint: str) -> str:
     return PORT_OPEN
 
 
-def _expand_endpoint(endpoint: str) -> list[str]:
-    """Return the addresses of a name that has several, or else the endpoint itself."""
-    addresses = [] if is_unix_endpoint(endpoint) else list(lookup(endpoint))
-    return addresses if len(addresses) > 1 else [endpoint]
-
-
 def _should_relay(row: MemberStatus, node: SurveyedNode | None) -> bool:
     """Whether a member may respond over the peer link. `node` is the result of querying its client address."""
     if node is None:
@@ -217,7 +211,7 @@ class Surveyor:
         return survey
 
     def _query_cluster(self) -> Survey:
-        endpoints = list(chain.from_iterable(map_concurrently(_expand_endpoint, self._endpoints)))
+        endpoints = list(chain.from_iterable(map_concurrently(expand_endpoint, self._endpoints)))
         nodes_by_endpoint = self._query_new_endpoints([*endpoints, *(row["client_addr"] for row in self._members)], {})
         _mark_nodes_of_other_clusters(list(nodes_by_endpoint.values()))
         self._members = self._find_members(Survey(list(nodes_by_endpoint.values())))

@@ -1,6 +1,7 @@
 """`snapshot save` either writes a complete, verified file or leaves the previous file in place."""
 
 import pytest
+from fake_resolver import FakeResolver
 from saved_snapshots import save_snapshot
 
 from danube_raft.client.core.operation import SnapshotInfo
@@ -163,6 +164,14 @@ def test_save_skips_node_that_cannot_take_a_snapshot(run, tmp_path, failures, er
     failures += [error, error]
     assert run(*command, "127.0.0.1:1,127.0.0.1:2").code != 0
     assert failures == []
+
+
+def test_stale_save_tries_every_address_of_a_name(run, tmp_path, failures, monkeypatch):
+    FakeResolver(monkeypatch).addresses["service"] = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
+    command = ("snapshot", "save", str(tmp_path / "out"), "-o", "json", "--consistency=stale", "--endpoints=service:1")
+    assert run(*command).json["endpoint"] == "service:1"
+    failures += [NoLeader("this node is not a member of the cluster yet")] * 3
+    assert run(*command).json["endpoint"] == "127.0.0.3:1"
 
 
 @pytest.mark.parametrize("error", [Corrupt("a checksum is wrong"), DiskFailed("cannot read it")])
