@@ -90,7 +90,7 @@ def derive_addresses(broker: Broker, specified: Mapping[str, Any]) -> dict[str, 
     if all(map(is_on_this_host, advertised_addresses)) and not is_loopback(host):
         host = LOOPBACK_HOST
     addresses = {"raft_listen": f"{host}:{broker.raft_port}"}
-    # `validate_config` reports a malformed address.
+    # `find_problems` reports a malformed address.
     with suppress(ConfigInvalid):
         _, raft_port = split_listen_address("", specified.get("raft_listen", addresses["raft_listen"]).split(",")[0])
         advertised_address = f"{broker.advertised_host}:{raft_port}"

@@ -55,13 +55,6 @@ Guard: TypeAlias = Callable[[], AbstractContextManager[None]]
 """Encloses a step on which later steps do not depend. A guard that records the step's error lets them continue."""
 
 
-def validate_config(config: Config) -> None:
-    """Validate the settings as a whole. Raises ConfigInvalid, which lists every error."""
-    problems = Problems()
-    find_problems(config, problems)
-    problems.raise_if_any()
-
-
 def find_problems(config: Config, problems: Problems) -> None:
     """Add the errors of the settings as a whole. The files come last, because many checks ask whether they are set."""
     config = problems.watch(config)

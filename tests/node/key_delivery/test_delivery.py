@@ -8,7 +8,6 @@ import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,8 +16,7 @@ from ports import free_ports
 from real_node import WAIT_S, embedded_node, until
 
 from danube_raft import Node
-from danube_raft.config import Config
-from danube_raft.config.checks import validate_config
+from danube_raft.config import Config, load
 from danube_raft.config.x509 import parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.key_delivery import channel, cluster_match, receiver, sender
@@ -427,12 +425,12 @@ def test_log_limits_repeated_and_varying_failures(caplog):
         ({"raft_client_key_file": __file__}, "needs raft_client_cert_file"),
         ({"raft_client_cert_file": __file__}, "raft_client_cert_file = .* cannot be used"),
         ({"raft_crl_file": __file__}, "raft_crl_file = .* revocation list"),
-        ({"raft_allowed_cns": " , "}, "raft_allowed_cns = ' , ' lists no name"),
+        ({"raft_allowed_cns": " , "}, "raft_allowed_cns = ',' lists no name"),
     ],
 )
 def test_unusable_certificate_settings_are_rejected(certificates, changes, message):
     with pytest.raises(ConfigInvalid, match=message):
-        validate_config(replace(Config(**certificates["good"]), **changes))
+        load(flags=certificates["good"] | changes)
 
 
 @pytest.mark.parametrize(
@@ -440,7 +438,7 @@ def test_unusable_certificate_settings_are_rejected(certificates, changes, messa
 )
 def test_auto_tls_rejects_a_policy_that_it_cannot_meet(restriction):
     with pytest.raises(ConfigInvalid, match="anonymous cipher suite"):
-        validate_config(Config(raft_auto_tls=True, **restriction))
+        load(flags={"raft_auto_tls": True, **restriction})
 
 
 def test_joiner_without_seeds_fails_instead_of_waiting(tmp_path, certificates):

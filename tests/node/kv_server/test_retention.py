@@ -8,8 +8,7 @@ from seeds import series
 from stepped_cluster import ClusterNode, SteppedCluster
 from stepped_node import SteppedNode
 
-from danube_raft.config import Config
-from danube_raft.config.checks import validate_config
+from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.kv import history
 from danube_raft.node.kv_server import retention
@@ -208,4 +207,4 @@ def test_check_interval_bounds_delay_and_sample_count():
 )
 def test_surprising_settings_are_rejected(settings, message):
     with pytest.raises(ConfigInvalid, match=message):
-        validate_config(Config(**settings))
+        load(flags=settings)
