@@ -310,9 +310,11 @@ def check_port_is_free(
 
 def _log_open_ports(config: Config) -> None:
     if config.has_client_port and not config.has_cluster_key:
+        hint = ". Access from other hosts, or through a container's published port, needs cluster_key_file or insecure"
         log.info(
-            "this node has no cluster key: any client that can connect to %s can read and modify all data",
+            "this node has no cluster key: any client that can connect to %s can read and modify all data%s",
             config.client_listen,
+            "" if config.insecure else hint,
         )
     if config.access_policy.allows_open_raft_port and config.is_raft_port_open:
         log.warning(

@@ -15,7 +15,7 @@ from skip_policy import NO_IPV6
 
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid, PortInUse
-from danube_raft.node.start import check_port_is_free, ensure_cluster, locked_data_dir
+from danube_raft.node.start import _log_open_ports, check_port_is_free, ensure_cluster, locked_data_dir
 from danube_raft.offline.verify import verify_data_dir
 from danube_raft.storage import data_dir as data_dir_module
 from danube_raft.storage.recovered_dir import RecoveredDir
@@ -185,3 +185,14 @@ def test_existing_store_next_to_etcd_data_opens_with_warning(tmp_path, monkeypat
     with locked_data_dir(config, inheritable=False) as data_dir:
         assert data_dir.read_identity() == identity
     assert caplog.text.count("holds the data of etcd") == warnings
+
+
+@pytest.mark.parametrize("insecure", [False, True])
+def test_node_on_loopback_logs_what_a_published_port_needs(monkeypatch, caplog, insecure):
+    log = logging.getLogger("danube_raft.bootstrap")
+    monkeypatch.setattr(log, "handlers", [caplog.handler])
+    monkeypatch.setattr(log, "propagate", False)
+    with caplog.at_level(logging.INFO, log.name):
+        _log_open_ports(load(flags={"insecure": insecure}))
+    (message,) = caplog.messages
+    assert ("published port, needs cluster_key_file or insecure" in message) != insecure
