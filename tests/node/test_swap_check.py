@@ -1,6 +1,7 @@
 """The steps of the check that need no running etcd. `tests/etcd_command/test_check.py` runs the command."""
 
 import os
+import re
 import resource
 import socket
 from contextlib import ExitStack
@@ -58,6 +59,15 @@ def test_values_are_compared_with_the_configured_request_limit(etcd_dir, tmp_pat
     for limit_bytes, has_warning in ((MIB, False), (100, True)):
         warnings = check(etcd_dir, max_request_bytes=limit_bytes).warnings
         assert any("not rewritten" in warning for warning in warnings) == has_warning
+
+
+def test_check_warns_if_the_memory_limits_growth_below_the_quota(etcd_dir, tmp_path_factory, monkeypatch):
+    with extract_real_file(tmp_path_factory.mktemp("etcd")).open("rb") as file:
+        etcd_file = read_etcd_file(file.fileno())
+    monkeypatch.setattr(forecast, "measure_etcd_file", lambda *_: etcd_file)
+    for limit_mib, texts in ((128, ["rejects growth at 8 MiB"]), (3068, [])):
+        warnings = check(etcd_dir, memory_limit_bytes=limit_mib * MIB).warnings
+        assert re.findall(r"rejects growth at \d+ MiB", "\n".join(warnings)) == texts
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ from danube_raft.node.bootstrap.conversion.converter import (
 )
 from danube_raft.node.bootstrap.conversion.handler import check_member_count, expected_members
 from danube_raft.node.bootstrap.conversion.phase import create_offer
-from danube_raft.node.memory_budget import largest_store_bytes, required_memory_bytes
+from danube_raft.node.memory_budget import describe_oversized_quota, largest_store_bytes, required_memory_bytes
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.memory import MemoryLimit, read_process_memory_bytes
 from danube_raft.storage.files import convert_os_errors
@@ -90,14 +90,16 @@ def forecast_data(
         max_request_bytes=config.max_request_bytes,
     )
     with _cap_memory() as cap_bytes, suppress(MemoryError):
-        return _confirm(lambda: _measure(task, is_etcd_running), lambda it: not (is_etcd_running and it.obstacles))
+        return _confirm(
+            lambda: _measure(task, memory_limit, is_etcd_running), lambda it: not (is_etcd_running and it.obstacles)
+        )
     raise OutOfMemory(
         f"cannot measure etcd's data within {cap_bytes // MIB} MiB, which is half of the free memory. Free some "
         "memory, or compact etcd's history, and check again"
     )
 
 
-def _measure(task: ConversionTask, is_etcd_running: bool) -> DataForecast:
+def _measure(task: ConversionTask, limit: MemoryLimit | None, is_etcd_running: bool) -> DataForecast:
     path = Path(task.database_path)
     try:
         with convert_os_errors(path, "read"), path.open("rb") as file:
@@ -115,10 +117,14 @@ def _measure(task: ConversionTask, is_etcd_running: bool) -> DataForecast:
         for warning in list_warnings(task, etcd_file)
         if not (is_etcd_running and warning.endswith(LOST_LEASE_WARNING))
     ]
+    quota_bytes, store_bytes = machine.quota_bytes, machine.memory_bytes
+    if limit and (found := describe_oversized_quota(quota_bytes, store_bytes, limit.limit_bytes, limit.source)):
+        # The node's own remedy names a command that works only after the swap.
+        warnings.append(f"{found[0]}. A full quota needs {required_memory_bytes(quota_bytes) // MIB} MiB of memory")
     summary = (
         f"{len(machine.history.records)} keys at revision {machine.revision} take {machine.quota_used_bytes // MIB} "
         f"MiB of the quota of {machine.quota_bytes // MIB} MiB and of {max(task.spare_disk[0], 0) // MIB} MiB of spare "
-        f"disk space, and need {required_memory_bytes(machine.memory_bytes) // MIB} MiB of memory"
+        f"disk space, and should have {required_memory_bytes(machine.memory_bytes) // MIB} MiB of memory"
     )
     return DataForecast(summary, obstacles, warnings)
 
