@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from danube_raft.client.sync.watch import Watch
     from danube_raft.client.transaction import Counter, Key, Keys, Outcome, Prefix, when
     from danube_raft.errors import DanubeRaftError, Fatal, Rejected, Uncertain
-    from danube_raft.node.embed.node import Node
+    from danube_raft.launch.embed.node import Node
     from danube_raft.version import __version__
 
     # mypy accepts an alias of a NamedTuple in a `case` pattern only if the alias is an import.
@@ -66,7 +66,7 @@ _MODULES = (
 )  # fmt: skip
 """The modules to search for a public name, cheapest import first. The tables below list the exceptions."""
 _ASYNC_MODULES = ("client.aio.watch", "client.aio.store")
-_MODULES_BY_NAME = {"Node": ("node.embed.node",), "__version__": ("version",)}
+_MODULES_BY_NAME = {"Node": ("launch.embed.node",), "__version__": ("version",)}
 
 
 def __getattr__(name: str) -> Any:

@@ -28,7 +28,7 @@ import danube_raft
 
 if TYPE_CHECKING:
     from danube_raft import MetadataStore, Node
-    from danube_raft.node.embed.local_cluster import LocalNode
+    from danube_raft.launch.embed.local_cluster import LocalNode
 
 HOST = "127.0.0.1"
 TMPFS_DIR = Path("/dev/shm")  # noqa: S108 -- only the parent of a randomly named directory
@@ -143,7 +143,7 @@ def danube_store(danube_node: Node) -> Iterator[MetadataStore]:
 @pytest.fixture
 def danube_cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Provide a three-node cluster for one test, to test how an application handles node failures."""
-    from danube_raft.node.embed.local_cluster import ClusterPlan, running  # noqa: PLC0415 -- every run of pytest loads this module
+    from danube_raft.launch.embed.local_cluster import ClusterPlan, running  # noqa: PLC0415 -- every run of pytest loads this module
 
     with (
         reserve_ports(PORT_COUNT) as base_port,

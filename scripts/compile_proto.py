@@ -1,4 +1,4 @@
-"""Compiles the `.proto` files of the etcd API into the descriptor set that `danube_raft.node.etcd.messages` loads.
+"""Compiles the `.proto` files of the etcd API into the descriptor set that `danube_raft.etcd.api.messages` loads.
 
 The descriptor set is committed, so only contributors who change a `.proto` file need `protoc`. With `--check`, the
 script writes nothing and fails if the committed file is stale. Without `protoc` it is skipped, unless `CI=true`.
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-SOURCES = Path(__file__).resolve().parent.parent / "danube_raft" / "node" / "etcd" / "proto"
+SOURCES = Path(__file__).resolve().parent.parent / "danube_raft" / "etcd" / "api" / "proto"
 TARGET = SOURCES / "descriptors.binpb"
 
 

@@ -11,6 +11,7 @@ ROOT = Path(__file__).parent.parent
 SOURCES = sorted([*ROOT.glob("danube_raft/**/*.py"), *ROOT.glob("cli/**/*.py")])
 
 BASE_PACKAGES = {"errors", "config", "wire", "version", "__init__"}
+NODE_PACKAGES = {"net", "eintr", "log_rate_limiter", "process_stat", "raft", "kv", "storage", "backup", "node"}
 MAY_IMPORT = {
     "errors": set(),
     "version": set(),
@@ -26,34 +27,39 @@ MAY_IMPORT = {
     "storage": BASE_PACKAGES | {"process_stat", "storage"},
     "backup": BASE_PACKAGES | {"storage", "backup"},
     "client": {"wire", "net", "eintr", "errors", "client", "__init__"},
-    "grpc": {"grpc", "log_rate_limiter"},
-    "etcd_file": BASE_PACKAGES | {"kv", "etcd_file"},
-    "node": BASE_PACKAGES
-    | {"net", "eintr", "log_rate_limiter", "raft", "kv", "storage", "backup", "grpc", "etcd_file", "offline", "node"}
-    | {"process_stat"},
-    "embed": {"errors", "eintr", "config", "wire", "client", "node"},
-    "offline": BASE_PACKAGES | {"storage", "kv", "etcd_file", "offline"},
-    "__init__": {"node", "client", "errors", "config", "wire", "version"},
+    "node": BASE_PACKAGES | NODE_PACKAGES,
+    "etcd/grpc": {"etcd/grpc", "log_rate_limiter"},
+    "etcd/files": BASE_PACKAGES | {"kv", "etcd/files"},
+    "etcd/api": BASE_PACKAGES | NODE_PACKAGES | {"etcd/grpc", "etcd/files", "etcd/api"},
+    "etcd/swap": BASE_PACKAGES | NODE_PACKAGES | {"etcd/files", "etcd/swap"},
+    "etcd": set(),
+    "offline": BASE_PACKAGES | {"storage", "kv", "node", "etcd/files", "offline"},
+    "launch": BASE_PACKAGES | NODE_PACKAGES | {"etcd/api", "etcd/files", "etcd/swap", "launch"},
+    "launch/embed": {"errors", "eintr", "config", "wire", "client", "node", "launch", "launch/embed"},
+    "__init__": {"launch/embed", "client", "errors", "config", "wire", "version"},
     "__main__": {"cli"},
-    "pytest_plugin": {"__init__", "node"},
-    "cli": BASE_PACKAGES | {"net", "raft", "kv", "storage", "backup", "node", "offline", "client", "quantity", "cli"},
+    "pytest_plugin": {"__init__", "launch/embed"},
+    "cli": BASE_PACKAGES
+    | {"net", "raft", "kv", "storage", "backup", "node", "offline", "client", "quantity", "cli"}
+    | {"etcd/api", "launch", "launch/embed"},
 }
+STORE_PACKAGES = {"raft", "kv", "storage", "wire", "client", "backup", "config", "node"}
 PURE_PACKAGES = {"raft", "kv"}
 IMPURE_MODULES = {
     "time", "random", "os", "socket", "zmq", "rocksdict", "threading", "datetime", "secrets", "uuid", "subprocess",
     "pathlib", "tempfile", "logging", "asyncio", "psutil",
 }  # fmt: skip
-PROCESS_PACKAGES = {"kv_server", "consensus", "log_writer", "bootstrap", "supervisor", "etcd"}
-"""These packages of `node/` never import each other. They exchange the messages of `wire/local.py`."""
-WIRING_MODULES = {"node/start.py", "node/swap_check.py", "node/wiring.py", "node/process.py"}
+PROCESS_PACKAGES = ("node/kv_server", "node/consensus", "node/log_writer", "node/supervisor", "node/bootstrap")
+"""These packages never import each other, and the etcd process imports none of them. They exchange the messages of
+`wire/local.py`."""
 CONTEXT_OWNERS = {
-    "node/etcd/node_link.py",
-    "node/process.py",
-    "node/wiring.py",
+    "etcd/api/node_link.py",
+    "launch/process.py",
+    "launch/wiring.py",
+    "launch/embed/threads.py",
     "node/supervisor/supervisor.py",
-    "node/embed/threads.py",
 }
-"""These modules may import zmq, besides `node/transport/`, because they create or forward a context."""
+"""These modules of a node may import zmq, besides `node/transport/`, because they create or forward a context."""
 
 
 @cache
@@ -67,9 +73,7 @@ def _package_of_file(path):
     parts = path.relative_to(ROOT).parts
     if parts[0] == "cli":
         return "cli"
-    if parts[1:3] == ("node", "embed"):
-        return "embed"
-    return parts[1].removesuffix(".py")
+    return subpackage if (subpackage := "/".join(parts[1:3])) in MAY_IMPORT else parts[1].removesuffix(".py")
 
 
 def _imports(path):
@@ -91,8 +95,7 @@ def _package_of_module(module):
         return "cli"
     if parts[0] != "danube_raft":
         return None
-    known = set(MAY_IMPORT) | {"web"}
-    return parts[1] if len(parts) > 1 and parts[1] in known else "__init__"
+    return next((name for name in ("/".join(parts[1:3]), "/".join(parts[1:2])) if name in MAY_IMPORT), "__init__")
 
 
 def assert_no_import(is_forbidden):
@@ -114,6 +117,14 @@ def test_imports_respect_package_layers():
     assert_no_import(lambda path, module: _package_of_module(module) not in {None, *MAY_IMPORT[_package_of_file(path)]})
 
 
+def test_store_never_imports_etcd():
+    """Not through another package either. `danube_raft/__init__.py` imports its names only when they are used."""
+    reachable = set(STORE_PACKAGES)
+    while new_packages := {name for package in reachable - {"__init__"} for name in MAY_IMPORT[package]} - reachable:
+        reachable |= new_packages
+    assert not [package for package in reachable if package.startswith("etcd")]
+
+
 def test_pure_core_imports_no_io_clock_or_random_source():
     assert_no_import(
         lambda path, module: _package_of_file(path) in PURE_PACKAGES and module.split(".")[0] in IMPURE_MODULES
@@ -123,7 +134,8 @@ def test_pure_core_imports_no_io_clock_or_random_source():
 def test_node_uses_sockets_only_in_its_transport():
     def is_forbidden(path, module):
         name = _name_in_package(path)
-        may_use_sockets = not name.startswith("node/") or name.startswith("node/transport/") or name in CONTEXT_OWNERS
+        is_part_of_node = name.startswith(("node/", "etcd/", "launch/"))
+        may_use_sockets = not is_part_of_node or name.startswith("node/transport/") or name in CONTEXT_OWNERS
         return module.split(".")[0] == "zmq" and not may_use_sockets
 
     assert_no_import(is_forbidden)
@@ -136,9 +148,10 @@ def test_nothing_is_unpickled():
 def test_packages_of_different_node_processes_do_not_import_each_other():
     def is_forbidden(path, module):
         name = _name_in_package(path)
-        if not name.startswith("node/") or name in WIRING_MODULES:
-            return False
-        return module.removeprefix("danube_raft.node.").split(".")[0] in PROCESS_PACKAGES - {name.split("/")[1]}
+        # The swap is a way to bootstrap a cluster.
+        own_package = "node/bootstrap" if name.startswith("etcd/swap/") else "/".join(name.split("/")[:2])
+        imported_package = "/".join(module.split(".")[1:3])
+        return name.startswith(("node/", "etcd/")) and imported_package in set(PROCESS_PACKAGES) - {own_package}
 
     assert_no_import(is_forbidden)
 
@@ -212,6 +225,8 @@ def test_source_glob_finds_every_package():
         "kv",
         "storage",
         "node",
+        "etcd/api",
+        "launch",
         "offline",
         "client",
         "cli",

@@ -105,7 +105,7 @@ def test_wheel_sdist_and_git_install_have_same_files(checkout, wheels, installed
     for kind in ("html", "css", "js"):
         modules |= {f"danube_raft_cli/ui/{path.name}" for path in ROOT.glob(f"cli/ui/*.{kind}")}
     for pattern in ("*.proto", "descriptors.binpb"):
-        paths = list(ROOT.glob(f"danube_raft/node/etcd/proto/{pattern}"))
+        paths = list(ROOT.glob(f"danube_raft/etcd/api/proto/{pattern}"))
         assert paths
         modules |= {str(path.relative_to(ROOT)) for path in paths}
     for wheel in wheels:

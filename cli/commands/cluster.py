@@ -16,7 +16,7 @@ from ..options import CLIENT_PORT, SetOption, command_group, option_without_env,
 from ..output import print_line
 
 if TYPE_CHECKING:
-    from danube_raft.node.embed.local_cluster import LocalNode
+    from danube_raft.launch.embed.local_cluster import LocalNode
 
 app = command_group("cluster", "Run a local cluster for development and testing.")
 
@@ -61,7 +61,7 @@ def start(
     """
     from danube_raft.config import parse_path
     from danube_raft.errors import PortInUse
-    from danube_raft.node.embed.local_cluster import ClusterPlan, has_data, load_or_create_plan, running
+    from danube_raft.launch.embed.local_cluster import ClusterPlan, has_data, load_or_create_plan, running
     from danube_raft.node.system.signals import StopRequest
 
     settings = _parse_cluster_wide_settings(assignments, cluster_key_file)

@@ -30,7 +30,7 @@ from .snapshot_source import SOURCE_HELP, IdentityOption
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
     from danube_raft.config import Config
-    from danube_raft.offline.recover import SurvivingState
+    from danube_raft.node.bootstrap.surviving_state import SurvivingState
     from danube_raft.wire.status import NodeStatus
 
     class EndpointStatus(NodeStatus, total=False):
@@ -70,7 +70,7 @@ def start(options: Mapping[str, Any]) -> None:
         --seed-nodes 127.0.0.1:7650,127.0.0.1:7651,127.0.0.1:7652
     """
     settings = _load_node_config(options)
-    from danube_raft.node.start import run
+    from danube_raft.launch.start import run
 
     raise typer.Exit(run(settings))
 
@@ -186,7 +186,7 @@ def _read_snapshot(
     from danube_raft.errors import InvalidArgument
     from danube_raft.node.memory_budget import apply_limit_setting, largest_store_bytes
     from danube_raft.node.system.host import read_memory_limit
-    from danube_raft.offline.recover import read_snapshot
+    from danube_raft.offline.recover import read_snapshot, removal_hint
     from danube_raft.wire.limits import MAX_INTEGER
 
     from .snapshot import snapshot_path
@@ -200,7 +200,7 @@ def _read_snapshot(
             warn(escape_controls(f"unsupported: {text}"))
         raise InvalidArgument(
             f"cannot recover from {snapshot}: danube-raft does not support the items above, and nothing was changed. "
-            "Remove them in etcd and take another snapshot, or use --skip-unsupported" + state.removal_hint()
+            "Remove them in etcd and take another snapshot, or use --skip-unsupported" + removal_hint(state)
         )
     return state
 

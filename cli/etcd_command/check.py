@@ -1,8 +1,8 @@
 """`--check`: reports whether a node would start with these options, while etcd may still be running.
 
 Unless the check is given options of its own, it takes those of the running etcd (`running_etcd.py`). The options pass
-through the functions of a real start, which here record an error and continue. `node/swap_check.py` examines the host.
-`--check` is no flag of etcd, so it has no variable and no key in the configuration file.
+through the functions of a real start, which here record an error and continue. `launch/swap_check.py` examines the
+host. `--check` is no flag of etcd, so it has no variable and no key in the configuration file.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
-from danube_raft.node.swap_check import Findings, check_swap, find_lock_holder
+from danube_raft.launch.swap_check import Findings, check_swap, find_lock_holder
 from danube_raft.node.system.container_layer import is_on_container_layer
 from danube_raft.storage.etcd_fence import DATABASE
 

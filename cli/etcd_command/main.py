@@ -76,7 +76,7 @@ def _run(arguments: Sequence[str]) -> int:
         log.info("%s", notice)
     for warning in options.warnings:
         log.warning("%s", warning)
-    from danube_raft.node.start import run
+    from danube_raft.launch.start import run
     from danube_raft.node.supervisor.view import NodeView
 
     view = NodeView()
@@ -96,7 +96,7 @@ def split_check_flag(arguments: Sequence[str]) -> tuple[list[str], str | None]:
 
 def _check(arguments: Sequence[str], client_certificate: str) -> int:
     """Print the findings of `--check`, and return the exit code. Raises HelpRequested."""
-    from danube_raft.node.swap_check import Findings
+    from danube_raft.launch.swap_check import Findings
 
     from .check import check_options, choose_etcd, format_findings, volunteer_for_oom_killer
 

@@ -17,8 +17,8 @@ from danube_raft.config import MAX_SEEDS, WILDCARD_HOSTS, is_address, normalize_
 from danube_raft.config.addresses import normalize_host
 from danube_raft.config.peer_urls import MemberUrls, has_peer_url, peer_url_address
 from danube_raft.errors import ConfigInvalid
+from danube_raft.launch.stored_addresses import StoredAddresses
 from danube_raft.net import is_ip_address, parse_host, resolvable_host
-from danube_raft.node.stored_addresses import StoredAddresses
 
 from .flags import FLAGS
 from .options import EtcdOptions

@@ -19,7 +19,7 @@ from danube_raft.config.problems import Problems, collect_problems
 from danube_raft.config.sources import parse_path
 from danube_raft.config.values import parse_setting
 from danube_raft.errors import ConfigInvalid, Fatal
-from danube_raft.node.stored_addresses import StoredAddresses, read_stored_addresses
+from danube_raft.launch.stored_addresses import StoredAddresses, read_stored_addresses
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
 

@@ -23,7 +23,7 @@ from h2.connection import H2Connection
 from h2.exceptions import H2Error
 from h2.settings import SettingCodes
 
-from danube_raft.node.etcd.messages import METHODS
+from danube_raft.etcd.api.messages import METHODS
 
 from .etcd_server import UNAVAILABLE, ConnectCallback, EtcdMethod, EtcdRequestError, GrpcUnsupported, Message, Server
 

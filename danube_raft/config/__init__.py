@@ -14,10 +14,7 @@ native_ports.py  validates the addresses of the Raft port and the client port
 peer_urls.py     parses etcd's peer URLs
 etcd_port.py     validates the settings of the etcd port
 etcd_urls.py     parses the URLs of the etcd port
-certificates.py  the TLS context of the etcd port
-peer_certificates.py  the TLS contexts of key delivery
-tls_policy.py    the permitted TLS versions and cipher suites
-x509.py          reads certificates and revocation lists
+tls/             builds TLS contexts from the settings
 addresses.py     parses and compares `host:port`
 """
 

@@ -210,7 +210,7 @@ def _check_cluster_key(config: Config, _problems: Problems) -> None:
 def _check_peer_certificates(config: Config, problems: Problems) -> None:
     if not config.has_key_delivery:
         return
-    from danube_raft.config import peer_certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
+    from danube_raft.config.tls import peer_certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
 
     if config.raft_cert_file:
         for name in _PEER_NAME_LISTS:
@@ -231,7 +231,7 @@ def _check_etcd_certificates(config: Config, problems: Problems) -> None:
     has_certificate = config.has_etcd_certificate
     _check_files_exist(config, problems, _ETCD_FILES)
     if has_certificate:
-        from danube_raft.config import certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
+        from danube_raft.config.tls import certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
 
         with problems.guard():
             certificates.read_revoked_client_serials(config)
@@ -250,8 +250,8 @@ def _check_tls_parts(config: Config, problems: Problems, prefixes: tuple[str, ..
     """Try each part of a TLS context separately, because building the whole stops at the first error."""
     import ssl  # noqa: PLC0415 -- it takes 10 ms
 
-    from danube_raft.config.tls_context import TlsContext  # noqa: PLC0415
-    from danube_raft.config.tls_policy import restrict_context  # noqa: PLC0415
+    from danube_raft.config.tls.tls_context import TlsContext  # noqa: PLC0415
+    from danube_raft.config.tls.tls_policy import restrict_context  # noqa: PLC0415
 
     for name in ("tls_min_version", "tls_max_version", "tls_cipher_suites"):
         with problems.guard(name):

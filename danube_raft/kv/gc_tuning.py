@@ -5,7 +5,7 @@ almost nothing, because the code creates very few reference cycles. The node the
 
 - Records are plain tuples of plain values, which the collector stops tracking (`record.py`).
 - Collection is disabled while a state is built and while entries are applied (`gc_paused`).
-- Loaded objects, and objects that have survived two collections, are excluded from later ones (`node/process.py`).
+- Loaded objects, and objects that have survived two collections, are excluded from later ones (`launch/process.py`).
 - Request handling must not create reference cycles. A cycle is freed only by a collection, and leaks permanently if it
   has been excluded.
 """

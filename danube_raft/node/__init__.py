@@ -1,20 +1,17 @@
-"""A running node: a supervisor, three core processes and an optional etcd process.
+"""A running node: a supervisor, three core processes, and what they share.
 
     supervisor/   starts, monitors and restarts the other processes; serves health endpoints and metrics
     kv_server/    core process: serves clients and applies committed entries to the state machine
     consensus/    core process: drives the Raft core and communicates with the other nodes
     log_writer/   core process: writes the log to disk
-    etcd/         optional process: translates etcd's API into requests to the kv-server
     bootstrap/    runs in the supervisor's process until the node belongs to a cluster
     key_delivery/ runs in the supervisor's process: peer certificates deliver the cluster key
-    embed/        starts a node from a Python application, as processes or as threads
     transport/    the event loop and the ZeroMQ sockets
     system/       interfaces to the operating system
 
-`start.py` is the entry point, and `handler.py` defines the handler interface. The three core processes and
-`bootstrap/` implement it; start reading each of them at its own `handler.py`. The first six packages never import one
-another: processes communicate through messages (`wire/local.py`), and only `start.py`, `wiring.py` and `process.py`
-assemble them.
+`handler.py` defines the handler interface. The three core processes and `bootstrap/` implement it; start reading each
+of them at its own `handler.py`. The first five packages never import one another: processes communicate through
+messages (`wire/local.py`), and only `launch/` assembles them. The optional etcd process is in `etcd/api/`.
 
 The path of a put (`client/`, `wire/`, `raft/` and `kv/` are siblings of this package):
 

@@ -15,9 +15,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from danube_raft.config import Config, x509
+from danube_raft.config import Config
 from danube_raft.config.addresses import certificate_name, is_loopback
-from danube_raft.config.certificate_faults import (
+from danube_raft.config.peer_urls import configured_etcd_member, list_dial_addresses
+from danube_raft.config.tls import x509
+from danube_raft.config.tls.certificate_faults import (
     EXPIRED_CODE,
     NOT_YET_VALID_CODE,
     SMALL_CA_KEY_REMEDY,
@@ -25,10 +27,9 @@ from danube_raft.config.certificate_faults import (
     describe_load_error,
     names_trusted_issuer,
 )
-from danube_raft.config.certificates import describe_client_rejection, read_revoked_client_serials, server_context
-from danube_raft.config.peer_certificates import build_peer_context, own_certificate_prefix
-from danube_raft.config.peer_urls import configured_etcd_member, list_dial_addresses
-from danube_raft.config.tls_context import create_lenient_client, present_chain
+from danube_raft.config.tls.certificates import describe_client_rejection, read_revoked_client_serials, server_context
+from danube_raft.config.tls.peer_certificates import build_peer_context, own_certificate_prefix
+from danube_raft.config.tls.tls_context import create_lenient_client, present_chain
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import lookup
 from danube_raft.node.key_delivery.channel import describe_host_mismatch, describe_rejection

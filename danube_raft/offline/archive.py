@@ -24,7 +24,7 @@ from functools import partial
 from typing import IO, Final, NamedTuple, cast
 
 from danube_raft.errors import Corrupt, InvalidArgument
-from danube_raft.etcd_file.bolt_reader import declared_file_bytes, is_bolt_file
+from danube_raft.etcd.files.bolt_reader import declared_file_bytes, is_bolt_file
 from danube_raft.storage.snapshot_file import MAGIC, read_until_footer
 
 CHUNK_BYTES: Final = 1 << 20

@@ -4,7 +4,7 @@ The whole file is read, because an operator who checks a file needs to know whet
 is valid only if every checksum matches, the state machine can be restored from it, and the header and the state agree
 on the last entry.
 
-`load_native` reads the native format. `load_native_or_etcd_snapshot` also reads etcd's format (`etcd_file/`).
+`load_native` reads the native format. `load_native_or_etcd_snapshot` also reads etcd's format (`etcd/files/`).
 
 `snapshot status`, `node recover` and `node verify` use this module. It never writes.
 """
@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
-from danube_raft.etcd_file.bolt_reader import FILE_HEAD_BYTES, is_bolt_file
-from danube_raft.etcd_file.reader import list_large_value_warnings, read_etcd_file
+from danube_raft.etcd.files.bolt_reader import FILE_HEAD_BYTES, is_bolt_file
+from danube_raft.etcd.files.reader import list_large_value_warnings, read_etcd_file
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
-from danube_raft.offline.state_time import StateTime, derive_state_time
+from danube_raft.node.bootstrap.state_time import StateTime, derive_state_time
 from danube_raft.storage import etcd_fence, snapshot_file
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.snapshot_file import SnapshotMeta

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 
 UTF8_CONTINUATION_BITS_MASK = 0x3F
 """The low bits of a character whose UTF-8 ends with the highest continuation byte."""
+MAX_QUOTED_BYTES = 100
 
 
 class ByteKey(bytes):
@@ -99,3 +100,8 @@ def prefix_end(prefix: AnyKey) -> AnyKey | None:
 def prefix_range(prefix: AnyKey) -> tuple[AnyKey, AnyKey | None]:
     """The half-open range [start, end) of the keys with `prefix`. An end of None means unbounded."""
     return prefix, prefix_end(prefix)
+
+
+def quote_name(name: bytes) -> str:
+    """A key or name, quoted and shortened for a message."""
+    return repr(name[:MAX_QUOTED_BYTES])[1:] + ("…" if len(name) > MAX_QUOTED_BYTES else "")

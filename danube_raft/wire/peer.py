@@ -321,7 +321,7 @@ class NodeInfo(NamedTuple):
     peer_urls: tuple[str, ...] = ()
     client_urls: tuple[str, ...] = ()
     conversion_offer: bytes = b""
-    """Set by a node that has started on a data directory of etcd (`node/bootstrap/conversion/offer.py`)."""
+    """Set by a node that has started on a data directory of etcd (`etcd/swap/offer.py`)."""
 
 
 class PrepareInit(NamedTuple):

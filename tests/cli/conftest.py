@@ -119,5 +119,5 @@ def started_configs(monkeypatch):
         configs.append(config)
         return 7
 
-    monkeypatch.setattr("danube_raft.node.start.run", run)
+    monkeypatch.setattr("danube_raft.launch.start.run", run)
     return configs

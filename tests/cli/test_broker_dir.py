@@ -30,7 +30,7 @@ def root(tmp_path, monkeypatch):
     (tmp_path / "broker.yml").write_text("meta_store:\n  data_dir: data/raft\n")
     monkeypatch.chdir(tmp_path)
     # If the check failed, these would run until they are stopped.
-    for function in ("danube_raft.node.start.serve", "danube_raft.node.embed.local_cluster.running"):
+    for function in ("danube_raft.launch.start.serve", "danube_raft.launch.embed.local_cluster.running"):
         monkeypatch.setattr(function, lambda *_arguments, **_options: pytest.fail("a node was started"))
     before = fingerprint(tmp_path)
     yield tmp_path

@@ -8,7 +8,7 @@ import yaml
 from cluster_keys import ClusterKeys
 
 from danube_raft.config import Config
-from danube_raft.node.embed import local_cluster
+from danube_raft.launch.embed import local_cluster
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from seeds import series
 from danube_raft import Node
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid
-from danube_raft.node.swap_check import Findings
+from danube_raft.launch.swap_check import Findings
 from danube_raft_cli.etcd_command.flags import FLAGS
 from danube_raft_cli.etcd_command.main import read_options
 from danube_raft_cli.etcd_command.options import FlagSyntaxError

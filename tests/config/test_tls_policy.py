@@ -5,7 +5,7 @@ import ssl
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.config.tls_policy import restrict_context
+from danube_raft.config.tls.tls_policy import restrict_context
 from danube_raft.errors import ConfigInvalid
 
 BROKEN_SUITE = "TLS_RSA_WITH_RC4_128_SHA"

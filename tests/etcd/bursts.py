@@ -9,7 +9,8 @@ from urllib.parse import unquote
 
 import hpack
 
-from danube_raft.grpc.frames import (
+from danube_raft.etcd.api.messages import METHODS
+from danube_raft.etcd.grpc.frames import (
     ACK,
     END_HEADERS,
     END_STREAM,
@@ -22,7 +23,6 @@ from danube_raft.grpc.frames import (
     Setting,
     pack_frame,
 )
-from danube_raft.node.etcd.messages import METHODS
 from tests.etcd.calls import GRPC_PATHS, connect, decode_response, encode_request
 
 FRAME_BYTES = 16_384

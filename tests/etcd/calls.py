@@ -18,8 +18,8 @@ from h2 import events
 from h2.connection import H2Connection
 from real_node import START_S
 
-from danube_raft.node.etcd.gateway import GRPC_METHOD_BY_PATH
-from danube_raft.node.etcd.messages import METHODS
+from danube_raft.etcd.api.gateway import GRPC_METHOD_BY_PATH
+from danube_raft.etcd.api.messages import METHODS
 
 GRPC_PATHS = {path.removeprefix("/").rpartition(".")[2]: path for path in METHODS}
 """By short name, such as `KV/Range`."""

@@ -5,7 +5,7 @@ from ports import free_ports
 from real_etcd_versions import installed_program
 from real_node import START_S, RealNode, until
 
-from danube_raft.node.embed.local_cluster import ClusterPlan, running
+from danube_raft.launch.embed.local_cluster import ClusterPlan, running
 from danube_raft.pytest_plugin import TEST_NODE_SETTINGS, Cluster, reserve_ports
 from tests.etcd.gateway import await_another_leader, post_json, reported_leader
 

@@ -2,8 +2,8 @@
 
 from stepped_node import ENVELOPE
 
-from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY
-from danube_raft.node.etcd.turns import create_lanes
+from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY
+from danube_raft.etcd.api.turns import create_lanes
 from danube_raft.wire.client import REPLY_REQUEST_ID
 
 

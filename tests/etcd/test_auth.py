@@ -9,7 +9,7 @@ import pytest
 from ports import free_ports
 from real_node import RealNode, until
 
-from danube_raft.node.etcd.messages import METHODS
+from danube_raft.etcd.api.messages import METHODS
 from danube_raft.wire.passwords import hash_password
 from tests.etcd import calls
 from tests.etcd.gateway import reported_leader

@@ -12,9 +12,9 @@ from real_node import RealNode, until
 
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid, NoLeader, PermissionDenied, Timeout, Unauthenticated, Uncertain
-from danube_raft.grpc.call import Status
+from danube_raft.etcd.api.records import translate_error
+from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv.users import INVALID_TOKEN
-from danube_raft.node.etcd.records import translate_error
 from danube_raft.wire.client import UNCONFIRMED_FEATURE_LEVEL
 from tests.etcd.test_auth import LOGIN_FAILED, NO_USER
 from tests.etcd.test_client_isolation import error_reply, send_replies

@@ -8,10 +8,10 @@ from h2.settings import SettingCodes
 from real_node import until
 
 from danube_raft.errors import Compacted, LeaseNotFound, NoLeader, PermissionDenied
-from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import election, lease, messages, txn
-from danube_raft.node.etcd.records import EtcdError
-from danube_raft.node.etcd.watches import range_watch
+from danube_raft.etcd.api import election, lease, messages, txn
+from danube_raft.etcd.api.records import EtcdError
+from danube_raft.etcd.api.watches import range_watch
+from danube_raft.etcd.grpc.call import Status
 from danube_raft.wire.operations import OPERATIONS
 from tests.etcd.gateway import post_json
 from tests.etcd.test_port import FakeNodeCall, call_with_watches, next_iteration, record, reply

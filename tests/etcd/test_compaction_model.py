@@ -13,9 +13,9 @@ from stepped_node import SteppedNode
 
 from danube_raft.config import MIB
 from danube_raft.errors import Compacted, NoSpace
+from danube_raft.etcd.api import kv, messages
+from danube_raft.etcd.api.records import EtcdError
 from danube_raft.kv.limits import QUOTA_BYTES_PER_VERSION
-from danube_raft.node.etcd import kv, messages
-from danube_raft.node.etcd.records import EtcdError
 from danube_raft.node.handler import LOG
 from danube_raft.wire.client import REPLY_NODE_ID, REPLY_STATUS
 from danube_raft.wire.local import FreeSpace

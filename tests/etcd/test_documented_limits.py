@@ -4,12 +4,12 @@ import re
 from pathlib import Path
 
 from danube_raft.config import Config
-from danube_raft.grpc import limits as grpc_limits
+from danube_raft.etcd.api import gateway, large_reads, lease, monitoring, node_link, scrapes, snapshot, turns
+from danube_raft.etcd.api.auth import calls, logins
+from danube_raft.etcd.api.watches import stream
+from danube_raft.etcd.grpc import limits as grpc_limits
 from danube_raft.kv import limits as kv_limits
 from danube_raft.node.consensus.etcd_member_requests import MAX_RESERVATIONS
-from danube_raft.node.etcd import gateway, large_reads, lease, monitoring, node_link, scrapes, snapshot, turns
-from danube_raft.node.etcd.auth import calls, logins
-from danube_raft.node.etcd.watches import stream
 from danube_raft.node.kv_server.queues import QueueLimit
 from danube_raft.wire import arguments, entry, limits, passwords
 

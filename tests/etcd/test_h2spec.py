@@ -15,7 +15,7 @@ KNOWN_FAILURES = {
     # status 400 before it closes the connection. h2spec cannot parse that response as a frame.
     ("http2/3.5", "Sends invalid connection preface"),
     # The server advertises a table size of 0 only as an optimization, and deliberately serves clients that keep a table
-    # (see `danube_raft/grpc/headers.py`). It enforces HPACK's default limit of 4,096 bytes instead.
+    # (see `danube_raft/etcd/grpc/headers.py`). It enforces HPACK's default limit of 4,096 bytes instead.
     ("hpack/6.3", "Sends a dynamic table size update larger than the value of SETTINGS_HEADER_TABLE_SIZE"),
 }
 

@@ -11,9 +11,9 @@ from ports import free_ports
 from real_node import RealNode, until
 
 from danube_raft.errors import NoLeader
-from danube_raft.node.etcd import cluster
-from danube_raft.node.etcd.front import LeaderPoll
-from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY
+from danube_raft.etcd.api import cluster
+from danube_raft.etcd.api.front import LeaderPoll
+from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY
 from danube_raft.node.supervisor.etcd_process import WATCHDOG_TIMEOUT_MS
 from danube_raft.node.transport.client_port import REBIND_STALL_THRESHOLD_MS
 from tests.etcd.gateway import post_json, reported_leader

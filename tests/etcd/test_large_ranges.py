@@ -8,13 +8,13 @@ import pytest
 from google.protobuf import json_format
 from http2_client import Client
 
-from danube_raft.grpc import limits
-from danube_raft.grpc.call import GrpcCall
-from danube_raft.grpc.exchange import MAX_PART_BYTES, UNKNOWN_CALLER, ignore
-from danube_raft.grpc.http1 import Http1
-from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.chunks import CHUNK_BYTES, ChunkedMessage
-from danube_raft.node.etcd.gateway import JsonCall
+from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api.gateway import JsonCall
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.call import GrpcCall
+from danube_raft.etcd.grpc.exchange import MAX_PART_BYTES, UNKNOWN_CALLER, ignore
+from danube_raft.etcd.grpc.http1 import Http1
 from tests.etcd.test_port import next_iteration
 
 RANGE_PATH = "/etcdserverpb.KV/Range"

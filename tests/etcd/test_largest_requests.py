@@ -23,7 +23,7 @@ from release import load_release
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.client.value import RAW
-from danube_raft.node.etcd.messages import METHODS
+from danube_raft.etcd.api.messages import METHODS
 from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_STEPS
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.server import UiServer

@@ -15,7 +15,7 @@ from real_node import START_S, until
 from seeds import is_long_run
 
 from danube_raft.errors import NoLeader, PermissionDenied, ProtocolVersion
-from danube_raft.node.etcd import lease as lease_service
+from danube_raft.etcd.api import lease as lease_service
 from tests.etcd.gateway import post_json, reported_leader
 from tests.etcd.real_etcd import RealEtcd
 from tests.etcd.test_client_isolation import error_reply

@@ -15,11 +15,11 @@ from stepped_kv import put
 from stepped_node import ENVELOPE, SteppedNode
 
 from danube_raft.config import Config
-from danube_raft.grpc.call import Status
+from danube_raft.etcd.api import election, locks, messages, queue_scan
+from danube_raft.etcd.api.records import EtcdError, translate_error
+from danube_raft.etcd.api.service import Client, NodeRequest
+from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv import lock_index
-from danube_raft.node.etcd import election, locks, messages, queue_scan
-from danube_raft.node.etcd.records import EtcdError, translate_error
-from danube_raft.node.etcd.service import Client, NodeRequest
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import REPLY_REVISION, REPLY_STATUS
 from danube_raft.wire.key_operations import CompactOp, DeleteOp, PutOp

@@ -8,8 +8,8 @@ import pytest
 from real_node import WAIT_S
 
 from danube_raft.errors import InvalidArgument
-from danube_raft.node.etcd.auth import logins
-from danube_raft.node.etcd.records import EtcdError
+from danube_raft.etcd.api.auth import logins
+from danube_raft.etcd.api.records import EtcdError
 from danube_raft.wire.passwords import hash_password, is_usable, verify_password
 from tests.etcd.test_watch import wait_until
 

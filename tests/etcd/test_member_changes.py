@@ -7,9 +7,9 @@ from ports import free_ports
 from real_node import START_S, RealNode, until
 
 from danube_raft import errors
-from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import cluster, messages
-from danube_raft.node.etcd.records import EtcdError, translate_error
+from danube_raft.etcd.api import cluster, messages
+from danube_raft.etcd.api.records import EtcdError, translate_error
+from danube_raft.etcd.grpc.call import Status
 from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembersOp, StatusOp
 from tests.etcd.calls import call
 from tests.etcd.gateway import reported_leader

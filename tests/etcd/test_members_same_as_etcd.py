@@ -14,7 +14,7 @@ from real_etcd_versions import etcd_program
 from real_node import START_S, until
 from warm_cli import WarmProcess
 
-from danube_raft.grpc.call import Status
+from danube_raft.etcd.grpc.call import Status
 from tests.etcd.gateway import RESPONSE_TIMEOUT_S, post_json, reported_leader
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]

@@ -11,7 +11,7 @@ from seeds import series
 
 from danube_raft.client.value import RAW
 from danube_raft.errors import RequestTooLarge
-from danube_raft.etcd_file.reader import PUT_OVERHEAD_BYTES
+from danube_raft.etcd.files.reader import PUT_OVERHEAD_BYTES
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from tests.etcd.calls import call, start_call

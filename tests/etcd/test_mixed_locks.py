@@ -14,11 +14,11 @@ from stepped_node import SteppedNode
 from danube_raft import MetadataStore
 from danube_raft.client.record import Record, sort_lock_queue
 from danube_raft.errors import LeaseNotFound, Timeout
-from danube_raft.grpc.call import Status
+from danube_raft.etcd.api import election, locks, messages, txn
+from danube_raft.etcd.api.records import EtcdError, to_node_lease_id
+from danube_raft.etcd.api.service import Client
+from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv import lock_index
-from danube_raft.node.etcd import election, locks, messages, txn
-from danube_raft.node.etcd.records import EtcdError, to_node_lease_id
-from danube_raft.node.etcd.service import Client
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS
 from danube_raft.wire.lock_keys import is_waiter
 from danube_raft.wire.records import CREATE_REVISION, KEY

@@ -12,8 +12,8 @@ from real_node import until
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.node.etcd import backlog, kv, messages, node_link
-from danube_raft.node.etcd.service import Client, Execution
+from danube_raft.etcd.api import backlog, kv, messages, node_link
+from danube_raft.etcd.api.service import Client, Execution
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     ARGS,

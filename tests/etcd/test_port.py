@@ -12,11 +12,11 @@ from ports import free_ports
 from real_node import until
 
 from danube_raft.config import Config
-from danube_raft.grpc.frames import ErrorCode
+from danube_raft.etcd.api import front, messages
+from danube_raft.etcd.api.node_link import NodeLink
+from danube_raft.etcd.api.turns import create_lanes
+from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
-from danube_raft.node.etcd import front, messages
-from danube_raft.node.etcd.node_link import NodeLink
-from danube_raft.node.etcd.turns import create_lanes
 from danube_raft.wire.watch_operations import WatchPollOp
 from tests.etcd.gateway import post_json
 

@@ -17,8 +17,8 @@ from ports import free_ports
 from real_node import until
 
 from danube_raft.errors import NoLeader, Overloaded, Unauthenticated, Uncertain
-from danube_raft.grpc.exchange import Caller
-from danube_raft.node.etcd import front, health
+from danube_raft.etcd.api import front, health
+from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.node.handler import Credentials, pack_caller
 from tests.etcd.gateway import post_json, reported_leader
 from tests.etcd.test_client_isolation import error_reply, send_replies

@@ -19,8 +19,8 @@ import pytest
 from ports import free_ports
 from real_node import RealNode, until
 
-from danube_raft.grpc.frames import END_HEADERS, END_STREAM, PREFACE, FrameType, pack_frame
-from danube_raft.node.etcd import messages
+from danube_raft.etcd.api import messages
+from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, PREFACE, FrameType, pack_frame
 from tests.etcd.gateway import reported_leader
 from tests.etcd.real_etcd import RealEtcd
 

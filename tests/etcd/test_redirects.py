@@ -9,9 +9,9 @@ from real_cluster import RealCluster
 from real_node import START_S, until
 
 from danube_raft.errors import NoLeader
-from danube_raft.node.etcd import front, redirects
-from danube_raft.node.etcd.redirects import NOT_SENT_ERROR, choose_wait_ms
-from danube_raft.node.etcd.service import NODE_REQUEST_TIMEOUT_MS
+from danube_raft.etcd.api import front, redirects
+from danube_raft.etcd.api.redirects import NOT_SENT_ERROR, choose_wait_ms
+from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS
 from tests.etcd.gateway import reported_leader
 from tests.etcd.test_client_isolation import error_reply
 from tests.etcd.test_port import FakeLink, FakeNodeCall, next_iteration, reply

@@ -12,7 +12,7 @@ import pytest
 from etcd_member import OUR_COMMAND, Endpoint, running_member
 from ports import free_ports
 
-from danube_raft.node.etcd import messages
+from danube_raft.etcd.api import messages
 from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_STEPS
 from tests.etcd.calls import GrpcCall, call
 

@@ -3,7 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
-from danube_raft.node.etcd import scrapes
+from danube_raft.etcd.api import scrapes
 from danube_raft.wire.local import MetricsReply, MetricsRequest
 
 

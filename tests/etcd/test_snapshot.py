@@ -10,7 +10,7 @@ from ports import free_ports
 from real_cluster import Guard
 from real_node import START_S, RealNode, until
 
-from danube_raft.node.etcd.snapshot import MAX_SNAPSHOT_CALLS
+from danube_raft.etcd.api.snapshot import MAX_SNAPSHOT_CALLS
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from tests.etcd.calls import call, start_call
 from tests.etcd.gateway import post_json

@@ -6,9 +6,9 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, Timeout
-from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import snapshot
-from danube_raft.node.etcd.records import EtcdError
+from danube_raft.etcd.api import snapshot
+from danube_raft.etcd.api.records import EtcdError
+from danube_raft.etcd.grpc.call import Status
 from danube_raft.wire.client import REPLY_RESULT
 from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
 

@@ -11,11 +11,11 @@ from etcd_member import Endpoint
 
 from danube_raft.config import Config
 from danube_raft.errors import PortInUse
-from danube_raft.grpc.port import GrpcPort
+from danube_raft.etcd.api.gateway import respond
+from danube_raft.etcd.api.sockets import listen_on_urls
+from danube_raft.etcd.api.tls import Certificates
+from danube_raft.etcd.grpc.port import GrpcPort
 from danube_raft.net import MAX_SOCKET_PATH_BYTES
-from danube_raft.node.etcd.gateway import respond
-from danube_raft.node.etcd.sockets import listen_on_urls
-from danube_raft.node.etcd.tls import Certificates
 
 
 def serve(exchange):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.txn import txn
+from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.txn import txn
 from danube_raft.wire.key_operations import CompareAndSwapOp
 
 KEY = b"/registry/pods/a"

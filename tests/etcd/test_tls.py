@@ -15,12 +15,12 @@ from certificates import client_context, issue, settings
 from peer_ca import PeerCa
 
 from danube_raft.config import Config, load
-from danube_raft.config.x509 import earliest_expiry
+from danube_raft.config.tls.x509 import earliest_expiry
 from danube_raft.errors import ConfigInvalid
-from danube_raft.grpc import listener
-from danube_raft.grpc.port import GrpcPort
-from danube_raft.node.etcd.auto_tls import provide_certificate
-from danube_raft.node.etcd.tls import Certificates, certificate_user
+from danube_raft.etcd.api.auto_tls import provide_certificate
+from danube_raft.etcd.api.tls import Certificates, certificate_user
+from danube_raft.etcd.grpc import listener
+from danube_raft.etcd.grpc.port import GrpcPort
 
 
 @pytest.fixture

@@ -15,16 +15,16 @@ from stepped_node import SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import FutureRevision
-from danube_raft.grpc.call import GrpcCall, Status
-from danube_raft.grpc.frames import ErrorCode
+from danube_raft.etcd.api import front, gateway, kv, messages, response_memory, turns
+from danube_raft.etcd.api.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api.records import translate_error
+from danube_raft.etcd.api.service import Client, serve_unary
+from danube_raft.etcd.api.turns import LONG_LANE
+from danube_raft.etcd.api.txn import txn as serve_txn
+from danube_raft.etcd.grpc.call import GrpcCall, Status
+from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv import transaction
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
-from danube_raft.node.etcd import front, gateway, kv, messages, response_memory, turns
-from danube_raft.node.etcd.chunks import CHUNK_BYTES, ChunkedMessage
-from danube_raft.node.etcd.records import translate_error
-from danube_raft.node.etcd.service import Client, serve_unary
-from danube_raft.node.etcd.turns import LONG_LANE
-from danube_raft.node.etcd.txn import txn as serve_txn
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
 from tests.etcd.stepped_link import SteppedLink
@@ -145,7 +145,7 @@ def set_reading(connection, is_reading):
 def port(monkeypatch):
     monkeypatch.setattr(turns, "SMALL_READ_BYTES", 700)
     monkeypatch.setattr(turns, "SHORT_READ_BYTES", 1_400)
-    monkeypatch.setattr("danube_raft.grpc.exchange.OUTPUT_BUDGET_S", 3_600)
+    monkeypatch.setattr("danube_raft.etcd.grpc.exchange.OUTPUT_BUDGET_S", 3_600)
     # The tests run the checks themselves.
     monkeypatch.setattr(turns.Lane, "_schedule_stall_check", lambda _: None)
     with closing(Port()) as port:
@@ -497,7 +497,7 @@ def random_txn(rng, revision, depth=0):
 @pytest.mark.parametrize("seed", series(1, long=30))
 def test_paged_reads_equal_the_transactions_of_the_node(port, monkeypatch, seed):
     monkeypatch.setattr(transaction, "_SORT_BATCH_RECORDS", 0)
-    monkeypatch.setattr("danube_raft.node.etcd.txn.CHUNK_BYTES", 2_000)
+    monkeypatch.setattr("danube_raft.etcd.api.txn.CHUNK_BYTES", 2_000)
     rng, statuses = random.Random(seed), Counter()
     for _ in range(15):
         key = b"k%02d" % rng.randrange(25)

@@ -6,9 +6,9 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import Compacted, PermissionDenied
-from danube_raft.node.etcd import response_memory
-from danube_raft.node.etcd.node_link import CONNECTION_LOST_REPLY
-from danube_raft.node.etcd.watches import encoding, large_revision, progress, range_watch, starts, stream
+from danube_raft.etcd.api import response_memory
+from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY
+from danube_raft.etcd.api.watches import encoding, large_revision, progress, range_watch, starts, stream
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.client import REPLY_RESULT
@@ -240,7 +240,7 @@ async def test_watches_share_only_equal_events_of_an_incomplete_revision():
     [(1 << 20, 1 << 20, [(4, 0)]), (1_000, 1 << 20, [(0, 7)]), (1 << 20, 1_000, [(0, 7)])],
 )
 async def test_large_revision_is_sent_whole_or_reported_as_compacted(monkeypatch, spare_bytes, buffer_bytes, expected):
-    monkeypatch.setattr("danube_raft.grpc.limits.MAX_PORT_BUFFER_BYTES", buffer_bytes)
+    monkeypatch.setattr("danube_raft.etcd.grpc.limits.MAX_PORT_BUFFER_BYTES", buffer_bytes)
     limit = MemoryLimit(1 << 40, "cgroup", 2 * MAX_RESERVE_BYTES + spare_bytes)
     monkeypatch.setattr(response_memory, "read_memory_limit", lambda: limit)
     monkeypatch.setattr(large_revision, "MAX_UNCHECKED_BYTES", 0)

@@ -10,10 +10,10 @@ from wsproto.connection import CLIENT, Connection
 from wsproto.events import CloseConnection, Ping, Pong, TextMessage
 
 from danube_raft.config import Config
-from danube_raft.grpc import limits, websocket
-from danube_raft.grpc.exchange import Caller
-from danube_raft.grpc.http1 import Http1
-from danube_raft.node.etcd import front, gateway
+from danube_raft.etcd.api import front, gateway
+from danube_raft.etcd.grpc import limits, websocket
+from danube_raft.etcd.grpc.exchange import Caller
+from danube_raft.etcd.grpc.http1 import Http1
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 from tests.etcd.test_port import FakeLink, next_iteration, reply
 from tests.etcd.test_watch import events_frame

@@ -9,8 +9,8 @@ import pytest
 
 from danube_raft.config import MIB, Config
 from danube_raft.errors import ConfigInvalid
-from danube_raft.grpc.limits import MAX_CONCURRENT_CALLS
-from danube_raft.node.start import _log_open_ports
+from danube_raft.etcd.grpc.limits import MAX_CONCURRENT_CALLS
+from danube_raft.launch.start import _log_open_ports
 from danube_raft_cli.etcd_command import topology
 from danube_raft_cli.etcd_command.flags import FLAGS, MAX_CONCURRENT_STREAMS, Treatment
 from danube_raft_cli.etcd_command.main import read_options, split_check_flag

@@ -5,14 +5,14 @@ from typing import NamedTuple
 
 import pytest
 
-from danube_raft.etcd_file import buckets, protobuf
-from danube_raft.etcd_file.bolt_reader import BoltReader
-from danube_raft.etcd_file.bolt_writer import write_bolt
-from danube_raft.etcd_file.comparison import compare_databases, find_confirmed_revision, list_ranges_to_hash
-from danube_raft.etcd_file.completeness import decide_completeness
-from danube_raft.etcd_file.hashes import DatabaseHashes, hash_database
-from danube_raft.etcd_file.member_dir import EtcdLogPosition, MemberDirReport
-from danube_raft.etcd_file.membership import StoredMember
+from danube_raft.etcd.files import buckets, protobuf
+from danube_raft.etcd.files.bolt_reader import BoltReader
+from danube_raft.etcd.files.bolt_writer import write_bolt
+from danube_raft.etcd.files.comparison import compare_databases, find_confirmed_revision, list_ranges_to_hash
+from danube_raft.etcd.files.completeness import decide_completeness
+from danube_raft.etcd.files.hashes import DatabaseHashes, hash_database
+from danube_raft.etcd.files.member_dir import EtcdLogPosition, MemberDirReport
+from danube_raft.etcd.files.membership import StoredMember
 from danube_raft.wire import codec
 
 SEEDS = range(200)

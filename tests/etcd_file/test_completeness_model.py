@@ -7,8 +7,8 @@ import pytest
 from etcd_raft_model import MEMBER_IDS, ClusterModel, State
 from seeds import series
 
-from danube_raft.etcd_file.completeness import decide_completeness
-from danube_raft.etcd_file.member_dir import MemberDirReport, inspect_member_dir
+from danube_raft.etcd.files.completeness import decide_completeness
+from danube_raft.etcd.files.member_dir import MemberDirReport, inspect_member_dir
 
 SEEDS = series([*range(15), 36], long=500)
 """Seed 36 is the first whose decision depends on a membership change that is in flight."""

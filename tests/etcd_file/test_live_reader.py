@@ -7,10 +7,10 @@ import etcd_member_files as files
 import pytest
 
 from danube_raft.errors import Corrupt
-from danube_raft.etcd_file import buckets, live_reader, wal
-from danube_raft.etcd_file.bolt_pages import META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
-from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
-from danube_raft.etcd_file.live_reader import LiveBoltReader
+from danube_raft.etcd.files import buckets, live_reader, wal
+from danube_raft.etcd.files.bolt_pages import META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
+from danube_raft.etcd.files.bolt_writer import PAGE_BYTES, write_bolt
+from danube_raft.etcd.files.live_reader import LiveBoltReader
 
 ITEMS = [(buckets.pack_revision(revision), bytes([revision]) * 900) for revision in range(2, 16)]
 

@@ -6,9 +6,9 @@ from etcd_member_files import entry_record, hard_state_record, snapshot_record
 from etcd_raft_model import Entry
 
 from danube_raft.errors import Corrupt
-from danube_raft.etcd_file import protobuf
-from danube_raft.etcd_file.completeness import decide_completeness
-from danube_raft.etcd_file.member_dir import inspect_member_dir
+from danube_raft.etcd.files import protobuf
+from danube_raft.etcd.files.completeness import decide_completeness
+from danube_raft.etcd.files.member_dir import inspect_member_dir
 
 PUT = Entry(2, "put", 1)
 

@@ -10,10 +10,10 @@ from kv_driver import dump
 from kv_snapshots import encode_snapshot
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat
-from danube_raft.etcd_file import buckets, protobuf
-from danube_raft.etcd_file.bolt_pages import BRANCH_PAGE, META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
-from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
-from danube_raft.etcd_file.reader import MAX_KEYS_IN_WARNINGS, PUT_OVERHEAD_BYTES, read_etcd_file, shortened_key_hint
+from danube_raft.etcd.files import buckets, protobuf
+from danube_raft.etcd.files.bolt_pages import BRANCH_PAGE, META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
+from danube_raft.etcd.files.bolt_writer import PAGE_BYTES, write_bolt
+from danube_raft.etcd.files.reader import MAX_KEYS_IN_WARNINGS, PUT_OVERHEAD_BYTES, read_etcd_file, shortened_key_hint
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.recover import read_snapshot

@@ -16,13 +16,13 @@ from real_etcd_versions import ETCD_VERSIONS, OLDEST_AND_NEWEST, etcd_program
 from real_node import START_S, until
 from seeds import series
 
-from danube_raft.etcd_file import buckets, protobuf
-from danube_raft.etcd_file.bolt_reader import BoltReader
-from danube_raft.etcd_file.comparison import compare_databases, list_ranges_to_hash
-from danube_raft.etcd_file.completeness import decide_completeness
-from danube_raft.etcd_file.hashes import hash_database
-from danube_raft.etcd_file.member_dir import inspect_member_dir
-from danube_raft.etcd_file.reader import read_meta_integer
+from danube_raft.etcd.files import buckets, protobuf
+from danube_raft.etcd.files.bolt_reader import BoltReader
+from danube_raft.etcd.files.comparison import compare_databases, list_ranges_to_hash
+from danube_raft.etcd.files.completeness import decide_completeness
+from danube_raft.etcd.files.hashes import hash_database
+from danube_raft.etcd.files.member_dir import inspect_member_dir
+from danube_raft.etcd.files.reader import read_meta_integer
 
 ROUND_COUNT = len(series(1, long=3))
 SHORT_CASES = ((ETCD_VERSIONS[0], 1), (ETCD_VERSIONS[-1], 1), (ETCD_VERSIONS[-1], 3))

@@ -5,8 +5,8 @@ import pytest
 from kv_driver import Driver
 
 from danube_raft.errors import Compacted
-from danube_raft.etcd_file import protobuf, revisions
-from danube_raft.etcd_file.buckets import TOMBSTONE_SUFFIX, pack_revision
+from danube_raft.etcd.files import protobuf, revisions
+from danube_raft.etcd.files.buckets import TOMBSTONE_SUFFIX, pack_revision
 from danube_raft.kv.events import EventOptions
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode

@@ -7,7 +7,7 @@ import pytest
 from etcd_files import EditableFile, extract_real_file, write_snapshot_file
 from random_stores import KEY_MARK, VALUE_MARK, RandomStore, as_model
 
-from danube_raft.etcd_file import buckets, revisions, supplement
+from danube_raft.etcd.files import buckets, revisions, supplement
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 
 SEEDS = range(40)

@@ -14,8 +14,8 @@ from random_stores import RandomStore
 from seeds import series
 
 from danube_raft.errors import Corrupt
-from danube_raft.etcd_file import buckets, packed_rows, protobuf, revisions, supplement
-from danube_raft.etcd_file.writer import write_etcd_file
+from danube_raft.etcd.files import buckets, packed_rows, protobuf, revisions, supplement
+from danube_raft.etcd.files.writer import write_etcd_file
 from danube_raft.kv import snapshot
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import next_version

@@ -6,10 +6,10 @@ from kv_driver import Driver, dump
 from kv_replica import random_entries
 from kv_snapshots import encode_snapshot
 
-from danube_raft.etcd_file import buckets, protobuf, writer
-from danube_raft.etcd_file.auth import convert_paths_to_roles
-from danube_raft.etcd_file.bolt_reader import BoltReader
-from danube_raft.etcd_file.bolt_writer import write_bolt
+from danube_raft.etcd.files import buckets, protobuf, writer
+from danube_raft.etcd.files.auth import convert_paths_to_roles
+from danube_raft.etcd.files.bolt_reader import BoltReader
+from danube_raft.etcd.files.bolt_writer import write_bolt
 from danube_raft.kv.accounts import Account, Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.results import without_records

@@ -13,8 +13,8 @@ from etcd_raft_model import ClusterModel
 from seeds import series
 
 from danube_raft.errors import Corrupt
-from danube_raft.etcd_file import wal
-from danube_raft.etcd_file.member_dir import inspect_member_dir
+from danube_raft.etcd.files import wal
+from danube_raft.etcd.files.member_dir import inspect_member_dir
 
 SEEDS = series(6, long=150)
 TRIALS_PER_SEED = 15

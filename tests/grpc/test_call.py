@@ -6,8 +6,8 @@ import tracemalloc
 import pytest
 from http2_client import REQUEST, Client
 
-from danube_raft.grpc.call import GrpcCall, Status
-from danube_raft.grpc.limits import MAX_MESSAGE_BYTES
+from danube_raft.etcd.grpc.call import GrpcCall, Status
+from danube_raft.etcd.grpc.limits import MAX_MESSAGE_BYTES
 
 GZIPPED = gzip.compress(b"hello")
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from danube_raft.grpc import limits
-from danube_raft.grpc.call import GrpcCall
-from danube_raft.grpc.exchange import UNKNOWN_CALLER
-from danube_raft.grpc.http1 import Http1
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.call import GrpcCall
+from danube_raft.etcd.grpc.exchange import UNKNOWN_CALLER
+from danube_raft.etcd.grpc.http1 import Http1
 
 
 def test_malformed_pipelined_request_closes_after_response():

@@ -9,10 +9,10 @@ import pytest
 from h2.settings import SettingCodes
 from http2_client import REQUEST, Client
 
-from danube_raft.grpc import limits
-from danube_raft.grpc.call import GrpcCall
-from danube_raft.grpc.frames import ACK, END_HEADERS, PREFACE, ConnectionFault, ErrorCode, FrameType, pack_frame
-from danube_raft.grpc.http2 import Http2
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.call import GrpcCall
+from danube_raft.etcd.grpc.frames import ACK, END_HEADERS, PREFACE, ConnectionFault, ErrorCode, FrameType, pack_frame
+from danube_raft.etcd.grpc.http2 import Http2
 
 
 def respond_immediately(exchange, body=b"fine"):

@@ -7,12 +7,12 @@ import time
 import pytest
 from http2_client import Client
 
-from danube_raft.grpc import limits
-from danube_raft.grpc.call import GrpcCall
-from danube_raft.grpc.exchange import UNKNOWN_CALLER, ignore
-from danube_raft.grpc.frames import END_STREAM, FrameType, pack_frame
-from danube_raft.grpc.http1 import Http1
-from danube_raft.node.etcd.gateway import JsonCall
+from danube_raft.etcd.api.gateway import JsonCall
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.call import GrpcCall
+from danube_raft.etcd.grpc.exchange import UNKNOWN_CALLER, ignore
+from danube_raft.etcd.grpc.frames import END_STREAM, FrameType, pack_frame
+from danube_raft.etcd.grpc.http1 import Http1
 
 CHUNK_BYTES = 512
 TOTAL_BYTES = 1_500_000

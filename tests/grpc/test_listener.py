@@ -4,7 +4,7 @@ import asyncio
 import socket
 from contextlib import ExitStack, closing
 
-from danube_raft.grpc import listener
+from danube_raft.etcd.grpc import listener
 
 
 async def test_burst_of_connections_is_set_up_over_several_iterations(monkeypatch):

@@ -8,11 +8,11 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, PingAckReceived, StreamEnded
 from http2_client import REQUEST
 
-from danube_raft.grpc import limits
-from danube_raft.grpc import port as port_module
-from danube_raft.grpc.frames import END_HEADERS, END_STREAM, FrameType, pack_frame
-from danube_raft.grpc.headers import ZERO_TABLE_SIZE_UPDATE, encode_header
-from danube_raft.grpc.port import GrpcPort
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc import port as port_module
+from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, FrameType, pack_frame
+from danube_raft.etcd.grpc.headers import ZERO_TABLE_SIZE_UPDATE, encode_header
+from danube_raft.etcd.grpc.port import GrpcPort
 
 
 def test_connection_has_tcp_nodelay():

@@ -9,8 +9,8 @@ from kv_snapshots import encode_snapshot
 from seeds import series
 
 from danube_raft.errors import InvalidArgument, NoSpace
-from danube_raft.etcd_file import buckets
-from danube_raft.etcd_file.supplement import Supplement, read_supplement
+from danube_raft.etcd.files import buckets
+from danube_raft.etcd.files.supplement import Supplement, read_supplement
 from danube_raft.kv import limits
 from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate

@@ -18,14 +18,14 @@ from real_node import WAIT_S, until
 
 from danube_raft import Node
 from danube_raft.config import Config
-from danube_raft.config.tls_context import create_lenient_client
+from danube_raft.config.tls.tls_context import create_lenient_client
 from danube_raft.errors import ConfigInvalid
-from danube_raft.grpc.listener import Listener
+from danube_raft.etcd.api.tls import Certificates
+from danube_raft.etcd.grpc.listener import Listener
+from danube_raft.launch.start import locked_data_dir
 from danube_raft.node.certificate_check import check_certificates, find_certificate_obstacles
-from danube_raft.node.etcd.tls import Certificates
 from danube_raft.node.key_delivery import channel
 from danube_raft.node.key_delivery.provision import start_key_delivery
-from danube_raft.node.start import locked_data_dir
 from danube_raft.storage.cluster_key_file import save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.key_delivery import TicketReply

@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from danube_raft.node import process
+from danube_raft.launch import process
 
 
 def test_gc_freeze_excludes_loaded_state_from_full_collection():

@@ -15,7 +15,7 @@ from skip_policy import NO_IPV6
 
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid, PortInUse
-from danube_raft.node.start import _log_open_ports, check_port_is_free, ensure_cluster, locked_data_dir
+from danube_raft.launch.start import _log_open_ports, check_port_is_free, ensure_cluster, locked_data_dir
 from danube_raft.offline.verify import verify_data_dir
 from danube_raft.storage import data_dir as data_dir_module
 from danube_raft.storage.recovered_dir import RecoveredDir
@@ -50,7 +50,7 @@ def test_stop_before_locking_data_dir_is_logged(tmp_path):
         }
     )
     result = subprocess.run(
-        [sys.executable, "-P", "-m", "danube_raft.node.start"],
+        [sys.executable, "-P", "-m", "danube_raft.launch.start"],
         input=f"{json.dumps(config.to_json())}\n",
         capture_output=True,
         text=True,

@@ -17,11 +17,11 @@ from peer_ca import PeerCa
 from ports import free_ports
 
 from danube_raft.config import MIB, Config
-from danube_raft.etcd_file.reader import read_etcd_file
-from danube_raft.node import swap_check
-from danube_raft.node.bootstrap.conversion import forecast
+from danube_raft.etcd.files.reader import read_etcd_file
+from danube_raft.etcd.swap import forecast
+from danube_raft.launch import swap_check
+from danube_raft.launch.swap_check import Findings, check_swap
 from danube_raft.node.key_delivery.listeners import EtcdCluster
-from danube_raft.node.swap_check import Findings, check_swap
 from danube_raft.node.system.cgroups import Cgroups, Visibility
 from danube_raft.node.system.memory import MemoryLimit
 

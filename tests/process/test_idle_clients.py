@@ -10,7 +10,7 @@ import zmq
 from ports import free_ports
 from real_node import WAIT_S, RealNode, until
 
-from danube_raft.grpc.frames import PREFACE, FrameType, pack_frame
+from danube_raft.etcd.grpc.frames import PREFACE, FrameType, pack_frame
 from tests.etcd.calls import start_call
 
 

@@ -14,7 +14,7 @@ from real_node import WAIT_S, RealNode, embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
-from danube_raft.node.embed import log_queue
+from danube_raft.launch.embed import log_queue
 
 pytestmark = pytest.mark.process
 

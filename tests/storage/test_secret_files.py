@@ -9,8 +9,8 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid
+from danube_raft.launch.start import locked_data_dir
 from danube_raft.node.boot import read_cluster_keys
-from danube_raft.node.start import locked_data_dir
 from danube_raft.storage.cluster_key_file import read_delivered_keys, save_delivered_keys
 from danube_raft.storage.secret_files import _restrict_file, repair_secret_files
 from danube_raft.wire.credentials import ClusterKey

@@ -14,8 +14,8 @@ from directory_recorder import read_image, write_image
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid
-from danube_raft.node import start
-from danube_raft.node.bootstrap.conversion import phase
+from danube_raft.etcd.swap import phase
+from danube_raft.launch import start
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.etcd_fence import TEXT_START, WAL_FENCE

@@ -2,7 +2,7 @@
 
 The protocol and the data directories are real, and a node can crash at every fsync. etcd is a model: its database file
 holds the member's report, and a majority of members whose directory is not fenced can acknowledge a write. The numbers
-in the assertions are those of the invariants in `danube_raft/node/bootstrap/conversion/__init__.py`.
+in the assertions are those of the invariants in `danube_raft/etcd/swap/__init__.py`.
 """
 
 import os
@@ -12,12 +12,12 @@ from bootstrap_world import STARTUP_MS, BootstrapWorld, CrashError, Host
 
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, OutOfMemory
-from danube_raft.etcd_file.hashes import DatabaseHashes
-from danube_raft.etcd_file.member_dir import EtcdLogPosition, MemberDirReport
-from danube_raft.etcd_file.membership import StoredMember
+from danube_raft.etcd.files.hashes import DatabaseHashes
+from danube_raft.etcd.files.member_dir import EtcdLogPosition, MemberDirReport
+from danube_raft.etcd.files.membership import StoredMember
+from danube_raft.etcd.swap.handler import ConversionBootstrap
+from danube_raft.etcd.swap.offer import Offer
 from danube_raft.node.boot import Identity, reply_to_prepare_init
-from danube_raft.node.bootstrap.conversion.handler import ConversionBootstrap
-from danube_raft.node.bootstrap.conversion.offer import Offer
 from danube_raft.node.handler import FromPeer
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.storage.etcd_fence import DATABASE, KEPT_DATABASE, WAL_FENCE, has_fence

@@ -13,11 +13,11 @@ Each release in `tests/etcd_file/files/` has a snapshot and the `member/snap/db`
 import gzip
 from pathlib import Path
 
-from danube_raft.etcd_file import buckets, protobuf, supplement
-from danube_raft.etcd_file.bolt_pages import META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
-from danube_raft.etcd_file.bolt_reader import BoltReader
-from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
-from danube_raft.etcd_file.writer import write_etcd_file
+from danube_raft.etcd.files import buckets, protobuf, supplement
+from danube_raft.etcd.files.bolt_pages import META_BYTES, PAGE_HEADER, SHA256_BYTES, BoltMeta
+from danube_raft.etcd.files.bolt_reader import BoltReader
+from danube_raft.etcd.files.bolt_writer import PAGE_BYTES, write_bolt
+from danube_raft.etcd.files.writer import write_etcd_file
 from danube_raft.kv.snapshot import encode
 from danube_raft.kv.snapshot_reader import SnapshotReader
 

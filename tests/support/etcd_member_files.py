@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 from google_crc32c import extend
 
-from danube_raft.etcd_file import buckets, protobuf, wal
-from danube_raft.etcd_file.bolt_pages import SHA256_BYTES
-from danube_raft.etcd_file.bolt_writer import write_bolt
+from danube_raft.etcd.files import buckets, protobuf, wal
+from danube_raft.etcd.files.bolt_pages import SHA256_BYTES
+from danube_raft.etcd.files.bolt_writer import write_bolt
 
 CLUSTER_ID = 4711
 PREALLOCATED_BYTES = 2_048

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import etcd_member_files as files
 
-from danube_raft.etcd_file import membership
+from danube_raft.etcd.files import membership
 
 MEMBER_IDS = range(1, 6)
 CHANGE_TYPES = {

@@ -11,8 +11,8 @@ from h2.events import (
     TrailersReceived,
 )
 
-from danube_raft.grpc.exchange import Caller
-from danube_raft.grpc.http2 import Http2
+from danube_raft.etcd.grpc.exchange import Caller
+from danube_raft.etcd.grpc.http2 import Http2
 
 REQUEST = ((":method", "POST"), (":scheme", "http"), (":path", "/service/Method"), (":authority", "test"))
 

@@ -5,8 +5,8 @@ The model keeps the whole key space of every revision, and never forgets one. Co
 
 from typing import NamedTuple
 
-from danube_raft.etcd_file import buckets, protobuf
-from danube_raft.etcd_file.bolt_writer import write_bolt
+from danube_raft.etcd.files import buckets, protobuf
+from danube_raft.etcd.files.bolt_writer import write_bolt
 
 TTL_S = 3_600
 

@@ -42,18 +42,18 @@ ETCD_PROGRAM = "danube_raft_cli.etcd_command"
 PROGRAMS = ("danube_raft_cli", ETCD_PROGRAM)
 PRELOADED_MODULES = (
     "danube_raft.client.sync.store",
-    "danube_raft.node.bootstrap.conversion.phase",
-    "danube_raft.node.embed.local_cluster",
-    "danube_raft.node.embed.threads",
+    "danube_raft.etcd.swap.phase",
+    "danube_raft.launch.embed.local_cluster",
+    "danube_raft.launch.embed.threads",
     "danube_raft.node.key_delivery.provision",
     "danube_raft_cli.etcd_command.main",
 )
 CHILD_MODULES = (
-    "danube_raft.node.bootstrap.conversion.converter",
-    "danube_raft.node.bootstrap.conversion.hasher",
-    "danube_raft.node.etcd.startup_probes",
-    "danube_raft.node.process",
-    "danube_raft.node.start",
+    "danube_raft.etcd.swap.converter",
+    "danube_raft.etcd.swap.hasher",
+    "danube_raft.etcd.api.startup_probes",
+    "danube_raft.launch.process",
+    "danube_raft.launch.start",
 )
 RELEASE_MODULES = (
     "start", "wiring", "consensus.handler", "log_writer.handler", "kv_server.handler", "transport.peers", "etcd.process"
@@ -271,7 +271,7 @@ def _request_fork(address, command, streams, options):
 
 
 def preload_checkout():
-    start = importlib.import_module("danube_raft.node.start")
+    start = importlib.import_module("danube_raft.launch.start")
     for name in (*PRELOADED_MODULES, *CHILD_MODULES, *start.CORE_PROCESS_MODULES, *start.ETCD_PROCESS_MODULES):
         importlib.import_module(name)
     # This fills the cache of regular expressions.

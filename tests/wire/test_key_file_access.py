@@ -12,7 +12,7 @@ from other_user import USER, as_user, needs_root, public_directory
 
 from danube_raft.backup.encryption import read_identities
 from danube_raft.config import Config, load
-from danube_raft.config.tls_context import TlsContext
+from danube_raft.config.tls.tls_context import TlsContext
 from danube_raft.errors import ConfigInvalid, DanubeRaftError
 from danube_raft.wire.credentials import ClusterKey, encode_key_file, read_file
 from danube_raft_cli.commands.key import _is_cluster_key_file

@@ -25,8 +25,8 @@ from typing import Any, TypeVar
 
 from danube_raft.config import Config
 from danube_raft.config.addresses import certificate_name, is_loopback
-from danube_raft.config.peer_certificates import build_peer_context, read_revoked_serials, split_names
-from danube_raft.config.x509 import (
+from danube_raft.config.tls.peer_certificates import build_peer_context, read_revoked_serials, split_names
+from danube_raft.config.tls.x509 import (
     allows_client_authentication,
     is_valid_for_host,
     list_hosts,

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from danube_raft.config import Config
 from danube_raft.config.addresses import certificate_name
-from danube_raft.config.peer_certificates import own_certificate_prefix
-from danube_raft.config.tls_context import TlsContext
+from danube_raft.config.tls.peer_certificates import own_certificate_prefix
+from danube_raft.config.tls.tls_context import TlsContext
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.channel import CONNECT_TIMEOUT_S, NotListening, connect

@@ -71,6 +71,9 @@ PROGRESS_LOG_INTERVAL_MS = 5_000
 PROGRESS_LOG_DELAY_MS = 2_000
 """Operations shorter than this are not logged."""
 
+CHILD_MODULE = "danube_raft.launch.process"
+"""What each child process runs. The supervisor does not import it."""
+
 log = logging.getLogger("danube_raft.supervisor")
 
 
@@ -99,7 +102,7 @@ class Supervisor:
         systemd: Systemd | None = None,
         fork_server: ForkServer | None = None,
     ) -> None:
-        """`embedded` means that stdout is a pipe to the application that started the node (`embed/launcher.py`)."""
+        """`embedded` means that stdout is a pipe to the application that started the node (`launch/embed/`)."""
         self._config = config
         self._embedded = embedded
         self._systemd = systemd or Systemd()
@@ -253,7 +256,7 @@ class Supervisor:
     def _spawn(self, name: str) -> ChildProcess:
         log_relay = self._view.log_relay
         return self._fork_server.start_child(
-            "danube_raft.node.process",
+            CHILD_MODULE,
             name,
             self._config.data_dir,
             stderr=child_stderr_fd(),

@@ -18,8 +18,8 @@ from saved_snapshots import save_snapshot
 
 from danube_raft.config import MIB
 from danube_raft.errors import Corrupt, DiskFull, InvalidArgument
-from danube_raft.etcd_file import bolt_pages
-from danube_raft.etcd_file.bolt_pages import BoltMeta
+from danube_raft.etcd.files import bolt_pages
+from danube_raft.etcd.files.bolt_pages import BoltMeta
 from danube_raft.offline import archive
 from danube_raft.storage.snapshot_file import FOOTER_BYTES, HEADER_BYTES, SnapshotMeta, SnapshotWriter
 

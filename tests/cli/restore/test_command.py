@@ -211,7 +211,7 @@ def test_dry_run_warns_restore_is_irreversible_if_it_exceeds_history_limit(run, 
 
 
 def test_restore_skips_key_with_oversized_value_in_etcd_backup(run_live, store, prefix, tmp_path, monkeypatch):
-    monkeypatch.setattr("danube_raft.etcd_file.revisions.MAX_VALUE_BYTES", 10_000)
+    monkeypatch.setattr("danube_raft.etcd.files.revisions.MAX_VALUE_BYTES", 10_000)
     file = etcd_files.EditableFile(etcd_files.extract_real_file(tmp_path))
     file.put(prefix.encode() + b"large", bytes(10_001))
     store.put(prefix + "large", b"small")

@@ -12,10 +12,10 @@ import pytest
 
 from danube_raft import Node, errors
 from danube_raft.config import Config
-from danube_raft.node.embed import threads
-from danube_raft.node.embed.launcher import SupervisorProcess
-from danube_raft.node.embed.local_cluster import ClusterPlan, LocalNode
-from danube_raft.node.embed.threads import ThreadedNode
+from danube_raft.launch.embed import threads
+from danube_raft.launch.embed.launcher import SupervisorProcess
+from danube_raft.launch.embed.local_cluster import ClusterPlan, LocalNode
+from danube_raft.launch.embed.threads import ThreadedNode
 from danube_raft.node.system.child_process import ERROR, PROGRESS, RESULT, format_message
 from danube_raft_cli.commands import cluster
 from danube_raft_cli.exit_codes import FAILED

@@ -17,7 +17,7 @@ from real_node import WAIT_S, embedded_node, until
 
 from danube_raft import Node
 from danube_raft.config import Config, load
-from danube_raft.config.x509 import parse_revoked_serials
+from danube_raft.config.tls.x509 import parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.key_delivery import channel, cluster_match, receiver, sender
 from danube_raft.node.key_delivery.log import new_limited_log

@@ -11,7 +11,7 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.errors import DiskFailed, DiskFull, Fatal, OutOfMemory
-from danube_raft.node.start import locked_data_dir
+from danube_raft.launch.start import locked_data_dir
 from danube_raft.node.supervisor.child import Child, find_root_cause
 from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.view import NodeView, ProcessView

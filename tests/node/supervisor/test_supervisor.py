@@ -12,8 +12,8 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.errors import CrashLoop, DiskFailed, DiskFull, Fatal, RaftStateLost
+from danube_raft.launch.start import ensure_cluster, locked_data_dir
 from danube_raft.node.boot import Identity
-from danube_raft.node.start import ensure_cluster, locked_data_dir
 from danube_raft.node.supervisor import supervisor
 from danube_raft.node.supervisor.child import Child
 from danube_raft.node.supervisor.restarts import MAX_STARTUP_FAILURES, NO_SPACE_RETRY_MS

@@ -9,7 +9,7 @@ import pytest
 from node_reports import doctor
 from real_node import embedded_node
 
-from danube_raft.node import start
+from danube_raft.launch import start
 from danube_raft.node.system import container_layer, host
 from danube_raft.node.system.container_layer import is_on_container_layer
 

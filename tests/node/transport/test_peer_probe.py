@@ -14,8 +14,8 @@ from ports import free_ports
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, PortInUse
+from danube_raft.launch.start import ensure_cluster, locked_data_dir
 from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, PeerProbe, SendFailed, SetPeers, ToPeer
-from danube_raft.node.start import ensure_cluster, locked_data_dir
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.node.transport.peer_probe import MAX_QUEUED_PROBES, ProbeSocket, probe_seeds
 from danube_raft.node.transport.peers import PeerLinks, bootstrap_endpoints

@@ -7,8 +7,8 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid
-from danube_raft.etcd_file.membership import StoredMember
-from danube_raft.node.bootstrap.conversion.phase import list_other_addresses
+from danube_raft.etcd.files.membership import StoredMember
+from danube_raft.etcd.swap.phase import list_other_addresses
 
 
 def list_addresses(other_urls, other_name="b", **settings):

@@ -12,8 +12,8 @@ from real_etcd_versions import ETCD_VERSIONS, etcd_program
 from real_node import START_S, until
 from seeds import series
 
-from danube_raft.node.bootstrap.conversion.handler import RESTORE_GRACE_MS
-from danube_raft.node.bootstrap.conversion.restores import has_lost_quorum
+from danube_raft.etcd.swap.handler import RESTORE_GRACE_MS
+from danube_raft.etcd.swap.restores import has_lost_quorum
 from danube_raft.node.key_delivery.agreement import ATTEMPTS_BEFORE_SKIPPING_NODES, KeyAgreement
 from danube_raft.wire.entry import VOTER, Configuration, Member, pack_configuration
 from danube_raft.wire.peer import NodeInfo

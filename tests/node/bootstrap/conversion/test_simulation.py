@@ -4,8 +4,8 @@ import pytest
 from conversion_world import ConversionWorld
 from seeds import series
 
-from danube_raft.node.bootstrap.conversion.handler import LOST_MEMBER_ADVICE_DELAY_MS, ConversionBootstrap
-from danube_raft.node.bootstrap.conversion.offer import Offer, unpack_offer
+from danube_raft.etcd.swap.handler import LOST_MEMBER_ADVICE_DELAY_MS, ConversionBootstrap
+from danube_raft.etcd.swap.offer import Offer, unpack_offer
 from danube_raft.wire import codec
 
 SEEDS = series(8, long=200)

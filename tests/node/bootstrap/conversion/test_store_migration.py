@@ -95,7 +95,7 @@ def test_old_directory_opens_after_crash_at_any_step(node, monkeypatch, state, f
     node.load(old_image | {"notes.txt": b"mine"})
     with DirectoryRecorder(node.path) as recorder, pytest.MonkeyPatch.context() as patch:
         # The conversion that follows has its own crash tests.
-        patch.setattr("danube_raft.node.start._convert_etcd_data", lambda *_: True)
+        patch.setattr("danube_raft.launch.start._convert_etcd_data", lambda *_: True)
         assert node.convert()
     assert len(recorder.images) > 3
     for image in sample(recorder.images, 4):

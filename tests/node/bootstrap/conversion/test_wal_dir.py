@@ -12,8 +12,8 @@ from etcd_raft_model import ClusterModel
 from seeds import sample, series
 
 from danube_raft.errors import ConfigInvalid, Corrupt
-from danube_raft.etcd_file.member_dir import inspect_member_dir
-from danube_raft.node.stored_addresses import read_stored_addresses
+from danube_raft.etcd.files.member_dir import inspect_member_dir
+from danube_raft.launch.stored_addresses import read_stored_addresses
 from danube_raft.storage.etcd_fence import FENCE_SEGMENT, TEXT_START
 
 ETCD_IMAGE = {"member": {"snap": ETCD_FILES["snap"]}, "disk": ETCD_FILES["wal"]}

@@ -1,0 +1,42 @@
+"""The etcd process: serves the etcd v3 API in front of this node's kv-server. It runs only if `etcd_listen` is set.
+
+    clients ── gRPC or JSON ──► `danube_raft/etcd/grpc/` ──► services ── ZeroMQ ──► kv-server
+
+    proto/, messages.py   the API definition, and the message classes built from it
+    service.py    the service abstraction, and the execution of its procedures
+    kv.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
+    auth/         the Auth service, logins, and the credentials of each request
+    queue_scan.py     finds a waiter in a lock queue that is too long for the node's index
+    txn.py        transactions
+    request_limits.py     etcd's limits on the size of a request
+    watches/      the Watch service
+    range_stream.py   a range, sent page by page
+    snapshot.py, snapshot_export.py   snapshots in etcd's file format, and the child process that writes them
+    health.py, probes.py, metrics.py     gRPC's health service; `/health`, `/livez` and `/readyz`; `/metrics`
+    unsupported.py    errors for unsupported calls, with alternatives
+    records.py    shared conversions: headers, records, key ranges and errors
+    large_reads.py, turns.py     how a read finds that it is large, and how it waits for its turn
+    chunks.py, response_memory.py     a large response, and whether the node has the memory for it
+    gateway.py, websocket_gateway.py    the JSON gateway; its streams over WebSocket
+    front.py      routes requests, and tracks whether there is a leader
+    redirects.py  moves the Go client away from a node that cannot serve it
+    monitoring.py     routes the requests at `etcd_metrics_listen`
+    startup_probes.py     serves that address while a new node waits for its cluster
+    node_link.py, batch_window.py     the connection to the kv-server, and how long it holds requests to batch them
+    backlog.py    the requests that wait because a queue of the node was full
+    sockets.py    binds the URLs
+    tls.py, auto_tls.py   load and reload the certificates; generate a self-signed one
+    scrapes.py    fetches the node's metrics from the supervisor
+    process.py    process lifecycle
+
+A service returns a procedure: a generator that yields requests to the node, receives their replies, and returns the
+response for its client. It reads like sequential code, and costs little more than callbacks.
+
+Rules:
+- The only state is caches, rate limits and per-connection state. The process may exit at any time without affecting the
+  node's other processes.
+- It communicates only with its own node, and does not retry a request that may have had an effect, because etcd
+  clients have their own retry logic.
+- Watches and keep-alives survive the failure of anything but this process, because Danube brokers up to 0.7.3 never
+  reopen them. Only the Go client, which does, is moved to another node.
+"""

@@ -1,0 +1,97 @@
+"""A large response, held once as serialized chunks, and freed chunk by chunk as it is sent.
+
+Protobuf merges concatenated messages. Serializing megabytes as one message is several times slower, because its buffers
+grow by copying, and it blocks the event loop.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from typing import Any, Final
+
+from danube_raft.etcd.api.records import fill_key_value
+from danube_raft.etcd.files.protobuf import WIRE_TYPE_BYTES, encode_varint
+from danube_raft.wire.records import KEY, VALUE, WireRecord
+
+CHUNK_BYTES: Final = 32 << 10
+"""The keys and values in one chunk. Buffers of this size are reused by the allocator."""
+
+
+class ChunkedMessage:
+    """A message whose field `field_name` is in `items`. `summary` has the others, and may change until it is sent.
+
+    An item is either one element of the field, or a serialized message of the summary's type that has only that field.
+    """
+
+    def __init__(self, summary: Any, field_name: str = "", items: Iterable[ChunkedMessage] = ()) -> None:
+        self.summary = summary
+        self.field_name = field_name
+        self.items: deque[bytes | ChunkedMessage] = deque(items)
+        self.record_bytes = 0
+        """The size of what `add_records` and `add_element` have added."""
+        self._taken_bytes = 0
+        self._current_item: bytes | ChunkedMessage = b""
+
+    def add_records(self, records: Iterable[WireRecord]) -> None:
+        """Append records to a field of KeyValue messages."""
+        message_type, chunk_bytes = type(self.summary), 0
+        add_key_value = getattr(chunk := message_type(), self.field_name).add
+        for record in records:
+            fill_key_value(add_key_value(), record)
+            chunk_bytes += len(record[KEY]) + len(record[VALUE] or b"")
+            if chunk_bytes >= CHUNK_BYTES:
+                self._add_chunk(chunk)
+                add_key_value, chunk_bytes = getattr(chunk := message_type(), self.field_name).add, 0
+        if chunk_bytes:
+            self._add_chunk(chunk)
+
+    def add_element(self, element: ChunkedMessage) -> None:
+        """Append a complete element. A small one is serialized, because its objects take kilobytes."""
+        self.record_bytes += element.size_bytes
+        is_small = element.size_bytes < CHUNK_BYTES
+        self.items.append(self._tag(element) + element.SerializeToString() if is_small else element)
+
+    def _add_chunk(self, chunk: Any) -> None:
+        self.items.append(data := chunk.SerializeToString())
+        self.record_bytes += len(data)
+
+    @cached_property
+    def size_bytes(self) -> int:
+        """The size of the complete message."""
+        return int(self.summary.ByteSize()) + sum(
+            [len(item) if isinstance(item, bytes) else len(self._tag(item)) + item.size_bytes for item in self.items]
+        )
+
+    def _tag(self, element: ChunkedMessage) -> bytes:
+        """The field number, which is below 16 in all of etcd's responses, and the length of an element."""
+        field_number = self.summary.DESCRIPTOR.fields_by_name[self.field_name].number
+        return encode_varint(field_number << 3 | WIRE_TYPE_BYTES, element.size_bytes)
+
+    def take_items(self) -> Iterator[bytes | ChunkedMessage]:
+        """Remove and yield the items."""
+        while self.items:
+            item = self._current_item = self.items.popleft()
+            item_bytes = len(item) if isinstance(item, bytes) else item.size_bytes
+            yield item
+            self._current_item, self._taken_bytes = b"", self._taken_bytes + item_bytes
+
+    @property
+    def freed_bytes(self) -> int:
+        """The size of the items, at any depth, that the consumer of `take_items` has finished."""
+        return self._taken_bytes + (0 if isinstance(self._current_item, bytes) else self._current_item.freed_bytes)
+
+    def take_parts(self) -> Iterator[bytes]:
+        """Yield the serialized message. This consumes the items."""
+        yield self.summary.SerializeToString()
+        for item in self.take_items():
+            if isinstance(item, bytes):
+                yield item
+            else:
+                yield self._tag(item)
+                yield from item.take_parts()
+
+    def SerializeToString(self) -> bytes:  # noqa: N802 -- the name that protobuf messages use
+        """The serialized message. This consumes the items."""
+        return b"".join(self.take_parts())

@@ -1,0 +1,109 @@
+"""How a read of unknown size proceeds, so that only large reads wait (`turns.py`), and only when they hold nothing.
+
+    1. without a turn      the node returns a result of up to `SMALL_READ_BYTES`, or else an empty reply
+    2. in `SHORT_LANE`     the same, up to `SHORT_READ_BYTES` and one page
+    3. in `LONG_LANE`      page by page, at the revision that is current when the turn starts
+
+Step 1 checks the permissions and meets the consistency level. Any later state of the node meets that level too, so the
+other steps need no quorum.
+
+A write can run only once. If it returns ranges, step 1 reads those ranges first, and the write waits if they are large.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable
+from typing import Any, Final, TypeAlias, TypeVar
+
+from danube_raft.errors import Compacted, FutureRevision, Uncertain
+from danube_raft.etcd.api import turns
+from danube_raft.etcd.api.chunks import ChunkedMessage
+from danube_raft.etcd.api.records import EtcdError, with_header
+from danube_raft.etcd.api.service import NodeRequest
+from danube_raft.etcd.api.turns import LONG_LANE, SHORT_LANE, TakeTurn
+from danube_raft.wire.byte_key import key_bytes
+from danube_raft.wire.client import REPLY_RESULT, REPLY_REVISION, STALE, WireReply
+from danube_raft.wire.declarations import Operation
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, RangeOp
+from danube_raft.wire.transactions import DeleteRangeStep, RangeStep, ReadTxnOp
+
+MAX_RESTARTS: Final = 5
+"""How often a read restarts at the current revision because the node has lost its revision. Then the call fails."""
+
+ResultT = TypeVar("ResultT")
+Reading: TypeAlias = Generator[NodeRequest | TakeTurn, WireReply, ResultT]
+
+
+def has_result(reply: WireReply) -> bool:
+    """Whether the result of a read was within its `max_bytes`."""
+    return len(reply) > REPLY_RESULT
+
+
+def read_in_one_reply(operation: GetOp | RangeOp | ReadTxnOp, consistency: str) -> Reading[WireReply]:
+    """Steps 1 and 2. `operation` has `SMALL_READ_BYTES` as its `max_bytes`. The reply may have no result."""
+    reply = yield NodeRequest(operation, consistency)
+    if len(reply) > REPLY_RESULT:
+        return reply
+    yield TakeTurn(SHORT_LANE)
+    return (yield from _read_again(operation._replace(max_bytes=turns.SHORT_READ_BYTES), consistency, reply))
+
+
+def take_turn_for_write(steps: Iterable[Operation[Any]]) -> Reading[None]:
+    """Wait for a turn if the ranges that these steps return are large at the moment."""
+    ranges = tuple([read.to_step() for step in steps if (read := _returned_range(step)) is not None])
+    if not ranges:
+        return
+    try:
+        reply = yield NodeRequest(ReadTxnOp((), ranges, (), turns.SMALL_READ_BYTES), STALE, retries_denial=False)
+    except EtcdError as error:
+        # If a range is invalid or denied, only the write shows whether that matters.
+        if error.code == Uncertain.code:
+            raise
+    else:
+        if not has_result(reply):
+            yield TakeTurn(LONG_LANE)
+
+
+def _returned_range(step: Operation[Any]) -> RangeStep | None:
+    """A read of about the size that a step returns, or None if that is at most one record."""
+    if isinstance(step, DeleteRangeStep) and step.prev:
+        return RangeStep(prefix=b"", start=step.start, end=step.end)
+    if isinstance(step, RangeStep) and step.limit != 1 and step.end != key_bytes(step.start or b"") + b"\0":
+        return step
+    return None
+
+
+def _read_again(operation: Operation[Any], consistency: str, earlier_reply: WireReply) -> Reading[WireReply]:
+    """Read without a quorum, unless the kv-server has restarted and has not caught up yet."""
+    try:
+        reply = yield NodeRequest(operation, STALE)
+    except EtcdError as error:
+        if error.code != FutureRevision.code or error.details >= earlier_reply[REPLY_REVISION]:
+            raise
+    else:
+        if reply[REPLY_REVISION] >= earlier_reply[REPLY_REVISION]:
+            return reply
+    return (yield NodeRequest(operation, consistency))
+
+
+def read_in_pages(
+    read_at: Callable[[int], Reading[ChunkedMessage]], consistency: str, earlier_reply: WireReply
+) -> Reading[ChunkedMessage]:
+    """Step 3. `read_at` reads the response at a revision, and yields `TakeTurn` between its pages."""
+    restart_count = 0
+    while True:
+        yield TakeTurn(LONG_LANE)
+        reply = yield from _read_again(EMPTY_RANGE_READ, consistency, earlier_reply)
+        try:
+            response = yield from read_at(reply[REPLY_REVISION])
+        except EtcdError as error:
+            # The details are the oldest readable revision. The client may have requested an older one itself.
+            was_compacted = error.code == Compacted.code and error.details > reply[REPLY_REVISION]
+            # The node had this revision, so the kv-server has restarted while the read was paused.
+            went_back = error.code == FutureRevision.code
+            if not (was_compacted or went_back) or restart_count == MAX_RESTARTS:
+                raise
+            restart_count += 1
+        else:
+            with_header(response.summary, reply)
+            return response

@@ -1,0 +1,318 @@
+"""LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive and LeaseLeases. TTLs in the etcd API are in seconds."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import Callable, Generator, Mapping
+from functools import partial
+from itertools import chain
+from time import monotonic
+from typing import Any, Final
+
+from danube_raft.errors import (
+    LeaseExists,
+    LeaseNotFound,
+    NoLeader,
+    Overloaded,
+    PermissionDenied,
+    ProtocolVersion,
+    Timeout,
+    Uncertain,
+)
+from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.records import EtcdError, server_error, to_etcd_lease_id, to_node_lease_id, with_header
+from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure
+from danube_raft.etcd.grpc.call import Rpc, Status
+from danube_raft.kv.limits import LEASE_PAGE_SIZE
+from danube_raft.wire.byte_key import key_bytes
+from danube_raft.wire.client import REPLY_RESULT, WireReply
+from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
+from danube_raft.wire.codec import as_named_tuple
+from danube_raft.wire.lease_operations import (
+    LeaseGrantOp,
+    LeaseKeepAliveOp,
+    LeaseListOp,
+    LeaseRevokeOp,
+    LeaseRow,
+    LeaseTimeToLiveOp,
+)
+from danube_raft.wire.limits import MAX_ETCD_TTL_S, MAX_INTEGER, MAX_LEASES_PER_COMMAND
+
+TTL_MIN_S: Final = 2
+"""As in etcd, because a shorter lease could expire during an election."""
+RETRY_DELAY_S: Final = 0.1
+"""Delay before a keep-alive is retried."""
+LEADER_WAIT_TIMEOUT_MS: Final = 1_000
+"""How long an overdue keep-alive still waits for a leader."""
+_TRANSIENT_ERRORS: Final = (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code)
+_ERRORS_OF_ONE_LEASE: Final = (PermissionDenied.code, ProtocolVersion.code)
+"""The errors with which a single lease can fail the renewal of a whole batch."""
+MISSING_LEASE_TTL: Final = -1
+"""The time to live of a lease that does not exist."""
+MAX_PENDING_RENEWALS: Final = 100_000
+"""Maximum pending keep-alive requests per call."""
+_HEADER_ONLY_REQUEST: Final = NodeRequest(StatusOp())
+"""A request that is sent only for its response header. It needs no permission."""
+
+
+def grant(request: Any) -> Procedure:
+    """Serve LeaseGrant."""
+    if request.TTL > MAX_ETCD_TTL_S:
+        raise server_error(Status.OUT_OF_RANGE, "too large lease TTL")
+    ttl_s = max(request.TTL, TTL_MIN_S)
+    lease, reply = yield from new_lease(ttl_s * 1_000, request.ID)
+    return with_header(messages.LeaseGrantResponse(ID=to_etcd_lease_id(lease), TTL=ttl_s), reply)
+
+
+def new_lease(ttl_ms: int, requested_id: int = 0) -> Generator[NodeRequest, WireReply, tuple[int, WireReply]]:
+    """Grant a lease with the requested ID, or with a random ID. Returns the ID and the reply.
+
+    etcd's clients do not notice when the cluster is replaced or restored. If a new lease got the ID of an old one, the
+    old owner would renew it and share its locks. The random IDs are below 2^53, so every native client can use them.
+    """
+    while True:
+        lease_id = to_node_lease_id(requested_id) or MAX_INTEGER // 2 + secrets.randbelow(MAX_INTEGER // 2)
+        try:
+            reply = yield NodeRequest(LeaseGrantOp(ttl_ms=ttl_ms, id=lease_id))
+            return LeaseGrantOp.read_result(reply[REPLY_RESULT:]).lease, reply
+        except EtcdError as error:
+            if requested_id or error.code != LeaseExists.code:
+                raise
+
+
+def revoke(request: Any) -> Procedure:
+    """Serve LeaseRevoke."""
+    if not request.ID:
+        yield _HEADER_ONLY_REQUEST
+        raise server_error(Status.NOT_FOUND, "requested lease not found")
+    reply = yield NodeRequest(LeaseRevokeOp(lease=to_node_lease_id(request.ID)))
+    return with_header(messages.LeaseRevokeResponse(), reply)
+
+
+def time_to_live(request: Any) -> Procedure:
+    """Serve LeaseTimeToLive."""
+    response = messages.LeaseTimeToLiveResponse(ID=request.ID, TTL=MISSING_LEASE_TTL)
+    if not request.ID:
+        return with_header(response, (yield _HEADER_ONLY_REQUEST))
+    try:
+        reply = yield NodeRequest(LeaseTimeToLiveOp(lease=to_node_lease_id(request.ID), keys=request.keys))
+    except EtcdError as error:
+        if error.code != LeaseNotFound.code:
+            raise
+        return with_header(response, (yield _HEADER_ONLY_REQUEST))
+    result = LeaseTimeToLiveOp.read_result(reply[REPLY_RESULT:])
+    response.grantedTTL, response.TTL = result.ttl_ms // 1_000, result.remaining_ms // 1_000
+    response.keys.extend(map(key_bytes, result.keys))
+    return with_header(response, reply)
+
+
+def list_leases(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
+    """Serve LeaseLeases: list all leases, earliest expiry first."""
+    lease_rows: list[LeaseRow] = []
+    while True:
+        # The last ID is requested again, because its successor may need a higher feature level.
+        reply = yield NodeRequest(LeaseListOp(first=lease_rows.pop().lease if lease_rows else 0))
+        page = LeaseListOp.read_result(reply[REPLY_RESULT:]).rows
+        lease_rows += [as_named_tuple(LeaseRow, lease_row) for lease_row in page]
+        if len(page) < LEASE_PAGE_SIZE:
+            break
+    response = messages.LeaseLeasesResponse()
+    for lease_row in sorted(lease_rows, key=lambda lease_row: lease_row.remaining_ms):
+        response.leases.add(ID=to_etcd_lease_id(lease_row.lease))
+    return with_header(response, reply)
+
+
+class KeepAliveCalls:
+    """Starts the rounds of all keep-alive calls, once per event-loop iteration.
+
+    The rounds of equal clients share operations, because the node checks the same credentials for all of them. A shared
+    operation belongs to no call, so closing a call does not affect it. It is attempted once; each call retries alone.
+    """
+
+    def __init__(self) -> None:
+        self._ready_streams: dict[Client, list[KeepAlive]] = {}
+        """The calls that wait for the start of their next round. A call is listed at most once."""
+
+    def serve(self, call: Rpc, client: Client) -> None:
+        """Serve LeaseKeepAlive."""
+        call.open()
+        stream = KeepAlive(call, client, partial(self._schedule_round, client))
+        call.on_message, call.on_end = stream.on_request, stream.on_end
+
+    def _schedule_round(self, client: Client, stream: KeepAlive) -> None:
+        if not self._ready_streams:
+            asyncio.get_running_loop().call_soon(self._start_rounds)
+        self._ready_streams.setdefault(client, []).append(stream)
+
+    def _start_rounds(self) -> None:
+        ready_streams, self._ready_streams = self._ready_streams, {}
+        now = monotonic()
+        for client, streams in ready_streams.items():
+            batch_by_stream: dict[KeepAlive, list[int]] = {}
+            lease_count = 0
+            for stream in streams:
+                for batch in stream.start_round():
+                    if not any(batch):
+                        # Lease 0 needs neither a permission nor a quorum.
+                        stream.renew([batch], now)
+                        continue
+                    if lease_count + len(batch) > MAX_LEASES_PER_COMMAND:
+                        _renew_together(client, batch_by_stream, now)
+                        batch_by_stream, lease_count = {}, 0
+                    batch_by_stream[stream] = batch
+                    lease_count += len(batch)
+            if batch_by_stream:
+                _renew_together(client, batch_by_stream, now)
+
+
+def _renew_together(client: Client, batch_by_stream: Mapping[KeepAlive, list[int]], requested_at: float) -> None:
+    """Renew one batch of leases of each call with a single operation."""
+
+    def on_renewal(responses: Mapping[int, bytes]) -> None:
+        for stream, batch in batch_by_stream.items():
+            stream.respond({lease: responses[lease] for lease in batch})
+
+    def on_error(error: EtcdError) -> None:
+        for stream, batch in batch_by_stream.items():
+            if error.code in _ERRORS_OF_ONE_LEASE and len(batch_by_stream) > 1:
+                stream.renew([batch], requested_at)
+            else:
+                stream.on_renewal_error([batch], requested_at, error)
+
+    leases = list(dict.fromkeys(chain.from_iterable(batch_by_stream.values())))
+    client.run(_try_renewal(leases, requested_at), on_renewal, on_error)
+
+
+class KeepAlive:
+    """The renewals of one call. As in etcd, responses are in the order of the requests, and an error ends the call.
+
+    A response is never older than its request, because the client counts the TTL from the moment it sent the request.
+    The call therefore renews in *rounds*. Requests that arrive during a round wait, and together form the next round.
+    A round renews each of its leases once, with as few operations as possible.
+
+    Danube's brokers up to 0.7.3 never reopen the call, so a renewal is retried through elections and pauses of the
+    node. The call fails only if the node still has no leader after `NODE_REQUEST_TIMEOUT_MS`. `redirects.py` ends a
+    call of the Go client sooner.
+    """
+
+    def __init__(self, call: Rpc, client: Client, schedule_round: Callable[[KeepAlive], None]) -> None:
+        self._call = call
+        self._client = client
+        self._schedule_round = schedule_round
+        self._round_requests: deque[int] = deque()
+        """The lease of each request of the current round that has no response yet."""
+        self._waiting_requests: deque[int] = deque()
+        """The lease of each request that arrived after the current round had started."""
+        self._outcomes: dict[int, bytes | EtcdError] = {}
+        """By lease: the serialized response, or the final error, in the current round."""
+        self._is_half_closed = False
+
+    def on_request(self, request: Any) -> None:
+        """Renew a lease."""
+        if len(self._round_requests) + len(self._waiting_requests) >= MAX_PENDING_RENEWALS:
+            self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
+            return
+        if self._is_idle():
+            # The other requests of this event-loop iteration join the round.
+            self._schedule_round(self)
+        self._waiting_requests.append(request.ID)
+
+    def on_end(self) -> None:
+        """Handle the end of the client's request stream."""
+        self._is_half_closed = True
+        if self._is_idle():
+            self._call.finish()
+
+    def _is_idle(self) -> bool:
+        return not (self._round_requests or self._waiting_requests)
+
+    def start_round(self) -> list[list[int]]:
+        """Start a round with the waiting requests. Returns its leases in batches; all but the last are full."""
+        if self._call.exchange.is_finished:
+            return []
+        self._round_requests, self._waiting_requests = self._waiting_requests, self._round_requests
+        leases = list(dict.fromkeys(self._round_requests))
+        offsets = range(0, len(leases), MAX_LEASES_PER_COMMAND)
+        return [leases[offset : offset + MAX_LEASES_PER_COMMAND] for offset in offsets]
+
+    def renew(self, batches: list[list[int]], requested_at: float) -> None:
+        """Renew batches of leases sequentially, with one operation each, until the first final error."""
+        if batches and not self._call.exchange.is_finished:
+            self._client.run(
+                _try_renewal(batches[0], requested_at),
+                partial(self._on_renewal, batches, requested_at),
+                partial(self.on_renewal_error, batches, requested_at),
+            )
+
+    def _on_renewal(self, batches: list[list[int]], requested_at: float, responses: Mapping[int, bytes]) -> None:
+        self.respond(responses)
+        self.renew(batches[1:], requested_at)
+
+    def on_renewal_error(self, batches: list[list[int]], requested_at: float, error: EtcdError) -> None:
+        """Retry, split or fail the first batch."""
+        leases = batches[0]
+        if error.code in _TRANSIENT_ERRORS:
+            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self.renew, batches, requested_at)
+        elif error.code in _ERRORS_OF_ONE_LEASE and len(leases) > 1:
+            # The requests before the offending lease must still succeed.
+            middle = len(leases) // 2
+            self.renew([leases[:middle], leases[middle:], *batches[1:]], requested_at)
+        else:
+            self.respond({leases[0]: error})
+
+    def respond(self, outcomes: Mapping[int, bytes | EtcdError]) -> None:
+        """Record these outcomes, and respond to the requests that no longer wait for an earlier request."""
+        self._outcomes.update(outcomes)
+        requests, responses = self._round_requests, []
+        while requests and isinstance(outcome := self._outcomes.get(requests[0]), bytes):
+            requests.popleft()
+            responses.append(outcome)
+        if responses:
+            self._call.send_batch(responses)
+        if requests:
+            if isinstance(error := self._outcomes.get(requests[0]), EtcdError):
+                self._call.finish(status=error.status, text=error.text)
+            return
+        self._outcomes.clear()
+        if self._waiting_requests:
+            self._schedule_round(self)
+        elif self._is_half_closed:
+            self._call.finish()
+
+
+def _try_renewal(leases: list[int], requested_at: float) -> Procedure:
+    """One attempt to renew leases as requested at the time `requested_at`. Returns the responses by lease."""
+    ttl_ms_by_lease: dict[int, int] = {}
+    if nonzero_leases := list(filter(None, leases)):
+        renewal = LeaseKeepAliveOp(leases=tuple(map(to_node_lease_id, nonzero_leases)))
+        try:
+            reply = yield NodeRequest(renewal, timeout_ms=NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS)
+        except EtcdError as error:
+            if (
+                error.code in _TRANSIENT_ERRORS
+                and 1_000 * (monotonic() - requested_at) >= NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS
+            ):
+                yield from _require_leader()
+            raise
+        ttl_ms_by_lease = dict(zip(nonzero_leases, renewal.read_result(reply[REPLY_RESULT:]).ttls_ms, strict=True))
+    else:
+        reply = yield _HEADER_ONLY_REQUEST
+    response, response_by_lease = with_header(messages.LeaseKeepAliveResponse(), reply), {}
+    for lease in leases:
+        response.ID, response.TTL = lease, ttl_ms_by_lease.get(lease, 0) // 1_000
+        response_by_lease[lease] = response.SerializeToString()
+    return response_by_lease
+
+
+def _require_leader() -> Generator[NodeRequest, WireReply, None]:
+    """Raise a final error if the node has no leader for `LEADER_WAIT_TIMEOUT_MS`.
+
+    Elapsed time alone is inconclusive, because the node may have been paused."""
+    leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[REPLY_RESULT:])
+    if not leadership.leader_id:
+        poll = LeadershipPollOp(known_term=leadership.term, wait_ms=LEADER_WAIT_TIMEOUT_MS)
+        leadership = poll.read_result((yield NodeRequest(poll))[REPLY_RESULT:])
+    if not leadership.leader_id:
+        raise server_error(Status.UNAVAILABLE, "no leader")

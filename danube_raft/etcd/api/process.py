@@ -1,0 +1,255 @@
+"""Lifecycle of the etcd process: startup, background tasks and shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import sys
+from collections.abc import Coroutine
+from functools import partial
+from typing import Any
+
+from danube_raft.errors import DanubeRaftError
+from danube_raft.etcd.api.auto_tls import provide_certificate
+from danube_raft.etcd.api.front import EtcdRouter, LeaderPoll
+from danube_raft.etcd.api.monitoring import MAX_MONITORING_CONNECTIONS
+from danube_raft.etcd.api.node_link import NodeLink
+from danube_raft.etcd.api.records import HEADER_IDS, EtcdError
+from danube_raft.etcd.api.response_memory import ResponseMemory
+from danube_raft.etcd.api.scrapes import MetricsFetcher
+from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
+from danube_raft.etcd.api.sockets import listen_on_urls
+from danube_raft.etcd.api.tls import Certificates, certificate_user
+from danube_raft.etcd.grpc.exchange import RequestHandler
+from danube_raft.etcd.grpc.port import GrpcPort
+from danube_raft.node.boot import Boot
+from danube_raft.node.handler import ETCD, SUPERVISOR
+from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
+from danube_raft.node.system.descriptors import max_etcd_connections, read_descriptor_limit
+from danube_raft.node.transport.local_edge import (
+    LocalEdge,
+    close_context,
+    internal_client_address,
+    ipc_address,
+    open_context,
+)
+from danube_raft.wire import features
+from danube_raft.wire.client import REPLY_STATUS, WireReply
+from danube_raft.wire.cluster_operations import StatusOp
+from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
+from danube_raft.wire.status import EtcdStatus, NodeStatus
+
+RETRY_DELAY_S = 0.1
+AUTH_POLL_INTERVAL_S = 0.5
+"""How often a port with a client CA checks whether authentication is enabled."""
+GC_THRESHOLD = 50_000
+"""Allocations that trigger a garbage collection. Requests leave no cycles, but each holds twenty objects in flight."""
+SHUTDOWN_GRACE_S = 0.5
+"""The grace period for in-flight requests when the node stops."""
+SERVING_READ_TIMEOUT_MS = 800
+"""Below the default `slow_request_ms`, so that waiting for a quorum logs no slow requests."""
+SERVING_MESSAGE = 'the node is ready to serve client requests {"status":"SERVING"}'
+"""Testcontainers waits for these words or this JSON field, which etcd logs."""
+
+log = logging.getLogger("danube_raft.etcd")
+
+
+def serve(boot: Boot) -> int:
+    """Serve etcd clients until the node stops. Returns the exit code."""
+    zmq_context = open_context(io_threads=1)
+    make_ipc_address = ipc_address(boot.socket_dir, boot.identity.boot_epoch)
+    supervisor_edge = LocalEdge(zmq_context, make_ipc_address(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
+    gc.freeze()
+    gc.set_threshold(GC_THRESHOLD)
+    try:
+        asyncio.run(_run(boot, supervisor_edge))
+    except DanubeRaftError as error:
+        supervisor_edge.send([FailureReport(error.code, error.message)])
+        return 1
+    finally:
+        supervisor_edge.close()
+        close_context(zmq_context)
+    return 0
+
+
+def _handle_callback_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    exit_if_out_of_memory(context.get("exception"))
+    loop.default_exception_handler(context)
+
+
+def _start_task(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    """Start a background task. asyncio would report its failure only when it frees the task, at the exit."""
+    task = asyncio.create_task(coroutine)
+    task.add_done_callback(_log_task_failure)
+    return task
+
+
+def _log_task_failure(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        exit_if_out_of_memory(error)
+        log.critical("a background task was terminated by %s: %s", type(error).__name__, error, exc_info=error)
+
+
+async def _run(boot: Boot, supervisor_edge: LocalEdge) -> None:
+    asyncio.get_running_loop().set_exception_handler(_handle_callback_error)
+    await _EtcdProcess(boot, supervisor_edge).run()
+
+
+class _EtcdProcess:
+    """Owns the port, the link to the node, and the background tasks."""
+
+    def __init__(self, boot: Boot, supervisor_edge: LocalEdge) -> None:
+        self._boot = boot
+        self._config = boot.config
+        self._supervisor_edge = supervisor_edge
+        self._certificates = Certificates(provide_certificate(boot.config))
+        self._node_link = NodeLink(boot.config, internal_client_address(boot.socket_dir), boot.keys)
+        memory = ResponseMemory(self._node_link)
+        memory.configure_lanes()
+        self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
+        connections_max = max_etcd_connections(read_descriptor_limit(), boot.config.connections_max)
+        find_user = partial(certificate_user, prefers_last=boot.config.access_policy.uses_last_common_name)
+        describe_rejection = self._certificates.describe_rejection
+        self._grpc_port = GrpcPort(self._router.serve, connections_max, find_user, describe_rejection)
+        memory.configure_port(self._grpc_port)
+        self._monitoring_port = GrpcPort(
+            self._router.serve_only_monitoring,
+            MAX_MONITORING_CONNECTIONS,
+            find_user,
+            describe_rejection,
+            evicts_idle=True,
+        )
+        self._exit_stack = contextlib.ExitStack()
+        self._stop_event = asyncio.Event()
+        self._leader_poll_event = asyncio.Event()
+        self._progress_report_count = 0
+
+    async def run(self) -> None:
+        loop = asyncio.get_running_loop()
+        loop.add_reader(sys.stdin.fileno(), self._stop_event.set)
+        report_task = _start_task(self._report_to_supervisor())
+        reload_task = _start_task(self._reload_certificates())
+        auth_task = _start_task(self._poll_auth_enabled())
+        self._exit_stack.callback(auth_task.cancel)
+        try:
+            await self._listen_for_monitoring()
+            if await self._wait_until_servable():
+                urls = await self._listen_for_clients()
+                self._exit_stack.callback(_start_task(self._log_when_serving(urls)).cancel)
+                self._exit_stack.callback(_start_task(self._follow_node_status()).cancel)
+                self._supervisor_edge.send([Ready(ETCD, os.getpid())])
+                LeaderPoll(self._node_link, self._on_leader_poll).query_leader()
+                await self._stop_event.wait()
+                await self._grpc_port.drain(SHUTDOWN_GRACE_S)
+        finally:
+            report_task.cancel()
+            reload_task.cancel()
+            await self._monitoring_port.drain(0)
+            await self._grpc_port.drain(0)
+            self._exit_stack.close()
+            loop.remove_reader(sys.stdin.fileno())
+            self._node_link.close()
+
+    async def _listen_for_monitoring(self) -> None:
+        """Probes are served from the start. They report no leader until clients are served too."""
+        self._router.has_leader = False
+        serve, get_tls_context = self._router.serve_only_monitoring, self._certificates.context_for_monitoring
+        if urls := await listen_on_urls(
+            self._monitoring_port, self._config, "etcd_metrics_listen", serve, get_tls_context, self._exit_stack
+        ):
+            log.info("serving probes and metrics at %s", ",".join(urls))
+
+    async def _listen_for_clients(self) -> list[str]:
+        """Returns the URLs with their actual ports."""
+        router, get_tls_context = self._router, self._certificates.context_for_connection
+        handler_by_setting: dict[str, RequestHandler] = {
+            "etcd_listen": router.serve_only_grpc if self._config.etcd_http_listen else router.serve,
+            "etcd_http_listen": router.serve_only_http,
+        }
+        urls = []
+        for name, serve in handler_by_setting.items():
+            urls += await listen_on_urls(self._grpc_port, self._config, name, serve, get_tls_context, self._exit_stack)
+        router.has_leader = True
+        return urls
+
+    async def _log_when_serving(self, urls: list[str]) -> None:
+        """Log `SERVING_MESSAGE` once a linearizable read has succeeded, which needs a quorum."""
+        client = Client(self._node_link, INTERNAL_SUPERUSER)
+        while True:
+            with contextlib.suppress(EtcdError):
+                if self._router.has_leader:
+                    await client.request(READ_BARRIER._replace(timeout_ms=SERVING_READ_TIMEOUT_MS))
+                    break
+            await asyncio.sleep(RETRY_DELAY_S)
+        # Testcontainers matches the JSON field without a space after the colon.
+        json_options = {"fields": {"status": "SERVING", "urls": urls}, "separators": (",", ":")}
+        log.info("%s at %s", SERVING_MESSAGE, ",".join(urls), extra=json_options)
+
+    async def _wait_until_servable(self) -> bool:
+        """Wait for the required feature level and, if there is a leader, until the member list shows this node.
+
+        Returns False if the node stops first.
+        """
+        while not self._stop_event.is_set():
+            status = await self._query_node_status()
+            is_about_to_be_listed = status.get("leader_id") and status.get("etcd_member_pending")
+            if status.get("feature_level", features.BASE) >= features.ETCD_PORT and not is_about_to_be_listed:
+                return True
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stop_event.wait(), RETRY_DELAY_S)
+        return False
+
+    async def _query_node_status(self) -> NodeStatus:
+        """The node's status; empty if the node does not respond."""
+        replies: asyncio.Queue[WireReply] = asyncio.Queue(1)
+        self._node_link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), replies.put_nowait)
+        reply = await replies.get()
+        status: NodeStatus = {} if reply[REPLY_STATUS] else parse_status(reply)
+        HEADER_IDS.update(status)
+        self._router.redirects.status_changed(status)
+        return status
+
+    def _on_leader_poll(self, leader_id: int) -> None:
+        self._router.leader_changed(leader_id)
+        self._leader_poll_event.set()
+
+    async def _follow_node_status(self) -> None:
+        """Follow whether the node has caught up, and its member ID.
+
+        The ID is provisional until the node is listed, and may change if the node rejoins.
+        """
+        while True:
+            self._leader_poll_event.clear()
+            status = await self._query_node_status()
+            if status.get("etcd_member_pending", True) or not status.get("serves"):
+                await asyncio.sleep(RETRY_DELAY_S)
+            else:
+                await self._leader_poll_event.wait()
+
+    async def _poll_auth_enabled(self) -> None:
+        """With a cluster key and authentication enabled, a password may replace the certificate, unlike in etcd."""
+        while self._boot.keys is not None and self._config.access_policy.accepts_password_without_certificate:
+            if status := await self._query_node_status():
+                self._certificates.is_client_certificate_optional = status["auth_enabled"]
+            await asyncio.sleep(AUTH_POLL_INTERVAL_S)
+
+    async def _reload_certificates(self) -> None:
+        """Reload changed certificate files, in a thread because their file system may be slow."""
+        while self._certificates.context is not None:
+            await asyncio.sleep(self._config.progress_ms / 1_000)
+            await asyncio.to_thread(self._certificates.refresh)
+
+    async def _report_to_supervisor(self) -> None:
+        """Periodically report liveness and statistics to the supervisor."""
+        while True:
+            self._progress_report_count += 1
+            status: EtcdStatus = {
+                "etcd_connections": self._grpc_port.connection_count,
+                "etcd_connections_max": self._grpc_port.connections_max,
+                **self._certificates.report,
+            }
+            self._supervisor_edge.send([ProgressReport(self._progress_report_count), StatusReport(status)])
+            await asyncio.sleep(self._config.progress_ms / 1_000)

@@ -1,0 +1,162 @@
+"""RangeStream: a range at one revision, sent page by page. Merged, its responses equal the response of Range.
+
+Rules:
+- The next page is read only after the previous page has been sent, so a call holds one page regardless of range size.
+- Each page is read in a turn of its own (`turns.py`). Pages are sized to be small responses, which end their turn at
+  once, because an application may leave a stream unread while it waits for another.
+- Only the last response has the header, `more` and `count`.
+- As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order
+  is served in one response.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from danube_raft.etcd.api import kv, messages, turns
+from danube_raft.etcd.api.chunks import ChunkedMessage
+from danube_raft.etcd.api.records import EtcdError, check_key, fill_key_value, key_range
+from danube_raft.etcd.api.service import Client, Execution, NodeRequest, Procedure
+from danube_raft.etcd.api.turns import LONG_LANE, SHORT_LANE, TakeTurn, Turn, TurnResult, send_response
+from danube_raft.etcd.grpc.call import Rpc, Status
+from danube_raft.etcd.grpc.exchange import ignore
+from danube_raft.wire.client import REPLY_RESULT, STALE
+from danube_raft.wire.key_operations import RangeOp
+
+FIRST_PAGE_RECORDS: Final = 10
+"""As in etcd. The size of each page determines the number of records in the next."""
+
+
+def serve(call: Rpc, client: Client) -> None:
+    """Serve RangeStream."""
+    call.on_message = lambda request: RangeStream(call, client, request).start()
+    call.on_end = lambda: call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
+
+
+def _check_request(request: Any) -> None:
+    """Raise EtcdError if the request is invalid, or has an option that etcd does not stream."""
+    check_key(request.key)
+    kv.check_sort_options(request)
+    sort_order, sort_target = request.sort_order, request.sort_target
+    if sort_order == kv.SORT_DESCENDING or (sort_order and sort_target):
+        raise EtcdError(Status.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+    if kv.has_filters(request):
+        raise EtcdError(Status.UNIMPLEMENTED, "RangeStream does not support revision filters")
+
+
+class RangeStream:
+    """One call. Each of its procedures returns the next response."""
+
+    def __init__(self, call: Rpc, client: Client, request: Any) -> None:
+        self._call = call
+        self._client = client
+        self._request = request
+        self._header_and_count_response: Any = None
+        """A RangeResponse with the header and the count of the whole range."""
+        self._page_token: bytes | None = None
+        """Where the next page starts."""
+        self._sent_record_count = 0
+        """Records in the responses so far."""
+        self._page_records = FIRST_PAGE_RECORDS
+        self._running_page_read: Execution | None = None
+        self._turn: Turn | None = None
+        """The turn of the unsent response, if that is large."""
+        self._record_progress: Callable[[int], None] = ignore
+        self._has_unsent_response = False
+        """Whether the last response is still waiting to be sent. No procedure runs in the meantime."""
+
+    def start(self) -> None:
+        """Read the first page."""
+        call, exchange = self._call, self._call.exchange
+        call.on_message = call.on_end = ignore
+        exchange.is_working = True
+        exchange.on_sent, exchange.on_close = self._on_page_sent, self._on_close
+        self._running_page_read = self._client.run(self._read_first_page(), self._send, self._fail, exchange)
+
+    def _read_first_page(self) -> Procedure:
+        request = self._request
+        _check_request(request)
+        if request.count_only or request.sort_target or not request.range_end:
+            response = yield from kv.read_range(request)
+            element = response if isinstance(response, ChunkedMessage) else ChunkedMessage(response)
+            return ChunkedMessage(messages.RangeStreamResponse(), "range_response", (element,))
+        # A Range for one key checks the request, meets its consistency level, and counts the keys.
+        count_request = messages.RangeRequest()
+        count_request.CopyFrom(request)
+        count_request.limit, count_request.keys_only = 1, True
+        self._header_and_count_response = (yield from kv.read_range(count_request)).summary
+        if request.revision <= 0:
+            request.revision = self._header_and_count_response.header.revision
+        return (yield from self._read_page())
+
+    def _read_page(self) -> Procedure:
+        request, header_and_count = self._request, self._header_and_count_response
+        total_records = min(request.limit, header_and_count.count) if request.limit > 0 else header_and_count.count
+        response = messages.RangeStreamResponse()
+        range_response = response.range_response
+        if total_records:
+            start, end = key_range(request)
+            range_op = RangeOp(
+                start=start,
+                end=end,
+                limit=min(self._page_records, total_records - self._sent_record_count),
+                token=self._page_token,
+                revision=request.revision,
+                keys_only=request.keys_only,
+            )
+            yield TakeTurn(SHORT_LANE)
+            page = range_op.read_result((yield NodeRequest(range_op, STALE))[REPLY_RESULT:])
+            self._page_token = page.token
+            self._sent_record_count += len(page.records)
+            for record in page.records:
+                fill_key_value(range_response.kvs.add(), record)
+        if self._page_token is None or self._sent_record_count == total_records:
+            range_response.header.CopyFrom(header_and_count.header)
+            range_response.count, range_response.more = (
+                header_and_count.count,
+                self._sent_record_count < header_and_count.count,
+            )
+        return response
+
+    def _send(self, result: Any) -> None:
+        self._running_page_read = None
+        response, turn = result if type(result) is TurnResult else (result, None)
+        is_last = isinstance(response, ChunkedMessage) or response.range_response.HasField("header")
+        if is_last or self._call.exchange.is_finished:
+            send_response(self._call, result, self._client.link.lanes[LONG_LANE])
+            return
+        assert turn is not None
+        data = response.SerializeToString()
+        self._page_records = max(1, len(response.range_response.kvs) * turns.SMALL_READ_BYTES * 3 // 4 // len(data))
+        if len(data) > turns.SMALL_READ_BYTES:
+            self._turn, self._record_progress = turn, turn.lane.start_sending(turn, len(data))
+        else:
+            turn.release()
+        self._has_unsent_response = True
+        self._call.send(data)
+
+    def _release_turn(self) -> None:
+        if (turn := self._turn) is not None:
+            self._turn = None
+            turn.release()
+
+    def _on_page_sent(self) -> None:
+        if self._has_unsent_response:
+            self._has_unsent_response = False
+            if self._turn is not None:
+                self._record_progress(self._turn.held_bytes)
+            self._release_turn()
+            self._running_page_read = self._client.run(self._read_page(), self._send, self._fail, self._call.exchange)
+
+    def _fail(self, error: EtcdError) -> None:
+        self._running_page_read = None
+        self._call.finish(status=error.status, text=error.text)
+
+    def _on_close(self) -> None:
+        """Handle the closing of the call, which counts against its connection's limit until `finish`."""
+        self._release_turn()
+        if self._has_unsent_response:
+            self._call.finish()
+        elif self._running_page_read is not None:
+            self._running_page_read.cancel()

@@ -1,0 +1,39 @@
+"""etcd's limits on a request, with etcd's measures and errors.
+
+    message > max_request_bytes + 512 KiB      any call fails before its message is received
+    log entry > max_request_bytes              a call fails when it would write
+    operations > max_txn_ops                   a Txn fails (`txn.py`)
+
+The node does not apply these settings again to the translated request, whose size differs.
+
+etcd's clients match the full text of these errors. Only an error that etcd would not return with the same settings,
+because the request exceeds a ceiling of `wire/limits.py`, has the limit appended.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from danube_raft.config import Config
+from danube_raft.etcd.api.records import EtcdError, server_error
+from danube_raft.etcd.grpc.call import Status
+from danube_raft.wire.limits import MAX_REQUEST_BYTES
+
+GRPC_OVERHEAD_BYTES: Final = 512 << 10
+ENTRY_HEADER_BYTES: Final = 14
+"""What etcd's log entry holds besides a request and its length, without authentication. It can be one byte more."""
+
+
+def max_message_bytes(config: Config) -> int:
+    """The size of the largest gRPC message that the port receives."""
+    return min(config.max_request_bytes, MAX_REQUEST_BYTES) + GRPC_OVERHEAD_BYTES
+
+
+def find_write_size_error(message_bytes: int, config: Config) -> EtcdError | None:
+    """The error with which a request of this size fails if it writes."""
+    entry_bytes = ENTRY_HEADER_BYTES + (message_bytes.bit_length() + 6) // 7 + message_bytes
+    if entry_bytes > config.max_request_bytes:
+        return server_error(Status.INVALID_ARGUMENT, "request is too large")
+    if entry_bytes > MAX_REQUEST_BYTES:
+        return server_error(Status.INVALID_ARGUMENT, f"request is too large: the limit is {MAX_REQUEST_BYTES} bytes")
+    return None

@@ -1,0 +1,396 @@
+"""Services, and the `Execution` that runs their procedures.
+
+A service returns a *procedure*: a generator that yields requests to the node, receives their replies, and returns the
+response for its client.
+
+    def compact(request):
+        reply = yield NodeRequest(CompactOp(revision=request.revision))
+        return with_header(messages.CompactionResponse(), reply)
+
+Before a large read, a procedure yields `TakeTurn` (`turns.py`). Its result then arrives as a `TurnResult`.
+
+A lagging node may not have applied a new token or permission yet. After a denial, the port therefore waits until the
+node has caught up (`READ_BARRIER`) and retries the request once. This is safe because a denied request was not applied:
+a delete that is denied halfway fails as Uncertain instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
+
+from danube_raft.etcd.api.chunks import ChunkedMessage
+from danube_raft.etcd.api.node_link import BACKLOG_TIMEOUT_REPLY, CONNECTION_LOST_REPLY, NodeLink
+from danube_raft.etcd.api.records import (
+    ACCESS_DENIED_CODES,
+    EtcdError,
+    server_error,
+    translate_error,
+)
+from danube_raft.etcd.api.request_limits import find_write_size_error
+from danube_raft.etcd.api.turns import LONG_LANE, TakeTurn, Turn, TurnResult, send_response
+from danube_raft.etcd.grpc.call import Rpc, Status
+from danube_raft.etcd.grpc.exchange import Exchange, ignore
+from danube_raft.kv.users import NO_CREDENTIALS
+from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
+from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
+from danube_raft.wire.declarations import WRITE, Operation
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ, RangeOp
+from danube_raft.wire.lease_operations import LockWaiterOp
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from danube_raft.wire.status import NodeStatus
+from danube_raft.wire.user_operations import WhoamiOp
+from danube_raft.wire.watch_operations import WatchPollOp
+
+NODE_REQUEST_TIMEOUT_MS = 7_000
+"""The longest wait for one request to the node, as in etcd.
+
+After it the call fails with UNAVAILABLE, so that its client tries another node.
+"""
+REQUEST_BYTES_PER_ADDED_MS = 256
+"""A large request waits longer, because it can take seconds even with a quorum."""
+MIN_TIMEOUT_AFTER_BACKLOG_MS = 2_000
+"""A request that has waited in vain for room in the node waits again if this much is left of its client's deadline."""
+WAIT_UNTIL_CLIENT_DEADLINE = -1
+"""A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
+MAX_DEADLINE_MARGIN_S = 0.5
+SHORT_DEADLINE_S = 1.0
+"""See `usable_time_s`."""
+
+_WATCH_POLL_OP_NAME = WatchPollOp.declaration.name
+"""The operation with which a procedure waits for changes by other clients."""
+_CANCELLABLE_READ_OP_NAMES = tuple(op.declaration.name for op in (RangeOp, LockWaiterOp, LeadershipPollOp))
+"""The reads that fail once the client is gone."""
+
+log = logging.getLogger("danube_raft.etcd")
+
+
+class NodeRequest(NamedTuple):
+    """An operation for the node, with the options of its request."""
+
+    operation: Operation[Any]
+    consistency: str | None = None
+    timeout_ms: int | None = None
+    """None: until the client's deadline, but no longer than `NODE_REQUEST_TIMEOUT_MS`."""
+    user: bytes | None = None
+    """The user on whose behalf the node serves the request. None means the client."""
+    retries_denial: bool = True
+    """Whether a denial is retried after `READ_BARRIER`, which needs a quorum."""
+
+
+INTERNAL_SUPERUSER = pack_caller(SUPERUSER)
+"""The user for the port's own requests. It has unrestricted access."""
+OBSERVER = b"observer"
+"""Stands for `Client.observer` in a request that only reads the status, the members or the alarms."""
+READ_BARRIER = NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=INTERNAL_SUPERUSER)
+"""After its response, the node has applied every change that was acknowledged before."""
+
+Procedure: TypeAlias = Generator[NodeRequest | TakeTurn, WireReply, Any]
+Service: TypeAlias = Callable[[Any], Procedure]
+"""Takes a client's request and returns a procedure, whose result is the response. Raises EtcdError."""
+
+
+def parse_status(reply: WireReply) -> NodeStatus:
+    """The result in the reply to a `status` request."""
+    return StatusOp.read_result(reply[REPLY_RESULT:]).status
+
+
+def usable_time_s(timeout_ms: int) -> float:
+    """How long a call with this client timeout keeps trying.
+
+    A short deadline is used completely. A longer one leaves a margin, so that the client receives the reason for the
+    failure instead of its own timeout.
+    """
+    timeout_s = timeout_ms / 1_000
+    return timeout_s - min(MAX_DEADLINE_MARGIN_S, max(0, timeout_s - SHORT_DEADLINE_S) / 8)
+
+
+class Client(NamedTuple):
+    """The caller's identity, and the link to the node that serves it."""
+
+    link: NodeLink
+    user: bytes
+    """The user on whose behalf the node serves the requests; see `NodeLink`."""
+    credentials: Credentials = Credentials(has_open_access=False)
+    """The credentials that are packed into `user`."""
+    host: str = ""
+    password_error: Callable[[], EtcdError] | None = None
+    """Returns why this client may use neither passwords nor tokens; None if it may."""
+    is_token_ignored: bool = False
+    """Whether `password_error` is the reason why the client has no credentials."""
+    retry_until: float = 0.0
+    """In a call of the Auth service: the monotonic time after which it no longer retries."""
+    observer: bytes | None = None
+    """Replaces `user` in the requests that name `OBSERVER`."""
+
+    def user_for_watch(self, is_resumed: bool) -> bytes:
+        """The user for all requests of a watch. As in etcd, an open watch neither needs nor renews its token."""
+        if not self.credentials.token:
+            return self.user
+        credentials = self.credentials._replace(watch_kind=RESUMED_WATCH if is_resumed else NEW_WATCH)
+        return pack_caller(credentials.pack(), self.host.encode())
+
+    def translate_error(self, reply: WireReply) -> EtcdError:
+        """The error for this client when the node has rejected its request."""
+        error = translate_error(reply)
+        if self.password_error is not None and self.is_token_ignored and error.details == NO_CREDENTIALS:
+            return self.password_error()
+        return error
+
+    async def request(self, node_request: NodeRequest) -> WireReply:
+        """Send one request to the node, and return its reply. Raises EtcdError."""
+        reply: WireReply = await self.result(_single_request_procedure(node_request))
+        return reply
+
+    async def result(self, procedure: Procedure) -> Any:
+        """Run a procedure, and return its result. Raises EtcdError."""
+        outcomes: asyncio.Queue[Any] = asyncio.Queue(1)
+        self.run(procedure, outcomes.put_nowait, outcomes.put_nowait)
+        outcome = await outcomes.get()
+        if isinstance(outcome, EtcdError):
+            raise outcome
+        return outcome
+
+    def run(
+        self,
+        procedure: Procedure,
+        on_result: Callable[[Any], None],
+        on_error: Callable[[EtcdError], None],
+        exchange: Exchange | None = None,
+    ) -> Execution:
+        """Run a procedure to completion. `on_result` receives its result, and `on_error` its error."""
+        execution = Execution(self, procedure, on_result, on_error, NODE_REQUEST_TIMEOUT_MS, exchange)
+        execution.step(None)
+        return execution
+
+
+class Execution:
+    """A running procedure. Each reply from the node advances it by one step."""
+
+    __slots__ = (
+        "_client",
+        "_exchange",
+        "_is_cancelled",
+        "_last_op_name",
+        "_on_error",
+        "_on_result",
+        "_procedure",
+        "_request_id",
+        "_retryable_request",
+        "_timeout_ms",
+        "_turn",
+        "node_timeout_ms",
+        "write_error",
+    )
+
+    def __init__(
+        self,
+        client: Client,
+        procedure: Procedure,
+        on_result: Callable[[Any], None],
+        on_error: Callable[[EtcdError], None],
+        timeout_ms: int,
+        exchange: Exchange | None = None,
+    ) -> None:
+        """A procedure that takes turns needs the `exchange` of its call."""
+        self._exchange = exchange
+        self._turn: Turn | None = None
+        self._client = client
+        self._procedure = procedure
+        self._on_result = on_result
+        self._on_error = on_error
+        self._timeout_ms = timeout_ms
+        self._is_cancelled = False
+        """Whether the client has cancelled or disconnected."""
+        self._last_op_name, self._request_id = "", 0
+        """The operation name and the ID of the last request."""
+        self._retryable_request: NodeRequest | None = None
+        """The last request, while it is still eligible for one retry after a denial."""
+        self.node_timeout_ms = NODE_REQUEST_TIMEOUT_MS
+        self.write_error: EtcdError | None = None
+        """Fails the procedure instead of its first write."""
+
+    def cancel(self) -> None:
+        """Handle the loss of the client.
+
+        The procedure runs to completion, but its waits, pauses and reads of pages and lock queues fail immediately.
+        """
+        self._is_cancelled = True
+        if self._last_op_name == _WATCH_POLL_OP_NAME:
+            self._client.link.abandon(self._request_id)
+        elif self._turn is not None and self._turn.resume is not None:
+            self._turn.release()
+            self.step(CONNECTION_LOST_REPLY)
+
+    def step(self, reply: WireReply | None, turn_error: EtcdError | None = None) -> None:
+        """Resume the procedure with a reply or with the outcome of `TakeTurn`, or start it."""
+        if self._is_cancelled and self._last_op_name in _CANCELLABLE_READ_OP_NAMES:
+            # Drop the result. Otherwise the procedure could acquire a lock for a client that is gone.
+            reply = CONNECTION_LOST_REPLY
+        last_request, self._retryable_request = self._retryable_request, None
+        if (
+            reply is not None
+            and reply[REPLY_STATUS] in ACCESS_DENIED_CODES
+            and last_request is not None
+            and last_request.retries_denial
+        ):
+            self._send(READ_BARRIER, partial(self._resend_after_read_barrier, last_request))
+            return
+        if reply is BACKLOG_TIMEOUT_REPLY and last_request is not None and last_request.timeout_ms is None:
+            self._timeout_ms -= min(self._timeout_ms, self.node_timeout_ms) // 2
+            if self._timeout_ms >= MIN_TIMEOUT_AFTER_BACKLOG_MS and not self._is_cancelled:
+                self._retryable_request = last_request
+                self._send(last_request, self.step)
+                return
+        try:
+            if reply is None:
+                node_request = next(self._procedure) if turn_error is None else self._procedure.throw(turn_error)
+            elif reply[REPLY_STATUS]:
+                node_request = self._procedure.throw(self._client.translate_error(reply))
+            else:
+                node_request = self._procedure.send(reply)
+            if self.write_error is not None and _is_write(node_request):
+                node_request = self._procedure.throw(self.write_error)
+        except StopIteration as stop:
+            self._last_op_name = ""
+            turn, self._turn = self._turn, None
+            self._on_result(stop.value if turn is None else TurnResult(stop.value, turn))
+        except EtcdError as error:
+            self._fail(error.with_traceback(None))
+        except Exception:
+            log.exception("internal error while serving an etcd request")
+            self._fail(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
+        else:
+            if isinstance(node_request, TakeTurn):
+                self._take_turn(node_request)
+            else:
+                self._retryable_request = node_request
+                self._send(node_request, self.step)
+
+    def _fail(self, error: EtcdError) -> None:
+        self._last_op_name = ""
+        if self._turn is not None:
+            self._turn.release()
+        self._on_error(error)
+
+    def _take_turn(self, turn_request: TakeTurn) -> None:
+        assert self._exchange is not None
+        lane = self._client.link.lanes[turn_request.lane_name]
+        self._last_op_name = ""
+        if self._is_cancelled:
+            self.step(CONNECTION_LOST_REPLY)
+            return
+        if self._turn is None or self._turn.lane is not lane:
+            if self._turn is not None:
+                self._turn.release()
+            self._turn = Turn(lane, self._exchange)
+        lane.take(self._turn, turn_request.held_bytes, partial(self.step, None))
+
+    def _resend_after_read_barrier(self, node_request: NodeRequest, barrier_reply: WireReply) -> None:
+        if barrier_reply[REPLY_STATUS]:
+            self.step(barrier_reply)
+        else:
+            self._send(node_request, self.step)
+
+    def _send(self, node_request: NodeRequest, on_reply: Callable[[WireReply], None]) -> None:
+        operation, consistency, timeout_ms, user, _ = node_request
+        op_name = operation.declaration.name
+        if timeout_ms is None:
+            timeout_ms = min(self._timeout_ms, self.node_timeout_ms)
+        elif timeout_ms == WAIT_UNTIL_CLIENT_DEADLINE:
+            timeout_ms = self._timeout_ms
+        link = self._client.link
+        if user is OBSERVER:
+            user = self._client.observer
+        request_id = link.request(user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms)
+        self._last_op_name, self._request_id = op_name, request_id
+        if self._is_cancelled and op_name in (_WATCH_POLL_OP_NAME, *_CANCELLABLE_READ_OP_NAMES):
+            link.abandon(request_id)
+
+
+def _is_write(node_request: NodeRequest | TakeTurn) -> bool:
+    return isinstance(node_request, NodeRequest) and node_request.operation.declaration.kind == WRITE
+
+
+def _single_request_procedure(node_request: NodeRequest) -> Procedure:
+    return (yield node_request)
+
+
+def _is_admin() -> Generator[NodeRequest, WireReply, bool]:
+    reply = yield NodeRequest(WhoamiOp())
+    return bool(WhoamiOp.read_result(reply[REPLY_RESULT:]).identity["admin"])
+
+
+def require_admin() -> Generator[NodeRequest, WireReply, None]:
+    """Raise EtcdError unless the client is an admin or has the role root."""
+    if not (yield from _is_admin()):
+        yield READ_BARRIER
+        if not (yield from _is_admin()):
+            raise server_error(Status.PERMISSION_DENIED, "permission denied")
+
+
+def serve_unary(service: Service, call: Rpc, client: Client) -> None:
+    """Serve a unary call."""
+
+    def on_request(request: Any) -> None:
+        # A unary call has one message. Once work has started, later input must cause neither more work nor an error.
+        call.on_message = call.on_end = ignore
+        exchange = call.exchange
+        exchange.is_working = True
+        try:
+            timeout_ms = exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
+            execution = Execution(client, service(request), on_result, on_error, timeout_ms, exchange)
+        except EtcdError as error:
+            on_error(error)
+            return
+        execution.node_timeout_ms += exchange.message_bytes // REQUEST_BYTES_PER_ADDED_MS
+        execution.write_error = find_write_size_error(exchange.message_bytes, client.link.config)
+        exchange.on_close = execution.cancel
+        execution.step(None)
+
+    def on_result(response: Any) -> None:
+        if type(response) in (ChunkedMessage, TurnResult):
+            send_response(call, response, client.link.lanes[LONG_LANE])
+        else:
+            call.finish(response.SerializeToString())
+
+    def on_error(error: EtcdError) -> None:
+        call.finish(status=error.status, text=error.text)
+
+    def on_end() -> None:
+        call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
+
+    call.on_message, call.on_end = on_request, on_end
+
+
+def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc, client: Client) -> None:
+    """Like `serve_unary`, for a service that awaits more than node replies. It is cancelled if the client goes away."""
+
+    def on_request(request: Any) -> None:
+        call.on_message = call.on_end = ignore
+        call.exchange.is_working = True
+        task = asyncio.ensure_future(service(request, client))
+        task.add_done_callback(finish)
+        call.exchange.on_close = partial(_cancel_task, task)
+
+    def finish(task: asyncio.Future[Any]) -> None:
+        if task.cancelled():
+            call.finish(status=Status.CANCELLED, text="context canceled")
+        elif (error := task.exception()) is None:
+            call.finish(task.result().SerializeToString())
+        elif isinstance(error, EtcdError):
+            call.finish(status=error.status, text=error.text)
+        else:
+            log.error("internal error while serving an etcd request", exc_info=error)
+            call.finish(status=Status.INTERNAL, text="etcdserver: internal error")
+
+    call.on_message = on_request
+    call.on_end = partial(call.finish, None, Status.INTERNAL, "grpc: the call has no message")
+
+
+def _cancel_task(task: asyncio.Future[Any]) -> None:
+    task.cancel()

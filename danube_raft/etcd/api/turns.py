@@ -1,0 +1,373 @@
+"""Turns: large reads wait until the port has memory for their responses.
+
+A read whose result exceeds `SMALL_READ_BYTES` needs a *turn*, which lasts until its response has been sent. Reads of
+one page and longer reads wait in separate lanes, so that a burst of lists does not delay the get of a large value.
+
+Rules of a lane:
+- Turns start in order of arrival, and at most `MAX_READERS` of them read at a time. A read that waits for its turn
+  holds no records and has no revision yet.
+- The lane is *full* if its turns, except the largest, hold `budget_bytes`. Then no turn starts, and only the largest
+  may read another page. The largest turn therefore always completes, and partly read ranges cannot deadlock:
+
+      held bytes ≤ budget_bytes + MAX_READERS x one page + the largest response
+
+- A connection that holds its share of the budget is passed over, so that a slow client delays only its own reads.
+- A response is charged only for the part that has not been sent.
+
+A client is *slow* if its responses wait for it, and it needs more than `STALL_TIMEOUT_S` for them at its current rate.
+Slow clients must not hold up the lane:
+- Their turns are *parked*: charged to the node's spare memory instead of the budget, as far as that memory goes.
+- If the rest keep the lane full, every other turn goes to the newest read, so that it overtakes other slow clients.
+  If no response completes for `STALL_TIMEOUT_S` while another client waits, their reads are aborted.
+- They are also aborted if another response would otherwise fail for lack of memory.
+- A connection whose reads were aborted causes no abort until it has been served, or two would displace each other.
+- A client that does not read loses its turns after `SLOW_READER_TIMEOUT_S` in any case.
+
+A turn passes its response to the connection one part at a time, so the limits of `grpc/limits.py` do not apply to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from weakref import WeakSet
+
+from danube_raft.config import MIB
+from danube_raft.etcd.api.chunks import ChunkedMessage
+from danube_raft.etcd.api.records import EtcdError, server_error
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.call import Rpc, Status
+from danube_raft.etcd.grpc.exchange import Exchange
+
+LaneName: TypeAlias = Literal["short", "long"]
+SHORT_LANE: Final = "short"
+"""For reads that the node serves in one response."""
+LONG_LANE: Final = "long"
+
+SMALL_READ_BYTES = 128 << 10
+"""A result of up to this size needs no turn."""
+SHORT_READ_BYTES = 2 * MIB
+"""The largest result in `SHORT_LANE`."""
+MAX_READERS = 2
+"""With two, the kv-server reads one page while this process encodes another. More would only delay small requests."""
+MAX_BUDGET_BYTES: Final = 64 * MIB
+BUDGET_DIVISOR: Final = 16
+"""The budget of a lane is at most this fraction of the node's memory limit."""
+CONNECTION_SHARE_DIVISOR: Final = 4
+MAX_WAITING_BYTES = 128 * MIB
+WAITING_OVERHEAD_BYTES: Final = 4_096
+"""The limit on the requests that wait in a lane, and what each counts in addition to its size."""
+MAX_RESPONSE_BYTES: Final = 2**31 - 1
+"""The limit of protobuf, and of etcd."""
+STALL_TIMEOUT_S = 3.0
+MIN_PROGRESS_BYTES = 256 << 10
+"""A client counts as not reading until it has read this much more."""
+STALL_CHECK_INTERVAL_S = 0.25
+SLOW_CHECK_COUNT: Final = 2
+"""A client is slow once it has lagged in this many checks more than it has kept up. The count stops at twice that."""
+
+_DISPLACED_CAUSE: Final = "their clients read slowly, and other clients need the memory; give the node more memory"
+
+log = logging.getLogger("danube_raft.etcd")
+
+
+class TakeTurn(NamedTuple):
+    """A procedure yields this before each large read. It resumes when it may read, or with EtcdError."""
+
+    lane_name: LaneName
+    held_bytes: int = 0
+    """The memory that the procedure holds for its response."""
+
+
+class TurnResult(NamedTuple):
+    """The result of a procedure that has a turn. The receiver must send the response with the turn, or release it."""
+
+    response: Any
+    turn: Turn
+
+
+class Turn:
+    """A read in a lane. It waits, then reads, then sends."""
+
+    def __init__(self, lane: Lane, exchange: Exchange) -> None:
+        self.lane = lane
+        self.exchange = exchange
+        self.waiting_bytes = exchange.message_bytes + WAITING_OVERHEAD_BYTES
+        self.held_bytes = 0
+        self.granted_bytes = 0
+        """Up to this size, the response reuses the memory of aborted reads, which the system may not show as free."""
+        self.is_sending = False
+        self.resume: Callable[[EtcdError | None], None] | None = None
+        """Continues the procedure. It is set while the turn waits to start, or to read its next page."""
+
+    def release(self) -> None:
+        """End the turn, or stop waiting for it."""
+        self.lane.release(self)
+
+
+class _Delivery:
+    """The responses that are being sent on one connection, and how fast its client reads them."""
+
+    def __init__(self) -> None:
+        self.turns: dict[Turn, None] = {}
+        self.stalled_s = 0.0
+        """How long the client has been reading less than `MIN_PROGRESS_BYTES`."""
+        self._progress_bytes = self._bytes_since_check = self._lag_count = 0
+
+    @property
+    def held_bytes(self) -> int:
+        return sum([turn.held_bytes for turn in self.turns])
+
+    @property
+    def is_slow(self) -> bool:
+        return self._lag_count >= SLOW_CHECK_COUNT
+
+    def record(self, size_bytes: int) -> None:
+        self._bytes_since_check += size_bytes
+        self._progress_bytes += size_bytes
+        if self._progress_bytes >= MIN_PROGRESS_BYTES:
+            self.stalled_s, self._progress_bytes = 0.0, 0
+
+    def check_rate(self) -> None:
+        """Time is counted in checks, so that a pause of this process does not count against the client."""
+        self.stalled_s += STALL_CHECK_INTERVAL_S
+        bytes_per_s, self._bytes_since_check = self._bytes_since_check / STALL_CHECK_INTERVAL_S, 0
+        if bytes_per_s * STALL_TIMEOUT_S < self.held_bytes and any(turn.exchange.is_blocked for turn in self.turns):
+            self._lag_count = min(self._lag_count + 1, 2 * SLOW_CHECK_COUNT)
+        else:
+            self._lag_count = max(self._lag_count - 1, 0)
+
+
+class Lane:
+    """A queue of reads, and the turns that share its budget."""
+
+    def __init__(self) -> None:
+        self.budget_bytes = MAX_BUDGET_BYTES
+        self.has_memory_for: Callable[[int], bool] = lambda _: True
+        """Whether a response that holds this many bytes, more than the budget, may grow."""
+        self.measure_spare_bytes: Callable[[int], int] = lambda _: 0
+        """Returns the memory that slow clients may hold, given what they hold now."""
+        self._waiting: dict[object, OrderedDict[Turn, int]] = {}
+        """By connection: the turns that have not started, each with its position in the order of arrival."""
+        self._positions = itertools.count()
+        self._waiting_bytes = 0
+        self._started: dict[Turn, None] = {}
+        """The turns that are charged to the budget."""
+        self._parked: dict[Turn, None] = {}
+        self._deliveries: dict[object, _Delivery] = {}
+        """By connection, for those with a turn that sends."""
+        self._blocked_s = 0.0
+        """How long other clients have waited for slow clients since a response was last completed."""
+        self._aborted_connections: WeakSet[object] = WeakSet()
+        self._was_newest_started = False
+        self._stall_timer: asyncio.TimerHandle | None = None
+        self._is_advancing = False
+
+    def take(self, turn: Turn, held_bytes: int, resume: Callable[[EtcdError | None], None]) -> None:
+        """Call `resume` when `turn` may read a page, or with the reason why it may not."""
+        if turn not in self._started:
+            if self._waiting_bytes >= MAX_WAITING_BYTES:
+                resume(server_error(Status.RESOURCE_EXHAUSTED, "too many requests"))
+                return
+            self._waiting.setdefault(turn.exchange.connection, OrderedDict())[turn] = next(self._positions)
+            self._waiting_bytes += turn.waiting_bytes
+        elif held_bytes > self.budget_bytes and (cause := self._find_memory(turn, held_bytes)):
+            text = f"the response exceeds {held_bytes // MIB} MiB, and {cause}; use a limit, or RangeStream"
+            resume(server_error(Status.RESOURCE_EXHAUSTED, text))
+            return
+        turn.held_bytes, turn.resume = held_bytes, resume
+        self._advance()
+
+    def _find_memory(self, turn: Turn, held_bytes: int) -> str:
+        """Make room for a response above the budget. Returns why it may not grow, or an empty string."""
+        if held_bytes > MAX_RESPONSE_BYTES:
+            return "gRPC cannot carry a larger message"
+        parked_bytes = sum([other.held_bytes for other in self._parked])
+        if held_bytes < turn.granted_bytes or self.has_memory_for(held_bytes + parked_bytes):
+            return ""
+        if (slow_turns := self._find_slow_turns()) and self._can_displace(turn.exchange.connection):
+            connection = slow_turns[-1].exchange.connection
+            turn.granted_bytes = held_bytes + self._deliveries[connection].held_bytes
+            if connection is not turn.exchange.connection:
+                self._abort_reads({connection}, _DISPLACED_CAUSE)
+                return ""
+        return "this node does not have the memory for more"
+
+    def start_sending(self, turn: Turn, size_bytes: int) -> Callable[[int], None]:
+        """Charge a complete response to its turn. Returns a function to report the bytes that have been sent."""
+        turn.held_bytes, turn.is_sending = size_bytes, True
+        self._started[turn] = None
+        delivery = self._deliveries.setdefault(turn.exchange.connection, _Delivery())
+        delivery.turns[turn] = None
+        self._aborted_connections.discard(turn.exchange.connection)
+        if self._stall_timer is None:
+            self._schedule_stall_check()
+        self._advance()
+        return delivery.record
+
+    def release(self, turn: Turn) -> None:
+        """Remove a turn, if it is still in this lane."""
+        connection, turn.resume = turn.exchange.connection, None
+        if turn in self._waiting.get(connection, ()):
+            self._stop_waiting(turn)
+        elif turn in self._started or turn in self._parked:
+            if turn.is_sending:
+                self._stop_sending(turn)
+            del (self._started if turn in self._started else self._parked)[turn]
+            self._advance()
+
+    def _stop_sending(self, turn: Turn) -> None:
+        connection = turn.exchange.connection
+        if turn in self._started and connection not in self._aborted_connections:
+            self._blocked_s = 0.0
+        del self._deliveries[connection].turns[turn]
+        if not self._deliveries[connection].turns:
+            del self._deliveries[connection]
+        if not self._deliveries and self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
+
+    def _stop_waiting(self, turn: Turn) -> None:
+        queue = self._waiting[turn.exchange.connection]
+        del queue[turn]
+        if not queue:
+            del self._waiting[turn.exchange.connection]
+        self._waiting_bytes -= turn.waiting_bytes
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the turns other than the largest use the whole budget."""
+        sizes = [turn.held_bytes for turn in self._started]
+        return sum(sizes) - max(sizes, default=0) >= self.budget_bytes
+
+    def _advance(self) -> None:
+        if self._is_advancing:
+            return
+        self._is_advancing = True
+        try:
+            while (turn := self._select_next()) is not None and (resume := turn.resume) is not None:
+                if turn not in self._started:
+                    self._stop_waiting(turn)
+                self._started[turn] = turn.resume = None
+                resume(None)
+        finally:
+            self._is_advancing = False
+
+    def _select_next(self) -> Turn | None:
+        """The turn that may read a page now."""
+        readers = [turn for turn in self._started if not turn.is_sending]
+        paused = [turn for turn in readers if turn.resume is not None]
+        if self.is_full:
+            # Two reads of the same range would otherwise take turns at being the largest, and both grow.
+            largest = max(self._started, key=lambda turn: turn.held_bytes)
+            return largest if largest in paused and paused == readers else None
+        if paused or len(readers) >= MAX_READERS or not self._waiting:
+            return paused[0] if paused else None
+        bytes_by_connection: Counter[object] = Counter()
+        for turn in readers:
+            bytes_by_connection[turn.exchange.connection] += turn.held_bytes
+        for connection in self._waiting.keys() & self._deliveries.keys():
+            bytes_by_connection[connection] += self._deliveries[connection].held_bytes
+        heads = [
+            next(iter(queue.items()))
+            for connection, queue in self._waiting.items()
+            if bytes_by_connection[connection] * CONNECTION_SHARE_DIVISOR < self.budget_bytes
+        ]
+        if not heads:
+            return None
+        self._was_newest_started = self._blocked_s > 0 and not self._was_newest_started
+        if self._was_newest_started:
+            return max(heads, key=lambda head: (self._can_displace(head[0].exchange.connection), head[1]))[0]
+        return min(heads, key=lambda head: head[1])[0]
+
+    def _schedule_stall_check(self) -> None:
+        self._stall_timer = asyncio.get_running_loop().call_later(STALL_CHECK_INTERVAL_S, self._check_stalls)
+
+    def _check_stalls(self) -> None:
+        self._schedule_stall_check()
+        for delivery in self._deliveries.values():
+            delivery.check_rate()
+        timeout_s = limits.SLOW_READER_TIMEOUT_S
+        stalled = {connection for connection, delivery in self._deliveries.items() if delivery.stalled_s > timeout_s}
+        self._abort_reads(stalled, "their clients did not read the responses")
+        unparked_turns = self._park_slow_turns()
+        paused_connections = [turn.exchange.connection for turn in self._started if turn.resume is not None]
+        if not any(map(self._can_displace, [*paused_connections, *self._waiting])):
+            self._blocked_s = 0.0
+        elif unparked_turns and self.is_full:
+            self._blocked_s += STALL_CHECK_INTERVAL_S
+            if self._blocked_s > STALL_TIMEOUT_S:
+                self._abort_reads({turn.exchange.connection for turn in unparked_turns}, _DISPLACED_CAUSE)
+        self._advance()
+
+    def _find_slow_turns(self) -> list[Turn]:
+        """The parked turns, followed by the other responses for slow clients."""
+        senders = [turn for turn in self._started if turn.is_sending]
+        return [*self._parked, *(turn for turn in senders if self._deliveries[turn.exchange.connection].is_slow)]
+
+    def _park_slow_turns(self) -> list[Turn]:
+        """Divide the spare memory, which changes with the store. Returns the turns for which it does not suffice."""
+        if not (slow_turns := self._find_slow_turns()):
+            return []
+        spare_bytes = self.measure_spare_bytes(sum([turn.held_bytes for turn in slow_turns]))
+        self._parked = {}
+        for turn in slow_turns:
+            if turn.held_bytes <= spare_bytes:
+                spare_bytes -= turn.held_bytes
+                self._parked[turn] = self._started.pop(turn, None)
+            else:
+                self._started[turn] = None
+        return [turn for turn in slow_turns if turn in self._started]
+
+    def _can_displace(self, connection: object) -> bool:
+        """Whether the reads of a connection take precedence over the responses for slow clients."""
+        is_slow = connection in self._deliveries and self._deliveries[connection].is_slow
+        return not is_slow and connection not in self._aborted_connections
+
+    def _abort_reads(self, connections: set[object], cause: str) -> None:
+        if not connections:
+            return
+        self._aborted_connections.update(connections)
+        # The waiting turns go first, or they would start in place of the others.
+        turns = [turn for connection in connections for turn in self._waiting.get(connection, ())]
+        turns += [turn for turn in (*self._started, *self._parked) if turn.exchange.connection in connections]
+        log.warning("aborted %d large reads on the etcd port: %s", len(turns), cause)
+        for turn in turns:
+            turn.exchange.abort()
+
+
+def create_lanes() -> dict[LaneName, Lane]:
+    """The lanes of one port."""
+    return {SHORT_LANE: Lane(), LONG_LANE: Lane()}
+
+
+def send_response(call: Rpc, result: Any, long_lane: Lane) -> None:
+    """Complete a call with the result of a procedure.
+
+    An unexpectedly large response to a write gets a turn at once, or else falls under the limits of the port.
+    """
+    response, turn = result if type(result) is TurnResult else (result, None)
+    message = response if type(response) is ChunkedMessage else ChunkedMessage(response)
+    if call.exchange.is_finished:
+        call.finish()
+    elif message.size_bytes <= SMALL_READ_BYTES or (turn is None and long_lane.is_full):
+        call.finish(message.SerializeToString())
+    else:
+        _send_in_parts(call, message, turn or Turn(long_lane, call.exchange))
+        return
+    if turn is not None:
+        turn.release()
+
+
+def _send_in_parts(call: Rpc, message: ChunkedMessage, turn: Turn) -> None:
+    def on_progress(sent_bytes: int) -> None:
+        turn.held_bytes = message.size_bytes - message.freed_bytes
+        record_progress(sent_bytes)
+
+    call.exchange.on_close = turn.release
+    record_progress = turn.lane.start_sending(turn, message.size_bytes)
+    call.finish_with_parts(message, on_progress)

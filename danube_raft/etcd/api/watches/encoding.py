@@ -1,0 +1,139 @@
+"""Serialized watch responses.
+
+Protobuf merges concatenated messages, so a response is joined from parts that are serialized separately:
+
+    header | watch ID | events
+
+The node sends one frame to all watches with the same keys and position, and these frames arrive back to back. So the
+header and the events are serialized for the first of those watches, and reused for the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary
+
+from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.records import fill_key_value
+from danube_raft.etcd.files.protobuf import decode_varint
+from danube_raft.kv.events import event_bytes, event_revision
+from danube_raft.wire.byte_key import key_bytes
+from danube_raft.wire.client import DELETE_EVENT
+from danube_raft.wire.records import EVENT_KIND, EVENT_PREVIOUS, EVENT_RECORD, KEY, MOD_REVISION, WireEvent
+
+T = TypeVar("T")
+
+ENVELOPE_OVERHEAD_BYTES: Final = 64
+"""Upper bound of the bytes beside the events, in a frame of the node and in a response."""
+CREATED_RESPONSE: Final = messages.WatchResponse(created=True).SerializeToString()
+_ENCODED_FRAGMENT_FLAG: Final = messages.WatchResponse(fragment=True).SerializeToString()
+
+
+def _cache_last_result(function: Callable[..., T]) -> Callable[..., T]:
+    """Reuse the last result of a pure function while its arguments are equal.
+
+    `lru_cache` would hash every value, which is slower.
+    """
+    last_arguments: object = None
+    last_result: T
+
+    def cached_function(*arguments: object) -> T:
+        nonlocal last_arguments, last_result
+        if arguments != last_arguments:
+            last_arguments, last_result = arguments, function(*arguments)
+        return last_result
+
+    return cached_function
+
+
+@lru_cache(maxsize=16)
+def encode_header(cluster_id: int, member_id: int, term: int, revision: int) -> bytes:
+    """The header of a response."""
+    response = messages.WatchResponse()
+    header = response.header
+    header.cluster_id, header.member_id = cluster_id, member_id
+    header.raft_term, header.revision = term, revision
+    return bytes(response.SerializeToString())
+
+
+def encode_watch_id(watch_id: int) -> bytes:
+    """The watch ID of a response."""
+    return bytes(messages.WatchResponse(watch_id=watch_id).SerializeToString())
+
+
+@_cache_last_result
+def max_flow_control_bytes(events: Sequence[WireEvent]) -> int:
+    """Upper bound of the credit that the node has charged for a frame with these events."""
+    return ENVELOPE_OVERHEAD_BYTES + sum(map(event_bytes, events))
+
+
+@_cache_last_result
+def encode_events(events: Sequence[WireEvent], oldest_revision: int, earlier_parts: Sequence[SharedPart] = ()) -> bytes:
+    """The events of a response, after `earlier_parts`. The events of `oldest_revision` get no previous records."""
+    response = messages.WatchResponse()
+    for event in events:
+        kind, record, previous_record = event[EVENT_KIND], event[EVENT_RECORD], event[EVENT_PREVIOUS]
+        event_message = response.events.add()
+        if kind == DELETE_EVENT:
+            event_message.type = kind
+            event_message.kv.key, event_message.kv.mod_revision = key_bytes(record[KEY]), record[MOD_REVISION]
+        else:
+            fill_key_value(event_message.kv, record)
+        if previous_record is not None and event_revision(event) != oldest_revision:
+            fill_key_value(event_message.prev_kv, previous_record)
+    encoded_events = bytes(response.SerializeToString())
+    return b"".join([*(part.data for part in earlier_parts), encoded_events]) if earlier_parts else encoded_events
+
+
+@_cache_last_result
+def split_into_fragments(encoded_events: bytes, max_bytes: int) -> list[bytes]:
+    """Split the result of `encode_events` into parts for responses below `max_bytes`, each with at least one event.
+
+    All but the last are marked as fragments.
+    """
+    fragments: list[bytes] = []
+    fragment_start = event_start = 0
+    while event_start < len(encoded_events):
+        # An event is a tag of one byte, a length, and that many bytes.
+        event_size, offset = decode_varint(encoded_events, event_start + 1)
+        if offset + event_size - fragment_start > max_bytes - ENVELOPE_OVERHEAD_BYTES and event_start > fragment_start:
+            fragments.append(_ENCODED_FRAGMENT_FLAG + encoded_events[fragment_start:event_start])
+            fragment_start = event_start
+        event_start = offset + event_size
+    return [*fragments, encoded_events[fragment_start:]]
+
+
+class SharedEvents(list[WireEvent]):
+    """The events of a frame. Unlike a plain list, it can be weakly referenced."""
+
+
+_shared_events: WeakValueDictionary[tuple[int, object, int, bool], SharedEvents] = WeakValueDictionary()
+
+
+def share_events(events: Sequence[WireEvent]) -> SharedEvents:
+    """Return equal events, which another watch may already hold.
+
+    A watch buffers the last frame of an incomplete revision. Otherwise each watch would hold its own copy.
+    """
+    candidate, last_event = SharedEvents(events), events[-1]
+    key = event_revision(last_event), last_event[EVENT_RECORD][KEY], len(events), last_event[EVENT_PREVIOUS] is None
+    if _shared_events.get(key) != candidate:
+        _shared_events[key] = candidate
+    return _shared_events[key]
+
+
+class SharedPart:
+    """Serialized events of an incomplete revision. Unlike plain bytes, they can be weakly referenced."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+_shared_parts: WeakValueDictionary[bytes, SharedPart] = WeakValueDictionary()
+
+
+def share_part(data: bytes) -> SharedPart:
+    """Return a part with equal data, which another watch may already hold."""
+    return _shared_parts.setdefault(data, SharedPart(data))

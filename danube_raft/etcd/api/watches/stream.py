@@ -1,0 +1,178 @@
+"""The Watch service: any number of watches on one call.
+
+`range_watch.py` implements a single watch, and `progress.py` the progress responses.
+
+Clients match each `created` to its request by order. The node may respond in another order, because it serves the
+watches of a call on several connections and because a watch may need a retry. So the responses to create and cancel
+requests wait in one queue.
+
+As in etcd, a compacted watch keeps its id until the client cancels it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, Final
+
+from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.records import HEADER_IDS
+from danube_raft.etcd.api.service import Client
+from danube_raft.etcd.api.watches.encoding import encode_header
+from danube_raft.etcd.api.watches.progress import ProgressNotifier
+from danube_raft.etcd.api.watches.range_watch import NO_WATCH_ID, RangeWatch, rejection_fields
+from danube_raft.etcd.api.watches.starts import start_limiter_for_link
+from danube_raft.etcd.grpc.call import GrpcCall, Rpc, Status
+from danube_raft.etcd.grpc.exchange import ignore
+from danube_raft.kv.watches import LARGE_EVENT_BYTES
+
+MAX_WATCHES_PER_PORT: Final = 200_000
+"""Watches of all clients of this port. One call may have all of them, because the Go client opens only one."""
+MAX_QUEUED_RESPONSES: Final = 40_000
+"""Create and cancel requests of one call that await their response, beyond one per watch. One more fails the call."""
+TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
+GO_CLIENT_HEADER: Final = "client-api-version"
+"""The metadata that etcd's Go client adds to every call."""
+
+
+def serve(call: Rpc, client: Client) -> None:
+    """Serve the watches of a call."""
+    stream = WatchStream(call, client)
+    call.on_message = stream.on_request
+    # No `on_end`: some clients close their half of the call at once, and continue to read.
+    call.exchange.on_close = stream.close
+    call.exchange.on_sent = stream.on_drained
+    call.open()
+
+
+class WatchStream:
+    """The watches of one call."""
+
+    def __init__(self, call: Rpc, client: Client) -> None:
+        self.client = client
+        self.call = call
+        self.start_limiter = start_limiter_for_link(client.link)
+        self.watches_by_id: dict[int, RangeWatch] = {}
+        self.watches_awaiting_credit: set[RangeWatch] = set()
+        """The watches whose events the client has not read yet."""
+        self.has_unread_responses = False
+        """Whether responses are queued because the client has not read them."""
+        self.were_credentials_accepted = False
+        """Whether the node has accepted the credentials of this call for a watch."""
+        self.can_client_resume = GO_CLIENT_HEADER in call.exchange.headers.fields
+        """Whether the client is known to log in again and resume its watches when the call fails."""
+        self._next_id = 0
+        self._response_queue: deque[RangeWatch | dict[str, Any]] = deque()
+        """In the order of the requests: watches that have not sent `created`, and the fields of other responses."""
+        self._progress_notifier = ProgressNotifier(self)
+
+    def on_request(self, request: Any) -> None:
+        """Process a request of the client."""
+        kind = request.WhichOneof("request_union")
+        if len(self._response_queue) >= MAX_QUEUED_RESPONSES + len(self.watches_by_id):
+            self.close()
+            self.call.finish(status=Status.RESOURCE_EXHAUSTED, text=TOO_MANY_REQUESTS)
+        elif kind == "create_request":
+            self._create(request.create_request)
+        elif kind == "cancel_request":
+            self._cancel(request.cancel_request.watch_id)
+        elif kind == "progress_request":
+            self._progress_notifier.request()
+        self.send_queued_responses()
+
+    def _create(self, request: Any) -> None:
+        if reason := self._reason_to_reject(request):
+            self._response_queue.append(rejection_fields(reason))
+            return
+        watch = RangeWatch(self, request.watch_id or self._allocate_id(), request)
+        self.watches_by_id[watch.id] = watch
+        self.start_limiter.watch_count += 1
+        self._response_queue.append(watch)
+        if request.progress_notify:
+            self._progress_notifier.subscribe(watch)
+        watch.start()
+
+    def _reason_to_reject(self, request: Any) -> str:
+        """The checks are in etcd's order. Returns an empty string for a valid request."""
+        if request.start_revision < 0:
+            return "etcdserver: mvcc: required revision has been compacted"
+        if request.range_end not in (b"", b"\0") and request.range_end <= request.key:
+            return "mvcc: watcher range is empty"
+        if request.watch_id and request.watch_id in self.watches_by_id:
+            return "mvcc: duplicate watch ID provided on the WatchStream"
+        if self.start_limiter.watch_count >= MAX_WATCHES_PER_PORT:
+            return TOO_MANY_REQUESTS
+        return ""
+
+    def _allocate_id(self) -> int:
+        while self._next_id in self.watches_by_id:
+            self._next_id += 1
+        self._next_id += 1
+        return self._next_id - 1
+
+    def _cancel(self, watch_id: int) -> None:
+        watch = self.watches_by_id.get(watch_id)
+        if watch is not None:
+            self.remove(watch)
+            self._response_queue.append({"watch_id": watch_id, "canceled": True})
+
+    def send_queued_responses(self) -> None:
+        """Send the queued responses, up to the first watch that still waits for the node."""
+        queue = self._response_queue
+        while queue:
+            head = queue[0]
+            if isinstance(head, dict):
+                queue.popleft()
+                self.send(**head)
+            elif head.can_send_create_response:
+                queue.popleft()
+                head.send_create_response()
+            else:
+                return
+
+    def send(self, revision: int | None = None, watch_id: int = NO_WATCH_ID, **fields: Any) -> None:
+        """Send a response whose header has `revision`, by default the newest revision that the node has reported."""
+        body = messages.WatchResponse(watch_id=watch_id, **fields).SerializeToString()
+        self.write(self.client.link.revision if revision is None else revision, body)
+
+    def write(self, revision: int, *parts: bytes) -> None:
+        """Send a response that consists of a header with `revision`, and of these serialized parts."""
+        link = self.client.link
+        self.has_unread_responses = True
+        cluster_id, member_id = HEADER_IDS.cluster_id or link.cluster_id, HEADER_IDS.member_id or link.node_id
+        parts = encode_header(cluster_id, member_id, link.term, revision), *parts
+        if len(parts[-1]) > LARGE_EVENT_BYTES and isinstance(self.call, GrpcCall):
+            self.call.send_shared(b"".join(parts[:-1]), parts[-1])
+        else:
+            self.call.send(b"".join(parts))
+
+    def remove(self, watch: RangeWatch) -> None:
+        """Close a watch and free its id."""
+        watch.close()
+        if self.watches_by_id.pop(watch.id, None) is not None:
+            self.start_limiter.watch_count -= 1
+        self.watches_awaiting_credit.discard(watch)
+        self._progress_notifier.unsubscribe(watch)
+
+    def close_to_force_login(self, text: str) -> None:
+        """End the call, because its credentials are no longer valid. A call cannot change them.
+
+        After UNAVAILABLE, the Go client logs in, opens a new call and resumes its watches. A canceled watch would stay
+        closed.
+        """
+        self.close()
+        self.call.finish(status=Status.UNAVAILABLE, text=text)
+
+    def on_drained(self) -> None:
+        """Called when all responses have been sent."""
+        self.has_unread_responses = False
+        while self.watches_awaiting_credit:
+            self.watches_awaiting_credit.pop().send_flow_control_credit()
+        self._progress_notifier.notify_if_due()
+
+    def close(self) -> None:
+        """Close all watches, because the call is over."""
+        self.start_limiter.drop_queued_watches(self)
+        for watch in list(self.watches_by_id.values()):
+            self.remove(watch)
+        self._response_queue.clear()
+        self.call.on_message = ignore

@@ -1,0 +1,187 @@
+"""A request and its response, independent of the HTTP version.
+
+A handler sets the callbacks that it needs, then responds with `send_headers`, any number of `write` calls, and
+`finish` or `finish_with_parts`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from asyncio import TimerHandle, get_running_loop
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from time import monotonic
+from typing import NamedTuple, Protocol, TypeAlias
+
+from danube_raft.etcd.grpc.headers import Headers
+from danube_raft.etcd.grpc.limits import MAX_MESSAGE_BYTES
+
+HeaderFields: TypeAlias = Mapping[str, str]
+
+MAX_PART_BYTES = 64 << 10
+"""The most that a response in parts adds to the unsent data of its connection."""
+OUTPUT_BUDGET_S = 0.002
+"""After writing parts for this long, a response continues in the next event-loop iteration."""
+
+
+def ignore(*_: object) -> None:
+    """A callback that does nothing."""
+
+
+class Caller(NamedTuple):
+    """The identity of a connection's peer."""
+
+    user: str | None = None
+    """The user named in the client certificate, or None if there is no certificate."""
+    host: str = ""
+    uses_tls: bool = False
+    is_local: bool = False
+    """Whether the connection arrived at a listener that only this host can reach."""
+
+
+UNKNOWN_CALLER = Caller()
+
+
+class Exchange(ABC):
+    """A single request. Subclasses implement sending the response."""
+
+    __slots__ = (
+        "caller",
+        "deadline_timer",
+        "headers",
+        "is_finished",
+        "is_working",
+        "max_message_bytes",
+        "message_bytes",
+        "on_close",
+        "on_data",
+        "on_end",
+        "on_sent",
+    )
+
+    def __init__(self, headers: Headers, caller: Caller) -> None:
+        self.headers = headers
+        self.caller = caller
+        self.is_finished = False
+        """Whether the response is complete or aborted, so that nothing more can be sent."""
+        self.is_working = False
+        """Whether work that the client cannot cancel is in progress. Request data is ignored in the meantime."""
+        self.max_message_bytes = MAX_MESSAGE_BYTES
+        """The limit on a request message in the form that the client sends, and also after decompression."""
+        self.message_bytes = 0
+        """The size of the last request message as protobuf."""
+        self.on_data: Callable[[bytes], None] = ignore
+        """Receives the request body in chunks."""
+        self.on_end: Callable[[], None] = ignore
+        """Called when the request body is complete."""
+        self.on_close: Callable[[], None] = ignore
+        """Called once, when the response has been sent, the client has cancelled, or the connection is lost."""
+        self.on_sent: Callable[[], None] = ignore
+        """Called whenever all written data has been handed to the transport."""
+        self.deadline_timer: TimerHandle | None = None
+        """Enforces the deadline of the request. It is cancelled when the exchange closes."""
+
+    def notify_closed(self) -> None:
+        """Call `on_close` and drop all callbacks, whose reference cycles would keep the request alive until a GC."""
+        on_close = self.on_close
+        self.on_data = self.on_end = self.on_close = self.on_sent = ignore
+        if self.deadline_timer is not None:
+            self.deadline_timer.cancel()
+        on_close()
+
+    def set_partial_bytes(self, size: int) -> bool:  # noqa: ARG002
+        """Set the number of bytes buffered for an incomplete message. Returns whether that is within the limit."""
+        return True
+
+    @abstractmethod
+    def send_headers(self, status: int, fields: HeaderFields) -> None:
+        """Send the response status and headers."""
+
+    @abstractmethod
+    def write(self, data: bytes) -> None:
+        """Send a chunk of the response body. It is buffered while the client is not reading."""
+
+    @abstractmethod
+    def finish(self, trailers: HeaderFields | None = None) -> None:
+        """Complete the response."""
+
+    @abstractmethod
+    def abort(self) -> None:
+        """Give up the response, and discard its unsent data."""
+
+    @property
+    @abstractmethod
+    def connection(self) -> object:
+        """The identity of the connection."""
+
+    @property
+    @abstractmethod
+    def is_blocked(self) -> bool:
+        """Whether the response waits for the client to read."""
+
+    def finish_with_parts(
+        self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
+    ) -> None:
+        """Complete the response with a large body. Each part is taken from `parts` when the previous one has been sent.
+
+        `on_progress` receives the number of bytes that have been sent. The caller must limit what `parts` holds.
+        """
+        if self.deadline_timer is not None:
+            # The response has started, so an error cannot replace it.
+            self.deadline_timer.cancel()
+        if not self.is_finished:
+            self.on_sent = _PartWriter(self, parts, on_progress, trailers).on_sent
+            self.on_sent()
+
+    def finish_trailers_only(self, headers: HeaderFields, trailers: HeaderFields) -> None:
+        """End a response with status 200. If no headers were sent yet, they share one block with the trailers."""
+        self.send_headers(200, {**headers, **trailers})
+        self.finish(trailers)
+
+
+def _split_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
+    for part in parts:
+        for offset in range(0, len(part), MAX_PART_BYTES):
+            yield part[offset : offset + MAX_PART_BYTES]
+
+
+class _PartWriter:
+    """Writes the parts of a response as fast as the client reads them."""
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        parts: Iterable[bytes],
+        on_progress: Callable[[int], None],
+        trailers: HeaderFields | None,
+    ) -> None:
+        self._exchange, self._parts, self._on_progress = exchange, _split_parts(parts), on_progress
+        self._trailers = trailers
+        self._unsent_bytes = 0
+        self._is_writing = False
+        """Whether `_write_parts` is running or scheduled."""
+
+    def on_sent(self) -> None:
+        self._on_progress(self._unsent_bytes)
+        self._unsent_bytes = 0
+        if not self._is_writing:
+            self._is_writing = True
+            self._write_parts()
+
+    def _write_parts(self) -> None:
+        exchange, deadline = self._exchange, monotonic() + OUTPUT_BUDGET_S
+        while not (self._unsent_bytes or exchange.is_finished):
+            if monotonic() > deadline:
+                get_running_loop().call_soon(self._write_parts)
+                return
+            if part := next(self._parts, b""):
+                self._unsent_bytes = len(part)
+                exchange.write(part)
+            else:
+                exchange.finish(self._trailers)
+        self._is_writing = False
+
+
+class RequestHandler(Protocol):
+    """A request handler. It sets the callbacks of the exchange, and responds immediately or later."""
+
+    def __call__(self, exchange: Exchange) -> None: ...

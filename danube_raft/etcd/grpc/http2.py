@@ -1,0 +1,364 @@
+"""An HTTP/2 connection (RFC 9113) without I/O. This module handles incoming frames; `streams.py` sends responses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from danube_raft.etcd.grpc import frames, limits
+from danube_raft.etcd.grpc.exchange import UNKNOWN_CALLER, Caller, RequestHandler
+from danube_raft.etcd.grpc.frames import (
+    ACK,
+    END_HEADERS,
+    END_STREAM,
+    FRAME_HEADER,
+    FRAME_HEADER_BYTES,
+    PADDED,
+    PREFACE,
+    UINT32,
+    ConnectionFault,
+    ErrorCode,
+    FrameType,
+    Setting,
+    StreamFault,
+    pack_frame,
+    strip_padding,
+)
+from danube_raft.etcd.grpc.headers import HeaderDecoder
+from danube_raft.etcd.grpc.streams import INITIAL_WINDOW_BYTES, Stream, Streams
+
+_SETTINGS_PAYLOAD = b"".join(
+    frames.SETTING_STRUCT.pack(name, value)
+    for name, value in (
+        (Setting.HEADER_TABLE_SIZE, 0),
+        (Setting.MAX_CONCURRENT_STREAMS, limits.MAX_CONCURRENT_CALLS),
+        (Setting.INITIAL_WINDOW_SIZE, limits.RECEIVE_WINDOW_BYTES),
+        (Setting.MAX_HEADER_LIST_SIZE, limits.MAX_HEADER_BYTES),
+    )
+)
+
+
+class _PartialHeaders(NamedTuple):
+    """A header block that awaits a CONTINUATION frame. `flags` are those of its HEADERS frame."""
+
+    stream_id: int
+    flags: int
+    fragments: list[bytes]
+
+
+class Http2(Streams):
+    """The server side of an HTTP/2 connection."""
+
+    def __init__(
+        self,
+        write: Callable[[bytes], None],
+        serve: RequestHandler,
+        caller: Caller = UNKNOWN_CALLER,
+        write_later: Callable[[bytes], None] | None = None,
+    ) -> None:
+        """`write_later` is like `write`, but may briefly delay its bytes to coalesce them with the next write."""
+        super().__init__(write, caller)
+        self._write_later = write_later or write
+        self._control_frame_count = 0
+        """Control frames received since the last check."""
+        self._remaining_rst_stream_budget = limits.MAX_STREAM_RESET_BURST
+        self._is_client_stalled = False
+        """Whether responses were queued at the last check, and the client had read nothing since the check before."""
+        self._request_handler = serve
+        self._header_decoder = HeaderDecoder()
+        self._buffer = b""
+        self.has_received_opening = False
+        """Whether the preface has arrived."""
+        self._last_stream_id = 0
+        """The highest stream ID that the client has opened."""
+        self._bytes_since_window_update = 0
+        """Bytes received since the last WINDOW_UPDATE for the connection."""
+        self._partial_headers: _PartialHeaders | None = None
+        self._is_draining = False
+
+    def refresh_rate_limits(self) -> None:
+        """Advance the time-based limits. Called once per second."""
+        self._control_frame_count = 0
+        self._remaining_rst_stream_budget = min(
+            self._remaining_rst_stream_budget + limits.MAX_STREAM_RESETS_PER_S, limits.MAX_STREAM_RESET_BURST
+        )
+        self._is_client_stalled = self.unsent_bytes > 0 and not self.has_sent_queued_data
+        self.has_sent_queued_data = False
+
+    def _is_send_queue_full(self) -> bool:
+        """Whether too much response data is queued for the client."""
+        return self.unsent_bytes > (
+            limits.MAX_STALLED_UNSENT_BYTES if self._is_client_stalled else limits.MAX_UNSENT_BYTES
+        )
+
+    # ---------------------------------------------------------------- sending
+
+    def drain(self) -> None:
+        """Send GOAWAY, so that the client sends new requests elsewhere."""
+        if not self._is_draining:
+            self._is_draining = True
+            self.write(
+                pack_frame(FrameType.GOAWAY, 0, 0, UINT32.pack(self._last_stream_id) + UINT32.pack(ErrorCode.NO_ERROR))
+            )
+
+    def fail(self, fault: ConnectionFault) -> None:
+        """Send GOAWAY with the reason for a connection error."""
+        payload = UINT32.pack(self._last_stream_id) + UINT32.pack(fault.code) + fault.text.encode()
+        self.write(pack_frame(FrameType.GOAWAY, 0, 0, payload))
+
+    def _reset_stream(self, stream_id: int, code: ErrorCode) -> None:
+        self.write(pack_frame(FrameType.RST_STREAM, 0, stream_id, UINT32.pack(code)))
+        if stream_id in self.streams:
+            self._abort_stream(self.streams[stream_id])
+
+    # ---------------------------------------------------------------- receiving
+
+    def receive(self, data: bytes) -> None:
+        """Process bytes from the client. Raises ConnectionFault, after which the connection must be closed."""
+        data = self._buffer + data
+        offset = 0
+        if not self.has_received_opening:
+            if len(data) < len(PREFACE) and PREFACE.startswith(data):
+                self._buffer = data
+                return
+            if not data.startswith(PREFACE):
+                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
+            self.has_received_opening = True
+            offset = len(PREFACE)
+            self.write(pack_frame(FrameType.SETTINGS, 0, 0, _SETTINGS_PAYLOAD))
+            self._send_window_update(limits.RECEIVE_WINDOW_BYTES - INITIAL_WINDOW_BYTES)
+        self._buffer = data[self._process_frames(data, offset) :]
+
+    def _process_frames(self, data: bytes, offset: int) -> int:
+        """Process all complete frames from offset `offset`. Returns the offset of the remaining bytes."""
+        total_bytes, handlers = len(data), self._FRAME_HANDLERS
+        while (payload_offset := offset + FRAME_HEADER_BYTES) <= total_bytes:
+            length_and_type, flags, stream_id = FRAME_HEADER.unpack_from(data, offset)
+            payload_bytes, frame_type = length_and_type >> 8, length_and_type & 0xFF
+            if payload_bytes > limits.MAX_FRAME_BYTES:
+                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "the frame is too large")
+            if payload_offset + payload_bytes > total_bytes:
+                break
+            offset = payload_offset + payload_bytes
+            stream_id &= frames.STREAM_ID_MASK
+            if self._partial_headers is not None and (
+                frame_type != FrameType.CONTINUATION or stream_id != self._partial_headers.stream_id
+            ):
+                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "expected a CONTINUATION frame")
+            if frame_type not in handlers:
+                self._count_control_frame()
+                continue
+            try:
+                handlers[frame_type](self, flags, stream_id, data[payload_offset:offset])
+            except StreamFault as fault:
+                self._reset_stream(fault.stream_id, fault.code)
+        return offset
+
+    def _count_control_frame(self) -> None:
+        self._control_frame_count += 1
+        if self._control_frame_count > limits.MAX_CONTROL_FRAMES_PER_S:
+            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")
+
+    def _find_stream(self, stream_id: int) -> Stream | None:
+        """The stream; None if it is closed. Raises ConnectionFault if it was never opened."""
+        stream = self.streams.get(stream_id)
+        if stream is None and (stream_id > self._last_stream_id or not stream_id & 1):
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the stream was never opened")
+        return stream
+
+    def _send_window_update(self, increment: int, stream_id: int = 0) -> None:
+        self.write(pack_frame(FrameType.WINDOW_UPDATE, 0, stream_id, UINT32.pack(increment)))
+
+    def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        size = len(payload)
+        self._bytes_since_window_update += size
+        if self._bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
+            self._send_window_update(self._bytes_since_window_update)
+            self._bytes_since_window_update = 0
+        if not size and not flags & END_STREAM:
+            self._count_control_frame()
+        stream = self.streams.get(stream_id) or self._find_stream(stream_id)
+        if stream is None or stream.is_request_complete:
+            raise StreamFault(stream_id, ErrorCode.STREAM_CLOSED)
+        if self.unsent_bytes and stream_id in self._blocked_streams and self._is_send_queue_full():
+            self.reset_backlogged_stream(stream)
+            return
+        data = strip_padding(payload) if flags & PADDED else payload
+        stream.received_bytes += len(data)
+        if flags & END_STREAM:
+            stream.is_request_complete = True
+            self._check_content_length(stream)
+        else:
+            stream.bytes_since_window_update += size
+            if stream.bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
+                self._send_window_update(stream.bytes_since_window_update, stream_id)
+                stream.bytes_since_window_update = 0
+        if data:
+            stream.on_data(data)
+        if flags & END_STREAM:
+            stream.on_end()
+
+    def _check_content_length(self, stream: Stream) -> None:
+        content_length = stream.headers.fields.get("content-length")
+        if content_length is not None and content_length != str(stream.received_bytes):
+            raise StreamFault(stream.stream_id, ErrorCode.PROTOCOL_ERROR)
+
+    def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if flags & PADDED:
+            payload = strip_padding(payload)
+        if flags & frames.PRIORITY:
+            if len(payload) < 5 or UINT32.unpack_from(payload)[0] & frames.STREAM_ID_MASK == stream_id:
+                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "a stream cannot depend on itself")
+            payload = payload[5:]
+        if not stream_id & 1:
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "client stream IDs must be odd")
+        if flags & END_HEADERS:
+            self._process_header_block(stream_id, flags, payload)
+        else:
+            self._partial_headers = _PartialHeaders(stream_id, flags, [payload])
+
+    def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if self._partial_headers is None:
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "unexpected CONTINUATION frame")
+        headers_frame_flags, fragments = self._partial_headers.flags, self._partial_headers.fragments
+        fragments.append(payload)
+        if len(fragments) > limits.MAX_HEADER_FRAMES or sum(map(len, fragments)) > limits.MAX_HEADER_BYTES:
+            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "the headers are too large")
+        if flags & END_HEADERS:
+            self._partial_headers = None
+            self._process_header_block(stream_id, headers_frame_flags, b"".join(fragments))
+
+    def _process_header_block(self, stream_id: int, flags: int, block: bytes) -> None:
+        # Decode even a block that will be discarded, because it may update the dynamic table.
+        headers = self._header_decoder.decode(block)
+        if stream_id <= self._last_stream_id:
+            self._process_trailers(stream_id, flags)
+            return
+        self._last_stream_id = stream_id
+        if not headers.is_valid:
+            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
+        if (
+            self._is_draining
+            or len(self.streams) + self._cancelled_but_running_count >= limits.MAX_CONCURRENT_CALLS
+            or (self.unsent_bytes and self._is_send_queue_full())
+        ):
+            # REFUSED_STREAM guarantees that the request was not processed, so the client may retry it.
+            raise StreamFault(stream_id, ErrorCode.REFUSED_STREAM)
+        stream = self.streams[stream_id] = Stream(self, stream_id, headers)
+        self._request_handler(stream)
+        if flags & END_STREAM:
+            stream.is_request_complete = True
+            self._check_content_length(stream)
+            stream.on_end()
+
+    def _process_trailers(self, stream_id: int, flags: int) -> None:
+        stream = self.streams.get(stream_id)
+        if stream is None or stream.is_request_complete:
+            raise ConnectionFault(ErrorCode.STREAM_CLOSED, "the stream is closed")
+        if not flags & END_STREAM:
+            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
+        stream.is_request_complete = True
+        self._check_content_length(stream)
+        stream.on_end()
+
+    def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
+        self._count_control_frame()
+        if not stream_id:
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PRIORITY frame on stream 0")
+        if len(payload) != 5:
+            raise StreamFault(stream_id, ErrorCode.FRAME_SIZE_ERROR)
+        if UINT32.unpack_from(payload)[0] & frames.STREAM_ID_MASK == stream_id:
+            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
+
+    def _on_rst_stream(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
+        self._remaining_rst_stream_budget -= 1
+        if self._remaining_rst_stream_budget < 0:
+            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many streams were reset")
+        if len(payload) != UINT32.size:
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "RST_STREAM payload must be 4 bytes")
+        stream = self._find_stream(stream_id)
+        if stream is not None:
+            self._abort_stream(stream)
+
+    def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
+        self._count_control_frame()
+        if stream_id:
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "SETTINGS must be sent on stream 0")
+        if len(payload) % frames.SETTING_STRUCT.size or (flags & ACK and payload):
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS payload length")
+        if flags & ACK:
+            return
+        for name, value in frames.SETTING_STRUCT.iter_unpack(payload):
+            self._apply_setting(name, value)
+        self.write(pack_frame(FrameType.SETTINGS, ACK, 0))
+        # A client may assume its old window sizes until it receives the acknowledgement.
+        self.resume()
+
+    def _apply_setting(self, name: int, value: int) -> None:
+        if name == Setting.ENABLE_PUSH and value > 1:
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "ENABLE_PUSH must be 0 or 1")
+        if name == Setting.MAX_FRAME_SIZE:
+            if not limits.MAX_FRAME_BYTES <= value < 1 << 24:
+                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "MAX_FRAME_SIZE is out of range")
+            self.max_frame_bytes = value
+        elif name == Setting.INITIAL_WINDOW_SIZE:
+            if value > frames.MAX_WINDOW:
+                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE is too large")
+            window_delta, self.initial_window = value - self.initial_window, value
+            for stream in self.streams.values():
+                stream.window += window_delta
+
+    def _on_push_promise(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
+        raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "clients must not send PUSH_PROMISE")
+
+    def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
+        # gRPC clients send a ping after nearly every response to size their windows. The ack is sent with the next
+        # response, because a separate packet would cost both sides as much as a response does.
+        was_response_sent_since_ping, self.has_sent_since_ping = self.has_sent_since_ping, False
+        if not was_response_sent_since_ping:
+            self._count_control_frame()
+        if stream_id:
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PING must be sent on stream 0")
+        if len(payload) != 8:
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
+        if not flags & ACK:
+            write = self._write_later if was_response_sent_since_ping else self.write
+            write(pack_frame(FrameType.PING, ACK, 0, payload))
+
+    def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
+        if stream_id:
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "GOAWAY must be sent on stream 0")
+
+    def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
+        if len(payload) != UINT32.size:
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE payload must be 4 bytes")
+        increment = UINT32.unpack(payload)[0] & frames.STREAM_ID_MASK
+        if stream_id:
+            stream = self._find_stream(stream_id)
+            if stream is None:
+                return
+            stream.window += increment
+            if not increment or stream.window > frames.MAX_WINDOW:
+                raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR)
+            if self._blocked_streams.pop(stream_id, None) is not None:
+                stream.send()
+            return
+        self.window += increment
+        if not increment or self.window > frames.MAX_WINDOW:
+            raise ConnectionFault(
+                ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR, "the window is out of range"
+            )
+        self.resume()
+
+    _FRAME_HANDLERS: Mapping[int, Callable[[Http2, int, int, bytes], None]] = {
+        FrameType.DATA.value: _on_data,
+        FrameType.HEADERS.value: _on_headers,
+        FrameType.PRIORITY.value: _on_priority,
+        FrameType.RST_STREAM.value: _on_rst_stream,
+        FrameType.SETTINGS.value: _on_settings,
+        FrameType.PUSH_PROMISE.value: _on_push_promise,
+        FrameType.PING.value: _on_ping,
+        FrameType.GOAWAY.value: _on_goaway,
+        FrameType.WINDOW_UPDATE.value: _on_window_update,
+        FrameType.CONTINUATION.value: _on_continuation,
+    }

@@ -1,0 +1,393 @@
+"""Serves the connections of a port, and detects HTTP/2 or HTTP/1.1 from the first bytes of each."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable
+from functools import partial
+from time import monotonic
+from typing import NamedTuple
+
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.exchange import Caller, RequestHandler
+from danube_raft.etcd.grpc.frames import PREFACE, ConnectionFault
+from danube_raft.etcd.grpc.http1 import Http1
+from danube_raft.etcd.grpc.http2 import Http2
+from danube_raft.etcd.grpc.listener import Listener, peer_host
+
+LIMIT_CHECK_INTERVAL_S = 1.0
+"""Interval between checks of the connection limits."""
+SLOW_BUFFER_CHECKS = 3
+"""A connection is slow if it needs more than this many intervals to transfer as much as it buffers."""
+FLUSH_THRESHOLD_BYTES = 128 << 10
+"""Larger output is flushed before the event-loop iteration ends, so that the transport can apply backpressure."""
+INPUT_BUDGET_S = 0.003
+"""After processing the input of one connection for this long, the port defers the rest to the next event-loop
+iteration. One read can hold thousands of requests, and other clients would wait for all of them."""
+INPUT_CHUNK_BYTES = 16 << 10
+"""Input that is processed between two checks of that time."""
+MAX_FLUSH_DELAY_S = 0.1
+"""Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
+
+log = logging.getLogger("danube_raft.etcd")
+
+
+class BufferUsage(NamedTuple):
+    """The memory that a connection holds. The port closes the connections that sort last."""
+
+    is_slow: bool
+    """Whether it has held the memory since the previous check, and has transferred little of it."""
+    is_stalled: bool
+    """Whether the client has stopped reading."""
+    size_bytes: int
+    """Bytes buffered for responses and incomplete messages."""
+
+
+class HttpConnection(asyncio.Protocol):
+    """A client connection. The output of one event-loop iteration is coalesced into one write."""
+
+    def __init__(self, port: GrpcPort, serve: RequestHandler, is_local: bool) -> None:
+        self._port, self._serve, self._is_local = port, serve, is_local
+        self._loop = asyncio.get_running_loop()
+        self._output_chunks: list[bytes] = []
+        self._output_bytes = 0
+        self._is_flush_scheduled = False
+        """Whether a flush of `_output_chunks` is scheduled for the end of this iteration."""
+        self._transferred_bytes = self._last_buffered_bytes = 0
+        """The traffic since the last check of the limits, and the buffers at that check."""
+        self._is_admitted = False
+        self._partial_preface = b""
+        self._input_backlog = b""
+        """Input that waits for the next iteration. The transport reads nothing while there is any."""
+        self._protocol: Http1 | Http2 | None = None
+        self.opened_at = self._writing_paused_at = 0.0
+        self._is_writing_paused = False
+
+    # ---------------------------------------------------------------- called by asyncio
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self._transport = transport
+        self.opened_at = self._writing_paused_at = self._loop.time()
+        self._port.add_connection(self)
+        _configure_socket(transport.get_extra_info("socket"))
+        self._is_admitted = self._port.check_certificate(transport)
+        if not self._is_admitted:
+            transport.abort()
+
+    def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002
+        self._port.connections.discard(self)
+        if self._protocol is not None:
+            self._protocol.connection_lost()
+            self._protocol = None
+
+    def data_received(self, data: bytes) -> None:
+        if self._last_buffered_bytes:
+            self._transferred_bytes += len(data)
+        if self._protocol is None:
+            if not self._is_admitted:
+                return
+            data = self._partial_preface + data
+            if len(data) < len(PREFACE) and PREFACE.startswith(data):
+                self._partial_preface = data
+                return
+            self._protocol = self._detect_protocol(data)
+            self._partial_preface = b""
+        if self._input_backlog:
+            self._input_backlog += data
+        else:
+            self._process_input(self._protocol, data)
+
+    def _process_input(self, protocol: Http1 | Http2, data: bytes) -> None:
+        """Process input for about `INPUT_BUDGET_S`, and keep the rest as the backlog."""
+        deadline = monotonic() + INPUT_BUDGET_S
+        try:
+            protocol.receive(data[:INPUT_CHUNK_BYTES])
+            for offset in range(INPUT_CHUNK_BYTES, len(data), INPUT_CHUNK_BYTES):
+                if self._transport.is_closing():
+                    return
+                if monotonic() >= deadline:
+                    self._input_backlog = data[offset:]
+                    self._transport.pause_reading()
+                    self._loop.call_soon(self._process_input_backlog)
+                    return
+                protocol.receive(data[offset : offset + INPUT_CHUNK_BYTES])
+        except ConnectionFault as fault:
+            assert isinstance(protocol, Http2)
+            protocol.fail(fault)
+            self.close()
+
+    def _process_input_backlog(self) -> None:
+        data, self._input_backlog = self._input_backlog, b""
+        if self._protocol is None or self._transport.is_closing():
+            return
+        try:
+            self._process_input(self._protocol, data)
+        except Exception:
+            # asyncio does the same if `data_received` fails. Otherwise the connection would stay paused.
+            self.abort()
+            raise
+        if not self._input_backlog and not self._transport.is_closing():
+            self._transport.resume_reading()
+
+    def _detect_protocol(self, data: bytes) -> Http1 | Http2:
+        host, session = (
+            peer_host(self._transport.get_extra_info("peername")),
+            self._transport.get_extra_info("ssl_object"),
+        )
+        caller = Caller(self._port.certificate_user(session), host, session is not None, self._is_local)
+        if data.startswith(PREFACE[:4]):
+            return Http2(self.write, self._serve, caller, self.write_later)
+        return Http1(self.write, self._serve, caller, self.close)
+
+    def pause_writing(self) -> None:
+        self._is_writing_paused = True
+        self._writing_paused_at = self._loop.time()
+        if self._protocol is not None:
+            self._protocol.is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_writing_paused = False
+        if self._protocol is not None:
+            self._protocol.is_paused = False
+            self._protocol.resume()
+
+    # ---------------------------------------------------------------- called by Http1 and Http2
+
+    def write(self, data: bytes) -> None:
+        """Send bytes at the end of this event-loop iteration."""
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            self._port.flush_at_iteration_end(self)
+        self._output_chunks.append(data)
+        self._output_bytes += len(data)
+        if self._output_bytes > FLUSH_THRESHOLD_BYTES:
+            self.flush()
+
+    def write_later(self, data: bytes) -> None:
+        """Send a few bytes with the next write, or within `MAX_FLUSH_DELAY_S`."""
+        self._output_chunks.append(data)
+        self._port.flush_after_delay(self)
+
+    def flush(self) -> None:
+        """Hand the buffered output to the transport."""
+        self._transferred_bytes += self._output_bytes
+        output, self._output_chunks, self._output_bytes, self._is_flush_scheduled = self._output_chunks, [], 0, False
+        if output and not self._transport.is_closing():
+            self._transport.write(b"".join(output))
+
+    def close(self) -> None:
+        """Flush the output and close the connection."""
+        self.flush()
+        self._transport.close()
+
+    # ---------------------------------------------------------------- called by the port
+
+    def check_buffers(self) -> BufferUsage:
+        """Return the memory that this connection holds. Called once per check of the limits."""
+        buffered_bytes, is_stalled = self._transport.get_write_buffer_size(), self._is_writing_paused
+        if isinstance(self._protocol, Http2):
+            buffered_bytes += self._protocol.unsent_bytes
+            is_stalled = not self._protocol.has_sent_queued_data
+        if self._protocol is not None:
+            buffered_bytes += self._protocol.partial_message_bytes
+        is_slow = self._transferred_bytes * SLOW_BUFFER_CHECKS < min(buffered_bytes, self._last_buffered_bytes)
+        self._transferred_bytes, self._last_buffered_bytes = 0, buffered_bytes
+        return BufferUsage(is_slow, is_stalled, buffered_bytes)
+
+    def abort(self) -> None:
+        """Close the connection and discard buffered output."""
+        self._transport.abort()
+
+    def check_timeouts(self, now: float) -> None:
+        """Close the connection if its client is too slow."""
+        if isinstance(self._protocol, Http2):
+            self._protocol.refresh_rate_limits()
+        has_received_opening = self._protocol is not None and self._protocol.has_received_opening
+        has_preface_timed_out = not has_received_opening and now - self.opened_at > limits.PREFACE_TIMEOUT_S
+        if has_preface_timed_out or (
+            self._is_writing_paused and now - self._writing_paused_at > limits.SLOW_READER_TIMEOUT_S
+        ):
+            self._transport.abort()
+
+    def drain(self) -> bool:
+        """Start draining the connection. Returns whether it is idle and can be closed."""
+        if isinstance(self._protocol, Http2):
+            self._protocol.drain()
+        return self.is_idle
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request is in flight."""
+        if isinstance(self._protocol, Http2):
+            return not self._protocol.streams
+        return self._protocol is None or self._protocol.is_idle
+
+
+def _configure_socket(connection: socket.socket) -> None:
+    """Disable Nagle's algorithm, and enable TCP keepalive to detect unreachable clients."""
+    if connection.family not in (socket.AF_INET, socket.AF_INET6):
+        return
+    # asyncio sets this only if the listening socket specifies its protocol. Without it, a response may take 40 ms.
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    timeout_s = int(limits.UNREACHABLE_TIMEOUT_S)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, timeout_s // 4)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, timeout_s // 4)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_s * 1_000)
+
+
+class GrpcPort:
+    """Serves the connections of any number of listeners, which share its limits."""
+
+    def __init__(
+        self,
+        serve: RequestHandler,
+        connections_max: int,
+        certificate_user: Callable[[ssl.SSLObject | None], str | None] = lambda _: None,
+        describe_rejection: Callable[[ssl.SSLObject], str] = lambda _: "",
+        *,
+        evicts_idle: bool = False,
+    ) -> None:
+        """`certificate_user` extracts the user name from a client certificate.
+
+        `describe_rejection` returns why a client certificate that OpenSSL has verified is rejected, or an empty string.
+        With `evicts_idle`, a full port closes its oldest idle connection in favor of a new one.
+        """
+        self._evicts_idle = evicts_idle
+        self._describe_rejection = describe_rejection
+        self._serve = serve
+        self.certificate_user = certificate_user
+        self.connections: set[HttpConnection] = set()
+        self.connections_max = connections_max
+        self.max_slow_buffer_bytes = limits.MAX_PORT_BUFFER_BYTES
+        """The limit on the buffers of all slow connections."""
+        self._rejected_connection_count = 0
+        self._unflushed_connections: list[HttpConnection] = []
+        self._delayed_flush_connections: set[HttpConnection] = set()
+        self._listeners: list[Listener] = []
+        self._limit_check_timer: asyncio.TimerHandle | None = None
+
+    async def listen(
+        self,
+        bound_socket: socket.socket,
+        tls: Callable[[], ssl.SSLContext | None] = lambda: None,
+        *,
+        allows_plaintext: bool = False,
+        serve: RequestHandler | None = None,
+        is_local: bool = False,
+    ) -> None:
+        """Accept connections on a bound socket. `tls` returns the context for each new connection. Raises OSError.
+
+        `serve` replaces the port's handler for this socket. `is_local` is passed on in `Caller`.
+        """
+        protocol_factory = partial(HttpConnection, self, serve or self._serve, is_local)
+        self._listeners.append(Listener(bound_socket, protocol_factory, tls, self._has_capacity, allows_plaintext))
+        if self._limit_check_timer is None:
+            self._enforce_connection_limits()
+
+    @property
+    def connection_count(self) -> int:
+        """The connections that count against `connections_max`, including those in their TLS handshake."""
+        return len(self.connections) + sum(len(listener.pending_protocols) for listener in self._listeners)
+
+    def add_connection(self, connection: HttpConnection) -> None:
+        """Register a connection that has completed its handshake."""
+        self.connections.add(connection)
+        for listener in self._listeners:
+            listener.pending_protocols.discard(connection)
+
+    def check_certificate(self, transport: asyncio.Transport) -> bool:
+        """Whether a new connection may be served. Logs the reason if not."""
+        session = transport.get_extra_info("ssl_object")
+        if reason := session is not None and self._describe_rejection(session):
+            self._listeners[0].log_failed_handshake(
+                transport.get_extra_info("peername"), f"the client certificate was rejected: {reason}"
+            )
+        return not reason
+
+    def _evict_idle_connection(self) -> None:
+        if idle_connections := [connection for connection in self.connections if connection.is_idle]:
+            oldest = min(idle_connections, key=lambda connection: connection.opened_at)
+            oldest.abort()
+            self.connections.remove(oldest)
+
+    def _has_capacity(self) -> bool:
+        if self._evicts_idle and self.connection_count >= self.connections_max:
+            self._evict_idle_connection()
+        has_capacity = self.connection_count < self.connections_max
+        self._rejected_connection_count += not has_capacity
+        return has_capacity
+
+    def flush_at_iteration_end(self, connection: HttpConnection) -> None:
+        """Flush a connection at the end of this event-loop iteration. One callback serves all connections."""
+        if not self._unflushed_connections:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._unflushed_connections.append(connection)
+
+    def _flush(self) -> None:
+        connections, self._unflushed_connections = self._unflushed_connections, []
+        for connection in connections:
+            connection.flush()
+
+    def flush_after_delay(self, connection: HttpConnection) -> None:
+        """Flush a connection within `MAX_FLUSH_DELAY_S`. One timer serves all connections."""
+        if not self._delayed_flush_connections:
+            asyncio.get_running_loop().call_later(MAX_FLUSH_DELAY_S, self._flush_delayed_connections)
+        self._delayed_flush_connections.add(connection)
+
+    def _flush_delayed_connections(self) -> None:
+        connections, self._delayed_flush_connections = self._delayed_flush_connections, set()
+        for connection in connections:
+            connection.flush()
+
+    def _enforce_connection_limits(self) -> None:
+        loop = asyncio.get_running_loop()
+        if self._rejected_connection_count:
+            log.warning(
+                "rejected %d connections on the etcd port: the limit of %d is reached (connections_max)",
+                self._rejected_connection_count,
+                self.connections_max,
+            )
+            self._rejected_connection_count = 0
+        self._shed_connections()
+        for connection in tuple(self.connections):
+            connection.check_timeouts(loop.time())
+        self._limit_check_timer = loop.call_later(LIMIT_CHECK_INTERVAL_S, self._enforce_connection_limits)
+
+    def _shed_connections(self) -> None:
+        """Close connections until the buffers fit both limits: slow clients first, then stalled ones, then by size."""
+        buffer_usages = {connection: connection.check_buffers() for connection in self.connections}
+        total_bytes = sum(usage.size_bytes for usage in buffer_usages.values())
+        slow_bytes = sum(usage.size_bytes for usage in buffer_usages.values() if usage.is_slow)
+        excess_bytes = max(total_bytes - limits.MAX_PORT_BUFFER_BYTES, slow_bytes - self.max_slow_buffer_bytes)
+        if excess_bytes <= 0:
+            return
+        closed_count = 0
+        for connection in sorted(buffer_usages, key=buffer_usages.__getitem__, reverse=True):
+            if excess_bytes > 0 and (buffered_bytes := buffer_usages[connection].size_bytes):
+                connection.abort()
+                excess_bytes -= buffered_bytes
+                closed_count += 1
+        log.warning(
+            "closed %d connections on the etcd port: client buffers held %d MiB", closed_count, total_bytes >> 20
+        )
+
+    async def drain(self, wait_s: float) -> None:
+        """Stop listening, and close each connection once its requests are complete, or after `wait_s` seconds."""
+        for listener in self._listeners:
+            listener.close()
+        if self._limit_check_timer is not None:
+            self._limit_check_timer.cancel()
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + wait_s
+        while self.connections and loop.time() < deadline:
+            for connection in tuple(self.connections):
+                if connection.drain():
+                    connection.close()
+            await asyncio.sleep(0.01)
+        for connection in tuple(self.connections):
+            connection.close()

@@ -1,0 +1,282 @@
+"""The streams of an HTTP/2 connection, and flow control for their responses (RFC 9113, 5.2).
+
+Invariants:
+- `unsent_bytes` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
+- A stream is in `_blocked_streams` while it has queued data that cannot be sent.
+- `_cancelled_but_running_count` counts cancelled requests whose work is still in progress:
+  `len(streams) + _cancelled_but_running_count ≤ MAX_CONCURRENT_CALLS`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.exchange import Caller, Exchange, HeaderFields
+from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, FRAME_HEADER, UINT32, ErrorCode, FrameType, pack_frame
+from danube_raft.etcd.grpc.headers import ZERO_TABLE_SIZE_UPDATE, Headers, encode_header
+
+INITIAL_WINDOW_BYTES = 65_535
+"""The initial flow-control window of both sides."""
+_HEADERS_FRAME_TYPE, _DATA_FRAME_TYPE = int(FrameType.HEADERS), int(FrameType.DATA)
+"""Plain integers for the hot path, because enum member lookup is slow."""
+
+
+@lru_cache(512)
+def _encode_header_block_cached(fields: tuple[tuple[str, str], ...]) -> bytes:
+    return ZERO_TABLE_SIZE_UPDATE + b"".join([encode_header(name, value) for name, value in fields])
+
+
+def encode_header_block(fields: HeaderFields) -> bytes:
+    """The header block of a response. Blocks are cached, because most responses share a few of them."""
+    return _encode_header_block_cached(tuple(fields.items()))
+
+
+class Stream(Exchange):
+    """A request on an HTTP/2 connection."""
+
+    __slots__ = (
+        "_connection",
+        "_final_frame",
+        "_has_sent_headers",
+        "_partial_message_bytes",
+        "_queue",
+        "_queued_bytes",
+        "bytes_since_window_update",
+        "is_closed",
+        "is_request_complete",
+        "received_bytes",
+        "stream_id",
+        "window",
+    )
+
+    def __init__(self, connection: Streams, stream_id: int, headers: Headers) -> None:
+        Exchange.__init__(self, headers, connection.caller)
+        self.stream_id = stream_id
+        self.window = connection.initial_window
+        """The remaining send window of this stream."""
+        self.received_bytes = self.bytes_since_window_update = 0
+        self.is_request_complete = False
+        """Whether the client has sent END_STREAM."""
+        self.is_closed = False
+        self._connection = connection
+        self._queue: deque[bytes | memoryview] | None = None
+        """Allocated on demand, because most responses are sent immediately."""
+        self._queued_bytes = 0
+        self._final_frame: bytes | None = None
+        """The final frame, set once the response is complete."""
+        self._has_sent_headers = False
+        self._partial_message_bytes = 0
+
+    def has_large_backlog(self) -> bool:
+        """Whether more than one frame of data is queued."""
+        return self._queued_bytes > limits.MAX_FRAME_BYTES
+
+    def set_partial_bytes(self, size: int) -> bool:
+        connection = self._connection
+        connection.partial_message_bytes += size - self._partial_message_bytes
+        self._partial_message_bytes = size
+        return connection.partial_message_bytes <= max(
+            limits.MAX_PARTIAL_MESSAGE_BYTES, limits.MIN_PARTIAL_MESSAGES * self.max_message_bytes
+        )
+
+    def send_headers(self, status: int, fields: HeaderFields) -> None:
+        if not self.is_finished and not self._has_sent_headers:
+            self._has_sent_headers = True
+            block = encode_header_block({":status": str(status), **fields})
+            self._connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, block))
+
+    @property
+    def connection(self) -> object:
+        return self._connection
+
+    @property
+    def is_blocked(self) -> bool:
+        return self._queued_bytes > 0
+
+    def abort(self) -> None:
+        if not self.is_closed:
+            self._connection.reset_backlogged_stream(self)
+
+    def finish_with_parts(
+        self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
+    ) -> None:
+        self._end_work()
+        super().finish_with_parts(parts, on_progress, trailers)
+
+    def write(self, data: bytes) -> None:
+        connection, size = self._connection, len(data)
+        if not size or self.is_finished:
+            return
+        if connection.unsent_bytes > limits.MAX_UNSENT_BYTES and self._queued_bytes + size > limits.MAX_FRAME_BYTES:
+            connection.reset_backlogged_stream(self)
+            return
+        if self._queue is None:
+            self._queue = deque()
+        self._queue.append(data)
+        self._queued_bytes += size
+        connection.unsent_bytes += size
+        self.send()
+
+    def finish(self, trailers: HeaderFields | None = None) -> None:
+        if trailers is None:
+            self._finish_with(pack_frame(FrameType.DATA, END_STREAM, self.stream_id))
+        else:
+            self._finish_with(
+                pack_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, self.stream_id, encode_header_block(trailers))
+            )
+
+    def finish_trailers_only(self, headers: HeaderFields, trailers: HeaderFields) -> None:
+        self.finish(trailers if self._has_sent_headers else {":status": "200", **headers, **trailers})
+
+    def _end_work(self) -> None:
+        if self.is_working:
+            self.is_working = False
+            self._connection.on_request_work_done(self)
+
+    def _finish_with(self, final_frame: bytes) -> None:
+        self._end_work()
+        if not self.is_finished:
+            self.is_finished, self._final_frame = True, final_frame
+            self.send()
+
+    def send_response(self, headers: bytes, body: bytes, trailers: bytes) -> None:
+        """Send a complete response with pre-encoded headers. This is the fast path for the common case."""
+        connection, size = self._connection, len(body)
+        if (
+            self._has_sent_headers
+            or self.is_finished
+            or connection.is_paused
+            or size > connection.window
+            or size > self.window
+            or size > connection.max_frame_bytes
+        ):
+            if not self.is_finished and not self._has_sent_headers:
+                self._has_sent_headers = True
+                connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, headers))
+            self.write(body)
+            self._finish_with(pack_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, self.stream_id, trailers))
+            return
+        connection.window -= size
+        connection.has_sent_since_ping = True
+        stream_id = self.stream_id
+        connection.write(
+            b"".join((
+                FRAME_HEADER.pack(len(headers) << 8 | _HEADERS_FRAME_TYPE, END_HEADERS, stream_id), headers,
+                FRAME_HEADER.pack(size << 8 | _DATA_FRAME_TYPE, 0, stream_id), body,
+                FRAME_HEADER.pack(len(trailers) << 8 | _HEADERS_FRAME_TYPE, END_HEADERS | END_STREAM, stream_id),
+                trailers,
+            ))
+        )  # fmt: skip
+        self.is_working = False
+        connection.remove(self)
+
+    def send(self) -> None:
+        """Send as much queued data as the windows allow, and the final frame once the queue is empty."""
+        connection, queue = self._connection, self._queue
+        while queue:
+            if connection.window <= 0 or self.window <= 0 or connection.is_paused:
+                connection.mark_blocked(self)
+                return
+            data = queue.popleft()
+            size = len(data)
+            if size > connection.window or size > self.window or size > connection.max_frame_bytes:
+                size = min(connection.window, self.window, connection.max_frame_bytes)
+                # Copying the remainder for each frame would take seconds for a large response.
+                data = memoryview(data)
+                queue.appendleft(data[size:])
+                data = data[:size]
+            connection.window -= size
+            self.window -= size
+            self._queued_bytes -= size
+            connection.unsent_bytes -= size
+            connection.has_sent_since_ping = connection.has_sent_queued_data = True
+            connection.write(FRAME_HEADER.pack(size << 8 | _DATA_FRAME_TYPE, 0, self.stream_id) + data)
+        if self._final_frame is not None:
+            connection.write(self._final_frame)
+            connection.remove(self)
+        elif self._has_sent_headers:
+            self.on_sent()
+
+    def drop(self) -> None:
+        """Mark the stream as closed and discard its unsent data."""
+        self.is_finished = self.is_closed = True
+        self.set_partial_bytes(0)
+        self._connection.unsent_bytes -= self._queued_bytes
+        self._queue = None
+        self._queued_bytes = 0
+
+
+class Streams:
+    """The streams of one connection, and their shared state."""
+
+    def __init__(self, write: Callable[[bytes], None], caller: Caller) -> None:
+        self.write = write
+        """Sends bytes. They may be buffered, but are never dropped while the connection is open."""
+        self.caller = caller
+        self.window = self.initial_window = INITIAL_WINDOW_BYTES
+        """The remaining send window of the connection, and the initial send window of a new stream."""
+        self.max_frame_bytes = limits.MAX_FRAME_BYTES
+        """The largest frame that the client accepts."""
+        self.unsent_bytes = 0
+        self.partial_message_bytes = 0
+        """Bytes buffered for incomplete messages."""
+        self.is_paused = False
+        """Whether the transport's write buffer is full."""
+        self.has_sent_since_ping = False
+        """Whether response data has been sent since the last ping."""
+        self.has_sent_queued_data = False
+        """Whether queued data has been sent since the last check."""
+        self.streams: dict[int, Stream] = {}
+        self._blocked_streams: dict[int, Stream] = {}
+        self._cancelled_but_running_count = 0
+
+    def mark_blocked(self, stream: Stream) -> None:
+        """Record that a stream is blocked by flow control or by the transport."""
+        self._blocked_streams[stream.stream_id] = stream
+
+    def remove(self, stream: Stream) -> None:
+        """Close a stream whose response has been sent."""
+        stream.is_finished = stream.is_closed = True
+        if self.partial_message_bytes:
+            stream.set_partial_bytes(0)
+        self.streams.pop(stream.stream_id, None)
+        if self._blocked_streams:
+            self._blocked_streams.pop(stream.stream_id, None)
+        if not stream.is_request_complete:
+            # The client can stop sending the rest of its request.
+            self.write(pack_frame(FrameType.RST_STREAM, 0, stream.stream_id, UINT32.pack(ErrorCode.NO_ERROR)))
+        stream.notify_closed()
+
+    def on_request_work_done(self, stream: Stream) -> None:
+        """Record that a request's work is done. A cancelled request then frees its slot in `MAX_CONCURRENT_CALLS`."""
+        self._cancelled_but_running_count -= stream.is_closed
+
+    def resume(self) -> None:
+        """Retry the blocked streams after the transport has drained or a window has grown."""
+        if not self._blocked_streams:
+            return
+        blocked_streams, self._blocked_streams = self._blocked_streams, {}
+        # Short messages, such as watch events and lease renewals, go ahead of long responses.
+        for stream in sorted(blocked_streams.values(), key=Stream.has_large_backlog):
+            stream.send()
+
+    def reset_backlogged_stream(self, stream: Stream) -> None:
+        """Reset a stream because too much data is queued. Unlike other codes, INTERNAL_ERROR lets etcd's Go client
+        resume its watches."""
+        self.write(pack_frame(FrameType.RST_STREAM, 0, stream.stream_id, UINT32.pack(ErrorCode.INTERNAL_ERROR)))
+        self._abort_stream(stream)
+
+    def connection_lost(self) -> None:
+        """Abort all streams because the connection is closed."""
+        for stream in list(self.streams.values()):
+            self._abort_stream(stream)
+
+    def _abort_stream(self, stream: Stream) -> None:
+        del self.streams[stream.stream_id]
+        self._blocked_streams.pop(stream.stream_id, None)
+        stream.drop()
+        self._cancelled_but_running_count += stream.is_working
+        stream.notify_closed()

@@ -1,0 +1,73 @@
+"""Starts a node's supervisor as a child process, for an embedded node or a local cluster.
+
+The application writes the settings to the supervisor's standard input and keeps the pipe open. The node exits when the
+pipe closes, because the application has stopped the node or has died. The supervisor reports the result of the startup
+on standard output, preceded by progress messages if there is a large data set to load.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+from typing import IO
+
+from danube_raft import errors
+from danube_raft.config import Config
+from danube_raft.node.system.child_process import RESULT, parse_message, send_request, start_child
+
+STOP_GRACE_MS = 1_000
+"""Time for the supervisor itself to exit, in addition to the `stop_timeout_ms` of its processes."""
+
+
+class SupervisorProcess:
+    """One running supervisor. It logs to `stderr`, or to this process's standard error if that is None."""
+
+    def __init__(self, config: Config, stderr: IO[bytes] | None = None) -> None:
+        self._config = config
+        self._process = start_child("danube_raft.launch.start", responds=True, stderr=stderr)
+        assert self._process.stdin is not None, "the settings go through standard input"
+        assert self._process.stdout is not None, "the node reports on standard output"
+        self._stdin: IO[bytes] = self._process.stdin
+        self.stdout: IO[bytes] = self._process.stdout
+        """Unbuffered, so that it polls as readable whenever a message is pending."""
+        send_request(self._process, config.to_json())
+
+    def read_status(self) -> str:
+        """Wait for the next status line. Returns a progress message, or an empty string when the node is ready.
+
+        Raises the error that prevented the node from starting.
+        """
+        if not (line := self.stdout.readline()):
+            raise errors.Fatal("the node exited before it was ready: see its log for the cause")
+        try:
+            kind, text = parse_message(line)
+        except (ValueError, TypeError):
+            # A debugger or a site hook may print to the standard output of every interpreter.
+            return line.decode(errors="replace").strip() or "starting"
+        return "" if kind == RESULT else str(text)
+
+    def stop(self) -> None:
+        """Request the node to stop, without waiting."""
+        self._stdin.close()
+        # A forked child of this process may hold the pipe open, so send a signal as well.
+        self._process.terminate()
+
+    def kill(self) -> None:
+        """Kill all processes of the node, and wait until the supervisor has exited."""
+        # The supervisor leads a process group of its own.
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+        self._stdin.close()
+        self.stdout.close()
+
+    def wait(self) -> None:
+        """Wait until the node has stopped, and kill it if it takes too long."""
+        try:
+            self._process.wait((self._config.stop_timeout_ms + STOP_GRACE_MS) / 1000)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+        self.stdout.close()

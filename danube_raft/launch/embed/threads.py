@@ -1,0 +1,197 @@
+"""A node whose three handlers run as threads of the embedding application, for tests and small stores.
+
+If one thread fails, the node stops the others and records the error. No supervisor restarts them, even if only the
+state was lost (StateLost), or the node got a new ID because its disk lost votes or acknowledged entries
+(RaftStateLost). The application must start a new node.
+
+This is slower than running in processes, because the node shares the GIL and the garbage collector with the
+application.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import sys
+import threading
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+
+import zmq
+
+from danube_raft.config import Config
+from danube_raft.eintr import SignalSafeContext
+from danube_raft.errors import DanubeRaftError, DataDirCopied, Fatal, RaftStateLost, Timeout
+from danube_raft.launch.embed.log_queue import LogQueue
+from danube_raft.launch.start import ensure_cluster, locked_data_dir, provide_cluster_keys
+from danube_raft.launch.wiring import build_handler
+from danube_raft.node.boot import Boot, next_boot, read_cluster_keys
+from danube_raft.node.handler import KV, PROCESSES, SUPERVISOR
+from danube_raft.node.rejoin import assign_new_id
+from danube_raft.node.transport.authenticator import check_libzmq
+from danube_raft.node.transport.local_edge import LocalEdge, close_context, inproc_address, open_context
+from danube_raft.node.transport.loop import Endpoint, Loop, drain
+from danube_raft.wire.local import KeyRecipients, Ready, StatusReport, Stop, SupervisorReport
+from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
+
+THREAD_JOIN_TIMEOUT_S = 10
+_HANDLER_BUILD_LOCK = threading.Lock()
+"""Held while a thread imports and builds its handler. pytest rewrites the modules of a package with a plugin on import,
+and some Python 3.11 releases fail if two threads do that concurrently."""
+
+
+class ThreadedNode:
+    """One node in threads."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = replace(config, data_dir=str(Path(config.data_dir).absolute()))
+        self._key_recipients: tuple[str, ...] | None = None
+        self._threads: list[threading.Thread] = []
+        self._errors: list[BaseException] = []
+        self._stop_signal_write_socket, self._stop_signal_read_socket = socket.socketpair()
+        self._startup_finished = threading.Event()
+        self._supervisor_thread: threading.Thread | None = None
+        self._last_progress_at = 0.0
+        """When the node last made progress loading its data."""
+
+    def start(self, timeout_s: float) -> None:
+        """Start the node and wait until it serves clients.
+
+        Raises the node's error, or Timeout after `timeout_s` without progress.
+        """
+        self._record_progress()
+        self._supervisor_thread = threading.Thread(target=self._run, name="danube-raft-supervisor", daemon=True)
+        self._supervisor_thread.start()
+        while not self._startup_finished.wait(remaining_s := self._last_progress_at + timeout_s - time.monotonic()):
+            if remaining_s <= 0:
+                self.stop()
+                raise Timeout(f"the node did not become ready within {timeout_s} s")
+        if self._errors:
+            self.stop()
+            error = self._errors[0]
+            raise error if isinstance(error, DanubeRaftError) else Fatal(f"the node failed: {error!r}")
+
+    def _record_progress(self) -> None:
+        self._last_progress_at = time.monotonic()
+
+    def stop(self) -> None:
+        """Stop the node and wait until all its threads have exited. Idempotent."""
+        if self._supervisor_thread is not None:
+            self._stop_signal_write_socket.close()
+            self._supervisor_thread.join(THREAD_JOIN_TIMEOUT_S)
+            assert not self._supervisor_thread.is_alive(), "the node's threads did not exit"
+            self._supervisor_thread = None
+            self._stop_signal_read_socket.close()
+
+    def _run(self) -> None:
+        log_queue = LogQueue()
+        log_queue.attach_thread()
+        try:
+            check_libzmq()
+            cluster_keys = read_cluster_keys(self._config)
+            stop_descriptors = (self._stop_signal_read_socket.fileno(),)
+            with (
+                locked_data_dir(self._config, inheritable=False) as data_dir,
+                provide_cluster_keys(
+                    self._config, data_dir, stop_descriptors, (), 0, cluster_keys, lambda: self._key_recipients
+                ) as keys,
+            ):
+                if keys is not None and ensure_cluster(self._config, data_dir, stop_descriptors, cluster_keys=keys):
+                    self._serve(next_boot(self._config, data_dir, keys), log_queue)
+                    for error in self._errors:
+                        if isinstance(error, RaftStateLost) and not data_dir.is_gone():
+                            assign_new_id(self._config, data_dir, error.message)
+                        elif isinstance(error, DataDirCopied):
+                            data_dir.mark_as_copy(error.message)
+        except (DanubeRaftError, OSError) as error:
+            self._errors.append(error)
+        finally:
+            log_queue.close()
+            self._startup_finished.set()
+
+    def _serve(self, boot: Boot, log_queue: LogQueue) -> None:
+        context, identity = open_context(), boot.identity
+        edge_address = inproc_address(f"node-{identity.node_id}")
+        edges = {
+            name: LocalEdge(context, edge_address(SUPERVISOR, name), True, identity.boot_epoch) for name in PROCESSES
+        }
+        for name in PROCESSES:
+            arguments = (name, boot, context, log_queue)
+            thread = threading.Thread(target=self._run_handler, args=arguments, name=f"danube-raft-{name}")
+            thread.daemon = True
+            thread.start()
+            self._threads.append(thread)
+        self._monitor(edges, log_queue)
+        for name, thread in zip(reversed(PROCESSES), reversed(self._threads), strict=True):
+            # A thread that has exited cannot receive the message, but the others must still be stopped.
+            with contextlib.suppress(Fatal):
+                edges[name].send([Stop()])
+            thread.join(THREAD_JOIN_TIMEOUT_S)
+        for edge in edges.values():
+            edge.close()
+        close_context(context)
+
+    def _monitor(self, edges: dict[str, LocalEdge], log_queue: LogQueue) -> None:
+        """Wait until the application stops the node or a thread exits."""
+        poller = zmq.Poller()
+        poller.register(self._stop_signal_read_socket.fileno(), zmq.POLLIN)
+        for edge in edges.values():
+            poller.register(edge.socket, zmq.POLLIN)
+        unready_processes, applied_index = set(PROCESSES), 0
+        sent_drops = log_queue.drops
+        while all(thread.is_alive() for thread in self._threads):
+            events = dict(poller.poll(self._config.progress_ms))
+            for edge in edges.values():
+                for message in drain(edge):
+                    if isinstance(message, Ready):
+                        unready_processes.discard(message.name)
+                    elif isinstance(message, KeyRecipients):
+                        self._key_recipients = message.addresses
+                    elif isinstance(message, StatusReport):
+                        status = cast("ProcessStatus", message.status)
+                        if status.get("applied_index", 0) > applied_index:
+                            applied_index = status["applied_index"]
+                            self._record_progress()
+            if not unready_processes:
+                self._startup_finished.set()
+                if sent_drops != log_queue.drops:
+                    sent_drops = log_queue.drops
+                    # If the thread has exited, the loop ends.
+                    with contextlib.suppress(Fatal):
+                        edges[KV].send([SupervisorReport(cast("SupervisorDiagnostics", sent_drops))])
+            if self._stop_signal_read_socket.fileno() in events:
+                return
+
+    def _run_handler(self, name: str, boot: Boot, context: zmq.Context[Any], log_queue: LogQueue) -> None:
+        log_queue.attach_thread()
+        endpoints: dict[str, Endpoint] = {}
+        edge_address = inproc_address(f"node-{boot.identity.node_id}")
+        network_zmq_context = SignalSafeContext()
+        try:
+            with _HANDLER_BUILD_LOCK:
+                handler = build_handler(
+                    name,
+                    boot,
+                    context,
+                    network_zmq_context,
+                    edge_address,
+                    endpoints,
+                    False,
+                    on_progress=self._record_progress,
+                )
+            # Building the handler has imported more modules with loggers.
+            log_queue.attach_thread()
+            with contextlib.closing(handler):
+                Loop(handler, endpoints, self._config).run()
+        except Fatal as error:
+            self._errors.append(error)
+        finally:
+            unexpected_error = sys.exception()
+            if unexpected_error is not None:
+                # The node reports the error to the application. Python prints the traceback, as for any thread.
+                self._errors.append(unexpected_error)
+            for endpoint in endpoints.values():
+                endpoint.close()
+            close_context(network_zmq_context)
