@@ -13,12 +13,18 @@ from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
-from ports import WORKER_PORTS
-from warm_cli import CommandServer
 
 from danube_raft import pytest_plugin
+from tests.support.nodes.ports import WORKER_PORTS
+from tests.support.nodes.warm_cli import CommandServer
 
-pytest_plugins = ["optional_tools", "recovery_clock", "release", "seeds", "skip_policy"]
+pytest_plugins = [
+    "tests.support.suite.optional_tools",
+    "tests.support.storage.recovery_clock",
+    "tests.support.compatibility.release",
+    "tests.support.suite.seeds",
+    "tests.support.suite.skip_policy",
+]
 
 # Children inherit ignored signals. Under nohup, no node would exit on SIGHUP.
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
@@ -41,7 +47,7 @@ gc.set_threshold(20_000)
 COROUTINE_TIMEOUT_S = 180
 PROCESS_TESTS = Path(__file__).parent / "process"
 COLD_START_TESTS = (
-    "bench",
+    "benchmarks",
     "process/test_fork_server.py",
     "process/test_full_memory.py",
     "process/test_lifecycle.py",

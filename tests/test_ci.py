@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-import skip_policy
+
+from tests.support.suite import skip_policy
 
 ROOT = Path(__file__).parent.parent
 SKIPS = {
@@ -17,7 +18,7 @@ SKIPS = {
 
 
 def run(*command, ci, **options):
-    variables = {"CI": ci, "PYTHONPATH": str(ROOT / "tests/support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    variables = {"CI": ci, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return subprocess.run(
         command,
         env=os.environ | variables,
@@ -41,7 +42,7 @@ def run(*command, ci, **options):
 def test_skipped_test_fails_in_ci_unless_allowed(tmp_path, ci, reason, summary):
     for name, code in SKIPS.items():
         (tmp_path / f"test_{name}.py").write_text(f"import pytest\n{code.format(reason=reason)}\n")
-    options = "-q", "-p", "skip_policy", "--continue-on-collection-errors"
+    options = "-q", "-p", "tests.support.suite.skip_policy", "--continue-on-collection-errors"
     completed = run(sys.executable, "-m", "pytest", *options, ci=ci, cwd=tmp_path)
     assert completed.stdout.splitlines()[-1].startswith(summary), completed.stdout
     assert completed.returncode == ("failed" in summary)
@@ -51,11 +52,13 @@ def test_skipped_test_fails_in_ci_unless_allowed(tmp_path, ci, reason, summary):
 def test_skips_are_summarized_by_tool_and_uses_are_recorded(tmp_path, monkeypatch):
     monkeypatch.setenv("TOOL_USES_FILE", str(tmp_path / "uses"))
     (tmp_path / "test_tools.py").write_text(
-        "import pytest\nfrom optional_tools import require_tool\n"
+        "import pytest\nfrom tests.support.suite.optional_tools import require_tool\n"
         "@pytest.mark.needs_tools('sh', 'no-such-tool')\ndef test_marker(): pass\n"
         "@pytest.mark.parametrize('name', ['no-such-tool', 'sh'])\ndef test_call(name): require_tool(name)\n"
     )
-    completed = run(sys.executable, "-m", "pytest", "-q", "-p", "optional_tools", ci="", cwd=tmp_path)
+    completed = run(
+        sys.executable, "-m", "pytest", "-q", "-p", "tests.support.suite.optional_tools", ci="", cwd=tmp_path
+    )
     assert completed.stdout.splitlines()[1:-1] == ["skipped: 2 tests, because no-such-tool is not installed"]
     assert (tmp_path / "uses").read_text().splitlines() == [
         "sh\ttest_tools.py::test_marker",

@@ -7,9 +7,10 @@ in its compatibility fixture.
 import json
 
 import pytest
-from breaking_changes import find_breaking_changes
-from compatibility_fixtures import FIXTURES_DIR, released_versions
-from surface import format_surface, surface
+
+from tests.support.compatibility.breaking_changes import find_breaking_changes
+from tests.support.compatibility.compatibility_fixtures import FIXTURES_DIR, released_versions
+from tests.support.compatibility.surface import format_surface, surface
 
 RELEASED_SURFACE = {
     "Lock": {},

@@ -31,10 +31,11 @@ from typing import NamedTuple
 
 import pytest
 import yaml
-from build_context import is_left_out
-from bytecode import copy_bytecode
-from real_cluster import ClusterNode, Guard
-from real_node import WAIT_S, until
+
+from tests.support.host.build_context import is_left_out
+from tests.support.nodes.bytecode import copy_bytecode
+from tests.support.nodes.real_cluster import ClusterNode, Guard
+from tests.support.nodes.real_node import WAIT_S, until
 
 ROOT = Path(__file__).parent.parent
 CONTAINERFILE = ROOT / "Containerfile"

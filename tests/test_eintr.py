@@ -13,15 +13,15 @@ from functools import wraps
 
 import pytest
 import zmq
-from interrupts import Alarm, assert_no_leaks
-from ports import free_ports
-from warm_cli import run_warm
 
 from danube_raft.client.core import link
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.poller import new_poller
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.node.transport import local_edge
+from tests.support.client.interrupts import Alarm, assert_no_leaks
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.warm_cli import run_warm
 
 SIGNAL_INTERVAL_S = 0.000_05
 TIMEOUT_S = 240

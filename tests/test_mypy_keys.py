@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-PLUGIN = Path(__file__).parent / "support" / "mypy_keys.py"
+PLUGIN = Path(__file__).parent / "support" / "suite" / "mypy_keys.py"
 
 SOURCE = """
 from typing import TypedDict

@@ -15,10 +15,11 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from bytecode import copy_bytecode
 from packaging.version import Version
-from ports import free_ports
-from real_cluster import Guard
+
+from tests.support.nodes.bytecode import copy_bytecode
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import Guard
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(1_200)]
 

@@ -7,10 +7,10 @@ import subprocess
 import sys
 
 import pytest
-from ports import WORKER_PORTS
 
 from danube_raft import MetadataStore
 from danube_raft.pytest_plugin import HOST, PORT_COUNT, reserve_ports
+from tests.support.nodes.ports import WORKER_PORTS
 
 USER_TEST_FILE = """
 import gc

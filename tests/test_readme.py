@@ -32,15 +32,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from ports import free_ports
-from real_cluster import ClusterNode, Guard
-from seeds import is_long_run
-from warm_cli import WarmProcess, run_warm
 
 from danube_raft import errors
 from danube_raft.kv.limits import MAX_SESSIONS, SESSION_IDLE_TIMEOUT_MS
 from danube_raft.wire import limits
 from scripts.reference.protocol import operations_table
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import ClusterNode, Guard
+from tests.support.nodes.warm_cli import WarmProcess, run_warm
+from tests.support.suite.seeds import is_long_run
 
 ROOT = Path(__file__).parent.parent
 README = ROOT / "README.md"

@@ -1,10 +1,11 @@
 """One real S3 server for the tests in this directory, a mock of S3, and age keys."""
 
 import pytest
-from certificates import issue
 from pyrage import x25519
-from s3_mock import S3Mock
-from s3_server import S3Server
+
+from tests.support.backup.s3_mock import S3Mock
+from tests.support.backup.s3_server import S3Server
+from tests.support.credentials.certificates import issue
 
 
 @pytest.fixture(scope="session")

@@ -3,11 +3,11 @@
 import random
 
 import pytest
-from seeds import series
 
 from danube_raft.backup import catalog
 from danube_raft.backup.catalog import backup_name, find_backups, find_expired_names, unfinished_name
 from danube_raft.backup.location import StoredFile
+from tests.support.suite.seeds import series
 
 CLUSTER, HOUR, YEAR, START = 47, 3_600, 365 * 86_400, 1_800_000_000
 FOREIGN_NAMES = (

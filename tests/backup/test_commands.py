@@ -14,9 +14,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-from real_node import RealNode, embedded_node, until
-from s3_server import ACCESS_KEY_ID, BUCKET, LIMITED_ACCESS_KEY_ID, SECRET
-from saved_snapshots import OLD_CLUSTER, save_snapshot
 
 from danube_raft import MetadataStore
 from danube_raft.backup.catalog import backup_name
@@ -26,6 +23,9 @@ from danube_raft.errors import DanubeRaftError
 from danube_raft.node.supervisor import backup_worker
 from danube_raft_cli.commands.snapshot_source import staged_input
 from danube_raft_cli.main import main
+from tests.support.backup.s3_server import ACCESS_KEY_ID, BUCKET, LIMITED_ACCESS_KEY_ID, SECRET
+from tests.support.nodes.real_node import RealNode, embedded_node, until
+from tests.support.storage.saved_snapshots import OLD_CLUSTER, save_snapshot
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ import sys
 
 import pytest
 from pyrage import x25519
-from s3_server import find_tool
 
 from danube_raft.backup.encryption import decrypt, encrypt, read_identities, read_recipients
 from danube_raft.errors import Corrupt, InvalidArgument
+from tests.support.backup.s3_server import find_tool
 
 IDENTITY, OTHER_IDENTITY = x25519.Identity.generate(), x25519.Identity.generate()
 PUBLIC_KEY = str(IDENTITY.to_public())

@@ -6,9 +6,6 @@ import random
 from datetime import timedelta
 
 import pytest
-from ports import free_ports
-from s3_mock import BUCKET, FAULTS, error_response, flip_first_byte
-from seeds import series
 
 from danube_raft.backup import s3 as s3_module
 from danube_raft.backup.catalog import backup_name
@@ -16,6 +13,9 @@ from danube_raft.backup.retention import delete_expired_files
 from danube_raft.backup.s3 import S3Failed, S3Prefix
 from danube_raft.backup.transfer import open_location, store_verified
 from danube_raft.errors import Corrupt, DanubeRaftError
+from tests.support.backup.s3_mock import BUCKET, FAULTS, error_response, flip_first_byte
+from tests.support.nodes.ports import free_ports
+from tests.support.suite.seeds import series
 
 URL, NAME, TEMPORARY_NAME = f"s3://{BUCKET}/p", backup_name(7, 0), "danube-raft-7-node-1.tmp"
 FOREIGN_NAMES = ("", "/notes.txt", "./a", "../a", ".", "..", "a//b", "a\x01", "danube-raft-\n", "%41+ &", f"{NAME}/")

@@ -4,13 +4,13 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
-from real_node import until
 
 from danube_raft.backup.catalog import backup_name
 from danube_raft.config import Config
 from danube_raft.errors import NoSpace, Overloaded
 from danube_raft.node.supervisor import backups
 from danube_raft.wire.lease_operations import LeaseGrantOp
+from tests.support.nodes.real_node import until
 
 
 @pytest.mark.parametrize("error_type", [NoSpace, Overloaded])

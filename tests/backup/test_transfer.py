@@ -8,9 +8,6 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
-from certificates import issue
-from s3_server import ACCESS_KEY_ID, BUCKET, SECRET
-from saved_snapshots import save_snapshot
 
 from danube_raft.backup import s3 as s3_module
 from danube_raft.backup.catalog import backup_name, find_backups, find_expired_names
@@ -20,6 +17,9 @@ from danube_raft.backup.s3 import S3Failed, S3Prefix, describe_failure, parse_ur
 from danube_raft.backup.transfer import open_location, read_snapshot_chunks, store_verified
 from danube_raft.errors import Corrupt, InvalidArgument
 from danube_raft.storage.snapshot_file import read_meta
+from tests.support.backup.s3_server import ACCESS_KEY_ID, BUCKET, SECRET
+from tests.support.credentials.certificates import issue
+from tests.support.storage.saved_snapshots import save_snapshot
 
 NAME, TEMPORARY_NAME = backup_name(7, 0), "danube-raft-7-node-1.tmp"
 CHUNKS = [random.Random(number).randbytes(1 << 20) for number in range(11)]

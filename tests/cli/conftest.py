@@ -10,12 +10,12 @@ from functools import cache
 from typing import NamedTuple
 
 import pytest
-from fake_node import FakeNode
-from real_node import embedded_node
 from typer.main import get_command
-from warm_cli import WarmProcess
 
 from danube_raft_cli.main import main
+from tests.support.client.fake_node import FakeNode
+from tests.support.nodes.real_node import embedded_node
+from tests.support.nodes.warm_cli import WarmProcess
 
 
 class CliResult(NamedTuple):

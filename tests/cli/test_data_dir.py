@@ -10,11 +10,6 @@ from urllib.request import ProxyHandler, build_opener
 
 import psutil
 import pytest
-from cluster_keys import ClusterKeys
-from other_user import as_user, needs_root, public_directory
-from ports import free_ports
-from real_cluster import RealCluster
-from real_node import WAIT_S
 
 from danube_raft import MetadataStore, Node
 from danube_raft.errors import NoConnection
@@ -23,6 +18,11 @@ from danube_raft_cli.diagnostics.checks import run_checks
 from danube_raft_cli.diagnostics.survey import Surveyor
 from danube_raft_cli.exit_codes import NO_CONNECTION, USAGE
 from danube_raft_cli.ui.api import UiApi
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.host.other_user import as_user, needs_root, public_directory
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import WAIT_S
 
 pytestmark = pytest.mark.process
 

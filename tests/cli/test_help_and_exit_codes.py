@@ -9,8 +9,6 @@ import subprocess
 import sys
 
 import pytest
-from fake_node import DROP, FakeNode
-from real_node import run_command
 from typer.main import get_command
 
 from danube_raft import __version__, errors
@@ -18,6 +16,8 @@ from danube_raft.config import Config
 from danube_raft_cli.main import app
 from danube_raft_cli.options import SETTING_FLAGS
 from danube_raft_cli.tasks import COMMANDS_BY_TASK
+from tests.support.client.fake_node import DROP, FakeNode
+from tests.support.nodes.real_node import run_command
 
 COMMANDS = [
     "get", "ls", "put", "delete", "cas", "next-id", "txn", "watch", "lock", "elect", "lease", "import", "export",

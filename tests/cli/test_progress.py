@@ -4,11 +4,11 @@ import io
 import sys
 
 import pytest
-from real_node import until
 
 from danube_raft.errors import NoLeader
 from danube_raft_cli import progress
 from danube_raft_cli.progress import CLEAR_LINE, ProgressBar
+from tests.support.nodes.real_node import until
 
 
 class FakeStderr(io.StringIO):

@@ -5,10 +5,10 @@ import contextlib
 import pytest
 import typer
 import yaml
-from cluster_keys import ClusterKeys
 
 from danube_raft.config import Config
 from danube_raft.launch.embed import local_cluster
+from tests.support.credentials.cluster_keys import ClusterKeys
 
 
 @pytest.fixture

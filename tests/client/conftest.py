@@ -3,11 +3,11 @@
 import functools
 
 import pytest
-from blocking_store import BlockingStore, LoopThread
-from fake_node import FakeNode
 
 from danube_raft import MetadataStore
 from danube_raft.client.core import call, endpoints, hedging, watch_connection, watch_group
+from tests.support.client.blocking_store import BlockingStore, LoopThread
+from tests.support.client.fake_node import FakeNode
 
 
 @pytest.fixture(autouse=True)

@@ -4,9 +4,6 @@ import threading
 import time
 
 import pytest
-from fake_node import FakeNode
-from proxy import Proxy
-from real_node import until
 from zmq.utils import z85
 
 from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
@@ -16,6 +13,9 @@ from danube_raft.client.core.keyring import load_keys
 from danube_raft.wire import client as wire
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import UserKey
+from tests.support.client.fake_node import FakeNode
+from tests.support.faults.proxy import Proxy
+from tests.support.nodes.real_node import until
 
 OLD_SECRET, NEW_SECRET, FOREIGN_SECRET = (bytes([number]) * 32 for number in range(1, 4))
 """Cluster secrets."""

@@ -1,13 +1,13 @@
 """Invalid arguments raise InvalidArgument before anything is sent."""
 
 import pytest
-from blocking_store import set_timeout
-from fake_node import DROP
 
 from danube_raft import MetaOptions, errors
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
+from tests.support.client.blocking_store import set_timeout
+from tests.support.client.fake_node import DROP
 
 SURROGATE = "\udcff"
 

@@ -6,12 +6,12 @@ import pickle
 import random
 
 import pytest
-from fake_node import DISCONNECT, DROP, HOLD, OK, reject_with
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
 from danube_raft.client.core import call, pipeline
 from danube_raft.wire import client as wire
 from danube_raft.wire import limits
+from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, OK, reject_with
 
 PROBE = OK
 """The step for the read that precedes each batch."""

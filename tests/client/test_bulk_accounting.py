@@ -11,14 +11,14 @@ from collections import Counter
 from contextlib import contextmanager, nullcontext, suppress
 
 import pytest
-from fake_node import OK, FakeNode
-from seeds import series
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
 from danube_raft.client.aio import reader
 from danube_raft.client.core import pipeline
 from danube_raft.client.value import JsonCodec
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import OK, FakeNode
+from tests.support.suite.seeds import series
 
 SEEDS = series(100, long=1_000)
 TIMEOUT_MS = 30_000

@@ -12,11 +12,11 @@ import pickle
 from contextlib import aclosing, closing, suppress
 
 import pytest
-from fake_node import HOLD, OK
 
 from danube_raft import AsyncMetadataStore, MetadataStore, errors
 from danube_raft.client.aio import reader
 from danube_raft.client.core import pipeline
+from tests.support.client.fake_node import HOLD, OK
 
 ITEMS = [(f"/k/{number}", number) for number in range(100)]
 TIMEOUT_MS = 30_000

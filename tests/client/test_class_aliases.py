@@ -6,11 +6,11 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from real_node import run_command
 
 from danube_raft import errors
 from danube_raft.node.supervisor.child import Child
 from danube_raft_cli.main import main
+from tests.support.nodes.real_node import run_command
 
 pytestmark = pytest.mark.filterwarnings("error")
 

@@ -3,15 +3,15 @@
 import sys
 
 import pytest
-from blocking_store import set_timeout
-from fake_node import CLUSTER_ID, MEMBER, FakeNode
-from real_node import run_command, until
 
 from danube_raft import MetadataStore, Node, State, errors
 from danube_raft.client.aio import mirror as async_mirror
 from danube_raft.client.core import endpoints
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.wire import client as wire
+from tests.support.client.blocking_store import set_timeout
+from tests.support.client.fake_node import CLUSTER_ID, MEMBER, FakeNode
+from tests.support.nodes.real_node import run_command, until
 
 
 def test_connection_state_follows_node_stop_and_restart(danube_node, monkeypatch):

@@ -5,12 +5,12 @@ import math
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from fake_node import DISCONNECT, DROP
 
 from danube_raft import AsyncMetadataStore, MetadataStore, errors
 from danube_raft.client.core import call, endpoints, watch_connection
 from danube_raft.client.core.claim import run_claimed
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import DISCONNECT, DROP
 
 TIMEOUT_MS = 10_000
 

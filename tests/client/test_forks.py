@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from blocking_store import LoopThread
 
 from danube_raft import AsyncMetadataStore, MetadataStore, State, errors
+from tests.support.client.blocking_store import LoopThread
 
 LIMIT_S = 10
 

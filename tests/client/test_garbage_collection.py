@@ -7,11 +7,11 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from fake_node import put_event
-from real_node import until
 
 from danube_raft import AsyncMetadataStore, MetadataStore, State
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import put_event
+from tests.support.nodes.real_node import until
 
 REPETITIONS = 20
 

@@ -10,16 +10,16 @@ from unittest.mock import Mock
 import psutil
 import pytest
 import zmq
-from fake_node import put_event
-from fake_resolver import FakeResolver, has_ipv6
-from real_node import until
-from skip_policy import NO_IPV6
 
 from danube_raft import errors
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
 from danube_raft.net import resolve
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import put_event
+from tests.support.host.fake_resolver import FakeResolver, has_ipv6
+from tests.support.nodes.real_node import until
+from tests.support.suite.skip_policy import NO_IPV6
 
 LIMIT_MS = 10_000
 DEAD_HOST = "127.0.0.2"

@@ -3,7 +3,8 @@
 import sys
 
 import pytest
-from real_node import run_command
+
+from tests.support.nodes.real_node import run_command
 
 UNCLOSED_OBJECTS_SCRIPT = """
 import sys

@@ -4,12 +4,12 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
-from fake_node import delete_event, put_event
 
 from danube_raft import AsyncMetadataStore
 from danube_raft.client.core.link import ITEMS_PER_YIELD, yield_control
 from danube_raft.client.record import Record
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import delete_event, put_event
 
 KEY_COUNT = 10 * ITEMS_PER_YIELD
 MAX_STEPS_PER_ITERATION = 3 * ITEMS_PER_YIELD

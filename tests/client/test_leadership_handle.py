@@ -7,7 +7,6 @@ import threading
 import time
 
 import pytest
-from fake_node import DROP, NODE_ID, FakeNode, reject_with
 
 from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
 from danube_raft.client.aio import leadership as async_leadership
@@ -18,6 +17,7 @@ from danube_raft.client.core.link import ForkGuard
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.sync import leadership
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import DROP, NODE_ID, FakeNode, reject_with
 
 LIMIT_MS = 10_000
 UNKNOWN_LEADERSHIP = Leadership(False, None, None, 0)

@@ -13,12 +13,12 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from real_node import RealNode, run_command, until
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
 from danube_raft.client.aio import lease as async_lease
 from danube_raft.client.aio import pool as async_pool
 from danube_raft.client.core.link import ForkGuard
+from tests.support.nodes.real_node import RealNode, run_command, until
 
 LIMIT_S = 20.0
 

@@ -1,12 +1,12 @@
 """Membership changes: the store retries its request until the leader reports that the change is complete."""
 
 import pytest
-from fake_node import DROP, OK
 
 from danube_raft import errors
 from danube_raft.client.core import operation
 from danube_raft.wire.client import ARGS
 from danube_raft.wire.entry import MemberChangeRecord
+from tests.support.client.fake_node import DROP, OK
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,6 @@ from contextlib import suppress
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from hypothesis_series import examples
-from real_node import until
 
 from danube_raft import (
     AsyncMetadataStore,
@@ -25,6 +23,8 @@ from danube_raft.client.aio import mirror as async_mirror
 from danube_raft.client.core.mirror_state import MirrorContents, MirrorMapping
 from danube_raft.client.record import DELETE, PUT, Record
 from danube_raft.client.value import RAW
+from tests.support.nodes.real_node import until
+from tests.support.suite.hypothesis_series import examples
 
 LIMIT_MS = 20_000
 

@@ -8,13 +8,13 @@ import traceback
 from functools import partial
 
 import pytest
-from real_node import until
 
 from danube_raft import AsyncMetadataStore, Event, MetadataStore, Record, State, errors
 from danube_raft.client.aio.lease import AsyncLease
 from danube_raft.client.core.callback import CallbackTimer
 from danube_raft.client.core.mirror_state import MirrorContents
 from danube_raft.client.sync.background import BackgroundThread
+from tests.support.nodes.real_node import until
 
 TTL_MS = 1_500
 """A renewal may be 700 ms late before the lease is lost."""

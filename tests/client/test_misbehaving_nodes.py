@@ -1,12 +1,12 @@
 """If a node cannot serve or lags, the store switches to another node, and never accepts a wrong response."""
 
 import pytest
-from fake_node import CLUSTER_ID, MEMBER
-from real_node import until
 
 from danube_raft import MetadataStore, State, errors
 from danube_raft.client.core import call, cluster, endpoints
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import CLUSTER_ID, MEMBER
+from tests.support.nodes.real_node import until
 
 
 @pytest.fixture(autouse=True)

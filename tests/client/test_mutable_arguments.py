@@ -10,10 +10,10 @@ import pickle
 import random
 
 import pytest
-from seeds import series
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
 from danube_raft.client.core import comparison
+from tests.support.suite.seeds import series
 
 OPERATIONS = 50
 TIMEOUT_MS = 30_000

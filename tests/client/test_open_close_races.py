@@ -13,13 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
-from interrupts import Interrupt, assert_no_leaks, every_interrupt
-from real_node import RealNode, run_command, until
-from seeds import series
 
 from danube_raft import AsyncMetadataStore, State, errors
 from danube_raft.client.core.link import yield_control
 from danube_raft.client.sync import managed
+from tests.support.client.interrupts import Interrupt, assert_no_leaks, every_interrupt
+from tests.support.nodes.real_node import RealNode, run_command, until
+from tests.support.suite.seeds import series
 
 TTL_MS = 600_000
 LIMIT_S = 20

@@ -3,9 +3,9 @@
 import sys
 
 import pytest
-from real_node import run_command
 
 import danube_raft
+from tests.support.nodes.real_node import run_command
 
 PUBLIC_NAMES = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",

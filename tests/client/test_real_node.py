@@ -5,7 +5,6 @@ import time
 
 import psutil
 import pytest
-from ports import free_ports
 
 from danube_raft import (
     AsyncMetadataStore,
@@ -19,6 +18,7 @@ from danube_raft import (
 )
 from danube_raft.client.core import leader_view
 from danube_raft.errors import Corrupt, LeaseNotFound
+from tests.support.nodes.ports import free_ports
 
 LIMIT_S = 20.0
 

@@ -6,13 +6,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import zmq
-from fake_node import DROP, HOLD, TIMEOUT_S, put_event
-from real_node import until
 
 from danube_raft import AsyncMetadataStore, errors
 from danube_raft.client.aio import pool as async_pool
 from danube_raft.client.core import operation, watch_protocol
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import DROP, HOLD, TIMEOUT_S, put_event
+from tests.support.nodes.real_node import until
 
 TIMEOUT_MS = 120_000
 

@@ -3,13 +3,13 @@
 import time
 
 import pytest
-from blocking_store import set_timeout
-from fake_node import CLUSTER_ID, NODE_ID, OK, TIMEOUT_S, FakeNode, put_event
-from real_node import until
 
 from danube_raft import MetadataStore, errors
 from danube_raft.client.core import call, cluster, watch_protocol
 from danube_raft.wire import client as wire
+from tests.support.client.blocking_store import set_timeout
+from tests.support.client.fake_node import CLUSTER_ID, NODE_ID, OK, TIMEOUT_S, FakeNode, put_event
+from tests.support.nodes.real_node import until
 
 # A store that misses a slow node in its first discovery would select the other cluster.
 pytestmark = pytest.mark.usefixtures("long_attempt_timeout")

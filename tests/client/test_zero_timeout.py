@@ -4,8 +4,6 @@ import asyncio
 import itertools
 
 import pytest
-from fake_node import put_event
-from real_node import until
 
 from danube_raft import AsyncMetadataStore, Leadership, errors
 from danube_raft.client.core import watch_connection
@@ -16,6 +14,8 @@ from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
 from danube_raft.client.value import JSON
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
+from tests.support.client.fake_node import put_event
+from tests.support.nodes.real_node import until
 
 LIMIT_S = 20
 

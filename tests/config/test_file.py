@@ -7,11 +7,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from cluster_keys import ClusterKeys
 
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.boot import read_cluster_keys
+from tests.support.credentials.cluster_keys import ClusterKeys
 
 SETTINGS = "seed_nodes: [a:1, b:1]\nlog_level: debug\n"
 

@@ -6,9 +6,7 @@ import re
 import shlex
 from pathlib import Path
 
-import certificates
 import pytest
-from seeds import series
 
 from danube_raft import Node
 from danube_raft.config import load
@@ -18,6 +16,8 @@ from danube_raft_cli.etcd_command.flags import FLAGS
 from danube_raft_cli.etcd_command.main import read_options
 from danube_raft_cli.etcd_command.options import FlagSyntaxError
 from danube_raft_cli.etcd_command.translation import build_config
+from tests.support.credentials import certificates
+from tests.support.suite.seeds import series
 
 ETCD_TLS = {"etcd_listen": "127.0.0.1:2379", "etcd_cert_file": "node.pem", "etcd_key_file": "node-key.pem"}
 FAULTS = {

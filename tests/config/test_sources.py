@@ -5,12 +5,12 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from cluster_keys import ClusterKeys
 
 from danube_raft import Node
 from danube_raft.config import Config, load, setting_descriptions
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.credentials import UserKey, encode_key_line
+from tests.support.credentials.cluster_keys import ClusterKeys
 
 
 def write_config(tmp_path, content):

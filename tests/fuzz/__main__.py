@@ -21,11 +21,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from real_cluster import RealCluster
-
 from tests.fuzz.identities import Identity, make_keys
 from tests.fuzz.inputs import KINDS
 from tests.fuzz.run import FuzzRun, Options, print_line, print_totals
+from tests.support.nodes.real_cluster import RealCluster
 
 
 def main(arguments=None):

@@ -18,7 +18,7 @@ from hpack import Encoder
 from danube_raft.etcd.api.gateway import GRPC_METHOD_BY_PATH
 from danube_raft.etcd.api.messages import METHODS
 from danube_raft.etcd.grpc.frames import PREFACE, FrameType, pack_frame
-from tests.etcd.websocket_client import UPGRADE_HEADERS, upgrade_request
+from tests.etcd.api.websocket_client import UPGRADE_HEADERS, upgrade_request
 
 ETCD_KINDS = ("calls", "frames", "gateway", "websocket")
 FUZZ_PREFIX = b"/fuzz"

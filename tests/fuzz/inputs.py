@@ -21,9 +21,6 @@ import random
 from functools import partial
 from typing import NamedTuple
 
-from compatibility_fixtures import CURRENT_FIXTURE, read_frames
-from wire_samples import PEER
-
 from danube_raft.errors import DanubeRaftError
 from danube_raft.wire import client, codec, peer, permissions
 from danube_raft.wire.byte_key import has_prefix
@@ -32,6 +29,8 @@ from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, GUARANTEED_REQUESTS_
 from danube_raft.wire.operations import OPERATIONS
 from tests.fuzz.etcd_inputs import ETCD_KINDS, EtcdInputs
 from tests.fuzz.values import ValueGenerator
+from tests.support.compatibility.compatibility_fixtures import CURRENT_FIXTURE, read_frames
+from tests.support.compatibility.wire_samples import PEER
 
 CLIENT_PORT, PEER_PORT, RAW_SOCKET, ETCD_PORT = "client port", "peer port", "bare connection", "etcd port"
 

@@ -1,17 +1,16 @@
 """Ordinary clients that run alongside the fuzzer. Their results are checked and their latency is measured.
 
 Each node has one client that reads and writes, and one watcher. They run in rounds, each with a separate history
-(`tests/support/history.py`), so that the checks need little time and memory.
+(`tests/support/histories/history.py`), so that the checks need little time and memory.
 """
 
 import threading
 from typing import NamedTuple
 
-from history import Recorder, Watcher
-from history_checks import check_all
-from real_node import until
-
 from danube_raft import MetadataStore
+from tests.support.histories.history import Recorder, Watcher
+from tests.support.histories.history_checks import check_all
+from tests.support.nodes.real_node import until
 
 TIMEOUT_MS = 30_000
 

@@ -4,9 +4,9 @@ from functools import partial
 from pathlib import Path
 
 import psutil
-from real_node import PROCESSES, is_running, until
 
 from danube_raft.node.handler import ETCD
+from tests.support.nodes.real_node import PROCESSES, is_running, until
 
 MIB = 1 << 20
 MAX_MEMORY = 600 * MIB

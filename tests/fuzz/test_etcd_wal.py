@@ -7,14 +7,14 @@ etcd also does, which is when the end of the last segment is missing.
 import random
 from collections import Counter
 
-import etcd_member_files as files
 import pytest
-from etcd_raft_model import ClusterModel
-from seeds import series
 
 from danube_raft.errors import Corrupt
 from danube_raft.etcd.files import wal
 from danube_raft.etcd.files.member_dir import inspect_member_dir
+from tests.support.etcd import etcd_member_files as files
+from tests.support.etcd.etcd_raft_model import ClusterModel
+from tests.support.suite.seeds import series
 
 SEEDS = series(6, long=150)
 TRIALS_PER_SEED = 15

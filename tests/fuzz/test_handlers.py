@@ -7,9 +7,6 @@ must reach the same state.
 import time
 
 import pytest
-from kv_driver import dump
-from seeds import is_long_run, series
-from stepped_node import CLUSTER_ID, NODE_ID, SteppedNode
 
 from danube_raft.kv.machine import Machine
 from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient, FromPeer
@@ -18,6 +15,9 @@ from danube_raft.wire.codec import Malformed
 from danube_raft.wire.local import Committed
 from tests.fuzz.etcd_inputs import ETCD_KINDS
 from tests.fuzz.inputs import KINDS, PEER_PORT, ClusterInfo, InputGenerator
+from tests.support.kv.kv_driver import dump
+from tests.support.stepped.stepped_node import CLUSTER_ID, NODE_ID, SteppedNode
+from tests.support.suite.seeds import is_long_run, series
 
 pytestmark = pytest.mark.timeout(600)  # CPU-bound, and therefore slow on a busy machine
 

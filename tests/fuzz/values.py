@@ -8,11 +8,10 @@ here. Transaction conditions and steps are built in the same way, from the decla
 
 from itertools import chain
 
-from wire_samples import HEADER, PEER, REQUESTS
-
 from danube_raft.errors import Rejected
 from danube_raft.wire import arguments, client, codec, entry, limits, peer, transactions
 from danube_raft.wire.declarations import REQUIRED
+from tests.support.compatibility.wire_samples import HEADER, PEER, REQUESTS
 
 FUZZ_PREFIX = "/fuzz"
 """The prefix of the fuzzer's own keys."""

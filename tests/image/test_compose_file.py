@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 import yaml
-from container_host import ROOT, WAIT_S, ContainerHost, run_on_container_host
-from namespaces import needs_namespaces
-from optional_tools import require_cached_tool
+
+from tests.support.host.container_host import ROOT, WAIT_S, ContainerHost, run_on_container_host
+from tests.support.host.namespaces import needs_namespaces
+from tests.support.suite.optional_tools import require_cached_tool
 
 COMPOSE_FILE = ROOT / "examples/compose.yaml"
 HOST_USER = 4242

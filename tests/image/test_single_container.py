@@ -5,8 +5,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from container_host import WAIT_S, ContainerHost, run_on_container_host
-from namespaces import needs_namespaces
+
+from tests.support.host.container_host import WAIT_S, ContainerHost, run_on_container_host
+from tests.support.host.namespaces import needs_namespaces
 
 
 @needs_namespaces

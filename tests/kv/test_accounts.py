@@ -3,8 +3,6 @@
 import random
 
 import pytest
-from kv_driver import Driver, dump, request
-from kv_snapshots import encode_snapshot
 
 from danube_raft import errors
 from danube_raft.kv import accounts, permissions
@@ -16,6 +14,8 @@ from danube_raft.wire import feature_gate
 from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.permissions import READ, for_range
+from tests.support.kv.kv_driver import Driver, dump, request
+from tests.support.kv.kv_snapshots import encode_snapshot
 
 HASH, SECRET = b"$2a$10$the-hash", b"s" * 32
 DENIED, UNAUTHENTICATED = errors.PermissionDenied.code, errors.Unauthenticated.code

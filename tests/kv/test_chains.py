@@ -3,13 +3,13 @@
 import random
 
 import pytest
-from kv_driver import Driver, dump
-from seeds import series
 
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import FrozenState, encode
 from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.records import VALUE
+from tests.support.kv.kv_driver import Driver, dump
+from tests.support.suite.seeds import series
 
 PREFIXES = (b"/a", "/\N{KEY}".encode(), b"/\xff")
 KEYS = [to_key(prefix + b"%d" % number) for prefix in PREFIXES for number in range(7)]

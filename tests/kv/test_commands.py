@@ -1,8 +1,6 @@
 """The effect of each command on records, versions and revisions."""
 
 import pytest
-from kv_driver import WALL_MS, Driver, code, request
-from payloads import command
 
 from danube_raft.errors import (
     Compacted,
@@ -25,6 +23,8 @@ from danube_raft.wire.entry import (
     pack_configuration,
 )  # fmt: skip
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES
+from tests.support.kv.kv_driver import WALL_MS, Driver, code, request
+from tests.support.kv.payloads import command
 
 
 @pytest.fixture

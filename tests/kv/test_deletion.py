@@ -3,10 +3,10 @@
 import random
 
 import pytest
-from kv_driver import Driver
 
 from danube_raft.kv.deletion import MAX_CHUNK_STEPS, next_delete_chunk
 from danube_raft.wire.byte_key import prefix_range
+from tests.support.kv.kv_driver import Driver
 
 ALPHABETS = ("01", "0123456789abcdef", "/a", "aé€😀\U0010ffff")
 

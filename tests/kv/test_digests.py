@@ -3,14 +3,14 @@ divergence.
 """
 
 import pytest
-from kv_snapshots import encode_snapshot, populated_machine
-from payloads import command, payload
 
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS, Digests, Report, compare_reports
 from danube_raft.kv.restorer import restore
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import pack_batch
 from danube_raft.wire.entry import KIND_BATCH, Entry
+from tests.support.kv.kv_snapshots import encode_snapshot, populated_machine
+from tests.support.kv.payloads import command, payload
 
 REPORT_A, REPORT_B, REPORT_C = (Report(1, bytes([number]) * 32) for number in range(3))
 OTHER_FORMAT = Report(2, bytes(32))

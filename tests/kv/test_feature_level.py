@@ -5,8 +5,6 @@ argument or limit therefore takes effect only when every member can apply it.
 """
 
 import pytest
-from kv_driver import Driver
-from kv_snapshots import encode_snapshot
 
 from danube_raft.errors import InvalidArgument, NewerFormat
 from danube_raft.kv import limits
@@ -14,6 +12,8 @@ from danube_raft.kv.digests import Digests, Report
 from danube_raft.kv.recovery_jump import RecoveryJump
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
+from tests.support.kv.kv_driver import Driver
+from tests.support.kv.kv_snapshots import encode_snapshot
 
 NEXT_LEVEL = limits.FEATURE_LEVEL + 1
 

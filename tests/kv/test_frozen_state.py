@@ -4,14 +4,14 @@ import random
 import sys
 
 import pytest
-from kv_driver import Driver, request
-from kv_snapshots import encode_snapshot
-from seeds import series
 
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.record import record_state_bytes
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import FrozenState
+from tests.support.kv.kv_driver import Driver, request
+from tests.support.kv.kv_snapshots import encode_snapshot
+from tests.support.suite.seeds import series
 
 
 def apply_random_entry(rng, driver):

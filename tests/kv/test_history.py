@@ -1,11 +1,11 @@
 """The history: which versions it retains, their size, and compaction."""
 
 import pytest
-from kv_driver import Driver
 
 from danube_raft.kv import history as history_module
 from danube_raft.kv.history import History
 from danube_raft.kv.record import record_state_bytes
+from tests.support.kv.kv_driver import Driver
 
 
 @pytest.fixture

@@ -3,12 +3,12 @@
 import random
 
 import pytest
-from kv_driver import Driver
 
 from danube_raft.kv import key_index
 from danube_raft.kv.history import History
 from danube_raft.kv.key_index import KeyIndex
 from danube_raft.kv.record import next_version
+from tests.support.kv.kv_driver import Driver
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -4,15 +4,15 @@ import random
 from itertools import combinations, product
 
 import pytest
-from kv_driver import Driver, request
-from line_counter import count_executed_lines
-from payloads import payload
-from seeds import series
 
 from danube_raft import errors
 from danube_raft.kv import transaction
 from danube_raft.wire import features
 from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, TxnOp
+from tests.support.kv.kv_driver import Driver, request
+from tests.support.kv.payloads import payload
+from tests.support.suite.line_counter import count_executed_lines
+from tests.support.suite.seeds import series
 
 
 def mixed_steps(count):

@@ -1,9 +1,9 @@
 """Keys with a TTL: they expire in cluster time, renewals create no events, and a stale expiry never deletes them."""
 
 import pytest
-from kv_driver import Driver
 
 from danube_raft.kv.leases import Leases
+from tests.support.kv.kv_driver import Driver
 
 
 @pytest.fixture

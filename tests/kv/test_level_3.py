@@ -3,8 +3,6 @@
 import json
 
 import pytest
-from kv_driver import NODE, Driver, request
-from kv_snapshots import encode_snapshot
 
 from danube_raft import errors
 from danube_raft.kv import limits, transaction
@@ -14,6 +12,8 @@ from danube_raft.kv.restorer import restore
 from danube_raft.wire import codec, feature_gate
 from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_LEASE_ID
 from danube_raft.wire.transactions import TxnOp
+from tests.support.kv.kv_driver import NODE, Driver, request
+from tests.support.kv.kv_snapshots import encode_snapshot
 
 MARK_KEY = "/danube-raft/counters/ids"
 LONGEST_KEY = "k" * MAX_KEY_BYTES

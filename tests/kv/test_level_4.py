@@ -6,12 +6,6 @@ import subprocess
 import sys
 
 import pytest
-import seeded_log
-from kv_driver import Driver, dump, request
-from kv_snapshots import encode_snapshot
-from payloads import payload
-from release import load_release
-from stepped_kv import batch, machine_after, members
 
 from danube_raft import errors
 from danube_raft.kv import limits
@@ -22,6 +16,12 @@ from danube_raft.kv.users import key_of_user
 from danube_raft.wire import feature_gate
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.records import LEASE, VALUE
+from tests.support.compatibility.release import load_release
+from tests.support.kv import seeded_log
+from tests.support.kv.kv_driver import Driver, dump, request
+from tests.support.kv.kv_snapshots import encode_snapshot
+from tests.support.kv.payloads import payload
+from tests.support.stepped.stepped_kv import batch, machine_after, members
 
 ACCESS_KEY = "k" * 40
 CERTIFICATE = key_of_user("app")

@@ -4,13 +4,13 @@ import random
 import re
 
 import pytest
-from kv_driver import Driver
-from seeds import series
 
 from danube_raft.kv import lock_index
 from danube_raft.kv.lock_index import LockIndex
 from danube_raft.wire.byte_key import ByteKey, has_prefix, key_bytes
 from danube_raft.wire.records import CREATE_REVISION, LEASE
+from tests.support.kv.kv_driver import Driver
+from tests.support.suite.seeds import series
 
 NAMES = ("/a", "/a/1", "/ab", "/é")
 PREFIXES = (*[name + "/" for name in NAMES], "/", ByteKey(b"/\xff/"))

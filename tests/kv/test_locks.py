@@ -1,13 +1,13 @@
 """Granted leases, and locks as queues of their keys."""
 
 import pytest
-from kv_driver import Driver, request
 
 from danube_raft import errors
 from danube_raft.kv import limits, lock_index, machine, transaction
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.lock_index import LockIndex
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE_ID
+from tests.support.kv.kv_driver import Driver, request
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Model-based test of the state machine against a dict: arbitrary command sequences, checked by reads and watches.
 
 The model keeps a full copy of the store for every revision and a plain list of all events. It has no chains, cursors,
-heaps or generations. Two replicas run alongside it (see `tests/support/kv_driver.py`).
+heaps or generations. Two replicas run alongside it (see `tests/support/kv/kv_driver.py`).
 """
 
 from itertools import chain
@@ -10,8 +10,6 @@ import pytest
 from hypothesis import HealthCheck
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from hypothesis_series import examples
-from kv_driver import CREDIT, NODE, WALL_MS, Driver, dump, normalize_keys, request
 
 from danube_raft.errors import (
     Compacted,
@@ -29,6 +27,8 @@ from danube_raft.kv.results import NO_SUCH_KEY
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire.limits import SESSION_SERIAL_WINDOW
 from danube_raft.wire.transactions import RELATIONS
+from tests.support.kv.kv_driver import CREDIT, NODE, WALL_MS, Driver, dump, normalize_keys, request
+from tests.support.suite.hypothesis_series import examples
 
 NAMES = ("/a", "/a/1", "/a/2", "/ab", "/b", "/b/é", b"/b/\xff", "c", b"\xfe")
 """`/a/1` is also the entry of lease 1 in the queue of the lock `/a`."""

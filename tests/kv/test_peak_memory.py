@@ -10,15 +10,15 @@ from functools import partial
 
 import msgpack
 import pytest
-from memory_steps import BUFFER_BYTES, SLICE_ITEMS, MemorySteps
-from seeds import series
-from store_shapes import NAMED_SHAPES, StoreShape
 
 from danube_raft.config import MIB
 from danube_raft.kv import event_index, history, snapshot, watches
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.leases import LeaseState
 from danube_raft.node.memory_budget import MEMORY_PER_STORE_BYTE
+from tests.support.kv.memory_steps import BUFFER_BYTES, SLICE_ITEMS, MemorySteps
+from tests.support.kv.store_shapes import NAMED_SHAPES, StoreShape
+from tests.support.suite.seeds import series
 
 pytestmark = pytest.mark.slow
 

@@ -3,10 +3,6 @@
 import random
 
 import pytest
-from etcd_files import EditableFile, write_snapshot_file
-from kv_driver import Driver, dump, request
-from kv_snapshots import encode_snapshot
-from seeds import series
 
 from danube_raft.errors import InvalidArgument, NoSpace
 from danube_raft.etcd.files import buckets
@@ -18,6 +14,10 @@ from danube_raft.kv.restorer import restore
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire import codec
 from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
+from tests.support.etcd.etcd_files import EditableFile, write_snapshot_file
+from tests.support.kv.kv_driver import Driver, dump, request
+from tests.support.kv.kv_snapshots import encode_snapshot
+from tests.support.suite.seeds import series
 
 MIB = 1 << 20
 VALUE = bytes(300_000)

@@ -3,8 +3,6 @@
 import random
 
 import pytest
-from kv_driver import BOUNDS, CREDIT, Driver, normalize_keys, request
-from line_counter import count_executed_lines
 
 from danube_raft.kv import counts, event_index, events, reads
 from danube_raft.kv.events import EventOptions, Selection
@@ -13,6 +11,8 @@ from danube_raft.kv.record import next_version
 from danube_raft.kv.spans import contains
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import codec
+from tests.support.kv.kv_driver import BOUNDS, CREDIT, Driver, normalize_keys, request
+from tests.support.suite.line_counter import count_executed_lines
 
 KEYS = sorted(normalize_keys(("/a", "/a\0", "/a/1", "/a/2", "/b", "/b/1", "/é", "/é/1", b"/\xc3", b"/\xff", b"\xff")))
 

@@ -1,11 +1,11 @@
 """Reads at the current and past revisions, pagination at a pinned revision, and the cost of a read."""
 
 import pytest
-from kv_driver import BOUNDS, Driver, request
 
 from danube_raft.errors import Compacted, FutureRevision, InvalidArgument
 from danube_raft.kv import reads
 from danube_raft.wire import codec
+from tests.support.kv.kv_driver import BOUNDS, Driver, request
 
 
 @pytest.fixture

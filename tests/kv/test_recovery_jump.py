@@ -3,9 +3,6 @@
 import random
 
 import pytest
-from kv_driver import Driver
-from recovery_clock import DAY_MS, JUMP, WALL_MS
-from seeds import series
 
 from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv.recovery_jump import IDS_PER_MS, RecoveryJump
@@ -14,6 +11,9 @@ from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.limits import MAX_ADVANCED_ID
+from tests.support.kv.kv_driver import Driver
+from tests.support.storage.recovery_clock import DAY_MS, JUMP, WALL_MS
+from tests.support.suite.seeds import series
 
 
 def recover(backup, jump):

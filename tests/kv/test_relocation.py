@@ -3,9 +3,6 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from hypothesis_series import examples
-from kv_driver import Driver, dump, request
-from kv_replica import random_entries
 
 from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv.leases import Leases
@@ -20,6 +17,9 @@ from danube_raft.wire.entry import KIND_BATCH, Entry
 from danube_raft.wire.key_operations import PutOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_INTEGER
 from danube_raft.wire.records import KEY, LEASE, MOD_REVISION, VALUE, VERSION
+from tests.support.kv.kv_driver import Driver, dump, request
+from tests.support.kv.kv_replica import random_entries
+from tests.support.suite.hypothesis_series import examples
 
 NEW_CONFIGURATION = b"the new configuration"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
-REPLICA_SCRIPT = ROOT / "tests" / "support" / "kv_replica.py"
+REPLICA_SCRIPT = ROOT / "tests" / "support" / "kv" / "kv_replica.py"
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """The result of a command is the same on every replica, even across releases."""
 
 import pytest
-from kv_driver import Driver
 
 from danube_raft.errors import (
     Compacted,
@@ -15,6 +14,7 @@ from danube_raft.kv import limits
 from danube_raft.kv.record import record_state_bytes
 from danube_raft.kv.results import tuple_fields_size_bytes
 from danube_raft.wire.limits import MAX_INTEGER
+from tests.support.kv.kv_driver import Driver
 
 CLIENT = 5
 

@@ -3,8 +3,6 @@
 import random
 
 import pytest
-from kv_driver import Driver, cached_serials, code, request
-from payloads import payload
 
 from danube_raft.errors import Overloaded, StaleSerial
 from danube_raft.kv import limits
@@ -19,6 +17,8 @@ from danube_raft.wire.limits import (
     SESSION_SERIAL_WINDOW,
     WRITE_RETRY_WINDOW_MS,
 )
+from tests.support.kv.kv_driver import Driver, cached_serials, code, request
+from tests.support.kv.payloads import payload
 
 
 @pytest.fixture

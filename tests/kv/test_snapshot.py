@@ -12,10 +12,6 @@ from itertools import accumulate
 from pathlib import Path
 
 import pytest
-from kv_driver import CREDIT, Driver, cached_serials, dump, request
-from kv_replica import random_entries
-from kv_snapshots import encode_snapshot, populated_machine
-from seeds import sample
 
 from danube_raft.errors import Rejected
 from danube_raft.kv import snapshot
@@ -39,6 +35,10 @@ from danube_raft.wire.entry import (
 )  # fmt: skip
 from danube_raft.wire.records import KEY
 from tests.simulator.digest import state_digest
+from tests.support.kv.kv_driver import CREDIT, Driver, cached_serials, dump, request
+from tests.support.kv.kv_replica import random_entries
+from tests.support.kv.kv_snapshots import encode_snapshot, populated_machine
+from tests.support.suite.seeds import sample
 
 ROOT = Path(__file__).parent.parent.parent
 SEEDS = sample(range(20, 32), 4)
@@ -68,15 +68,15 @@ def test_repeatedly_restored_machine_equals_original(seed):
 @pytest.mark.slow
 def test_snapshot_is_independent_of_python_hash_seed_and_proposer():
     script = (
-        "import sys, hashlib; from kv_replica import build_replica; from danube_raft.kv.snapshot import encode\n"
+        "import sys, hashlib; from tests.support.kv.kv_replica import build_replica\n"
+        "from danube_raft.kv.snapshot import encode\n"
         "data = b''.join(encode(build_replica(sys.argv[1] == 'origin')[0]))\n"
         "print(hashlib.sha256(data).hexdigest())"
     )
-    support = ROOT / "tests" / "support"
     outputs = {
         subprocess.run(
             [sys.executable, "-c", script, role],
-            env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": f"{ROOT}{os.pathsep}{support}"},
+            env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)},
             stdout=subprocess.PIPE,
             timeout=60,
             check=True,

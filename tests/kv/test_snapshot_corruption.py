@@ -7,7 +7,6 @@ On-disk corruption does not reach this layer, because the file's checksums detec
 import random
 
 import pytest
-from kv_snapshots import encode_snapshot, populated_machine
 
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.kv import snapshot
@@ -15,6 +14,7 @@ from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.restorer import restore
 from danube_raft.wire import codec
 from danube_raft.wire.user_operations import RoleAddOp, UserCreateOp
+from tests.support.kv.kv_snapshots import encode_snapshot, populated_machine
 
 
 @pytest.fixture(scope="module")

@@ -1,13 +1,13 @@
 """Transactions: conditions, one revision for all changes, read-your-writes, and atomicity."""
 
 import pytest
-from kv_driver import Driver, request
 
 from danube_raft import errors
 from danube_raft.kv import limits, transaction
 from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.client import validate_before_sending
 from danube_raft.wire.limits import DEFAULT_MAX_TXN_STEPS, MAX_INTEGER, MAX_TXN_STEPS
+from tests.support.kv.kv_driver import Driver, request
 
 
 @pytest.fixture

@@ -3,9 +3,6 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from hypothesis_series import examples
-from kv_driver import Driver, code, dump
-from kv_snapshots import encode_snapshot
 
 from danube_raft.errors import (
     InvalidArgument,
@@ -26,6 +23,9 @@ from danube_raft.wire.arguments import USERS_PREFIX
 from danube_raft.wire.entry import Configuration, pack_configuration
 from danube_raft.wire.key_operations import GetOp, RangeOp
 from danube_raft.wire.permissions import RequiredPermission
+from tests.support.kv.kv_driver import Driver, code, dump
+from tests.support.kv.kv_snapshots import encode_snapshot
+from tests.support.suite.hypothesis_series import examples
 
 KEY, OTHER_KEY = "k" * 40, "o" * 40
 

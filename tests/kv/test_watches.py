@@ -1,7 +1,6 @@
 """Watches deliver every event under their prefixes in order, once and without gaps, or fail with Compacted."""
 
 import pytest
-from kv_driver import CREDIT, Driver, request
 
 from danube_raft.errors import Compacted, InvalidArgument
 from danube_raft.kv import events as kv_events
@@ -10,6 +9,7 @@ from danube_raft.kv.events import EventOptions, Selection, poll
 from danube_raft.kv.history import History
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import codec
+from tests.support.kv.kv_driver import CREDIT, Driver, request
 
 
 @pytest.fixture

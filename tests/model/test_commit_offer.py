@@ -9,7 +9,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from seeds import is_long_run, sample
+
+from tests.support.suite.seeds import is_long_run, sample
 
 pytestmark = [pytest.mark.needs_tools("spin", "cc"), pytest.mark.slow]
 

@@ -10,11 +10,6 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
-from certificate_kinds import KINDS, LEAF, Kind, create_kind
-from peer_ca import EXPIRED, FUTURE, PeerCa
-from ports import free_ports
-from real_etcd_versions import etcd_program
-from real_node import WAIT_S, until
 
 from danube_raft import Node
 from danube_raft.config import Config
@@ -29,6 +24,11 @@ from danube_raft.node.key_delivery.provision import start_key_delivery
 from danube_raft.storage.cluster_key_file import save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.key_delivery import TicketReply
+from tests.support.credentials.certificate_kinds import KINDS, LEAF, Kind, create_kind
+from tests.support.credentials.peer_ca import EXPIRED, FUTURE, PeerCa
+from tests.support.etcd.real_etcd_versions import etcd_program
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S, until
 
 COMMON_KINDS = (
     "second CA of a subject",

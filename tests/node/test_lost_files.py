@@ -6,10 +6,6 @@ import subprocess
 from contextlib import ExitStack, closing
 
 import pytest
-from conversion_hosts import hash_files
-from seeds import series
-from stepped_cluster import ClusterNode, SteppedCluster
-from stepped_node import CLUSTER_ID, SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import NoSpace, RaftStateLost, Uncertain
@@ -24,6 +20,10 @@ from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.storage.store_files import StoreFiles
 from danube_raft.wire.client import STALE
 from danube_raft.wire.local import FILE_CHECK_INTERVAL_MS
+from tests.support.etcd.conversion_hosts import hash_files
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_node import CLUSTER_ID, SteppedNode
+from tests.support.suite.seeds import series
 
 REPLACEMENT = "mv data old && cp -a old data"
 STORE_REMOVALS = (

@@ -5,8 +5,6 @@ from dataclasses import replace
 
 import msgpack
 import pytest
-from seeds import series
-from stepped_node import CLUSTER_ID, ENVELOPE, NODE_ID, SteppedNode
 
 from danube_raft import errors
 from danube_raft.config import Config
@@ -16,6 +14,8 @@ from danube_raft.node.kv_server.watches import OVERFLOW_ERROR_RETRY_MS
 from danube_raft.wire import local, peer
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.codec import pack
+from tests.support.stepped.stepped_node import CLUSTER_ID, ENVELOPE, NODE_ID, SteppedNode
+from tests.support.suite.seeds import series
 
 DAY_MS = 86_400_000
 

@@ -9,8 +9,6 @@ from collections import Counter
 
 import pytest
 import zmq
-from line_counter import count_executed_lines
-from stepped_cluster import ClusterNode, SteppedCluster
 
 from danube_raft.config import Config
 from danube_raft.node.handler import KV, Handler
@@ -18,6 +16,8 @@ from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.node.transport.loop import Loop
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_BATCH, Entry
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.suite.line_counter import count_executed_lines
 
 PUTS = 50
 PAUSE_MS = 2

@@ -4,7 +4,6 @@ import logging
 from pathlib import Path
 
 import pytest
-from data_dirs import CLUSTER, MEMBER, NODE, build_data_dir
 
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, DiskFailed
@@ -14,6 +13,7 @@ from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.storage.set_aside import DIR_NAME
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
 from danube_raft.wire.entry import BootstrapRecord, Configuration, pack_configuration, unpack_configuration
+from tests.support.storage.data_dirs import CLUSTER, MEMBER, NODE, build_data_dir
 
 LOSS_REASON = "the log ends with entry 7, but held entry 9 of term 3"
 SEED = "127.0.0.1:9"

@@ -4,10 +4,6 @@ from dataclasses import replace
 from itertools import permutations, product
 
 import pytest
-from authenticated_kv import AuthenticatedKv
-from stepped_cluster import ClusterNode, SteppedCluster
-from stepped_kv import ENVELOPE
-from stepped_node import SteppedNode
 
 from danube_raft import errors
 from danube_raft.config import MIB, Config
@@ -18,6 +14,10 @@ from danube_raft.wire import features
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS, MAX_COMMAND_BYTES
 from danube_raft.wire.local import SpaceStatus
+from tests.support.stepped.authenticated_kv import AuthenticatedKv
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_kv import ENVELOPE
+from tests.support.stepped.stepped_node import SteppedNode
 
 RAISED = Config(max_request_bytes=32 * MIB, max_txn_ops=1_000)
 LARGE_PUT = "put", "/k", bytes(DEFAULT_MAX_REQUEST_BYTES)

@@ -3,8 +3,6 @@
 import random
 
 import pytest
-from seeds import series
-from stepped_cluster import ClusterNode, SteppedCluster
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader
@@ -15,6 +13,8 @@ from danube_raft.raft import follower
 from danube_raft.wire import local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_STATUS, STALE
 from danube_raft.wire.term_starts import pack_term_starts
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.suite.seeds import series
 
 LARGE_VALUE = bytes(1_000)
 

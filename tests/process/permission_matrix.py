@@ -6,12 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPSConnection
 
-from certificates import client_context, issue, settings
-from ports import free_ports
-from real_node import START_S, until
-
 from danube_raft.errors import PermissionDenied
 from danube_raft.wire.byte_key import prefix_end
+from tests.support.credentials.certificates import client_context, issue, settings
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import START_S, until
 
 USERS = """
 $ user add reader --read /m/a

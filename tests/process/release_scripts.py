@@ -3,7 +3,7 @@
 import os
 import sys
 
-from warm_cli import run_warm
+from tests.support.nodes.warm_cli import run_warm
 
 REMEDY = "use the version that the other nodes run"
 DOWNGRADE_REMEDIES = (REMEDY, "start the version of danube-raft that wrote it, or a later one")

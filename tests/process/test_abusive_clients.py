@@ -6,8 +6,9 @@ The figures in the docstrings were measured on two busy cores, without and with 
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from attackers import attack, max_cpu_wait_ms, pack_requests, peak_mib
-from real_node import RealNode, until
+
+from tests.support.faults.attackers import attack, max_cpu_wait_ms, pack_requests, peak_mib
+from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = pytest.mark.process
 

@@ -3,13 +3,13 @@
 import json
 
 import pytest
-from ports import free_ports
-from real_node import RealNode
 
 from danube_raft.errors import PermissionDenied
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
-from tests.etcd.calls import call, start_call
-from tests.etcd.test_snapshot import await_port, call_ok, download, login
+from tests.etcd.api.calls import call, start_call
+from tests.etcd.api.test_snapshot import await_port, call_ok, download, login
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import RealNode
 
 pytestmark = pytest.mark.process
 

@@ -7,15 +7,15 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 import pytest
-from cluster_keys import ClusterKeys
-from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
-from real_cluster import RealCluster
-from real_node import PROCESSES, WAIT_S, RealNode, until
-from s3_mock import BUCKET, S3Mock
 
 from danube_raft.backup.catalog import backup_name, find_backups
 from danube_raft.backup.location import BackupDirectory
+from tests.support.backup.s3_mock import BUCKET, S3Mock
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import PROCESSES, WAIT_S, RealNode, until
 
 pytestmark = pytest.mark.process
 

@@ -8,10 +8,10 @@ import contextlib
 import re
 
 import pytest
-from failing_disk import failing_sync, require_tracing
-from real_node import WAIT_S, RealNode, until
 
 from danube_raft.errors import DanubeRaftError
+from tests.support.faults.failing_disk import failing_sync, require_tracing
+from tests.support.nodes.real_node import WAIT_S, RealNode, until
 
 pytestmark = pytest.mark.process
 

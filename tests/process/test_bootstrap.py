@@ -10,11 +10,11 @@ import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from ports import free_ports
-from real_cluster import ClusterNode, Guard
-from real_node import PROCESSES, WAIT_S, is_within_limit, until
 
 from danube_raft import Node, errors
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import ClusterNode, Guard
+from tests.support.nodes.real_node import PROCESSES, WAIT_S, is_within_limit, until
 
 # The timeout uses a signal, so that a test that times out still stops its nodes.
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]

@@ -3,10 +3,10 @@
 from contextlib import ExitStack
 
 import psutil
-from ports import free_ports
-from real_node import RealNode
 
 from danube_raft import MetadataStore
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import RealNode
 
 
 def test_three_nodes_with_wildcard_seeds_form_a_loopback_cluster(tmp_path):

@@ -23,13 +23,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from fault_scenarios import SCENARIOS
-from history import TEST_PAUSE_S, UNCERTAIN, History
-from history_checks import Fault, check_history
-from real_cluster import RealCluster, hold_for
-from real_node import is_within_limit
-from seeds import is_long_run, series
-from slow_fault_scenarios import SLOW_SCENARIOS
+
+from tests.support.faults.fault_scenarios import SCENARIOS
+from tests.support.faults.slow_fault_scenarios import SLOW_SCENARIOS
+from tests.support.histories.history import TEST_PAUSE_S, UNCERTAIN, History
+from tests.support.histories.history_checks import Fault, check_history
+from tests.support.nodes.real_cluster import RealCluster, hold_for
+from tests.support.nodes.real_node import is_within_limit
+from tests.support.suite.seeds import is_long_run, series
 
 pytestmark = [pytest.mark.process]
 

@@ -7,10 +7,10 @@ import sys
 
 import psutil
 import pytest
-from real_cluster import RealCluster
-from real_node import WAIT_S, RealNode, is_running, until
 
 from danube_raft.node.system.child_process import child_command
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import WAIT_S, RealNode, is_running, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
@@ -20,7 +20,7 @@ def test_nodes_do_not_outlive_killed_test_run(tmp_path):
     code = (
         f"import sys; sys.path[:0] = {sys.path!r}\n"
         "from pathlib import Path\n"
-        "from real_cluster import PROCESSES, RealCluster\n"
+        "from tests.support.nodes.real_cluster import PROCESSES, RealCluster\n"
         f"cluster = RealCluster(Path({str(tmp_path)!r}), nodes=1).__enter__()\n"
         "node = cluster.nodes[0]\n"
         "family = [node.process, *map(node.child, PROCESSES)]\n"
@@ -59,7 +59,9 @@ def test_failing_test_leaves_no_process(tmp_path):
     assert not any(map(is_running, processes))
 
 
-@pytest.mark.parametrize(("variables", "module"), [({}, "tests.support.warm_cli"), ({"TZ": "X0"}, "danube_raft_cli")])
+@pytest.mark.parametrize(
+    ("variables", "module"), [({}, "tests.support.nodes.warm_cli"), ({"TZ": "X0"}, "danube_raft_cli")]
+)
 def test_node_is_forked_unless_a_variable_needs_a_new_interpreter(tmp_path, variables, module):
     node = RealNode(tmp_path / "data")
     node.environment |= variables

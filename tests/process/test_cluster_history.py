@@ -4,11 +4,21 @@ Each test changes one detail of a small, hand-written, valid history.
 """
 
 import pytest
-from history import ALLOCATE_ID, OK, PUT, READ, REJECTED, SESSION_READ, SWAP, UNCERTAIN, Operation
-from history_checks import AppliedChanges, check_all, check_registers
 
 from danube_raft import Event, Record
 from danube_raft.client.value import JSON
+from tests.support.histories.history import (
+    ALLOCATE_ID,
+    OK,
+    PUT,
+    READ,
+    REJECTED,
+    SESSION_READ,
+    SWAP,
+    UNCERTAIN,
+    Operation,
+)
+from tests.support.histories.history_checks import AppliedChanges, check_all, check_registers
 
 FIRST_REVISION, LAST_REVISION = 10, 16
 

@@ -6,12 +6,12 @@ import shutil
 from contextlib import closing
 
 import pytest
-from cluster_keys import ClusterKeys
-from real_cluster import RealCluster
-from real_node import WAIT_S, embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import Unauthenticated
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import WAIT_S, embedded_node, until
 
 # The timeout uses a signal, so that a test that times out still stops its nodes.
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]

@@ -7,8 +7,9 @@ import socket
 import threading
 
 import pytest
-from proxy import FROM_TARGET, TO_TARGET, Proxy
-from real_node import until
+
+from tests.support.faults.proxy import FROM_TARGET, TO_TARGET, Proxy
+from tests.support.nodes.real_node import until
 
 SILENCE_S = 0.3
 """How long to wait for data that must not arrive. Loopback takes less than a millisecond."""

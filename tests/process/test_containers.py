@@ -16,15 +16,15 @@ from urllib.request import urlopen
 
 import pytest
 import yaml
-from namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
-from node_reports import doctor, unready_reasons
-from real_cluster import ClusterNode, Guard, has_voters
-from real_node import WAIT_S, until
-from warm_cli import forking_commands, run_warm
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoSpace
 from danube_raft.wire.limits import MIN_QUOTA_BYTES
+from tests.support.host.namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
+from tests.support.nodes.node_reports import doctor, unready_reasons
+from tests.support.nodes.real_cluster import ClusterNode, Guard, has_voters
+from tests.support.nodes.real_node import WAIT_S, until
+from tests.support.nodes.warm_cli import forking_commands, run_warm
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 

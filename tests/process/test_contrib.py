@@ -8,15 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 import yaml
-from certificates import issue, settings
-from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
-from real_cluster import RealCluster
-from real_node import run_command, until
 
 from danube_raft.errors import LeaseNotFound
 from danube_raft.wire.status import JobFailures, KeyDeliveryStatus, MemberStatus, NodeDiagnostics, NodeStatus
 from scripts.reference.metrics import list_declared_metrics, parse_metrics
+from tests.support.credentials.certificates import issue, settings
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import run_command, until
 
 CONTRIB = Path(__file__).parent.parent.parent / "contrib"
 ALERTS = CONTRIB / "prometheus-alerts.yaml"

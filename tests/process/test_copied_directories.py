@@ -4,13 +4,13 @@ import shutil
 from contextlib import closing
 
 import pytest
-from cluster_keys import ClusterKeys
-from conversion_hosts import DANUBE_RAFT, Hosts
-from real_cluster import RealCluster
-from real_node import START_S
-from release import load_release
 
 from danube_raft.errors import DataDirCopied
+from tests.support.compatibility.release import load_release
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import START_S
 
 CAUSE = "run on copies of one data directory"
 

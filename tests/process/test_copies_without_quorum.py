@@ -3,12 +3,12 @@
 import json
 
 import pytest
-from real_cluster import RealCluster
 
 from danube_raft import MetadataStore
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
-from tests.etcd.calls import call, start_call
-from tests.etcd.test_snapshot import await_port, call_ok, download, login
+from tests.etcd.api.calls import call, start_call
+from tests.etcd.api.test_snapshot import await_port, call_ok, download, login
+from tests.support.nodes.real_cluster import RealCluster
 
 pytestmark = pytest.mark.process
 KEYS = [f"/a/{number}" for number in range(7)]

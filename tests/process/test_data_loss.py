@@ -8,9 +8,9 @@ import shutil
 from contextlib import ExitStack
 
 import pytest
-from real_node import RealNode, until
 
 from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
+from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = pytest.mark.process
 

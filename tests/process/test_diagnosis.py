@@ -6,11 +6,12 @@ from contextlib import ExitStack
 
 import pytest
 import zmq
-from certificates import issue, settings
-from node_reports import doctor, get, samples, unready_reasons
-from ports import free_ports
-from real_cluster import RealCluster
-from real_node import RealNode, until
+
+from tests.support.credentials.certificates import issue, settings
+from tests.support.nodes.node_reports import doctor, get, samples, unready_reasons
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = pytest.mark.process
 

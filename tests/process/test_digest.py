@@ -3,12 +3,12 @@ the leader's state, and serves no client until then.
 """
 
 import pytest
-from falsified_snapshots import TRUE_VALUE, falsify
-from real_cluster import RealCluster
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection, NoLeader, Timeout
 from danube_raft.storage.snapshot_store import SnapshotDir
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.storage.falsified_snapshots import TRUE_VALUE, falsify
 
 pytestmark = pytest.mark.process
 

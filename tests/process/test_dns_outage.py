@@ -12,9 +12,10 @@ import time
 from pathlib import Path
 
 import pytest
-from namespaces import NAME_SERVER, needs_namespaces, run_in_namespaces, set_up_namespaces
-from ports import free_ports
-from warm_cli import WarmProcess, forking_commands
+
+from tests.support.host.namespaces import NAME_SERVER, needs_namespaces, run_in_namespaces, set_up_namespaces
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.warm_cli import WarmProcess, forking_commands
 
 NAMES = ("host1", "host2", "host3")
 PUTS = 20

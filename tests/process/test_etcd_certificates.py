@@ -8,12 +8,12 @@ from contextlib import closing
 from http.client import HTTPSConnection
 
 import pytest
-from certificates import client_context, create_as_documented, issue, settings
-from ports import free_ports
-from real_node import RealNode, until
 
 from danube_raft_cli.diagnostics.certificates import check_certificates
 from danube_raft_cli.diagnostics.survey import Surveyor
+from tests.support.credentials.certificates import client_context, create_as_documented, issue, settings
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = pytest.mark.process
 

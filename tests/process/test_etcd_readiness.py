@@ -6,12 +6,12 @@ from contextlib import closing, suppress
 from http.client import HTTPConnection
 
 import pytest
-from ports import free_ports
-from real_cluster import RealCluster
-from real_node import WAIT_S, RealNode, until
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.node.readiness import WRITES_STALLED_MESSAGE
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import WAIT_S, RealNode, until
 
 pytestmark = pytest.mark.process
 

@@ -6,12 +6,12 @@ Nodes in threads only pretend to be exposed, so that all ports stay on loopback.
 import socket
 
 import pytest
-from real_node import RealNode, embedded_node
 
 from danube_raft import MetadataStore
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, InvalidArgument
 from danube_raft.storage.auth_marker import AuthMarker
+from tests.support.nodes.real_node import RealNode, embedded_node
 
 pytestmark = pytest.mark.process
 

@@ -8,9 +8,9 @@ import threading
 import time
 
 import pytest
-from real_cluster import RealCluster
 
 from danube_raft import AsyncMetadataStore
+from tests.support.nodes.real_cluster import RealCluster
 
 pytestmark = pytest.mark.process
 

@@ -5,7 +5,8 @@ import signal
 from pathlib import Path
 
 import psutil
-from real_node import PROCESSES, RealNode, until
+
+from tests.support.nodes.real_node import PROCESSES, RealNode, until
 
 
 def open_files(process):

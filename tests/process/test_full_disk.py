@@ -7,12 +7,12 @@ import threading
 from http.client import HTTPConnection, HTTPException
 
 import pytest
-from ports import free_ports
-from real_node import WAIT_S, RealNode, until
-from small_volume import fill_disk, small_volume
 
 from danube_raft.errors import DanubeRaftError, NoSpace
 from danube_raft.node.supervisor.restarts import NO_SPACE_RETRY_MS
+from tests.support.host.small_volume import fill_disk, small_volume
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S, RealNode, until
 
 pytestmark = pytest.mark.process
 

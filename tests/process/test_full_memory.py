@@ -7,14 +7,14 @@ import os
 from contextlib import ExitStack
 
 import pytest
-from full_node import NO_MEMORY, OVERTAKEN, FullNode
-from release import load_release
-from seeds import series
-from skip_policy import NO_CGROUPS
-from store_shapes import NAMED_SHAPES, StoreShape
 
 from danube_raft.config import MIB
-from tests.bench.node_memory import CgroupUnavailable, PeakMemory, count_oom_kills, memory_cgroup
+from scripts.benchmarks.node_memory import CgroupUnavailable, PeakMemory, count_oom_kills, memory_cgroup
+from tests.support.compatibility.release import load_release
+from tests.support.kv.store_shapes import NAMED_SHAPES, StoreShape
+from tests.support.nodes.full_node import NO_MEMORY, OVERTAKEN, FullNode
+from tests.support.suite.seeds import series
+from tests.support.suite.skip_policy import NO_CGROUPS
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
 

@@ -6,10 +6,11 @@ import subprocess
 from http.client import HTTPConnection
 
 import pytest
-from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
-from real_cluster import RealCluster
-from real_node import RealNode, until
+
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = pytest.mark.process
 

@@ -7,11 +7,11 @@ from http.client import HTTPConnection
 
 import pytest
 import zmq
-from ports import free_ports
-from real_node import WAIT_S, RealNode, until
 
 from danube_raft.etcd.grpc.frames import PREFACE, FrameType, pack_frame
-from tests.etcd.calls import start_call
+from tests.etcd.api.calls import start_call
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S, RealNode, until
 
 
 class LimitedNode(RealNode):

@@ -9,13 +9,13 @@ from urllib.request import urlopen
 
 import pytest
 import yaml
-from namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
-from real_node import WAIT_S, RealNode, until
-from warm_cli import forking_commands
 
 from danube_raft import MetadataStore
 from danube_raft.net import bind_tcp_socket
 from danube_raft.node.transport.client_port import resolve_listen_address
+from tests.support.host.namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
+from tests.support.nodes.real_node import WAIT_S, RealNode, until
+from tests.support.nodes.warm_cli import forking_commands
 
 pytestmark = pytest.mark.process
 

@@ -10,15 +10,15 @@ import threading
 from pathlib import Path
 
 import pytest
-from browser import launch_browser
 from playwright.sync_api import expect
-from real_node import embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft_cli.ui import search
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.dump_file import MAX_FILE_BYTES
 from danube_raft_cli.ui.server import UiServer
+from tests.support.host.browser import launch_browser
+from tests.support.nodes.real_node import embedded_node, until
 
 BUSY_TIMEOUT_MS = 60_000
 """The node shares the disk and the CPU with the browser and with other tests."""

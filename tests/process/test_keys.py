@@ -1,10 +1,10 @@
 """Enabling authentication on real nodes as documented, with key files as the only configuration."""
 
 import pytest
-from real_node import RealNode
 
 from danube_raft import errors
 from danube_raft_cli.main import main
+from tests.support.nodes.real_node import RealNode
 
 pytestmark = pytest.mark.process
 

@@ -3,15 +3,14 @@
 import random
 from contextlib import closing
 
-from frame_limit import can_send_large_frame
-from real_cluster import RealCluster
-from real_node import START_S
-from release import load_release
-
 from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.wire import features
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
+from tests.support.compatibility.release import load_release
+from tests.support.nodes.frame_limit import can_send_large_frame
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import START_S
 
 VALUE_BYTES = Config().peer_frame_max_bytes + 1_000
 TIMEOUT_MS = round(1_000 * START_S)

@@ -9,12 +9,12 @@ import time
 from pathlib import Path
 
 import pytest
-from data_dirs import build_data_dir
-from real_node import PROCESSES, WAIT_S, RealNode, embedded_node, is_within_limit, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NewerFormat
 from danube_raft.kv import limits
+from tests.support.nodes.real_node import PROCESSES, WAIT_S, RealNode, embedded_node, is_within_limit, until
+from tests.support.storage.data_dirs import build_data_dir
 
 pytestmark = pytest.mark.process
 

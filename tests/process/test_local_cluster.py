@@ -11,15 +11,15 @@ from urllib.request import urlopen
 
 import psutil
 import pytest
-from cluster_keys import ClusterKeys
-from ports import free_ports
-from real_cluster import Guard
-from real_node import WAIT_S, is_running, until
-from warm_cli import WarmProcess, run_warm
 
 from danube_raft import MetadataStore
 from danube_raft.config import load
 from danube_raft.errors import PortInUse
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import Guard
+from tests.support.nodes.real_node import WAIT_S, is_running, until
+from tests.support.nodes.warm_cli import WarmProcess, run_warm
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 

@@ -11,14 +11,14 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
-from history import TEST_PAUSE_S, History
-from history_checks import check_history
-from ports import free_ports
-from real_cluster import RealCluster
-from real_node import WAIT_S, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import Rejected
+from tests.support.histories.history import TEST_PAUSE_S, History
+from tests.support.histories.history_checks import check_history
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import WAIT_S, until
 
 # The timeout uses a signal, so that a test that times out still stops its nodes.
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]

@@ -3,13 +3,13 @@
 import resource
 
 import pytest
-from ports import free_ports
-from real_node import PROCESSES, RealNode, until
 
 from danube_raft.config import MIB
 from danube_raft.errors import NoSpace, Rejected
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
-from tests.etcd.gateway import post_json
+from tests.etcd.api.gateway import post_json
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import PROCESSES, RealNode, until
 
 pytestmark = pytest.mark.process
 

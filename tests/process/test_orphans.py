@@ -5,7 +5,8 @@ parent-death signal is missed if the supervisor exits too early, and another pro
 import sys
 
 import pytest
-from real_node import WAIT_S, RealNode, is_running, until
+
+from tests.support.nodes.real_node import WAIT_S, RealNode, is_running, until
 
 pytestmark = pytest.mark.process
 

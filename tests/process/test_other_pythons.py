@@ -11,9 +11,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from gunicorn_trial import check_django_under_gunicorn
-from optional_tools import CACHE_DIR, require_tool
-from real_node import RealNode
+
+from tests.support.client.gunicorn_trial import check_django_under_gunicorn
+from tests.support.nodes.real_node import RealNode
+from tests.support.suite.optional_tools import CACHE_DIR, require_tool
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 

@@ -4,11 +4,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
-from real_node import RealNode, until
-from warm_cli import forking_commands
 
 from danube_raft import MetadataStore
+from tests.support.host.namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
+from tests.support.nodes.real_node import RealNode, until
+from tests.support.nodes.warm_cli import forking_commands
 
 pytestmark = pytest.mark.process
 

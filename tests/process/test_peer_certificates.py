@@ -7,14 +7,14 @@ import stat
 from functools import partial
 
 import pytest
-from peer_ca import EXPIRED, PeerCa
-from ports import free_ports
-from real_cluster import RealCluster
-from stepped_kv import machine_after, members, plant_snapshot, put
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
-from tests.etcd.gateway import post_json
+from tests.etcd.api.gateway import post_json
+from tests.support.credentials.peer_ca import EXPIRED, PeerCa
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.stepped.stepped_kv import machine_after, members, plant_snapshot, put
 
 pytestmark = pytest.mark.process
 

@@ -11,9 +11,6 @@ from pathlib import Path
 import msgpack
 import pytest
 import zmq
-from compatibility_fixtures import pack_samples
-from real_node import RealNode
-from wire_samples import LEASE, REQUEST_ID
 
 from danube_raft.errors import (
     FutureRevision,
@@ -27,6 +24,9 @@ from danube_raft.errors import (
 from danube_raft.wire import client
 from danube_raft.wire.declarations import INTERNAL
 from danube_raft.wire.operations import OPERATIONS
+from tests.support.compatibility.compatibility_fixtures import pack_samples
+from tests.support.compatibility.wire_samples import LEASE, REQUEST_ID
+from tests.support.nodes.real_node import RealNode
 
 pytestmark = pytest.mark.process
 

@@ -4,12 +4,12 @@ import json
 from contextlib import closing
 
 import pytest
-from ports import free_ports
-from real_cluster import RealCluster
-from real_node import RealNode
 
 from danube_raft.errors import Compacted
 from danube_raft.kv.recovery_jump import FALLBACK_INCREMENT
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import RealNode
 
 pytestmark = pytest.mark.process
 

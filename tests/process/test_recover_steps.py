@@ -10,9 +10,10 @@ from contextlib import chdir
 from pathlib import Path
 
 import pytest
-from other_user import USER, needs_root, public_directory
-from real_node import RealNode
-from skip_policy import PRIVATE_CHECKOUT
+
+from tests.support.host.other_user import USER, needs_root, public_directory
+from tests.support.nodes.real_node import RealNode
+from tests.support.suite.skip_policy import PRIVATE_CHECKOUT
 
 RECOVER_GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "recover.md"
 AS_USER = ("setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups")

@@ -3,9 +3,9 @@
 import shutil
 
 import pytest
-from real_node import RealNode, until
 
 from danube_raft import State
+from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = pytest.mark.process
 

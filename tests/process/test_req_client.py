@@ -11,13 +11,13 @@ from types import SimpleNamespace
 
 import pytest
 import zmq
-from ports import free_ports
-from real_cluster import RealCluster
-from real_node import until
 
 from danube_raft import errors
 from examples import req_client
 from examples.req_client import DELETE, PUT, Client, Rejected, Uncertain
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import until
 
 pytestmark = pytest.mark.process
 

@@ -3,11 +3,11 @@
 import shutil
 
 import pytest
-from real_cluster import RealCluster
-from real_node import START_S, RealNode, until
-from release import load_release
 
 from danube_raft.storage.durable_mark import FILE_NAME, MarkFile
+from tests.support.compatibility.release import load_release
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import START_S, RealNode, until
 
 pytestmark = pytest.mark.process
 

@@ -10,10 +10,10 @@ import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from real_cluster import RealCluster
-from seeds import is_long_run, series
 
 from danube_raft.wire.credentials import ClusterKey, UserKey, read_file
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.suite.seeds import is_long_run, series
 
 ROUNDS = len(series(1, long=10))
 CLIENTS = 8 if is_long_run() else 6

@@ -8,15 +8,15 @@ from base64 import b64encode
 from itertools import islice
 
 import pytest
-from ports import free_ports
-from real_node import RealNode, until
 
 from danube_raft import Prefix, when
 from danube_raft.client.core.operation import Request
 from danube_raft.errors import DanubeRaftError
 from danube_raft.offline.saved_snapshot import load_native
 from danube_raft_cli.ui.api import UiApi
-from tests.etcd.gateway import post_json, reported_leader
+from tests.etcd.api.gateway import post_json, reported_leader
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = pytest.mark.process
 

@@ -3,10 +3,10 @@
 import signal
 
 import pytest
-from real_node import RealNode, embedded_node, until
-from snapshot_store import flip_bit
 
 from danube_raft import MetadataStore
+from tests.support.nodes.real_node import RealNode, embedded_node, until
+from tests.support.storage.snapshot_store import flip_bit
 
 pytestmark = pytest.mark.process
 

@@ -8,13 +8,13 @@ import subprocess
 import threading
 
 import pytest
-from node_reports import doctor, samples
-from ports import free_ports
-from real_node import WAIT_S, RealNode, embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 from danube_raft.launch.embed import log_queue
+from tests.support.nodes.node_reports import doctor, samples
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S, RealNode, embedded_node, until
 
 pytestmark = pytest.mark.process
 

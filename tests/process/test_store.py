@@ -12,10 +12,10 @@ import time
 from pathlib import Path
 
 import pytest
-from ports import free_ports
-from real_node import WAIT_S, embedded_node, until
 
 from danube_raft import MetadataStore, MetaOptions, Node, errors
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S, embedded_node, until
 
 pytestmark = pytest.mark.process
 

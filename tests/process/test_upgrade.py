@@ -3,17 +3,13 @@
 import re
 
 import pytest
-from cluster_keys import ClusterKeys
-from real_cluster import RealCluster
-from real_node import until
-from release import CHECKOUT, OLDEST_AND_NEWEST, load_release
 
 from danube_raft import Key, Prefix, when
 from danube_raft.client.core.operation import Request
 from danube_raft.errors import Rejected, RequestTooLarge
 from danube_raft.wire import limits
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID
-from tests.bench.upgrade import (
+from scripts.benchmarks.upgrade import (
     await_level,
     check_digests,
     check_downgrade_rejected,
@@ -23,6 +19,10 @@ from tests.bench.upgrade import (
     replace_node,
 )
 from tests.process.release_scripts import DOWNGRADE_REMEDIES
+from tests.support.compatibility.release import CHECKOUT, OLDEST_AND_NEWEST, load_release
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 

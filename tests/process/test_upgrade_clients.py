@@ -12,15 +12,15 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from cluster_keys import ClusterKeys
-from compatibility_fixtures import FIXTURES_DIR
-from ports import free_ports
-from real_node import PROCESSES, RealNode, until
-from release import CHECKOUT, RELEASES, load_release
-from warm_cli import run_warm
 
 from danube_raft_cli.migrate.import_record import ImportRecord
 from tests.process.release_scripts import COMMAND_LINE, REMEDY, run_script
+from tests.support.compatibility.compatibility_fixtures import FIXTURES_DIR
+from tests.support.compatibility.release import CHECKOUT, RELEASES, load_release
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import PROCESSES, RealNode, until
+from tests.support.nodes.warm_cli import run_warm
 from tests.test_readme import Shell, run_page
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]

@@ -4,12 +4,12 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from history import TEST_PAUSE_S, History
-from history_checks import check_all
-from release import CHECKOUT, load_release
-from seeds import is_long_run
 
-from tests.bench.upgrade import LATEST_RELEASE, hold_level, raise_level, released_cluster, replace_node
+from scripts.benchmarks.upgrade import LATEST_RELEASE, hold_level, raise_level, released_cluster, replace_node
+from tests.support.compatibility.release import CHECKOUT, load_release
+from tests.support.histories.history import TEST_PAUSE_S, History
+from tests.support.histories.history_checks import check_all
+from tests.support.suite.seeds import is_long_run
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 

@@ -5,10 +5,6 @@ from doctest import ELLIPSIS, OutputChecker
 from threading import Event
 
 import pytest
-from cluster_keys import ClusterKeys
-from real_node import START_S, until
-from release import CHECKOUT, OLDEST_AND_NEWEST, load_release
-from seeds import is_long_run
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import (
@@ -18,7 +14,7 @@ from danube_raft.errors import (
     Rejected,
     Uncertain,
 )
-from tests.bench.upgrade import (
+from scripts.benchmarks.upgrade import (
     await_level,
     check_digests,
     check_downgrade_rejected,
@@ -31,6 +27,10 @@ from tests.bench.upgrade import (
 )
 from tests.process import permission_matrix
 from tests.process.release_scripts import COMMAND_LINE, DOWNGRADE_REMEDIES, REMEDY, run_script
+from tests.support.compatibility.release import CHECKOUT, OLDEST_AND_NEWEST, load_release
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.real_node import START_S, until
+from tests.support.suite.seeds import is_long_run
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 

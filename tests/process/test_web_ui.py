@@ -6,12 +6,13 @@ import sys
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from browser import launch_browser
-from cluster_keys import ClusterKeys
 from playwright.sync_api import expect
-from real_cluster import RealCluster
-from real_node import WAIT_S, until
-from warm_cli import WarmProcess
+
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.host.browser import launch_browser
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import WAIT_S, until
+from tests.support.nodes.warm_cli import WarmProcess
 
 MARKUP = "<img src=x onerror=document.write(1)><script>alert(1)<script>"
 

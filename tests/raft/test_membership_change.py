@@ -3,10 +3,10 @@
 import random
 
 import pytest
-from seeds import series
 
 from danube_raft.raft.membership_change import CHANGE_IN_PROGRESS, NO_VOTERS, NOT_READY
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, Member
+from tests.support.suite.seeds import series
 
 from .cluster import Cluster
 from .world import voters

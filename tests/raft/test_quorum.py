@@ -6,9 +6,9 @@ Node identity is irrelevant, so a configuration is defined by how many nodes are
 from itertools import combinations, product
 
 import pytest
-from seeds import is_long_run
 
 from danube_raft.raft import quorum
+from tests.support.suite.seeds import is_long_run
 
 MAX_NODES = 5
 IDS = (40, 7, 300, 1, 52)

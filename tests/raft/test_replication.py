@@ -8,13 +8,13 @@ import random
 from collections import Counter
 
 import pytest
-from seeds import series
 
 from danube_raft.config import Config
 from danube_raft.raft.leader import MAX_SEND_DELAY_MS
 from danube_raft.raft.output import Rejection
 from danube_raft.wire import peer
 from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES
+from tests.support.suite.seeds import series
 
 from .cluster import Cluster, entry
 from .world import voters

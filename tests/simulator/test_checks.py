@@ -2,8 +2,6 @@
 or histories. The passing simulations cover what the checks must accept."""
 
 import pytest
-from facts import entry, valid_stream
-from payloads import payload
 
 from danube_raft.client.core.watch_protocol import WatchOptions
 from danube_raft.kv.machine import Machine
@@ -57,6 +55,8 @@ from tests.simulator.digest import state_digest
 from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation, WatchHistory
 from tests.simulator.revocation_workload import REVOKED_USER, REVOKED_USER_KEY_PREFIX
 from tests.simulator.schedule import MS
+from tests.support.histories.facts import entry, valid_stream
+from tests.support.kv.payloads import payload
 
 
 def completed_operation(

@@ -1,9 +1,9 @@
 """Copies of disks never displace the members, and members that really move rejoin."""
 
 import pytest
-from seeds import series
 
 from tests.simulator.copied_disks import CopiedDisksSimulation, CopyPlan
+from tests.support.suite.seeds import series
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

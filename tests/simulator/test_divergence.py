@@ -6,8 +6,6 @@ leader changes.
 from dataclasses import replace
 
 import pytest
-from falsified_snapshots import TRUE_VALUE, falsify
-from seeds import sample
 
 from danube_raft.config import Config
 from tests.simulator.history import OK
@@ -16,6 +14,8 @@ from tests.simulator.schedule import MS, SECOND
 from tests.simulator.settings import Options, choose_settings
 from tests.simulator.simulation import CLUSTER_ID, Simulation
 from tests.simulator.snapshot_steps import DIVERGENCE_RECOVERY_STEPS
+from tests.support.storage.falsified_snapshots import TRUE_VALUE, falsify
+from tests.support.suite.seeds import sample
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

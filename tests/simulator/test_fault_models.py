@@ -9,7 +9,6 @@ import random
 from collections import Counter
 
 import pytest
-from kv_snapshots import populated_machine
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed
@@ -30,6 +29,7 @@ from tests.simulator.schedule import MS, SECOND, Schedule
 from tests.simulator.settings import Options
 from tests.simulator.simulation import Simulation
 from tests.simulator.slow_jobs import make_job_factory
+from tests.support.kv.kv_snapshots import populated_machine
 
 
 def make_log_write(seq):

@@ -10,13 +10,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from real_node import until
 
 from tests.simulator.livelock import cpu_time_limit
 from tests.simulator.run import Failure, run_seed
 from tests.simulator.settings import Options
 from tests.simulator.shrink import format_failure
 from tests.simulator.simulation import Simulation
+from tests.support.nodes.real_node import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

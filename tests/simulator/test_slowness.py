@@ -1,11 +1,11 @@
 """Each kind of lasting slowness, on three and on five nodes. The long series draws the magnitudes."""
 
 import pytest
-from seeds import series
 
 from danube_raft.storage.mark_keeper import MarkKeeper
 from tests.simulator.checks.facts import Violation
 from tests.simulator.slowness import FAULTS, SlownessSimulation
+from tests.support.suite.seeds import series
 
 THREE_NODES, FIVE_NODES = 0, 8
 """Seeds."""

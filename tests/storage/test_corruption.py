@@ -10,7 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from seeds import is_long_run
+
+from tests.support.suite.seeds import is_long_run
 
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 900
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.timeout(LIMIT_S + 10)
 
 PATCHED_SWEEP = """
 import sys
-import corruption_trial
+from tests.support.storage import corruption_trial
 from danube_raft.storage import mark_keeper
 from danube_raft.storage.log_store import RocksLogStore
 
@@ -52,7 +53,7 @@ def run_sweep(*arguments, script=""):
     process = subprocess.run(
         [sys.executable, *entry_point, *arguments],
         cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": f"{ROOT}:tests/support"},
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         timeout=LIMIT_S,

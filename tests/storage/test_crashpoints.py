@@ -3,11 +3,12 @@ kind of power failure leaves. See `crash_trial.py` for what must hold.
 """
 
 import pytest
-from crash_image import GARBAGE, HALVED, KEPT, LOST, DurableState, build_crash_image
-from crash_trial import BEFORE, Crash, build_shim, check_crash_states, recover_state, run_workload
-from crash_workload import expected_states, numbered_steps
-from optional_tools import require_tool
-from seeds import is_long_run
+
+from tests.support.storage.crash_image import GARBAGE, HALVED, KEPT, LOST, DurableState, build_crash_image
+from tests.support.storage.crash_trial import BEFORE, Crash, build_shim, check_crash_states, recover_state, run_workload
+from tests.support.storage.crash_workload import expected_states, numbered_steps
+from tests.support.suite.optional_tools import require_tool
+from tests.support.suite.seeds import is_long_run
 
 SAMPLE = 17
 """The sampling interval over the calls. The script tests all of them."""

@@ -10,7 +10,6 @@ import threading
 from zlib import crc32
 
 import pytest
-from disk_calls import DiskCalls
 
 from danube_raft.errors import DiskFailed, DiskFull, NewerFormat
 from danube_raft.storage.durable_mark import (
@@ -27,6 +26,7 @@ from danube_raft.storage.recovery import LogPosition
 from danube_raft.wire.entry import HardState
 from tests.simulator.memory_files import MemoryMark
 from tests.simulator.memory_log import AFTER, BEFORE, NEVER
+from tests.support.storage.disk_calls import DiskCalls
 
 MARK = DurableMark(LogPosition(9, 3, bytes(range(16))), HardState(4, 2), 7, 4711)
 

@@ -6,8 +6,6 @@ The golden bytes protect existing data. If they change, the format number must b
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from hypothesis_series import examples
-from payloads import chain_after
 
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.storage.entry_format import (
@@ -19,6 +17,8 @@ from danube_raft.storage.entry_format import (
     encode,
 )
 from danube_raft.wire.entry import KIND_BATCH, KINDS, NO_ORIGIN, Entry
+from tests.support.kv.payloads import chain_after
+from tests.support.suite.hypothesis_series import examples
 
 ENTRY = Entry(7, 3, KIND_BATCH, 1_000, 1_700_000_000_000, (11, 2, 5), b"payload")
 GOLDEN = (

@@ -4,11 +4,18 @@ import errno
 import os
 
 import pytest
-from disk_calls import DiskCalls
-from snapshot_store import add_snapshot, file_names, open_store, payload, stored_payloads, transfer
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.storage import snapshot_file
+from tests.support.storage.disk_calls import DiskCalls
+from tests.support.storage.snapshot_store import (
+    add_snapshot,
+    file_names,
+    open_store,
+    payload,
+    stored_payloads,
+    transfer,
+)
 
 
 @pytest.fixture(autouse=True)

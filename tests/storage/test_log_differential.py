@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from hypothesis_series import examples
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.log_store import RocksLogStore
@@ -20,6 +19,7 @@ from danube_raft.storage.recovery import LogBase
 from danube_raft.wire.entry import KINDS, Entry, HardState
 from danube_raft.wire.local import Write
 from tests.simulator.memory_log import MemoryLog
+from tests.support.suite.hypothesis_series import examples
 
 UNLIMITED = 1 << 30
 

@@ -14,8 +14,6 @@ from zlib import crc32
 
 import pytest
 import rocksdict
-from payloads import chain_after
-from real_node import until
 
 from danube_raft.errors import (
     Corrupt,
@@ -34,6 +32,8 @@ from danube_raft.storage.recovery import LogBase, LogPosition, scan_log
 from danube_raft.storage.rocks_database import RocksDatabase
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, Entry, HardState
 from danube_raft.wire.local import Write
+from tests.support.kv.payloads import chain_after
+from tests.support.nodes.real_node import until
 
 UNLIMITED = 1 << 30
 MIB = 1 << 20

@@ -8,7 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from data_dirs import CLUSTER, MEMBER, NODE, build_data_dir
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed, RaftStateLost
 from danube_raft.storage import set_aside
@@ -17,6 +16,7 @@ from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.wire.entry import Configuration, unpack_configuration
+from tests.support.storage.data_dirs import CLUSTER, MEMBER, NODE, build_data_dir
 
 NOW_MS = 10 * ID_CHANGE_WINDOW_MS
 OTHER_MEMBER = MEMBER._replace(node_id=9, raft_addr="127.0.0.1:3")

@@ -5,8 +5,6 @@ import secrets
 from contextlib import closing
 
 import pytest
-from data_dirs import CLUSTER, NODE, build_data_dir
-from other_user import USER, as_user, needs_root, public_directory
 
 from danube_raft.errors import ConfigInvalid, DiskFailed
 from danube_raft.offline.recover import create_cluster, read_data_dir
@@ -15,6 +13,8 @@ from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.storage.snapshot_file import verify
+from tests.support.host.other_user import USER, as_user, needs_root, public_directory
+from tests.support.storage.data_dirs import CLUSTER, NODE, build_data_dir
 
 pytestmark = needs_root
 

@@ -12,8 +12,6 @@ from pathlib import Path
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from hypothesis_series import examples
-from snapshot_store import CHAIN, CLUSTER
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.storage import snapshot_file
@@ -21,6 +19,8 @@ from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta
 from danube_raft.storage.snapshot_store import SnapshotDir
 from tests.simulator.memory_files import COMMIT, READ, WRITE, MemoryDirectory, MemorySnapshots
 from tests.simulator.memory_log import AFTER, BEFORE
+from tests.support.storage.snapshot_store import CHAIN, CLUSTER
+from tests.support.suite.hypothesis_series import examples
 
 FRAME = 20
 

@@ -4,12 +4,12 @@ import errno
 import os
 
 import pytest
-from disk_calls import DiskCalls
-from snapshot_files import FRAME_BYTES, META, PAYLOAD, write_snapshot_file
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage import snapshot_file
 from danube_raft.storage.snapshot_file import SnapshotWriter, read, verify
+from tests.support.storage.disk_calls import DiskCalls
+from tests.support.storage.snapshot_files import FRAME_BYTES, META, PAYLOAD, write_snapshot_file
 
 
 @pytest.fixture(autouse=True)

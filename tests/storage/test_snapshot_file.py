@@ -9,7 +9,6 @@ from contextlib import closing
 from zlib import crc32
 
 import pytest
-from snapshot_files import CLUSTER, FRAME_BYTES, META, PAYLOAD, write_snapshot_file
 
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.storage import snapshot_file
@@ -24,6 +23,7 @@ from danube_raft.storage.snapshot_file import (
     read_meta,
     verify,
 )
+from tests.support.storage.snapshot_files import CLUSTER, FRAME_BYTES, META, PAYLOAD, write_snapshot_file
 
 
 @pytest.fixture(autouse=True)

@@ -1,8 +1,13 @@
 """The snapshot directory keeps two good snapshots, never deletes the last, and has the old or new set after a crash."""
 
 import pytest
-from disk_calls import DiskCalls
-from snapshot_store import (
+
+from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
+from danube_raft.storage import snapshot_file
+from danube_raft.storage.snapshot_file import SnapshotMeta, SnapshotWriter
+from danube_raft.storage.snapshot_store import SnapshotDir
+from tests.support.storage.disk_calls import DiskCalls
+from tests.support.storage.snapshot_store import (
     CHAIN,
     CLUSTER,
     add_snapshot,
@@ -13,11 +18,6 @@ from snapshot_store import (
     stored_payloads,
     transfer,
 )
-
-from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
-from danube_raft.storage import snapshot_file
-from danube_raft.storage.snapshot_file import SnapshotMeta, SnapshotWriter
-from danube_raft.storage.snapshot_store import SnapshotDir
 
 
 class Crash(Exception):

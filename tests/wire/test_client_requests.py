@@ -7,12 +7,12 @@ The exact bytes are in `tests/data/` (see `test_compatibility_fixtures.py`).
 import random
 
 import pytest
-from wire_samples import REQUESTS
 
 from danube_raft.errors import InvalidArgument, KeyEmpty, ProtocolVersion, RequestTooLarge
 from danube_raft.wire import client, codec
 from danube_raft.wire.declarations import ADMIN, INTERNAL, READ, WATCH, WRITE
 from danube_raft.wire.operations import OPERATIONS
+from tests.support.compatibility.wire_samples import REQUESTS
 
 
 @pytest.mark.parametrize("op", REQUESTS)

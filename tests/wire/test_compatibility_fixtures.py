@@ -9,7 +9,13 @@ import shutil
 from unittest.mock import patch
 
 import pytest
-from compatibility_fixtures import (
+
+from danube_raft import MetadataStore
+from danube_raft.client.core.operation import SnapshotInfo
+from danube_raft.errors import DanubeRaftError, from_wire
+from danube_raft.wire import client, codec, peer
+from danube_raft.wire.operations import OPERATIONS
+from tests.support.compatibility.compatibility_fixtures import (
     CHECKSUMS,
     CURRENT_FIXTURE,
     FIXTURES_DIR,
@@ -22,15 +28,15 @@ from compatibility_fixtures import (
     read_frames,
     released_versions,
 )
-from conversion_hosts import DANUBE_RAFT, Hosts, encode
-from converted_fixture import ARCHIVE, LEASE_ID, NODE_VALUES, OLD_REVISION, unpack_converted_dir
-from real_node import embedded_node
-
-from danube_raft import MetadataStore
-from danube_raft.client.core.operation import SnapshotInfo
-from danube_raft.errors import DanubeRaftError, from_wire
-from danube_raft.wire import client, codec, peer
-from danube_raft.wire.operations import OPERATIONS
+from tests.support.compatibility.converted_fixture import (
+    ARCHIVE,
+    LEASE_ID,
+    NODE_VALUES,
+    OLD_REVISION,
+    unpack_converted_dir,
+)
+from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts, encode
+from tests.support.nodes.real_node import embedded_node
 
 every_recording = pytest.mark.parametrize("recording", fixture_dirs(), ids=lambda path: path.name)
 

@@ -4,9 +4,6 @@ import copy
 import pickle
 
 import pytest
-from kv_driver import Driver
-from stepped_node import SteppedNode
-from wire_samples import REQUESTS
 
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
@@ -17,6 +14,9 @@ from danube_raft.wire.declarations import INTERNAL, WRITE, EmptyResult, Operatio
 from danube_raft.wire.key_operations import DeleteOp, PutOp, RangeOp
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import STEPS, TXN, PutStep, TxnOp, parse_step
+from tests.support.compatibility.wire_samples import REQUESTS
+from tests.support.kv.kv_driver import Driver
+from tests.support.stepped.stepped_node import SteppedNode
 
 CLIENT_WRITES = [name for name, declaration in OPERATIONS.items() if declaration.kind == WRITE]
 
@@ -50,7 +50,7 @@ def test_every_client_operation_is_routed_to_a_service():
 
 
 def test_every_operation_has_sample_request_and_documents_its_result():
-    assert OPERATIONS.keys() == REQUESTS.keys(), "add a sample to tests/support/wire_samples.py"
+    assert OPERATIONS.keys() == REQUESTS.keys(), "add a sample to tests/support/compatibility/wire_samples.py"
     undescribed_names = [name for name, declaration in OPERATIONS.items() if not declaration.result_description]
     assert undescribed_names == [], 'end the docstring with "Result: …"'
 

@@ -1,10 +1,10 @@
 """At feature level 1, a node rejects every write that release 0.1.0 would treat as an invalid command."""
 
 import pytest
-from kv_driver import request
 
 from danube_raft.errors import ProtocolVersion
 from danube_raft.wire import feature_gate
+from tests.support.kv.kv_driver import request
 
 
 @pytest.mark.parametrize(

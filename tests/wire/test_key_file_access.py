@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import pytest
 import typer
-from other_user import USER, as_user, needs_root, public_directory
 
 from danube_raft.backup.encryption import read_identities
 from danube_raft.config import Config, load
@@ -17,6 +16,7 @@ from danube_raft.errors import ConfigInvalid, DanubeRaftError
 from danube_raft.wire.credentials import ClusterKey, encode_key_file, read_file
 from danube_raft_cli.commands.key import _is_cluster_key_file
 from danube_raft_cli.migrate.etcd_server import _create_tls_context
+from tests.support.host.other_user import USER, as_user, needs_root, public_directory
 
 pytestmark = needs_root
 

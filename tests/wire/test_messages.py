@@ -7,7 +7,6 @@ The golden bytes of local messages are in this file, and the bytes of peer messa
 import random
 
 import pytest
-from wire_samples import ENTRY, HEADER, PEER
 
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import Malformed, pack, unpack, unpack_stream
@@ -21,6 +20,7 @@ from danube_raft.wire.entry import (
     pack_configuration,
     unpack_configuration,
 )
+from tests.support.compatibility.wire_samples import ENTRY, HEADER, PEER
 
 CONFIGURATION = Configuration(
     (Member(1, VOTER, "a:1", "a:2"), Member(2, LEARNER, "b:1", "b:2")),

@@ -8,7 +8,6 @@ import signal
 from pathlib import Path
 
 import pytest
-from fake_node import DROP, HOLD, OK, FakeNode, put_event, reject_with
 
 from danube_raft import MetadataStore, errors
 from danube_raft.client.core.keyring import Keyring
@@ -17,6 +16,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from danube_raft_cli.bench.command import TargetNodes, _select_endpoints
 from danube_raft_cli.bench.load import LoadGenerator
+from tests.support.client.fake_node import DROP, HOLD, OK, FakeNode, put_event, reject_with
 
 FIGURES = {
     "system",

@@ -4,10 +4,10 @@ import os
 import time
 
 import pytest
-from fake_node import FakeNode
-from real_node import PROCESSES, RealNode
 
 from danube_raft_cli.bench import cpu_time
+from tests.support.client.fake_node import FakeNode
+from tests.support.nodes.real_node import PROCESSES, RealNode
 
 PUTS = 500
 

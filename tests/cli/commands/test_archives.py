@@ -13,8 +13,6 @@ import zipfile
 from types import SimpleNamespace
 
 import pytest
-from etcd_files import extract_real_file
-from saved_snapshots import save_snapshot
 
 from danube_raft.config import MIB
 from danube_raft.errors import Corrupt, DiskFull, InvalidArgument
@@ -22,6 +20,8 @@ from danube_raft.etcd.files import bolt_pages
 from danube_raft.etcd.files.bolt_pages import BoltMeta
 from danube_raft.offline import archive
 from danube_raft.storage.snapshot_file import FOOTER_BYTES, HEADER_BYTES, SnapshotMeta, SnapshotWriter
+from tests.support.etcd.etcd_files import extract_real_file
+from tests.support.storage.saved_snapshots import save_snapshot
 
 DUMP = b'{"kvs": [{"key": "L2FyY2hpdmU=", "value": "MQ=="}]}'
 

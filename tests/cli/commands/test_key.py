@@ -6,12 +6,12 @@ import errno
 from unittest.mock import Mock
 
 import pytest
-from fake_node import FakeNode
 from zmq.utils import z85
 
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import ClusterKey, UserKey
 from danube_raft_cli.commands import key as key_commands
+from tests.support.client.fake_node import FakeNode
 
 
 @pytest.fixture(autouse=True)

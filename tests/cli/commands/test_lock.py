@@ -6,10 +6,10 @@ from contextlib import ExitStack
 
 import psutil
 import pytest
-from ports import free_ports
-from real_node import is_running, until
 
 from danube_raft import MetadataStore, Node
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import is_running, until
 
 TIMEOUT_S = 30
 

@@ -3,11 +3,11 @@
 import sys
 
 import pytest
-from fake_node import MEMBER, FakeNode
 
 from danube_raft import errors
 from danube_raft.client.core import operation
 from danube_raft.wire.client import ARGS
+from tests.support.client.fake_node import MEMBER, FakeNode
 
 
 @pytest.fixture(autouse=True)

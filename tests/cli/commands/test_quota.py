@@ -1,8 +1,6 @@
 """`quota`, and the commands that show the quota or carry it into a new cluster."""
 
 import pytest
-from etcd_files import EditableFile, extract_real_file
-from real_node import embedded_node
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoSpace
@@ -11,6 +9,8 @@ from danube_raft.offline.recover import read_snapshot
 from danube_raft_cli.diagnostics.space import check_storage_quota
 from danube_raft_cli.diagnostics.survey import Surveyor
 from danube_raft_cli.diagnostics.top import collect_load, format_load
+from tests.support.etcd.etcd_files import EditableFile, extract_real_file
+from tests.support.nodes.real_node import embedded_node
 
 MIB = 1 << 20
 VALUE = "x" * 500_000

@@ -7,11 +7,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from data_dirs import CLUSTER, ENTRIES, NODE, build_data_dir, sample_entries
-from disk_calls import DiskCalls
-from recovery_clock import JUMP, WALL_MS
-from saved_snapshots import CHAIN, old_machine, save_snapshot
-from snapshot_store import flip_bit
 
 from danube_raft.errors import Corrupt
 from danube_raft.kv.limits import FEATURE_LEVEL
@@ -28,6 +23,11 @@ from danube_raft.storage.recovery import LogPosition
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import VOTER, Member, unpack_configuration
 from danube_raft.wire.peer import NodeInfo
+from tests.support.storage.data_dirs import CLUSTER, ENTRIES, NODE, build_data_dir, sample_entries
+from tests.support.storage.disk_calls import DiskCalls
+from tests.support.storage.recovery_clock import JUMP, WALL_MS
+from tests.support.storage.saved_snapshots import CHAIN, old_machine, save_snapshot
+from tests.support.storage.snapshot_store import flip_bit
 
 pytestmark = pytest.mark.usefixtures("recovery_clock")
 

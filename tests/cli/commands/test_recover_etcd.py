@@ -1,11 +1,11 @@
 """`node recover --from` and `snapshot status` with files in etcd's format."""
 
 import pytest
-from etcd_files import EditableFile, extract_real_file, write_snapshot_file
-from kv_driver import Driver
-from recovery_clock import DAY_MS, JUMP, WALL_MS
 
 from danube_raft.offline.saved_snapshot import load_native
+from tests.support.etcd.etcd_files import EditableFile, extract_real_file, write_snapshot_file
+from tests.support.kv.kv_driver import Driver
+from tests.support.storage.recovery_clock import DAY_MS, JUMP, WALL_MS
 
 
 @pytest.fixture

@@ -4,16 +4,16 @@ import os
 import time
 from pathlib import Path
 
-import data_dirs
 import pytest
-from etcd_files import EditableFile, extract_real_file, write_snapshot_file
-from kv_driver import Driver
-from saved_snapshots import save_snapshot
 
 from danube_raft.offline.saved_snapshot import load_native
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry
 from danube_raft.wire.passwords import hash_password
 from danube_raft.wire.records import CREATED_AT_MS
+from tests.support.etcd.etcd_files import EditableFile, extract_real_file, write_snapshot_file
+from tests.support.kv.kv_driver import Driver
+from tests.support.storage import data_dirs
+from tests.support.storage.saved_snapshots import save_snapshot
 
 RELEASES = Path(__file__).parents[2] / "data"
 CREATED_AT, UPDATED_AT = "2023-11-14T22:13:21Z", "2023-11-14T22:14:21Z"

@@ -5,12 +5,12 @@ import io
 import sys
 
 import pytest
-from cluster_keys import ClusterKeys
-from real_node import embedded_node
 
 from danube_raft import AsyncMetadataStore, MetadataStore
 from danube_raft_cli.commands import user
 from danube_raft_cli.ui.api import UiApi
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.real_node import embedded_node
 
 NAME = "app ü@example"
 

@@ -3,10 +3,10 @@
 import hashlib
 
 import pytest
-from saved_snapshots import OLD_CLUSTER, OLD_MEMBERS, old_machine, save_snapshot
 
 from danube_raft.kv.snapshot import encode
 from danube_raft.storage.snapshot_file import SnapshotMeta, SnapshotWriter
+from tests.support.storage.saved_snapshots import OLD_CLUSTER, OLD_MEMBERS, old_machine, save_snapshot
 
 
 def test_status_shows_snapshot_contents_and_checksum(run, tmp_path):

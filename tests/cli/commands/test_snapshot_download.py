@@ -1,13 +1,13 @@
 """`snapshot save` either writes a complete, verified file or leaves the previous file in place."""
 
 import pytest
-from fake_resolver import FakeResolver
-from saved_snapshots import save_snapshot
 
 from danube_raft.client.core.operation import SnapshotInfo
 from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoLeader, NoSpace, PermissionDenied, Timeout
 from danube_raft.storage.snapshot_file import read_meta
 from danube_raft_cli.commands import snapshot_download
+from tests.support.host.fake_resolver import FakeResolver
+from tests.support.storage.saved_snapshots import save_snapshot
 
 
 class FakeStore:

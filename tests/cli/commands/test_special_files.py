@@ -6,11 +6,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from saved_snapshots import save_snapshot
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.snapshot_file import read_meta
 from danube_raft_cli.commands import snapshot_download, stream
+from tests.support.storage.saved_snapshots import save_snapshot
 
 
 def write_staged(file, data):

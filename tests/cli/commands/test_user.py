@@ -6,12 +6,12 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from cluster_keys import ClusterKeys
-from real_node import embedded_node
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoLeader, Uncertain
 from danube_raft.wire.credentials import public_key
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.real_node import embedded_node
 
 ADD_USER = ("user", "add", "app", "--write", "/app*")
 

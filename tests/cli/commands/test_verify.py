@@ -5,7 +5,6 @@ import shutil
 import tempfile
 
 import pytest
-from data_dirs import CLUSTER, ENTRIES, NODE, build_data_dir, sample_entries
 
 from danube_raft.errors import DiskFailed
 from danube_raft.offline import verify
@@ -15,6 +14,7 @@ from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.snapshot_file import MAGIC, SnapshotMeta, SnapshotWriter, read
 from danube_raft.wire import local
 from danube_raft.wire.entry import HardState
+from tests.support.storage.data_dirs import CLUSTER, ENTRIES, NODE, build_data_dir, sample_entries
 
 
 @pytest.fixture(scope="module")

@@ -6,10 +6,10 @@ import select
 import signal
 
 import pytest
-from fake_node import delete_event, put_event
 
 from danube_raft import errors
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import delete_event, put_event
 
 TIMEOUT_S = 20
 

@@ -7,8 +7,6 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from ports import free_ports
-from real_node import embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection
@@ -21,6 +19,8 @@ from danube_raft_cli.diagnostics.survey import (
     Survey,
     Surveyor,
 )
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import embedded_node, until
 
 
 @pytest.fixture(scope="module")

@@ -1,12 +1,12 @@
 """`doctor` behind a service's name or a tunnel, where the advertised addresses do not resolve."""
 
 import pytest
-from fake_resolver import FakeResolver
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection, PermissionDenied, Timeout
 from danube_raft_cli.diagnostics import survey
 from danube_raft_cli.diagnostics.checks import NOTE, OK, PROBLEM, WARNING, run_checks
+from tests.support.host.fake_resolver import FakeResolver
 
 NODE_IDS = (1, 2, 3)
 ENDPOINTS = {node_id: f"127.0.0.{node_id}:7750" for node_id in NODE_IDS}

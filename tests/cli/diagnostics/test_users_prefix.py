@@ -1,10 +1,9 @@
 """`doctor` suggests turning off the copies of user records when an application shares /users/."""
 
-from real_node import embedded_node
-
 from danube_raft import MetadataStore
 from danube_raft_cli.diagnostics.checks import run_checks
 from danube_raft_cli.diagnostics.survey import Surveyor
+from tests.support.nodes.real_node import embedded_node
 
 
 def test_doctor_advises_disabling_user_copies_if_app_keys_share_users_prefix(tmp_path, run):

@@ -6,11 +6,11 @@ import json
 import sys
 
 import pytest
-from real_node import RealNode
-from release import load_release
 
 from danube_raft import MetadataStore
 from danube_raft.kv.users import User
+from tests.support.compatibility.release import load_release
+from tests.support.nodes.real_node import RealNode
 
 ETCDCTL_OUTPUT = json.loads("""
 {"header":{"cluster_id":12101053776118486841,"member_id":15985099378392235387,"revision":6,"raft_term":2},"kvs":[

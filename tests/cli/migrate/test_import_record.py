@@ -3,11 +3,11 @@
 from types import SimpleNamespace
 
 import pytest
-from real_node import embedded_node
 
 from danube_raft import Key, MetadataStore
 from danube_raft.errors import NoSpace
 from danube_raft_cli.migrate.import_record import ImportRecord
+from tests.support.nodes.real_node import embedded_node
 
 SOURCE = SimpleNamespace(cluster_id=lambda: 1, revision=lambda: 1, servers=["etcd:2379"])
 

@@ -6,8 +6,6 @@ import threading
 from contextlib import closing
 
 import pytest
-from ports import free_ports
-from real_node import embedded_node, until
 
 from danube_raft import MetadataStore
 from danube_raft_cli.migrate import etcd_copy, live_import
@@ -16,6 +14,8 @@ from danube_raft_cli.migrate.etcd_source import EtcdSource
 from danube_raft_cli.migrate.lease_copy import LeaseCopy
 from danube_raft_cli.migrate.revision_order import KeyChange
 from danube_raft_cli.progress import ProgressBar
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import embedded_node, until
 
 pytestmark = pytest.mark.process
 

@@ -10,10 +10,8 @@ import stat
 import sys
 from itertools import count, islice
 
-import etcd_files
 import msgpack
 import pytest
-from real_node import embedded_node
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import NoLeader
@@ -21,6 +19,8 @@ from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
 from danube_raft_cli.restore.checkpoint import Checkpoint
+from tests.support.etcd import etcd_files
+from tests.support.nodes.real_node import embedded_node
 
 PREFIX_NUMBERS = count()
 
@@ -400,7 +400,7 @@ def test_exported_revision_can_be_imported(run_live, store, prefix, tmp_path):
         (("restore", "/a", "--from", "/no/such/file"), "does not exist"),
         (("export", "--from", __file__), __file__),
         (
-            ("export", "--from", str(etcd_files.FILES.parent.parent / "data/0.2.0/surface.json")),
+            ("export", "--from", str(etcd_files.FILES.parents[2] / "data/0.2.0/surface.json")),
             "danube-raft import",
         ),
         (("history", "/a", "--from-revision", "999999999"), "is at revision"),

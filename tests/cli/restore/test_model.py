@@ -11,9 +11,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from real_node import embedded_node, until
-from restore_model import TTL_S, Model, contents
-from seeds import is_long_run, series
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import Compacted
@@ -21,6 +18,9 @@ from danube_raft.offline.recover import create_cluster, read_snapshot
 from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
+from tests.support.kv.restore_model import TTL_S, Model, contents
+from tests.support.nodes.real_node import embedded_node, until
+from tests.support.suite.seeds import is_long_run, series
 
 STEPS = 100
 SHORT_STEPS_BY_SEED = {0: STEPS, 1: 85, 2: 10, 3: 70, 5: 30}

@@ -7,9 +7,6 @@ import random
 from itertools import islice
 
 import pytest
-from cluster_keys import ClusterKeys
-from real_node import embedded_node, until
-from seeds import series
 
 from danube_raft import MetadataStore
 from danube_raft.client.core.operation import build_request
@@ -21,6 +18,9 @@ from danube_raft_cli.restore.undo import HistoryLimits
 from danube_raft_cli.ui import dump_file, folder_delete, leases
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.bulk_write import CONFLICT_REASON
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.real_node import embedded_node, until
+from tests.support.suite.seeds import series
 
 SEEDS = series(8, long=40)
 HOUR_MS = 3_600_000

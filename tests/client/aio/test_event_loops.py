@@ -4,9 +4,9 @@ import asyncio
 import threading
 
 import pytest
-from blocking_store import LoopThread
 
 from danube_raft import AsyncMetadataStore, errors
+from tests.support.client.blocking_store import LoopThread
 
 LIMIT_S = 10
 

@@ -6,13 +6,13 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
-from seeds import series
 
 from danube_raft import State, errors
 from danube_raft.client.aio.lease import AsyncLease
 from danube_raft.client.core import link
 from tests.simulator.schedule import MS, Schedule
 from tests.simulator.virtual_loop import VirtualLoop, VirtualTimeModule
+from tests.support.suite.seeds import series
 
 TTL_MS = 5_000
 TICK_MS = 10

@@ -4,7 +4,6 @@ import asyncio
 import time
 
 import pytest
-from fake_node import DROP, HOLD, NODE_ID, put_event
 
 from danube_raft import AsyncMetadataStore, errors
 from danube_raft.client.aio import channel as async_channel
@@ -13,6 +12,7 @@ from danube_raft.client.aio.permits import AsyncPermits
 from danube_raft.client.core import call, endpoints, multiplexer, watch_protocol
 from danube_raft.client.core.link import Link
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import DROP, HOLD, NODE_ID, put_event
 
 DEAD_ENDPOINT = "127.0.0.1:1"
 LIMIT_S = 10.0

@@ -5,7 +5,6 @@ the real state machine.
 from functools import partial
 
 import pytest
-from kv_driver import Driver
 
 from danube_raft import Key, Prefix, Revision, when
 from danube_raft.client.core import comparison
@@ -14,6 +13,7 @@ from danube_raft.errors import Compacted, DuplicateKey, Rejected, Uncertain
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.declarations import WRITE
+from tests.support.kv.kv_driver import Driver
 
 NONCANONICAL_JSON = b'{ "n" : 1.0, "a": [true, "\\u20ac"] }'
 VALUE = {"a": [True, "€"], "n": 1}

@@ -8,7 +8,6 @@ from collections import deque
 from functools import partial
 
 import pytest
-from seeds import series
 
 from danube_raft import errors
 from danube_raft.client.core import hedging, multiplexer
@@ -17,6 +16,7 @@ from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
+from tests.support.suite.seeds import series
 
 ADDRESSES = A, B, C = "a:1", "b:1", "c:1"
 CLUSTER_ID = 9

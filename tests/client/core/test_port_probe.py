@@ -7,9 +7,6 @@ from contextlib import closing, contextmanager
 
 import pytest
 import zmq
-from cluster_keys import ClusterKeys
-from ports import free_ports
-from real_node import until
 
 from danube_raft import MetadataStore
 from danube_raft.client.core.keyring import Keyring
@@ -23,6 +20,9 @@ from danube_raft.node.transport.client_port import ClientPort
 from danube_raft.wire.credentials import NodeKeys, public_key
 from danube_raft_cli.diagnostics.survey import Surveyor
 from danube_raft_cli.ui.api import UiApi
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import until
 
 
 @contextmanager

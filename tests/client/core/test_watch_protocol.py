@@ -1,7 +1,6 @@
 """The watch logic without sockets: whole revisions, deduplication, resume position, credit and liveness."""
 
 import pytest
-from fake_node import delete_event, put_event
 
 from danube_raft import errors
 from danube_raft.client.core.session import ClientSession
@@ -16,6 +15,7 @@ from danube_raft.client.value import JSON
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
+from tests.support.client.fake_node import delete_event, put_event
 
 
 class WatchDriver:

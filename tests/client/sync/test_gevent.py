@@ -3,8 +3,9 @@
 import sys
 
 import pytest
-from gunicorn_trial import check_django_under_gunicorn
-from real_node import run_command
+
+from tests.support.client.gunicorn_trial import check_django_under_gunicorn
+from tests.support.nodes.real_node import run_command
 
 PATCH_LINE = "from gevent import monkey; monkey.patch_all()\n"
 IMPORT_LINE = "from danube_raft import MetadataStore\n"

@@ -12,9 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
-from fake_node import TIMEOUT_S, reject_with
-from interrupts import Alarm, assert_no_leaks, every_interrupt
-from real_node import until
 
 from danube_raft import Key, MetadataStore, State, errors, when
 from danube_raft.client.core import call, endpoints, shield
@@ -23,6 +20,9 @@ from danube_raft.client.sync.lease import Lock
 from danube_raft.client.sync.permits import ClaimSemaphore
 from danube_raft.wire import client as wire
 from danube_raft.wire import limits
+from tests.support.client.fake_node import TIMEOUT_S, reject_with
+from tests.support.client.interrupts import Alarm, assert_no_leaks, every_interrupt
+from tests.support.nodes.real_node import until
 
 TIMEOUT_MS = 30_000
 SAMPLE_STRIDE = 7

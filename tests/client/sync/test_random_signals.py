@@ -11,13 +11,13 @@ import traceback
 from collections import Counter
 
 import pytest
-from interrupts import Alarm, count_resources, is_building_traceback
-from real_node import until
-from seeds import series
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.client.sync import pool
 from danube_raft.wire import limits
+from tests.support.client.interrupts import Alarm, count_resources, is_building_traceback
+from tests.support.nodes.real_node import until
+from tests.support.suite.seeds import series
 
 TIMEOUT_MS = 30_000
 OPERATIONS = 600

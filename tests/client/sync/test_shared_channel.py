@@ -5,13 +5,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from fake_node import DROP, HOLD, OK, TIMEOUT_S, reject_with
 
 from danube_raft import MetadataStore, errors
 from danube_raft.client.core import call
 from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.sync import pool
 from danube_raft.wire import client as wire
+from tests.support.client.fake_node import DROP, HOLD, OK, TIMEOUT_S, reject_with
 
 
 @pytest.fixture(autouse=True)

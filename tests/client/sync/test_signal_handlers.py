@@ -14,11 +14,11 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from fake_node import FakeNode
-from seeds import is_long_run, sample
 
 from danube_raft import MetadataStore, errors
 from danube_raft.wire import limits
+from tests.support.client.fake_node import FakeNode
+from tests.support.suite.seeds import is_long_run, sample
 
 LIMIT_S = 60
 LINE_STRIDE = 5 if is_long_run() else 29

@@ -6,13 +6,13 @@ import signal
 import threading
 
 import pytest
-from blocking_store import is_closed, set_timeout
-from fake_node import DISCONNECT, DROP, HOLD, MEMBER, OK, reject_with
 
 from danube_raft import MetadataStore, MetaOptions, Revision, errors
 from danube_raft.client.core import call
 from danube_raft.wire import client as wire
 from danube_raft.wire import limits
+from tests.support.client.blocking_store import is_closed, set_timeout
+from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, MEMBER, OK, reject_with
 
 DEAD_ENDPOINT = "127.0.0.1:1"
 

@@ -3,12 +3,12 @@ never hang.
 """
 
 import pytest
-from blocking_store import is_closed
-from fake_node import put_event
 
 from danube_raft import errors
 from danube_raft.client.core import watch_protocol
 from danube_raft.wire import client as wire
+from tests.support.client.blocking_store import is_closed
+from tests.support.client.fake_node import put_event
 
 LIMIT_MS = 10_000
 LIMIT_S = LIMIT_MS / 1_000

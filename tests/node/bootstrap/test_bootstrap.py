@@ -11,8 +11,6 @@ import random
 from dataclasses import replace
 
 import pytest
-from bootstrap_world import BootstrapWorld, CrashError
-from seeds import sample, series
 
 from danube_raft import net
 from danube_raft.config import Config
@@ -31,6 +29,8 @@ from danube_raft.wire.entry import (
     unpack_configuration,
 )
 from tests.simulator.memory_data_dir import MemoryDataDir
+from tests.support.stepped.bootstrap_world import BootstrapWorld, CrashError
+from tests.support.suite.seeds import sample, series
 
 BOOTSTRAP_TIMEOUT_MS = 3_000
 MINUTE_MS = 60_000

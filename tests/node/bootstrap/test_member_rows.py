@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from bootstrap_world import BootstrapWorld
 
 from danube_raft.config import Config
 from danube_raft.config.peer_urls import check_can_start_empty
@@ -12,6 +11,7 @@ from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.wire.entry import VOTER, EtcdMember, Member, pack_configuration, unpack_configuration
 from danube_raft.wire.peer import NodeInfo
+from tests.support.stepped.bootstrap_world import BootstrapWorld
 
 MINUTE_MS = 60_000
 

@@ -1,11 +1,11 @@
 """The frame limit of the Raft port and the use of chunks, with peers of this release and of earlier ones."""
 
 import pytest
-from stepped_consensus import SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.node.handler import KV, SetFrameLimit, SetUnchunkedPeers
 from danube_raft.wire import features, local, peer
+from tests.support.stepped.stepped_consensus import SteppedConsensus
 
 CONFIG = Config()
 SMALL_LIMIT, LARGE_LIMIT = SetFrameLimit(CONFIG.peer_frame_max_bytes), SetFrameLimit(CONFIG.peer_message_limit_bytes)

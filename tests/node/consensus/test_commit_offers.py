@@ -1,11 +1,11 @@
 """Commit offers on whole nodes: the feature level that enables them, and the acknowledgment of a write."""
 
 import pytest
-from stepped_cluster import ClusterNode, SteppedCluster
 
 from danube_raft.config import Config
 from danube_raft.kv import limits
 from danube_raft.wire import peer
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
 
 
 class ClusterWithLostAcks(SteppedCluster):

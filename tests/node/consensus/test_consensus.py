@@ -5,7 +5,6 @@ import random
 from collections import Counter
 
 import pytest
-from stepped_consensus import BOOTSTRAP_RECORD, CLUSTER, EMPTY_LOG, SteppedConsensus, make_follower
 
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
@@ -14,6 +13,13 @@ from danube_raft.node.consensus.known_nodes import FIRST_LOG_DELAY_MS
 from danube_raft.node.handler import KV, LINKS, LinkDown, SendFailed, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_BATCH, Entry
+from tests.support.stepped.stepped_consensus import (
+    BOOTSTRAP_RECORD,
+    CLUSTER,
+    EMPTY_LOG,
+    SteppedConsensus,
+    make_follower,
+)
 
 # ---------------------------------------------------------------- batches
 

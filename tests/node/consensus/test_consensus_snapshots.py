@@ -9,7 +9,15 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from stepped_consensus import (
+
+from danube_raft.config import NEVER
+from danube_raft.errors import DiskFailed, NewerFormat
+from danube_raft.node.boot import Boot, Identity
+from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
+from danube_raft.node.handler import KV, LINKS, LOG, SendFailed, ToPeer
+from danube_raft.wire import local, peer
+from danube_raft.wire.entry import NO_ORIGIN, Entry
+from tests.support.stepped.stepped_consensus import (
     BOOTSTRAP_RECORD,
     CHAIN,
     CLUSTER,
@@ -28,14 +36,6 @@ from stepped_consensus import (
     snapshot_done,
     take_snapshots,
 )
-
-from danube_raft.config import NEVER
-from danube_raft.errors import DiskFailed, NewerFormat
-from danube_raft.node.boot import Boot, Identity
-from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
-from danube_raft.node.handler import KV, LINKS, LOG, SendFailed, ToPeer
-from danube_raft.wire import local, peer
-from danube_raft.wire.entry import NO_ORIGIN, Entry
 
 # ---------------------------------------------------------------- the start
 

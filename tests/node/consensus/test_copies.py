@@ -1,13 +1,13 @@
 """How a member treats a second node with another member's ID, and how a node finds that it is the copy."""
 
 import pytest
-from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.errors import DataDirCopied
 from danube_raft.node.handler import PROBES, FromPeer, PeerProbe, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, MemberChangeRecord, pack_configuration
+from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 _, OWN_ADDRESS, ADDRESS_3, OTHER_ADDRESS = (member.raft_addr for member in MEMBERS)
 ORIGINAL = {"boot_epoch": 5, "boot_nonce": 1}

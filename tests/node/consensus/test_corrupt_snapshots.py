@@ -3,10 +3,16 @@
 from dataclasses import replace
 
 import pytest
-from kv_snapshots import encode_snapshot
-from snapshot_store import CLUSTER, add_snapshot, flip_bit, open_store
-from stepped_cluster import ClusterNode, SteppedCluster
-from stepped_consensus import (
+
+from danube_raft.config import Config
+from danube_raft.errors import DiskFailed
+from danube_raft.node.handler import KV
+from danube_raft.node.log_writer.snapshot_io import SnapshotIo
+from danube_raft.wire import local, peer
+from tests.simulator.memory_files import MemoryDirectory, MemorySnapshots
+from tests.support.kv.kv_snapshots import encode_snapshot
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_consensus import (
     BOOTSTRAP_RECORD,
     SMALL_LIMITS,
     SteppedConsensus,
@@ -16,14 +22,8 @@ from stepped_consensus import (
     snapshot_done,
     take_snapshots,
 )
-from stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, kv_with_snapshots, puts
-
-from danube_raft.config import Config
-from danube_raft.errors import DiskFailed
-from danube_raft.node.handler import KV
-from danube_raft.node.log_writer.snapshot_io import SnapshotIo
-from danube_raft.wire import local, peer
-from tests.simulator.memory_files import MemoryDirectory, MemorySnapshots
+from tests.support.stepped.stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, kv_with_snapshots, puts
+from tests.support.storage.snapshot_store import CLUSTER, add_snapshot, flip_bit, open_store
 
 BACKOFF_MS = SMALL_LIMITS.snapshot_backoff_max_ms
 

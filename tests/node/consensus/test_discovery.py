@@ -1,12 +1,12 @@
 """How a node determines whether it is a member of the cluster."""
 
 import pytest
-from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus, recovered
 
 from danube_raft.errors import RemovedFromCluster
 from danube_raft.node.handler import PROBES, FromPeer
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Configuration, MemberChangeRecord, pack_configuration
+from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus, recovered
 
 
 def test_removed_node_exits_after_restart_before_learning_commit_index():

@@ -3,10 +3,10 @@
 import re
 
 import pytest
-from stepped_consensus import SteppedConsensus
 
 from danube_raft.node.handler import KV, LINKS, LinkDown
 from danube_raft.wire import local, peer
+from tests.support.stepped.stepped_consensus import SteppedConsensus
 
 HEARTBEAT = peer.Heartbeat(0, 0, 0)
 

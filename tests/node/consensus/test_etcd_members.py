@@ -3,8 +3,6 @@
 import random
 
 import pytest
-from etcd_member_cluster import EtcdMemberCluster, peer_url
-from seeds import series
 
 from danube_raft.kv import limits
 from danube_raft.node.consensus import discovery
@@ -16,6 +14,8 @@ from danube_raft.wire.cluster_operations import (
     TOO_MANY_LEARNERS,
     TOO_MANY_RESERVATIONS,
 )
+from tests.support.stepped.etcd_member_cluster import EtcdMemberCluster, peer_url
+from tests.support.suite.seeds import series
 
 NEW_ID = (1 << 64) - 1
 HOSTS = range(1, 7)

@@ -3,13 +3,13 @@
 from contextlib import nullcontext
 
 import pytest
-from stepped_consensus import SteppedConsensus, chunk, entries, recovered
 
 from danube_raft.config import Config
 from danube_raft.errors import HistoryConflict
 from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
 from danube_raft.wire.term_starts import TermStart, pack_term_starts
+from tests.support.stepped.stepped_consensus import SteppedConsensus, chunk, entries, recovered
 
 NONCE = 99
 CHAIN, OTHER_CHAIN = b"a" * 16, b"b" * 16

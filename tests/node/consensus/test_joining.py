@@ -1,7 +1,6 @@
 """The interaction between the leader and a node that joins, has moved, or was removed."""
 
 import pytest
-from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.errors import RemovedFromCluster
@@ -18,6 +17,7 @@ from danube_raft.wire.entry import (
     pack_configuration,
     unpack_configuration,
 )
+from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 NEW_ADDRESS = "127.0.0.1:99"
 

@@ -4,8 +4,6 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from stepped_consensus import BOOTSTRAP_RECORD, SteppedConsensus
-from stepped_node import SteppedNode
 
 from danube_raft.config import MIB, Config
 from danube_raft.errors import NoSpace
@@ -19,6 +17,8 @@ from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
 from tests.simulator.memory_files import MemoryDirectory, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import MemoryLog
+from tests.support.stepped.stepped_consensus import BOOTSTRAP_RECORD, SteppedConsensus
+from tests.support.stepped.stepped_node import SteppedNode
 
 LOW_SPACE = local.FreeSpace(511 * MIB)
 AMPLE_SPACE = local.FreeSpace(10_000 * MIB)

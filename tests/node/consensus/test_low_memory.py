@@ -4,8 +4,6 @@ import random
 from itertools import count
 
 import pytest
-from seeds import series
-from stepped_cluster import ClusterNode, SteppedCluster
 
 from danube_raft.config import MIB, Config
 from danube_raft.errors import LeaseExists, NoSpace, Overloaded
@@ -20,6 +18,8 @@ from danube_raft.wire.limits import BACKUP_LEASE_ID
 from danube_raft.wire.records import VALUE
 from danube_raft.wire.transactions import DeleteRangeStep
 from danube_raft.wire.watch_operations import WatchOp
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.suite.seeds import series
 
 CAPACITY_BYTES = 2 * MIB
 SMALL_LIMIT = MemoryLimit(16 * CAPACITY_BYTES, "cgroup")

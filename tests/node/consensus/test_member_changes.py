@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging, NoLeader, Rejected
@@ -14,6 +13,7 @@ from danube_raft.node.handler import KV, LINKS, PROBES, FromPeer, LinkDown, SetP
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import pack, unpack
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configuration
+from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 
 def complete_change(node, action, address, *, learner=False):

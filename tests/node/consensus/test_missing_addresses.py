@@ -7,7 +7,6 @@
 from dataclasses import replace
 
 import pytest
-from stepped_consensus import FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, Rejected
@@ -15,6 +14,7 @@ from danube_raft.node.consensus.member_changes import CATCH_UP_CHECK_INTERVAL_MS
 from danube_raft.node.handler import KV, PeerProbe, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, pack_configuration
+from tests.support.stepped.stepped_consensus import FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 UNREACHABLE_ADDRESSES = ["0.0.0.0:2380", "localhost:0"]
 

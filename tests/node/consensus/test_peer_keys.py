@@ -7,10 +7,6 @@ from time import monotonic
 
 import pytest
 import zmq
-from cluster_keys import ClusterKeys
-from ports import free_ports
-from stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
-from wire_samples import PEER
 
 from danube_raft.config import Config
 from danube_raft.node.consensus.discovery import PROBE_INTERVAL_MS
@@ -36,6 +32,10 @@ from danube_raft.wire.entry import (
     pack_configuration,
     unpack_configuration,
 )
+from tests.support.compatibility.wire_samples import PEER
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.ports import free_ports
+from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 WAIT_S = 5.0
 REJECTION_WAIT_S = 0.5

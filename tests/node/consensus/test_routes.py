@@ -1,13 +1,13 @@
 """Members with several peer URLs, on the real handlers of a stepped cluster whose links depend on addresses."""
 
 import pytest
-from etcd_member_cluster import EtcdMemberCluster, HostNode, peer_url
 
 from danube_raft.config.peer_urls import MAX_DIAL_ADDRESSES, list_dial_addresses
 from danube_raft.node.consensus.routes import Routes
 from danube_raft.node.handler import SetPeers
 from danube_raft.wire.entry import Configuration, EtcdMember
 from danube_raft.wire.peer import NodeInfo
+from tests.support.stepped.etcd_member_cluster import EtcdMemberCluster, HostNode, peer_url
 
 
 class DialingCluster(EtcdMemberCluster):

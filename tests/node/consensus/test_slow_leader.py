@@ -1,11 +1,11 @@
 """When a leader transfers leadership because it is slow, and when a follower offers to succeed it."""
 
 import pytest
-from stepped_consensus import SteppedConsensus
 
 from danube_raft.node.consensus.slow_leader import MIN_HOLD_OFF_MS
 from danube_raft.node.handler import KV, PEER_SENT_BYTES
 from danube_raft.wire import features, local, peer
+from tests.support.stepped.stepped_consensus import SteppedConsensus
 
 STEP_MS = 25
 

@@ -1,9 +1,8 @@
 """A follower acknowledges a snapshot only if the data is durable on its disk."""
 
-from stepped_consensus import SteppedConsensus, chunk, entries
-
 from danube_raft.node.handler import LOG
 from danube_raft.wire import local, peer
+from tests.support.stepped.stepped_consensus import SteppedConsensus, chunk, entries
 
 
 def test_follower_acknowledges_snapshot_only_when_durable():

@@ -4,7 +4,15 @@ Only the handler is stepped; the test acts as its kv-server, log-writer and peer
 """
 
 import pytest
-from stepped_consensus import (
+
+from danube_raft.errors import Corrupt
+from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS
+from danube_raft.node.consensus.snapshot_coordinator import SNAPSHOT_REQUEST_INTERVAL_MS
+from danube_raft.node.consensus.snapshot_sender import REQUEST_TTL_MS
+from danube_raft.node.handler import KV, LOG
+from danube_raft.wire import local, peer
+from danube_raft.wire.entry import Configuration, pack_configuration
+from tests.support.stepped.stepped_consensus import (
     MEMBERS,
     SMALL_LIMITS,
     SteppedConsensus,
@@ -17,14 +25,6 @@ from stepped_consensus import (
     report_staged,
     snapshot_done,
 )
-
-from danube_raft.errors import Corrupt
-from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS
-from danube_raft.node.consensus.snapshot_coordinator import SNAPSHOT_REQUEST_INTERVAL_MS
-from danube_raft.node.consensus.snapshot_sender import REQUEST_TTL_MS
-from danube_raft.node.handler import KV, LOG
-from danube_raft.wire import local, peer
-from danube_raft.wire.entry import Configuration, pack_configuration
 
 PURGED_LOG = recovered(purged=10, last=20, term=2)
 

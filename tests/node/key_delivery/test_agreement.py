@@ -8,11 +8,11 @@ import random
 from functools import partial
 
 import pytest
-from seeds import series
 
 from danube_raft.node.key_delivery.agreement import KeyAgreement
 from danube_raft.wire.credentials import encode_key_file
 from danube_raft.wire.key_delivery import DeliverKey, KeyWanted
+from tests.support.suite.seeds import series
 
 FAULTY_STEPS = 600
 MAX_HEALING_STEPS = 20_000

@@ -11,9 +11,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from peer_ca import EXPIRED, FUTURE, PeerCa
-from ports import free_ports
-from real_node import WAIT_S, embedded_node, until
 
 from danube_raft import Node
 from danube_raft.config import Config, load
@@ -26,6 +23,9 @@ from danube_raft.storage.cluster_key_file import read_delivered_keys, save_deliv
 from danube_raft.wire import key_delivery
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import ClusterKey
+from tests.support.credentials.peer_ca import EXPIRED, FUTURE, PeerCa
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S, embedded_node, until
 
 CLUSTER_ID = 7
 KEYS = (ClusterKey(b"s" * 32, b"a" * 32), ClusterKey(b"n" * 32, b"a" * 32))

@@ -10,13 +10,8 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from authenticated_kv import ADMIN, AuthenticatedKv
-from authenticated_kv import KEYS as NODE_KEYS
 from hypothesis import given
 from hypothesis import strategies as st
-from hypothesis_series import examples
-from stepped_kv import SteppedKv
-from wire_samples import REQUESTS
 
 from danube_raft import errors
 from danube_raft.errors import PermissionDenied, Unauthenticated
@@ -39,6 +34,11 @@ from danube_raft.wire.entry import (
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.permissions import RequiredPermission
 from danube_raft.wire.transactions import FIELDS, STEPS, TxnOp
+from tests.support.compatibility.wire_samples import REQUESTS
+from tests.support.stepped.authenticated_kv import ADMIN, AuthenticatedKv
+from tests.support.stepped.authenticated_kv import KEYS as NODE_KEYS
+from tests.support.stepped.stepped_kv import SteppedKv
+from tests.support.suite.hypothesis_series import examples
 
 NO_PERMISSIONS, READER, WRITER, ADMIN_LEVEL = range(4)
 """Privilege levels in ascending order: no permissions, reader, writer, admin."""

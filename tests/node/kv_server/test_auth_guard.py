@@ -3,10 +3,9 @@
 import threading
 from contextlib import closing
 
-from stepped_node import SteppedNode
-
 from danube_raft.node.kv_server.admission import AuthGuard
 from danube_raft.storage.auth_marker import AuthMarker
+from tests.support.stepped.stepped_node import SteppedNode
 
 
 def test_node_responds_while_the_marker_is_being_written(tmp_path):

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from payloads import command, payload
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import NoLeader, Overloaded, Timeout, Uncertain
@@ -13,6 +12,7 @@ from danube_raft.wire.client import VERSION
 from danube_raft.wire.commands import pack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Propose
+from tests.support.kv.payloads import command, payload
 
 CONFIG = Config()
 

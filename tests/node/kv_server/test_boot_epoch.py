@@ -4,10 +4,10 @@ The batches of such a start would be mistaken for duplicates from the earlier st
 """
 
 import pytest
-from stepped_kv import SteppedKv, machine_after, plant_snapshot, put
 
 from danube_raft.errors import RaftStateLost
 from danube_raft.wire import local
+from tests.support.stepped.stepped_kv import SteppedKv, machine_after, plant_snapshot, put
 
 NODE_ID, OTHER_NODE_ID = 1, 9
 ERROR_PATTERN = (

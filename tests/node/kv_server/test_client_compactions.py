@@ -1,8 +1,6 @@
 """A client's large compaction is applied in paced steps."""
 
 import pytest
-from payloads import payload
-from stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch
 
 from danube_raft.errors import Compacted, FutureRevision, NoLeader, Uncertain
 from danube_raft.kv import history
@@ -10,6 +8,8 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.wire import local
 from danube_raft.wire.commands import ANONYMOUS, SESSION, unpack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from tests.support.kv.payloads import payload
+from tests.support.stepped.stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch
 
 STEP_EVENTS = 5
 LATENCY_MS = 10

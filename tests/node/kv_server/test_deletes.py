@@ -4,10 +4,6 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from authenticated_kv import AuthenticatedKv
-from stepped_cluster import ClusterNode, SteppedCluster
-from stepped_kv import batch
-from stepped_node import ENVELOPE, SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, NoLeader, Unauthenticated, Uncertain
@@ -18,6 +14,10 @@ from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.commands import NAME, unpack_batch
+from tests.support.stepped.authenticated_kv import AuthenticatedKv
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_kv import batch
+from tests.support.stepped.stepped_node import ENVELOPE, SteppedNode
 
 CONFIG = replace(Config(), delete_max_keys=20)
 CHUNK_KEYS = 2

@@ -5,9 +5,6 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from kv_snapshots import encode_snapshot
-from payloads import command, payload
-from stepped_kv import FOLLOWER, SteppedKv, batch, machine_after, members, plant_snapshot, puts
 
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, NoLeader, Overloaded, StateLost
@@ -24,6 +21,9 @@ from danube_raft.wire import local
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import ARGUMENTS, NAME, pack_batch, unpack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from tests.support.kv.kv_snapshots import encode_snapshot
+from tests.support.kv.payloads import command, payload
+from tests.support.stepped.stepped_kv import FOLLOWER, SteppedKv, batch, machine_after, members, plant_snapshot, puts
 
 CONFIG = replace(Config(), digest_ms=0, snapshot_log_bytes=1 << 30)
 LEADER = local.Role("leader", 1, 1, 0, 0, 0)

@@ -3,10 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from authenticated_kv import AuthenticatedKv
-from payloads import payload
-from stepped_cluster import ClusterNode, SteppedCluster
-from stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
 
 from danube_raft import errors
 from danube_raft.config import Config
@@ -21,6 +17,10 @@ from danube_raft.node.kv_server.level_raiser import (
 from danube_raft.wire import local
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.commands import NAME, unpack_batch
+from tests.support.kv.payloads import payload
+from tests.support.stepped.authenticated_kv import AuthenticatedKv
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
 
 ANONYMOUS_CLIENT = (b"etcd", pack_caller(Credentials(True).pack()), b"")
 ADD_ROOT = ("user_create", "root", None, bytes(32)), ("user_grant_role", "root", "root")

@@ -4,9 +4,6 @@ from dataclasses import replace
 from sys import getsizeof
 
 import pytest
-from payloads import payload
-from stepped_kv import SteppedKv, batch
-from stepped_node import SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.kv import history
@@ -16,6 +13,9 @@ from danube_raft.wire import local
 from danube_raft.wire.codec import unpack
 from danube_raft.wire.commands import NAME
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from tests.support.kv.payloads import payload
+from tests.support.stepped.stepped_kv import SteppedKv, batch
+from tests.support.stepped.stepped_node import SteppedNode
 
 TTL_MS = 100
 

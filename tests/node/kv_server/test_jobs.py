@@ -6,10 +6,6 @@ from collections import Counter
 from functools import partial
 
 import pytest
-from kv_snapshots import encode_snapshot, populated_machine
-from real_node import WAIT_S, until
-from snapshot_store import flip_bit
-from stepped_kv import CLUSTER_ID, SMALL_LIMITS, SteppedKv, chain, puts
 
 from danube_raft.errors import DiskFailed
 from danube_raft.kv.machine import Machine
@@ -20,6 +16,10 @@ from danube_raft.node.kv_server.snapshot_files import SnapshotFiles, decode_snap
 from danube_raft.storage.snapshot_file import SnapshotWriter
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
+from tests.support.kv.kv_snapshots import encode_snapshot, populated_machine
+from tests.support.nodes.real_node import WAIT_S, until
+from tests.support.stepped.stepped_kv import CLUSTER_ID, SMALL_LIMITS, SteppedKv, chain, puts
+from tests.support.storage.snapshot_store import flip_bit
 
 ThreadJob = partial(Job, start_worker=ThreadWorker)
 

@@ -1,11 +1,11 @@
 """Polls and lock requests are woken only by changes to their own keys."""
 
 import pytest
-from line_counter import count_executed_lines
-from stepped_node import SteppedNode
 
 from danube_raft.errors import Compacted
 from danube_raft.node.kv_server import key_waiters
+from tests.support.stepped.stepped_node import SteppedNode
+from tests.support.suite.line_counter import count_executed_lines
 
 
 def start_poll(node, prefix):

@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 import pytest
-from stepped_node import NODE_ID, SteppedNode
 
 from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Role
+from tests.support.stepped.stepped_node import NODE_ID, SteppedNode
 
 TERM = 2
 """The term of a cluster's first leader."""

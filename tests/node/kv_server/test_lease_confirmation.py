@@ -1,11 +1,11 @@
 """`lease_confirm` needs no write, and never overestimates the remaining time of a lease."""
 
 import pytest
-from payloads import payload
-from stepped_kv import SteppedKv, batch
 
 from danube_raft.wire import local
 from danube_raft.wire.peer import UNKNOWN_TIME
+from tests.support.kv.payloads import payload
+from tests.support.stepped.stepped_kv import SteppedKv, batch
 
 LEASE, TTL_MS = 1, 5_000
 DEADLINE_MS = 10 + TTL_MS

@@ -1,14 +1,14 @@
 """A lock request waits on the node until it holds the lock, and never acquires it for a client that has given up."""
 
 import pytest
-from line_counter import count_executed_lines
-from stepped_node import CLUSTER_ID, SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, Overloaded, Timeout, Uncertain
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.locks import INDEX_SWEEP_INTERVAL_MS, LockService
 from danube_raft.node.kv_server.queues import QueueLimit
+from tests.support.stepped.stepped_node import CLUSTER_ID, SteppedNode
+from tests.support.suite.line_counter import count_executed_lines
 
 LOCK_NAME = "/locks/a"
 

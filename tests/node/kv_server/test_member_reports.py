@@ -1,11 +1,11 @@
 """`member_report`: one member fetches the status, diagnostics or load of another over the peer links."""
 
 import pytest
-from stepped_cluster import ClusterNode, SteppedCluster
 
 from danube_raft.config import Config
 from danube_raft.errors import Timeout
 from danube_raft.wire.client import STATUS_OK
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
 
 
 @pytest.fixture

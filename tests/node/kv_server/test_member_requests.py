@@ -1,10 +1,9 @@
 """The leader receives each membership change at most once, so that a rejection describes the whole request."""
 
-from stepped_kv import SteppedKv
-
 from danube_raft.errors import Overloaded, Uncertain
 from danube_raft.node.kv_server.members import MEMBER_CHANGE_TIMEOUT_MS, MEMBER_QUERY_RETRY_MS
 from danube_raft.wire.local import LeaderRequest
+from tests.support.stepped.stepped_kv import SteppedKv
 
 
 def test_member_query_is_resent_but_member_change_is_not(tmp_path):

@@ -3,9 +3,6 @@
 import logging
 
 import pytest
-from payloads import payload
-from stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
-from stepped_node import SteppedNode
 
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid, ProtocolVersion
@@ -13,6 +10,9 @@ from danube_raft.node.kv_server.quota import CHECK_INTERVAL_MS, FEATURE_LEVEL_WA
 from danube_raft.wire import local
 from danube_raft.wire.commands import NAME, unpack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from tests.support.kv.payloads import payload
+from tests.support.stepped.stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
+from tests.support.stepped.stepped_node import SteppedNode
 
 MIB = 1 << 20
 

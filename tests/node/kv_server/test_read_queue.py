@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 import pytest
-from stepped_kv import SteppedKv
-from stepped_node import ENVELOPE, SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Timeout
 from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient
 from danube_raft.wire.client import pack_request
+from tests.support.stepped.stepped_kv import SteppedKv
+from tests.support.stepped.stepped_node import ENVELOPE, SteppedNode
 
 OTHER_ENVELOPE = (b"other", b"")
 

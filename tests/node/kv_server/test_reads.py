@@ -3,12 +3,12 @@
 import random
 
 import pytest
-from stepped_kv import CLUSTER_ID, FOLLOWER, SteppedKv, put, puts
 
 from danube_raft import errors
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS, ReadService
 from danube_raft.wire import local
+from tests.support.stepped.stepped_kv import CLUSTER_ID, FOLLOWER, SteppedKv, put, puts
 
 APPLIED_ENTRIES = 5
 """Entries that are applied before the test begins; each is one revision."""

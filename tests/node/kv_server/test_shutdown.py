@@ -1,12 +1,12 @@
 """Graceful shutdown: no accepted request is lost, and another node is leader before the kv-server exits."""
 
 import pytest
-from payloads import payload
-from stepped_kv import FOLLOWER, SteppedKv, batch
 
 from danube_raft.errors import NoLeader
 from danube_raft.node.kv_server.admission import SHUTDOWN_WAIT_MS
 from danube_raft.wire import local
+from tests.support.kv.payloads import payload
+from tests.support.stepped.stepped_kv import FOLLOWER, SteppedKv, batch
 
 NODE_ID = 1
 LEADER = local.Role("leader", 2, NODE_ID, 0, 0, 0)

@@ -4,9 +4,6 @@ import logging
 from dataclasses import replace
 
 import pytest
-from payloads import command
-from stepped_kv import SteppedKv, put
-from stepped_node import SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, RATE_LIMIT_WINDOW_MS
@@ -14,6 +11,9 @@ from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.writes import BatchQueue
 from danube_raft.wire.local import ReadIndex, ReadReady, Role
+from tests.support.kv.payloads import command
+from tests.support.stepped.stepped_kv import SteppedKv, put
+from tests.support.stepped.stepped_node import SteppedNode
 
 CONFIG = replace(Config(), slow_request_ms=1_000)
 

@@ -3,8 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from payloads import payload
-from stepped_kv import SteppedKv, batch, chain, members, put, puts
 
 from danube_raft.config import Config
 from danube_raft.node.kv_server.jobs import Job
@@ -16,6 +14,8 @@ from danube_raft.node.kv_server.snapshot_scheduler import (
     estimate_duration_ms,
 )
 from danube_raft.wire import local
+from tests.support.kv.payloads import payload
+from tests.support.stepped.stepped_kv import SteppedKv, batch, chain, members, put, puts
 
 MAX_BACKOFF_MS = 30_000
 CONFIG = replace(Config(), snapshot_log_bytes=1_000, snapshot_backoff_max_ms=MAX_BACKOFF_MS, snapshot_max_ms=30_000)

@@ -3,12 +3,18 @@
 import gc
 from collections import Counter
 
-from stepped_kv import CLUSTER_ID, SteppedKv, kv_with_snapshots, machine_after, plant_snapshot, put
-
 from danube_raft.config import MIB
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
+from tests.support.stepped.stepped_kv import (
+    CLUSTER_ID,
+    SteppedKv,
+    kv_with_snapshots,
+    machine_after,
+    plant_snapshot,
+    put,
+)
 
 
 def test_snapshot_load_reports_progress(tmp_path):

@@ -4,9 +4,6 @@ import weakref
 from collections import Counter
 
 import pytest
-from kv_snapshots import encode_snapshot
-from payloads import payload
-from stepped_kv import SteppedKv, batch, machine_after, plant_snapshot, put, puts
 
 from danube_raft.errors import Compacted, DiskFailed, StateLost, Uncertain
 from danube_raft.kv.gc_tuning import gc_paused
@@ -15,6 +12,9 @@ from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.wire import local
 from tests.simulator.memory_files import READ, MemoryDirectory, MemorySnapshots
+from tests.support.kv.kv_snapshots import encode_snapshot
+from tests.support.kv.payloads import payload
+from tests.support.stepped.stepped_kv import SteppedKv, batch, machine_after, plant_snapshot, put, puts
 
 
 def plant_leader_snapshot(directory, *entries):

@@ -1,12 +1,6 @@
 """The snapshot permission: what it allows, what a snapshot gives its holder, and where the permission is preserved."""
 
 import pytest
-from authenticated_kv import ADMIN, KEYS, AuthenticatedKv
-from etcd_files import write_snapshot_file
-from kv_snapshots import encode_snapshot
-from saved_snapshots import save_snapshot
-from stepped_kv import CLUSTER_ID, FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, members
-from wire_samples import REQUESTS
 
 from danube_raft.errors import NoLeader, PermissionDenied, ProtocolVersion
 from danube_raft.kv.limits import FEATURE_LEVEL
@@ -19,6 +13,12 @@ from danube_raft.wire.codec import unpack
 from danube_raft.wire.commands import ARGUMENTS
 from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.operations import OPERATIONS
+from tests.support.compatibility.wire_samples import REQUESTS
+from tests.support.etcd.etcd_files import write_snapshot_file
+from tests.support.kv.kv_snapshots import encode_snapshot
+from tests.support.stepped.authenticated_kv import ADMIN, KEYS, AuthenticatedKv
+from tests.support.stepped.stepped_kv import CLUSTER_ID, FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, members
+from tests.support.storage.saved_snapshots import save_snapshot
 
 SNAPSHOT_OPERATIONS = {"snapshot_take", "snapshot_chunk"}
 TOKEN_SECRET = bytes(range(100, 132))

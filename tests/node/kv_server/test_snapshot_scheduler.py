@@ -3,9 +3,18 @@
 from pathlib import Path
 
 import pytest
-from kv_snapshots import encode_snapshot
-from snapshot_store import flip_bit
-from stepped_kv import (
+
+from danube_raft.errors import DiskFailed, NoLeader, StateLost
+from danube_raft.node.handler import CONSENSUS
+from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
+from danube_raft.node.kv_server.job_worker import JobFailure
+from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
+from danube_raft.storage.snapshot_file import MAGIC
+from danube_raft.storage.snapshot_store import SnapshotDir
+from danube_raft.wire import local
+from tests.simulator.memory_files import READ, MemoryDirectory, MemorySnapshots
+from tests.support.kv.kv_snapshots import encode_snapshot
+from tests.support.stepped.stepped_kv import (
     CLUSTER_ID,
     FOLLOWER,
     NO_AUTOMATIC_SNAPSHOTS,
@@ -19,16 +28,7 @@ from stepped_kv import (
     put,
     puts,
 )
-
-from danube_raft.errors import DiskFailed, NoLeader, StateLost
-from danube_raft.node.handler import CONSENSUS
-from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
-from danube_raft.node.kv_server.job_worker import JobFailure
-from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
-from danube_raft.storage.snapshot_file import MAGIC
-from danube_raft.storage.snapshot_store import SnapshotDir
-from danube_raft.wire import local
-from tests.simulator.memory_files import READ, MemoryDirectory, MemorySnapshots
+from tests.support.storage.snapshot_store import flip_bit
 
 # ---------------------------------------------------------------- startup
 

@@ -3,9 +3,6 @@
 import gc
 
 import pytest
-from payloads import payload
-from stepped_kv import ENVELOPE, FOLLOWER, SteppedKv, batch, put
-from stepped_node import SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader
@@ -17,6 +14,9 @@ from danube_raft.node.kv_server.writes import BYTES_CHARGED_PER_VISITED_RECORD, 
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry
+from tests.support.kv.payloads import payload
+from tests.support.stepped.stepped_kv import ENVELOPE, FOLLOWER, SteppedKv, batch, put
+from tests.support.stepped.stepped_node import SteppedNode
 
 NOOP = Entry(1, 1, KIND_NOOP, 0, 0, NO_ORIGIN, b"")
 

@@ -1,8 +1,6 @@
 """Authentication of clients of the etcd port, and the data that only that port may read."""
 
 import pytest
-from authenticated_kv import ADMIN, KEYS, AuthenticatedKv
-from stepped_kv import ENVELOPE
 
 from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
@@ -12,6 +10,8 @@ from danube_raft.node.kv_server.access import NO_CREDENTIALS_PLACEHOLDER_KEY
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.credentials import ClusterKey
+from tests.support.stepped.authenticated_kv import ADMIN, KEYS, AuthenticatedKv
+from tests.support.stepped.stepped_kv import ENVELOPE
 
 HASH = b"$2a$10$the-hash"
 NEXT_KEY = ClusterKey(b"d" * 32, b"a" * 32)

@@ -4,8 +4,6 @@ import sys
 from random import Random
 
 import pytest
-from authenticated_kv import ADMIN, AuthenticatedKv
-from stepped_node import SteppedNode
 
 from danube_raft.errors import LeaseExists, PermissionDenied
 from danube_raft.kv import limits
@@ -14,6 +12,8 @@ from danube_raft.node.kv_server import usage
 from danube_raft.node.kv_server.usage_service import USAGE_IDLE_TIMEOUT_MS
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.limits import BACKUP_LEASE_ID
+from tests.support.stepped.authenticated_kv import ADMIN, AuthenticatedKv
+from tests.support.stepped.stepped_node import SteppedNode
 
 
 def etcd_envelope(name):

@@ -1,7 +1,6 @@
 """Watches of connections that are slow or closed."""
 
 import pytest
-from stepped_kv import ENVELOPE, FOLLOWER, SteppedKv
 
 from danube_raft import errors
 from danube_raft.node.handler import (
@@ -15,6 +14,7 @@ from danube_raft.node.handler import (
 )
 from danube_raft.node.kv_server.watches import OVERFLOW_ERROR_RETRY_MS
 from danube_raft.wire.client import pack_request
+from tests.support.stepped.stepped_kv import ENVELOPE, FOLLOWER, SteppedKv
 
 
 @pytest.fixture

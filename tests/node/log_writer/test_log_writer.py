@@ -4,7 +4,6 @@ It runs on the in-memory log and is driven in the same way as by the event loop.
 """
 
 import pytest
-from snapshot_store import CHAIN, CLUSTER, add_snapshot, file_names, flip_bit, open_store
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DiskFailed, HistoryConflict, RaftStateLost
@@ -37,6 +36,7 @@ from danube_raft.wire.local import (
 from danube_raft.wire.term_starts import pack_term_starts
 from tests.simulator.memory_files import MemoryDirectory, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import AFTER, BEFORE, MemoryLog
+from tests.support.storage.snapshot_store import CHAIN, CLUSTER, add_snapshot, file_names, flip_bit, open_store
 
 MAX_BYTES = 1 << 30
 MIB = 1 << 20

@@ -8,9 +8,6 @@ from http.client import HTTPConnection
 
 import pytest
 import zmq
-from fake_node import DROP, FakeNode
-from ports import free_ports
-from real_node import until
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, Overloaded, PortInUse, Timeout
@@ -23,6 +20,9 @@ from danube_raft.node.supervisor.view import MODULE_IMPORT_TIMEOUT_MS, NodeView,
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE
+from tests.support.client.fake_node import DROP, FakeNode
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import until
 
 STUCK_MS = 5_000
 LEADER_REPORT = {"term": 3, "leader_id": 1, "role": "leader", "missing": ""}

@@ -4,7 +4,6 @@ import os
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from stepped_node import SteppedNode
 
 from danube_raft import __version__
 from danube_raft.node.boot import Identity
@@ -16,6 +15,7 @@ from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.wire import local
 from danube_raft.wire.status import ConsensusStatus, EtcdStatus, KvStatus, LogStatus
 from scripts.reference.metrics import list_declared_metrics
+from tests.support.stepped.stepped_node import SteppedNode
 
 KNOWN_METRICS = {
     "has_leader", "is_leader", "leader_changes_total", "term", "commit_index", "applied_index", "proposals_pending",

@@ -10,10 +10,10 @@ import time
 from contextlib import suppress
 
 import pytest
-from ports import free_ports
-from real_node import WAIT_S, RealNode, embedded_node, until
 
 from danube_raft.node.supervisor.systemd import Systemd
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S, RealNode, embedded_node, until
 
 pytestmark = pytest.mark.process
 

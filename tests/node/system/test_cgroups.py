@@ -1,11 +1,11 @@
 """The cgroups of a process in another container, read from imitations of the kernel's files."""
 
 import pytest
-from other_user import as_user, needs_root, public_directory
 
 from danube_raft.node.system.cgroups import TaskLimit, Visibility, find_cgroups, read_task_limit
 from danube_raft.node.system.memory import SystemMemory
 from tests.node.system.test_memory import write_files
+from tests.support.host.other_user import as_user, needs_root, public_directory
 
 PID = 7
 FILE_SYSTEMS = {1: "cgroup cgroup rw,memory,pids", 2: "cgroup2 cgroup2 rw"}

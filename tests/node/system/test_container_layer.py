@@ -6,12 +6,12 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from node_reports import doctor
-from real_node import embedded_node
 
 from danube_raft.launch import start
 from danube_raft.node.system import container_layer, host
 from danube_raft.node.system.container_layer import is_on_container_layer
+from tests.support.nodes.node_reports import doctor
+from tests.support.nodes.real_node import embedded_node
 
 ID = "5c" * 32
 SNAPSHOTS = "/var/lib/containerd/io.containerd.snapshotter.v1"

@@ -10,7 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from real_node import WAIT_S
+
+from tests.support.nodes.real_node import WAIT_S
 
 PREAMBLE = """
 import os, sys

@@ -9,8 +9,6 @@ from contextlib import closing
 
 import pytest
 import zmq
-from cluster_keys import ClusterKeys
-from ports import free_ports
 
 from danube_raft.config import Config
 from danube_raft.errors import Fatal
@@ -25,6 +23,8 @@ from danube_raft.node.transport.authenticator import (
 )
 from danube_raft.node.transport.client_port import ClientPort
 from danube_raft.wire.credentials import NodeKeys, public_key
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.ports import free_ports
 
 WAIT_MS = 5_000
 REJECTION_WAIT_MS = 300

@@ -10,10 +10,6 @@ from contextlib import closing, contextmanager
 import msgpack
 import pytest
 import zmq
-from fake_resolver import FakeResolver, has_ipv6
-from ports import free_ports
-from real_node import WAIT_S, until
-from skip_policy import NO_IPV6
 
 from danube_raft.config import Config
 from danube_raft.errors import NoConnection, PortInUse, Timeout
@@ -23,6 +19,10 @@ from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire import codec
 from danube_raft.wire.client import REPLY_RESULT, REQUEST_ID, VERSION
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
+from tests.support.host.fake_resolver import FakeResolver, has_ipv6
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S, until
+from tests.support.suite.skip_policy import NO_IPV6
 
 WAIT_MS = round(WAIT_S * 1_000)
 

@@ -6,10 +6,6 @@ from collections import Counter
 from contextlib import ExitStack, closing, suppress
 
 import pytest
-from fake_resolver import FakeResolver, has_ipv6
-from ports import free_ports
-from real_node import until
-from skip_policy import NO_IPV6
 
 from danube_raft.config import Config
 from danube_raft.errors import PortInUse
@@ -18,6 +14,10 @@ from danube_raft.node.transport.local_edge import close_context, open_context
 from danube_raft.node.transport.peer_probe import ProbeSocket
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
 from danube_raft.wire import peer
+from tests.support.host.fake_resolver import FakeResolver, has_ipv6
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import until
+from tests.support.suite.skip_policy import NO_IPV6
 
 DEAD_HOST = "127.0.0.2"
 """Nothing listens at this address."""

@@ -8,8 +8,6 @@ from contextlib import closing
 import psutil
 import pytest
 import zmq
-from ports import free_ports
-from real_node import until
 
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Link
@@ -20,6 +18,8 @@ from danube_raft.node.transport.local_edge import open_context
 from danube_raft.node.transport.peer_probe import ProbeSocket
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
 from danube_raft.wire import peer
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import until
 
 SECOND_MS = 1_000
 

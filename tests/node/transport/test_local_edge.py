@@ -8,7 +8,6 @@ from contextlib import ExitStack, closing
 
 import pytest
 import zmq
-from real_node import until
 
 from danube_raft.config import Config
 from danube_raft.errors import Fatal
@@ -16,6 +15,7 @@ from danube_raft.node.handler import CONSENSUS, SUPERVISOR, Handler
 from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, LocalEdge, close_context, open_context
 from danube_raft.node.transport.loop import Loop, drain
 from danube_raft.wire import local
+from tests.support.nodes.real_node import until
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -13,9 +13,6 @@ from collections import Counter
 import psutil
 import pytest
 import zmq
-from ports import free_ports
-from real_node import until
-from skip_policy import NO_IPV6
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DiskFailed, DiskFull, Fatal, PortInUse
@@ -35,6 +32,9 @@ from danube_raft.node.transport.local_edge import LocalEdge, close_context, open
 from danube_raft.node.transport.loop import Loop, drain
 from danube_raft.node.transport.peers import PeerLinks, PeerPort
 from danube_raft.wire import local, peer
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import until
+from tests.support.suite.skip_policy import NO_IPV6
 
 WAIT_MS = 5_000
 

@@ -7,11 +7,6 @@ from contextlib import ExitStack, closing
 
 import pytest
 import zmq
-from cluster_keys import ClusterKeys
-from frame_limit import can_send_large_frame, send_unfinished_frame
-from ports import free_ports
-from real_node import WAIT_S, until
-from seeds import series
 
 from danube_raft.config import FRAME_OVERHEAD_BYTES, Config
 from danube_raft.node.handler import AUTHENTICATOR, PEERS, SetFrameLimit, SetPeers, SetUnchunkedPeers, ToPeer
@@ -20,6 +15,11 @@ from danube_raft.node.transport.peers import PeerLinks, PeerPort, bootstrap_endp
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import JOINING_NODE_KEY_LABEL, NodeKeys, derive_secret
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_COMMAND_BYTES
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.frame_limit import can_send_large_frame, send_unfinished_frame
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S, until
+from tests.support.suite.seeds import series
 
 HEADER = peer.Header(1, 2, 7, 4, 5)
 LOWEST_FRAME_LIMIT = DEFAULT_MAX_REQUEST_BYTES + FRAME_OVERHEAD_BYTES

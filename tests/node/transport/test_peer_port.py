@@ -5,11 +5,11 @@ from collections import Counter
 from contextlib import closing
 
 import zmq
-from ports import free_ports
-from real_node import WAIT_S
 
 from danube_raft.config import Config
 from danube_raft.node.transport.peers import PeerPort
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import WAIT_S
 
 
 def test_pause_drops_the_connections_of_every_address():

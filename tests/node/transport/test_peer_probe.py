@@ -8,9 +8,6 @@ from dataclasses import replace
 
 import pytest
 import zmq
-from cluster_keys import ClusterKeys
-from fake_resolver import FakeResolver
-from ports import free_ports
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, PortInUse
@@ -22,6 +19,9 @@ from danube_raft.node.transport.peers import PeerLinks, bootstrap_endpoints
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
 from danube_raft.wire.entry import BootstrapRecord
+from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.host.fake_resolver import FakeResolver
+from tests.support.nodes.ports import free_ports
 
 WAIT_S = 20.0
 HEADER = peer.Header(0, 1, 0, 0, 0)

@@ -14,11 +14,10 @@ import time
 from collections import Counter
 from pathlib import Path
 
-import corruption_baseline
-import corruptions
-from corruption_baseline import AGES, CONFIG, YOUNG
-from corruption_trial import SILENT_LOSS, VIOLATIONS, Trial, collect_result, fork_trial
-from stepped_cluster import ClusterNode
+from tests.support.stepped.stepped_cluster import ClusterNode
+from tests.support.storage import corruption_baseline, corruptions
+from tests.support.storage.corruption_baseline import AGES, CONFIG, YOUNG
+from tests.support.storage.corruption_trial import SILENT_LOSS, VIOLATIONS, Trial, collect_result, fork_trial
 
 PROGRESS_S = 10
 
@@ -48,7 +47,7 @@ def _run_stepped_trials(scratch, args):
 def _run_real_trials(scratch, args):
     """Run the trials sequentially on three real nodes under load."""
     # Imported late, because a process with threads must not fork.
-    from corruption_cluster import REAL, RealTrials
+    from tests.support.storage.corruption_cluster import REAL, RealTrials
 
     outcomes = {}
     with RealTrials(scratch, args.seed) as real_trials:

@@ -10,8 +10,8 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from crash_image import CRASH_MODES
-from crash_trial import CRASH_TIMINGS, Crash, build_shim, check_crash_states, run_workload
+from tests.support.storage.crash_image import CRASH_MODES
+from tests.support.storage.crash_trial import CRASH_TIMINGS, Crash, build_shim, check_crash_states, run_workload
 
 JOBS = 2
 

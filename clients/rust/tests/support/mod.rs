@@ -2,7 +2,7 @@
 //!
 //! The nodes of a cluster run as `danube-raft node start`. A single node runs in the threads of one process, which a
 //! client cannot tell apart, and which needs less CPU time. Nodes and commands are forks of
-//! `tests/support/rust_launcher.py` in the repository, which imports the Python modules once.
+//! `tests/support/nodes/rust_launcher.py` in the repository, which imports the Python modules once.
 #![cfg_attr(not(feature = "migrate"), allow(dead_code))]
 
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -29,7 +29,7 @@ static LAUNCHER: LazyLock<(Child, String)> = LazyLock::new(|| {
     let root = Path::new(&root).canonicalize().unwrap();
     let mut launcher = Command::new(root.join(".venv/bin/python"))
         .arg("-P")
-        .arg(root.join("tests/support/rust_launcher.py"))
+        .arg(root.join("tests/support/nodes/rust_launcher.py"))
         .env("DANUBE_RAFT_LOG_LEVEL", "warning")
         .env_remove("PYTHONDONTWRITEBYTECODE")
         .stdin(Stdio::piped())

@@ -1,0 +1,122 @@
+"""`scripts/bench --compare`: the same workloads on danube-raft and etcd, through comparable client libraries.
+
+For each network, each round starts one cluster of each store and runs all cases of that network. The stores alternate
+within each case, so that both run under nearly the same machine conditions. The store that goes first changes with each
+round.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+from scripts.benchmarks import clients
+from scripts.benchmarks.clients import GENERATOR, GO, PYTHON, RUST, Load
+from scripts.benchmarks.results import Results, Run
+from scripts.benchmarks.systems import DANUBE, System
+
+
+class Case(NamedTuple):
+    """A load, and the figure that its row compares."""
+
+    title: str
+    load: Load
+    figure: str = "ops_per_s"
+
+
+CASES = {
+    "next-write": Case("seconds to the next write after the leader is killed", Load("next-write"), "next_write_s"),
+    "put-1": Case("puts/s, 1 client", Load("put")),
+    "put-follower": Case("puts/s, 1 client at a follower", Load("put", endpoint_count=1)),
+    "put-30": Case("puts/s, 30 clients", Load("put", 30)),
+    "put-300": Case("puts/s, 300 clients", Load("put", 300)),
+    "put-1000": Case("puts/s, 1,000 clients", Load("put", 1_000)),
+    "put-spread": Case("puts/s, 1,000 clients on 90 connections", Load("put", 1_000, instances=30)),
+    "get-1": Case("gets/s, 1 client", Load("get")),
+    "get-linearizable": Case("gets/s, 300 clients", Load("get", 300)),
+    "get-1000": Case("gets/s, 1,000 clients", Load("get", 1_000)),
+    "mixed": Case("requests/s, 150 writers, 150 readers", Load("mixed", 300)),
+    "watch": Case("events/s, 100 watchers, 30 writers", Load("watch", 30, instances=10), "events_per_s"),
+    "capacity": Case("puts/s, 1,000 requests in flight", Load("put", 1_000, instances=10)),
+    "put-large": Case("puts/s of 64 KiB, 30 clients", Load("put", 30, value_bytes=64 << 10)),
+}
+"""The cases in run order. The failover is first because a node with little data restarts quickly. Large values are
+last because they leave work in the background."""
+
+_NATIVE_CLIENT_CASES = ("put-1", "put-1000", "get-1", "get-1000")
+_DELAYED_NETWORK_CASES = {
+    GO: ("put-1", "put-follower", "put-300", "put-1000", "get-linearizable", "mixed"),
+    PYTHON: ("put-1", "put-1000"),
+    RUST: ("put-1", "put-1000"),
+}
+PLAN: dict[int, dict[str, Collection[str]]] = {
+    0: {
+        GO: CASES.keys() - {"put-follower", "get-1000", "capacity"},
+        PYTHON: _NATIVE_CLIENT_CASES,
+        RUST: _NATIVE_CLIENT_CASES,
+        GENERATOR: ("capacity",),
+    },
+    2: _DELAYED_NETWORK_CASES,
+    60: _DELAYED_NETWORK_CASES,
+}
+"""The cases, by the round trip between the nodes in ms, and by client."""
+HEADLINE_DELAYS_MS = (0, 60)
+"""The networks that the README quotes."""
+HEADLINE_DURATIONS_S = {"put-1": 20.0, "put-1000": 60.0}
+"""The cases that the README quotes, with the length of their runs on those networks.
+
+A run of 60 s includes a snapshot on each node from about 4,000 puts per second."""
+
+
+class Step(NamedTuple):
+    """One case with one client on one network: a row of a table."""
+
+    delay_ms: int
+    client: str
+    case: str
+
+    def duration_s(self, results: Results) -> float:
+        """The length of each measurement of this step."""
+        seconds_by_case = results.conditions["headline_seconds"] if self.delay_ms in HEADLINE_DELAYS_MS else {}
+        return seconds_by_case.get(self.case, results.conditions["seconds"])
+
+
+def select_steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Collection[int]) -> list[Step]:
+    """The selected part of the plan, in the order in which it runs."""
+    return [
+        Step(delay_ms, client, case)
+        for delay_ms, cases_by_client in PLAN.items()
+        for case in CASES
+        for client in cases_by_client
+        if case in cases_by_client[client] and case in cases and client in chosen_clients and delay_ms in delays_ms
+    ]
+
+
+def compare(results: Results, plan: Sequence[Step], rounds: int, systems: Sequence[type[System]], tree: Path) -> None:
+    """Run the plan. A run whose load program fails is recorded without figures, and the comparison continues."""
+    for round_number in range(1, rounds + 1):
+        for delay_ms in dict.fromkeys(step.delay_ms for step in plan):
+            with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+                clusters = [
+                    stack.enter_context(system(Path(directory, system.name), delay_ms, tree))
+                    for system in (systems if round_number % 2 else reversed(systems))
+                ]
+                for step in plan:
+                    for nodes in clusters:
+                        if step.delay_ms == delay_ms and (step.client != GENERATOR or nodes.name == DANUBE):
+                            _measure(results, step, nodes, round_number)
+
+
+def _measure(results: Results, step: Step, nodes: System, round_number: int) -> None:
+    try:
+        figures = clients.run(nodes, step.client, CASES[step.case].load, step.duration_s(results))
+    except subprocess.SubprocessError as error:
+        print(f"error: {error}", file=sys.stderr)
+        figures = {}
+    run = Run(step.case, nodes.name, figures, step.delay_ms, step.client, round_number)
+    results.add(run, f"round {round_number}, {step.delay_ms} ms, {step.client}")

@@ -1,0 +1,149 @@
+"""The reports of `scripts/bench --compare` and `--curves`: medians, ranges, ratios, targets and charts."""
+
+from xml.etree import ElementTree as ET
+
+import pytest
+
+from scripts.benchmarks import comparison, curves, table
+from scripts.benchmarks.build import ROOT
+from scripts.benchmarks.charts import Chart, choose_ticks, draw
+from scripts.benchmarks.comparison import Step
+from scripts.benchmarks.results import Results, Run
+from scripts.benchmarks.standalone_cases import STANDALONE_CASES
+from scripts.benchmarks.table import TargetRow, comparison_table, standalone_table
+
+PUT = Step(0, "go", "put-1")
+
+
+def make_results(danube_values, etcd_values, figure, path=None, step=PUT):
+    """Return a record with one round for each value. None stands for a failed run."""
+    results = Results(path, headline_seconds=comparison.HEADLINE_DURATIONS_S)
+    for system, values in (("danube-raft", danube_values), ("etcd", etcd_values)):
+        for number, value in enumerate(values, 1):
+            figures = {} if value is None else {figure: value}
+            results.add(Run(step.case, system, figures, step.delay_ms, step.client, number), "here")
+    return results
+
+
+def first_row_cells(text):
+    """Return the cells of the first row below the table header."""
+    return [cell.strip() for cell in text.splitlines()[2].strip("|").split("|")]
+
+
+def test_ratios_to_etcd_are_computed_within_each_benchmark_round():
+    results = make_results([100, 400, 900], [200, 100, 300], "ops_per_s")
+    assert first_row_cells(comparison_table(results, [PUT]))[4] == "3.00 (0.50–4.00)"
+
+
+def test_speedup_ratio_exceeds_one_if_benchmark_is_faster_than_etcd():
+    step = Step(0, "go", "next-write")
+    assert table.ratios(make_results([0.5], [1.5], "next_write_s", step=step), step) == [3]
+
+
+def test_failed_benchmark_run_is_reported_and_has_no_ratio_to_etcd():
+    results = make_results([None, 400], [200, 100], "ops_per_s")
+    assert table.ratios(results, PUT) == [4]
+    assert "FAILED: put-1 on danube-raft (go, 0 ms, round 1)." in table.format_tables(results)
+
+
+def test_table_row_includes_only_runs_with_matching_client_and_network_delay():
+    results = make_results([100], [], "ops_per_s")
+    results.add(Run("put-1", "danube-raft", {"ops_per_s": 1}, 60, "go", 1), "here")
+    results.add(Run("put-1", "etcd", {"ops_per_s": 2}, 0, "rust", 1), "here")
+    assert first_row_cells(comparison_table(results, [PUT]))[2:5] == ["–", "100", "–"]
+
+
+def test_load_generator_table_has_no_etcd_columns():
+    step = Step(0, "generator", "capacity")
+    text = table.format_tables(make_results([40_000], [], "ops_per_s", step=step)).partition("**Server capacity")[2]
+    assert ("40,000" in text, "etcd" in text, "ratio" in text) == (True, False, False)
+
+
+@pytest.mark.parametrize(
+    ("step", "seconds"), [(PUT, "20"), (Step(60, "rust", "put-1000"), "60"), (Step(2, "go", "put-1"), "3")]
+)
+def test_table_shows_run_length_and_snapshot_count(step, seconds):
+    results = make_results([3, 0, 6], [], "snapshots", step=step)
+    assert first_row_cells(comparison_table(results, [step]))[-2:] == [seconds, "3"]
+
+
+def test_table_cell_shows_median_and_range():
+    results = make_results([9_000, 7_000, 30_000], [1.234], "ops_per_s")
+    assert first_row_cells(comparison_table(results, [PUT]))[2:4] == ["1.23", "9,000 (7,000–30,000)"]
+
+
+def test_table_marks_percentage_below_its_target_as_missed():
+    row = TargetRow("kept", "%", "put-1", "kept", 85, is_higher_better=True)
+    assert first_row_cells(standalone_table(make_results([84.0], [], "kept"), [row])) == [
+        "kept",
+        "%",
+        "84.0",
+        "at least 85.0",
+        "MISSED",
+    ]
+
+
+def test_results_round_trip_through_json_file(tmp_path):
+    original = make_results([1, 2], [3], "cpu", tmp_path / "record.json")
+    reloaded = Results.read(tmp_path / "record.json")
+    assert (reloaded.runs, reloaded.conditions) == (original.runs, original.conditions)
+
+
+def test_table_rows_and_charts_match_benchmark_cases():
+    """Otherwise a figure would be measured but never shown, or a row would stay empty."""
+    steps = comparison.select_steps(comparison.CASES, table.TITLES, comparison.PLAN)
+    assert {step.case for step in steps} == set(comparison.CASES)
+    assert len(steps) == sum(len(cases) for network in comparison.PLAN.values() for cases in network.values())
+    assert {row.case for row in table.STANDALONE_ROWS} == set(STANDALONE_CASES)
+    assert {chart.curve for chart in curves.CHARTS} == set(curves.CURVES)
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "expected"),
+    [
+        (30, 90, [20, 50, 100]),
+        (1, 1, [1, 10]),
+        (70, 31_000, [10, 100, 1_000, 10_000, 100_000]),
+        (0.4, 0.6, [0.2, 0.5, 1]),
+    ],
+)
+def test_axis_ticks_are_few_round_numbers_covering_the_range(low, high, expected):
+    assert choose_ticks(low, high) == pytest.approx(expected)
+
+
+def test_chart_draws_one_line_per_system_within_frame():
+    results = Results()
+    for clients, rate in ((1, 300.0), (1, 500.0), (1_000, 31_000.0)):
+        results.add(Run("clients", "danube-raft", {"ops_per_s": rate}, clients), "here")
+        results.add(Run("clients", "etcd", {"ops_per_s": rate / 2}, clients), "here")
+    root = ET.fromstring(draw(results, Chart("clients", "ops_per_s", "puts < all", "clients")))
+    svg_namespace = "{http://www.w3.org/2000/svg}"
+    lines = [line.attrib["points"].split() for line in root.iter(f"{svg_namespace}polyline")]
+    assert [len(line) for line in lines] == [2, 2]
+    for point in (point for line in lines for point in line):
+        x, y = map(float, point.split(","))
+        assert (80 <= x <= 620, 50 <= y <= 290) == (True, True)
+    assert {"puts < all", "1,000", "etcd"} <= {text.text for text in root.iter(f"{svg_namespace}text")}
+
+
+def test_performance_docs_match_recorded_benchmark_results():
+    results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
+    assert table.format_tables(results) in (ROOT / "docs" / "performance.md").read_text()
+
+
+@pytest.mark.parametrize("client", ["go", "rust", "python"])
+def test_readme_quotes_recorded_ratios_of_runs_of_at_least_20_s(client):
+    results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
+    steps = comparison.select_steps(comparison.HEADLINE_DURATIONS_S, [client], comparison.HEADLINE_DELAYS_MS)
+    assert min(step.duration_s(results) for step in steps) >= 20
+    cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
+    (row,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(f"| {client.title()}:"))
+    assert row.endswith(f"| {' | '.join(cells)} |")
+
+
+@pytest.mark.parametrize("client", ["go", "rust", "python"])
+@pytest.mark.parametrize("delay_ms", comparison.HEADLINE_DELAYS_MS)
+def test_recorded_headline_runs_with_1000_clients_include_snapshots(client, delay_ms):
+    results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
+    counts = table.figures_by_round(results, Step(delay_ms, client, "put-1000"), "danube-raft", "snapshots")
+    assert min(counts.values()) > 0

@@ -1,0 +1,168 @@
+"""`scripts/bench sick-node` computes its figures and verdicts correctly, and its faults reach the clients."""
+
+import socket
+import subprocess
+
+import pytest
+
+from scripts.benchmarks.guarantees import GuaranteeViolation
+from scripts.benchmarks.results import Results, Run
+from scripts.benchmarks.sick_node import command
+from scripts.benchmarks.sick_node.capture import TCP_HEADER, TCP_SYN, join_streams
+from scripts.benchmarks.sick_node.client_log import check_log, parse_log
+from scripts.benchmarks.sick_node.figures import compute_figures, compute_timeline
+from scripts.benchmarks.sick_node.report import COLUMNS, Row, build_table, find_misses
+from scripts.benchmarks.sick_node.scenarios import parse_scenarios
+from tests.support.host.namespaces import needs_namespaces
+from tests.support.suite.skip_policy import NO_NAMESPACES
+
+LOG = """\
+put 9 9.5 ok 0 5
+ready
+event 9.5 0 5
+put 10 10.5 ok 2 6
+get 11 11.25 ok 2 6
+event 12 2 6
+put 12 12.001 uncertain 4 0 the leader changed
+lost 13 0
+put 14 14.125 ok 6 9
+get 14.5 14.625 ok 6 9
+"""
+
+
+def test_figures_cover_only_requests_during_fault():
+    assert compute_figures(parse_log(LOG + "event 14 6 9"), 10, 15, sent_count=9) == {
+        "p50_ms": 250,
+        "put_p50_ms": 500,
+        "p99_ms": 5000,
+        "failed_percent": 20,
+        "write_gap_s": 3.625,
+        "normal_after_s": 4,
+        "watch_lag_s": 1.5,
+        "lost_leases": 1,
+        "resent_percent": 50,
+        "ops_per_s": 0.8,
+    }
+
+
+def test_missing_event_counts_as_watch_lag():
+    assert compute_figures(parse_log(LOG), 10, 15, 6)["watch_lag_s"] > 5
+
+
+@pytest.mark.parametrize(("slow_seconds", "expected_s"), [([], 0), ([0, 1, 2, 150], 3), (range(1, 200, 2), 200)])
+def test_recovery_time_ignores_only_rare_slow_requests(slow_seconds, expected_s):
+    lines = (f"put {second} {second + (second in slow_seconds)} ok {second} {second}" for second in range(200))
+    assert compute_figures(parse_log("\n".join(lines)), 0, 200, 200)["normal_after_s"] == expected_s
+
+
+def test_timeline_has_highest_latency_of_each_step():
+    assert compute_timeline(parse_log(LOG + "get 10.125 11.125 ok 2 6"), 10)[:3] == [(-1, 500), (0, 1000), (1, 250)]
+
+
+@pytest.mark.parametrize("lines", ["", "event 15 4 7", "event 15 6 9\nevent 15 4 10"])
+def test_uncertain_put_may_be_applied_late_or_never(lines):
+    check_log(parse_log(LOG + lines))
+
+
+@pytest.mark.parametrize(
+    ("lines", "message"),
+    [
+        ("get 15 16 ok 2 6", "stale"),
+        ("put 15 16 ok 8 7", "was applied at 7"),
+        ("event 15 2 7", "written twice"),
+        ("get 15 16 ok 88 10", "no client wrote"),
+        ("put 15 16 rejected 8 0 no leader\nget 17 18 ok 8 10", "rejected but applied"),
+        ("put 14 16 ok 8 9", "do not count its changes"),
+        ("event 15 4 10", "the watch skipped"),
+        ("event 15 2 6", "the watch skipped, repeated"),
+    ],
+)
+def test_check_rejects_invalid_history(lines, message):
+    with pytest.raises(GuaranteeViolation, match=message):
+        check_log(parse_log(LOG + lines))
+
+
+def test_capture_ignores_tcp_retransmissions():
+    def make_packet(ports, sequence, data=b"", flags=0):
+        ip_header = bytes(9) + bytes([socket.IPPROTO_TCP]) + bytes(10)
+        return ip_header + TCP_HEADER.pack(ports, sequence, 5 << 4, flags) + bytes(6) + data
+
+    packets = [
+        make_packet(b"1", 2**32 - 2, flags=TCP_SYN),
+        make_packet(b"2", 7, flags=TCP_SYN),
+        make_packet(b"1", 2**32 - 1, b"ke"),
+        make_packet(b"2", 8, b"key"),
+        make_packet(b"1", 0, b"ey"),
+        make_packet(b"2", 8, b"key"),
+    ]
+    assert join_streams(packets) == b"keykey"
+
+
+def make_run(case, system, client, **figures):
+    return Run(case, system, dict.fromkeys(COLUMNS, 0) | {"ops_per_s": 100} | figures, 3, client)
+
+
+@pytest.mark.parametrize(
+    ("case", "client", "figures", "misses"),
+    [
+        ("leader-hang", "rust", {"p99_ms": 199, "watch_lag_s": 0.9, "new_terms": 1}, []),
+        ("follower-off", "rust", {"p99_ms": 201, "watch_lag_s": 1.1}, ["p99 ms", "lag s"]),
+        ("leader-off", "rust", {"p99_ms": 2000, "normal_after_s": 2}, []),
+        ("leader-off", "rust", {"failed_percent": 0.1, "normal_after_s": 3.1}, ["failed %", "normal s"]),
+        ("follower-off", "go", {"p99_ms": 1200, "lost_leases": 1}, []),
+        ("follower-off", "go", {"lost_leases": 2}, ["lost"]),
+        ("all-fsync:30", "sync", {"p99_ms": 900, "put_p50_ms": 100}, ["put p50 ms"]),
+        ("saturated", "go", {"ops_per_s": 95}, []),
+        ("saturated", "sync", {"new_terms": 1, "resent_percent": 2, "ops_per_s": 80}, ["terms", "resent %", "ops/s"]),
+    ],
+)
+def test_verdict_depends_on_scenario_and_client(case, client, figures, misses):
+    etcd = make_run(case, "etcd", "go", put_p50_ms=38, p99_ms=1000, lost_leases=1)
+    table = build_table([etcd, make_run(case, "release", client), make_run(case, "danube-raft", client, **figures)])
+    assert find_misses(table, Row(case, 3, "danube-raft", client)) == misses
+
+
+def test_one_failed_round_fails_recorded_benchmark(tmp_path, capsys):
+    path, run = tmp_path / "record.json", make_run("healthy", "danube-raft", "sync")
+    results = Results(path)
+    results.add(run, "")
+    assert command.main(["--show", str(path)]) == 0
+    results.add(run._replace(figures={}), "")
+    assert command.main(["--show", str(path)]) == 1
+    assert "MISSED: the run failed" in capsys.readouterr().out
+
+
+def test_groups_have_nineteen_faults_of_one_node():
+    assert [len(parse_scenarios(group)) for group in ("invisible", "recovery")] == [14, 5]
+
+
+@pytest.mark.parametrize("text", ["leader", "healthy:1", "all-fsync:", "all-fsync:-1"])
+def test_invalid_scenario_is_rejected(text):
+    with pytest.raises(ValueError, match=text):
+        parse_scenarios(text)
+
+
+@pytest.fixture
+def private_network():
+    if subprocess.run(["unshare", "--net", "true"], check=False).returncode:
+        pytest.skip(NO_NAMESPACES)
+
+
+@pytest.mark.nightly
+@pytest.mark.process
+@needs_namespaces
+@pytest.mark.parametrize("scenario", ["all-fsync:100", "distant:100"])
+def test_fault_delays_puts_on_real_nodes(scenario, tmp_path, private_network):
+    path = tmp_path / "record.json"
+    options = "--stores", "danube-raft", "--clients", "sync", "asyncio", "--seconds", "3"
+    command.main([scenario, *options, "--record", str(path), "--logs", str(tmp_path)])
+    assert [100 <= run.figures["put_p50_ms"] < 5000 for run in Results.read(path).runs] == [True, True]
+
+
+@pytest.mark.nightly
+@pytest.mark.process
+@needs_namespaces
+def test_run_fails_if_fault_does_not_act(tmp_path, capsys, private_network):
+    options = "--stores", "danube-raft", "--clients", "sync", "--seconds", "1", "--logs", str(tmp_path)
+    assert command.main(["leader-fsync:0", *options]) == 1
+    assert "FAILED: the fault did not act" in capsys.readouterr().out

@@ -1,0 +1,44 @@
+"""A minimal client for the JSON gateway of a node or a real etcd."""
+
+import http.client
+import json
+import urllib.error
+import urllib.request
+
+from tests.support.nodes.real_node import START_S, until
+
+RESPONSE_TIMEOUT_S = 5.0
+
+
+def post_json(address, path, **fields):
+    """The response or error for a request, or the first line of a stream. Empty if the server does not respond."""
+    request = urllib.request.Request(f"http://{address}/v3/{path}", json.dumps(fields).encode())
+    try:
+        with urllib.request.urlopen(request, timeout=RESPONSE_TIMEOUT_S) as response:
+            return json.loads(response.readline())
+    except urllib.error.HTTPError as error:
+        with error:
+            return json.load(error)
+    except (OSError, http.client.HTTPException):
+        return {}
+
+
+def reported_leader(address):
+    """The member ID of the leader that this node reports, or None if it does not respond or has no leader."""
+    return post_json(address, "maintenance/status").get("leader")
+
+
+def reported_leaders(addresses):
+    """The leaders that these nodes report."""
+    return {reported_leader(address) for address in addresses} - {None}
+
+
+def await_another_leader(addresses, former_leader):
+    """Wait until all responding nodes report a leader other than the given member."""
+    until(
+        lambda: (
+            (leader_ids := reported_leaders(addresses)) and former_leader not in leader_ids and len(leader_ids) == 1
+        ),
+        "another leader",
+        START_S,
+    )

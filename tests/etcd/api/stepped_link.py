@@ -1,0 +1,32 @@
+"""Connects the etcd port's procedures to a stepped node, without sockets."""
+
+from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY
+from danube_raft.etcd.api.turns import create_lanes
+from danube_raft.wire.client import REPLY_REQUEST_ID
+from tests.support.stepped.stepped_node import ENVELOPE
+
+
+class SteppedLink:
+    """A `NodeLink` to a stepped node."""
+
+    def __init__(self, node):
+        self.node = node
+        self.lanes = create_lanes()
+        self.op_names = set()
+        self._callbacks = {}
+
+    def request(self, user, op, arguments, on_reply, consistency=None, timeout_ms=None):
+        request_id = self.node.send(op, *arguments, consistency=consistency, timeout_ms=timeout_ms)
+        self._callbacks[request_id] = on_reply
+        self.op_names.add(op)
+        return request_id
+
+    def abandon(self, request_id):
+        self._callbacks.pop(request_id)(CONNECTION_LOST_REPLY)
+
+    def deliver_replies(self):
+        replies = self.node.replies.pop(ENVELOPE, [])
+        for reply in replies:
+            if on_reply := self._callbacks.pop(reply[REPLY_REQUEST_ID], None):
+                on_reply(reply)
+        return bool(replies)

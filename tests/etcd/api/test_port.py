@@ -1,0 +1,304 @@
+"""The etcd port without third-party clients: cancellation, oversized input, and calls that require a leader."""
+
+import asyncio
+import base64
+import http.client
+import json
+import sys
+
+import pytest
+
+from danube_raft.config import Config
+from danube_raft.etcd.api import front, messages
+from danube_raft.etcd.api.node_link import NodeLink
+from danube_raft.etcd.api.turns import create_lanes
+from danube_raft.etcd.grpc.frames import ErrorCode
+from danube_raft.kv.gc_tuning import gc_paused
+from danube_raft.wire.watch_operations import WatchPollOp
+from tests.etcd.api.gateway import post_json
+from tests.support.etcd.http2_client import REQUEST, Client
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import until
+
+CHANGE_COUNT = 400
+"""With this test's values, four times the data that a watch may receive without returning credit."""
+
+
+def count_keys(address):
+    return int(post_json(address, "kv/range", key="AA==", range_end="AA==", count_only=True).get("count", 0))
+
+
+@pytest.mark.process
+def test_hashkv_and_defragment_responses_have_expected_fields(address):
+    assert "hash" in post_json(address, "maintenance/hashkv", revision=1)
+    connection = http.client.HTTPConnection(address)
+    connection.request("POST", "/v3/maintenance/defragment")
+    assert connection.getresponse().read() == b"{}"
+    connection.close()
+
+
+@pytest.mark.process
+def test_disconnected_lock_waiter_leaves_queue(address):
+    """Otherwise other waiters would be blocked until its lease expires."""
+    first_response = post_json(address, "lock/lock", name="Tg==")
+    waiter_connection = http.client.HTTPConnection(address)
+    waiter_connection.request("POST", "/v3/lock/lock", json.dumps({"name": "Tg=="}))
+    until(lambda: count_keys(address) == 2, "the second call to join the queue")
+    waiter_connection.close()
+    until(lambda: count_keys(address) == 1, "the second call to leave the queue")
+    post_json(address, "lock/unlock", key=first_response["key"])
+    assert count_keys(address) == 0
+
+
+@pytest.mark.process
+def test_unary_call_processes_only_first_message(address):
+    connection = http.client.HTTPConnection(address)
+    connection.request("POST", "/v3/kv/put", '{"key": "MQ=="} {"key": "Mg=="}')
+    assert json.load(connection.getresponse())["header"]["revision"]
+    connection.close()
+    assert count_keys(address) == 1
+
+
+@pytest.mark.process
+def test_non_base64_key_is_rejected(address):
+    """Otherwise a client that forgets to encode the key would write a different key."""
+    for key in ("a b", "foo!", 7):
+        connection = http.client.HTTPConnection(address)
+        connection.request("POST", "/v3/kv/put", json.dumps({"key": key}))
+        response = connection.getresponse()
+        assert (response.status, json.load(response)["message"]) == (400, "key must be base64")
+        connection.close()
+
+
+@pytest.mark.process
+def test_base64_may_have_line_breaks(address):
+    for size in range(56, 62):
+        value = bytes(range(size))
+        post_json(address, "kv/put", key="Yg==\r\n", value=base64.encodebytes(value).decode())
+        (deleted,) = post_json(address, "kv/deleterange", key="Yg\n\n\n\n\n", prev_kv=True)["prev_kvs"]
+        assert base64.b64decode(deleted["value"]) == value
+
+
+@pytest.mark.process
+def test_compaction_rejects_reads_only_below_its_revision(address):
+    _, previous_revision, compaction_revision = (
+        int(post_json(address, "kv/put", key="Yw==")["header"]["revision"]) for _ in range(3)
+    )
+    post_json(address, "kv/compaction", revision=compaction_revision)
+    post_json(address, "kv/deleterange", key="Yw==")
+    for revision, error in (
+        (previous_revision, "etcdserver: mvcc: required revision has been compacted"),
+        (compaction_revision, None),
+    ):
+        read = {"key": "Yw==", "revision": revision}
+        steps = [{"request_txn": {"success": [{"request_range": read}]}}]
+        assert post_json(address, "kv/range", **read).get("message") == error
+        assert post_json(address, "kv/range", **read, range_end="ZA==").get("message") == error
+        assert post_json(address, "kv/txn", success=steps).get("message") == error
+        assert post_json(address, "kv/txn", failure=steps)["succeeded"]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("path", ["election/proclaim", "election/resign"])
+def test_proclaim_and_resign_require_leader_field(address, path):
+    assert post_json(address, path)["message"] == '"leader" field must be provided'
+
+
+@pytest.mark.process
+def test_head_request_gets_no_body(address):
+    connection = http.client.HTTPConnection(address)
+    for method, path, status in (
+        ("HEAD", "/health", 200),
+        ("HEAD", "/v3/watch", 501),
+        ("GET", "/health", 200),
+    ):
+        connection.request(method, path)
+        response = connection.getresponse()
+        assert (response.status, response.read() == b"") == (status, method == "HEAD")
+    connection.close()
+
+
+@pytest.mark.process
+def test_watch_with_prev_kv_does_not_exhaust_flow_control_credit(address):
+    """The node charges credit for these events, so the credit must be returned."""
+    base64_value = base64.b64encode(bytes(5_000)).decode()
+    connection = http.client.HTTPConnection(address, timeout=20)
+    first_response, *_ = [post_json(address, "kv/put", key="L3c=", value=base64_value) for _ in range(CHANGE_COUNT)]
+    create = {"key": "L3c=", "prev_kv": True, "start_revision": first_response["header"]["revision"]}
+    connection.request("POST", "/v3/watch", json.dumps({"create_request": create}))
+    response, event_count = connection.getresponse(), 0
+    while event_count < CHANGE_COUNT:
+        event_count += len(json.loads(response.readline())["result"].get("events", ()))
+    connection.close()
+
+
+class FakeLink:
+    """A fake node at which a watch is opened and closed."""
+
+    cluster_id = node_id = term = revision = 1
+    config = Config(etcd_listen="127.0.0.1:2379")
+
+    def __init__(self):
+        self.lanes = create_lanes()
+        self.one_way_requests = []
+        self.watch_callbacks = []
+        self.requests = []
+
+    def watch(self, user, op, arguments, on_frame):
+        self.watch_callbacks.append(on_frame)
+        return len(self.watch_callbacks)
+
+    def request(self, user, op, arguments, on_reply, *options, **keyword_options):
+        self.requests.append((op, arguments, on_reply))
+        return len(self.requests)
+
+    def send_one_way(self, user, op, *arguments):
+        self.one_way_requests.append((op, *arguments))
+
+    def remove_watch(self, watch_id):
+        pass
+
+
+@pytest.mark.parametrize("leader_returns", [False, True])
+def test_require_leader_watch_fails_only_after_grace_period(monkeypatch, leader_returns):
+    monkeypatch.setattr(front, "LEADERLESS_GRACE_S", 0.01)
+    headers = dict(REQUEST) | {":path": "/etcdserverpb.Watch/Watch", "hasleader": "true"}
+    create = messages.WatchRequest(create_request={"key": b"a"}).SerializeToString()
+
+    async def run():
+        link = FakeLink()
+        router = front.EtcdRouter(link, has_cluster_key=False)
+        client = Client(router.serve)
+        stream_id = client.request(b"\0" + len(create).to_bytes(4, "big") + create, tuple(headers.items()), end=False)
+        router.leader_changed(0)
+        if leader_returns:
+            router.leader_changed(2)
+        await asyncio.wait([asyncio.create_task(asyncio.Event().wait())], timeout=0.05)
+        client.step()
+        return link.one_way_requests, client.response(stream_id)[2].get("grpc-status"), client.resets()
+
+    failed_outcome = [("watch_cancel", 1)], "14", {1: ErrorCode.NO_ERROR}
+    assert asyncio.run(run()) == (([], None, {}) if leader_returns else failed_outcome)
+
+
+@pytest.mark.parametrize(("path", "status"), [("/version", "200"), ("/v3/unknown", "404")])
+def test_plain_http_response_waits_for_end_of_request_body(path, status):
+    client = Client(front.EtcdRouter(FakeLink(), has_cluster_key=False).serve)
+    stream_id = client.request(b"{", tuple((dict(REQUEST) | {":path": path}).items()), end=False)
+    assert client.resets() == {}
+    client.h2.send_data(stream_id, b"}", end_stream=True)
+    client.step()
+    assert (client.response(stream_id)[0][":status"], client.resets()) == (status, {})
+
+
+def reply(*result, revision=1):
+    return (1, 1, 0, 1, 1, 1, revision, *result)
+
+
+def record(key, revision, value=b""):
+    return (key, value, revision, revision, 1, 0, 0)
+
+
+async def next_iteration():
+    """Let the port run the callbacks that it has scheduled for the end of this event-loop iteration."""
+    has_run = asyncio.Event()
+    asyncio.get_running_loop().call_soon(has_run.set)
+    await has_run.wait()
+
+
+class FakeNodeCall:
+    """A gRPC call to a port whose node is simulated by the test."""
+
+    def __init__(self, path, metadata=None, prepare=lambda router: None):
+        self.link = FakeLink()
+        self.router = front.EtcdRouter(self.link, has_cluster_key=False)
+        prepare(self.router)
+        self.client = Client(self.router.serve)
+        self.method = messages.METHODS[path]
+        headers = dict(REQUEST) | {":path": path} | (metadata or {})
+        self.stream_id = self.client.request(headers=tuple(headers.items()), end=False)
+        self._read_offset = 0
+
+    def send(self, data=None, end=False, **fields):
+        data = self.method.request(**fields).SerializeToString() if data is None else data
+        self.client.h2.send_data(self.stream_id, b"\0" + len(data).to_bytes(4, "big") + data, end_stream=end)
+        self.client.step()
+
+    def take_responses(self):
+        """The responses since the previous call of this method."""
+        self.client.step()
+        body, responses = self.client.response(self.stream_id)[1], []
+        while self._read_offset < len(body):
+            start = self._read_offset + 5
+            self._read_offset = start + int.from_bytes(body[start - 4 : start], "big")
+            responses.append(self.method.response.FromString(body[start : self._read_offset]))
+        return responses
+
+
+def call_with_watches(count=1, **fields):
+    call = FakeNodeCall("/etcdserverpb.Watch/Watch")
+    for watch_index in range(count):
+        call.send(create_request={"key": b"a", "range_end": b"b", **fields})
+        call.link.watch_callbacks[watch_index](reply(1, 5))
+    assert [response.created for response in call.take_responses()] == [True] * count
+    return call
+
+
+async def test_malformed_watch_request_cancels_watches_of_its_stream():
+    call = call_with_watches()
+    call.send(b"\xff\xff")
+    assert call.link.one_way_requests == [("watch_cancel", 1)]
+
+
+async def test_lock_waits_for_change_of_its_predecessor():
+    call = FakeNodeCall("/v3lockpb.Lock/Lock")
+    call.send(name=b"l", lease=1, end=True)
+    for result in ((True, ((9, 1, None),)), (record("l/1", 9), "l/2")):
+        call.link.requests[-1][2](reply(*result, revision=9))
+    assert call.link.requests[-1][:2] == ("watch_poll", WatchPollOp(b"l/2", after_revision=9, wait_ms=10_000))
+
+
+async def test_compact_does_linearizable_read_before_checking_revision():
+    call = FakeNodeCall("/etcdserverpb.KV/Compact")
+    call.send(revision=9, end=True)
+    # Any response before the read has the old revision.
+    revision = 8
+    while not call.client.response(call.stream_id)[3]:
+        op, _, on_reply = call.link.requests[-1]
+        revision = 9 if op == "range" else revision
+        on_reply(
+            (
+                *reply()[:-1],
+                revision,
+                {"compaction_revision": 0, "leader_id": 1, "alarms": (), "feature_level": 3, "admin": True},
+            )
+        )
+        call.client.step()
+    assert call.link.requests[-1][:2] == ("compact", (8, True))
+
+
+async def test_completed_request_leaves_no_reference_cycle():
+    """Otherwise the garbage collector would repeatedly scan all in-flight requests."""
+    call = FakeNodeCall("/etcdserverpb.KV/Put")
+    call.send(key=b"a", end=True)
+    (stream,) = call.client.server.streams.values()
+    with gc_paused():
+        call.link.requests.pop()[2](reply(2, 1, None))
+        assert len(call.take_responses()) == 1
+        # Only the variable refers to the stream. Whether the call's argument also counts depends on the Python version.
+        unshared = object()
+        assert sys.getrefcount(stream) == sys.getrefcount(unshared)
+
+
+async def test_idle_watch_is_kept_alive_by_empty_flow_control_message(monkeypatch):
+    """The node closes them after 30 seconds. By the time they restarted, their revision could be compacted."""
+    link = NodeLink(Config(), f"tcp://127.0.0.1:{free_ports(1)[0]}", None)
+    try:
+        watch_id = link.watch(b"", "watch", ("a",), print)
+        one_way_requests = []
+        monkeypatch.setattr(link, "send_one_way", lambda *request: one_way_requests.append(request))
+        link._timeout_sweep_timer.cancel()
+        link._sweep_timeouts()
+        assert one_way_requests == [(b"", "watch_credit", watch_id, 0)]
+    finally:
+        link.close()

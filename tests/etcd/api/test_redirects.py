@@ -1,0 +1,260 @@
+"""A port that cannot serve a call moves etcd's Go client elsewhere, but only with a call that has had no effect."""
+
+import json
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+
+from danube_raft.errors import NoLeader
+from danube_raft.etcd.api import front, redirects
+from danube_raft.etcd.api.redirects import NOT_SENT_ERROR, choose_wait_ms
+from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS
+from tests.etcd.api.gateway import reported_leader
+from tests.etcd.api.test_client_isolation import error_reply
+from tests.etcd.api.test_port import FakeLink, FakeNodeCall, next_iteration, reply
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import START_S, until
+
+GO_METADATA = {"client-api-version": "3.7", "user-agent": "grpc-go/1.70.0", "grpc-timeout": "5S"}
+GO_ATTEMPTS = 100
+KEY = {"key": b"a"}
+SERIALIZABLE_KEY = KEY | {"serializable": True}
+OTHER_NODE_ID = 2
+
+
+class Clock:
+    """Replaces the port's clock and timers."""
+
+    def __init__(self):
+        self.now = 100.0
+        self._timers = []
+
+    def call_later(self, delay_s, callback, *arguments):
+        timer = SimpleNamespace(due_at=self.now + delay_s, run=lambda: callback(*arguments))
+        timer.cancel = lambda: vars(timer).update(run=lambda: None)
+        self._timers.append(timer)
+        return timer
+
+    def advance(self, duration_s):
+        end = self.now + duration_s
+        while due := [timer for timer in self._timers if timer.due_at <= end]:
+            timer = min(due, key=lambda timer: timer.due_at)
+            self._timers.remove(timer)
+            self.now = max(self.now, timer.due_at + 1e-6)
+            timer.run()
+        self.now = end
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    clock = Clock()
+    for module in (front, redirects):
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now)
+        monkeypatch.setattr(module, "asyncio", SimpleNamespace(get_running_loop=lambda: clock))
+    return clock
+
+
+def lose_leader(router, leader_id=OTHER_NODE_ID):
+    router.leader_changed(leader_id)
+    router.leader_changed(0)
+
+
+def start_election(call):
+    call.link.term += 1
+    call.router.leader_changed(0)
+
+
+def start_node(router):
+    router.leader_changed(OTHER_NODE_ID)
+    router.redirects.status_changed({"serves": False})
+
+
+def start_call(method="KV/Put", fields=KEY, metadata=GO_METADATA, prepare=lose_leader):
+    call = FakeNodeCall(f"/etcdserverpb.{method}", metadata, prepare)
+    call.send(end=not method.endswith(("KeepAlive", "Watch")), **fields)
+    return call
+
+
+def sent_operations(call):
+    return [name for name, _, _ in call.link.requests]
+
+
+def read_error(call):
+    """The error text that the client has received, or None."""
+    call.client.step()
+    headers, _, trailers, _ = call.client.response(call.stream_id)
+    return (trailers or headers).get("grpc-message")
+
+
+def assert_fails_after(clock, call, duration_s, error=NOT_SENT_ERROR):
+    clock.advance(duration_s - 0.01)
+    assert read_error(call) is None
+    clock.advance(0.02)
+    assert read_error(call) == error
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [("KV/Put", KEY), ("KV/Range", KEY), ("KV/Txn", {"success": [{"request_put": KEY}]}), ("Lease/LeaseGrant", {})],
+)
+async def test_redirected_call_never_reaches_node(clock, method, fields):
+    call = start_call(method, fields)
+    assert_fails_after(clock, call, 0.5)
+    call.router.leader_changed(OTHER_NODE_ID)
+    assert sent_operations(call) == []
+    assert call.router.redirects._held_bytes == 0
+
+
+async def test_write_is_not_redirected_once_sent(clock):
+    call = start_call()
+    lose_leader(call.router)
+    clock.advance(4)
+    assert (sent_operations(call), read_error(call)) == (["put"], None)
+    call.link.requests[-1][2](error_reply(NoLeader))
+    assert read_error(call) == "etcdserver: no leader"
+
+
+async def test_cancelled_call_is_never_sent():
+    call = start_call()
+    call.client.server.connection_lost()
+    call.router.leader_changed(OTHER_NODE_ID)
+    assert (sent_operations(call), call.router.redirects._held_bytes) == ([], 0)
+    assert call.client.server._cancelled_but_running_count == 0
+
+
+async def test_call_is_not_redirected_during_election(clock):
+    call = start_call()
+    start_election(call)
+    assert_fails_after(clock, call, front.LEADERLESS_GRACE_S)
+
+
+async def test_call_that_would_expire_during_election_is_served(clock):
+    call = start_call(metadata=GO_METADATA | {"grpc-timeout": "2S"})
+    start_election(call)
+    clock.advance(1)
+    assert (sent_operations(call), read_error(call)) == (["put"], None)
+
+
+async def test_calls_that_need_no_leader_do_not_wait():
+    assert sent_operations(start_call("KV/Range", SERIALIZABLE_KEY)) == ["get"]
+    assert sent_operations(start_call("KV/Txn", {"success": [{"request_range": SERIALIZABLE_KEY}]})) == ["read_txn"]
+    assert sent_operations(start_call("Maintenance/Status", {})) == ["status"]
+    assert read_error(start_call("KV/Put", {"key": b""})) == "etcdserver: key is not provided"
+
+
+async def test_call_does_not_wait_if_node_has_leader():
+    assert sent_operations(start_call(prepare=lambda router: router.leader_changed(OTHER_NODE_ID))) == ["put"]
+
+
+async def test_call_does_not_wait_at_read_only_node():
+    call = start_call("KV/Range")
+    call.router.redirects.status_changed({"serves": True, "read_only": True})
+    assert sent_operations(call) == ["get"]
+
+
+async def test_only_go_client_with_deadline_is_redirected():
+    for missing_name in GO_METADATA:
+        metadata = {name: value for name, value in GO_METADATA.items() if name != missing_name}
+        assert sent_operations(start_call(metadata=metadata)) == ["put"]
+
+
+async def test_call_is_not_retried_for_longer_than_on_etcd():
+    assert sent_operations(start_call(metadata=GO_METADATA | {"grpc-timeout": "7S"})) == []
+    assert sent_operations(start_call(metadata=GO_METADATA | {"grpc-timeout": "7001m"})) == ["put"]
+
+
+@pytest.mark.parametrize("grpc_timeout", ["5S", "90S"])
+async def test_starting_node_holds_call_until_it_has_caught_up(grpc_timeout):
+    call = start_call(metadata=GO_METADATA | {"grpc-timeout": grpc_timeout}, prepare=start_node)
+    assert sent_operations(call) == []
+    call.router.redirects.status_changed({"serves": True})
+    assert sent_operations(call) == ["put"]
+
+
+async def test_starting_node_redirects_call_although_it_has_leader(clock):
+    assert_fails_after(clock, start_call(metadata=GO_METADATA | {"grpc-timeout": "90S"}, prepare=start_node), 0.5)
+
+
+async def test_starting_node_holds_call_that_would_expire_during_election(clock):
+    call = start_call(metadata=GO_METADATA | {"grpc-timeout": "2S"}, prepare=start_node)
+    start_election(call)
+    clock.advance(1.8)
+    assert (sent_operations(call), read_error(call)) == ([], None)
+
+
+async def test_call_does_not_wait_beyond_memory_limit(monkeypatch):
+    monkeypatch.setattr(redirects, "MAX_HELD_BYTES", redirects.CALL_OVERHEAD_BYTES + 100)
+    assert sent_operations(start_call()) == []
+    assert sent_operations(start_call(fields=KEY | {"value": bytes(100)})) == ["put"]
+
+
+def test_redirects_never_use_up_attempts_of_go_client():
+    for remaining_ms in range(1, 4 * NODE_REQUEST_TIMEOUT_MS, 499):
+        for _ in range(GO_ATTEMPTS - 1):
+            remaining_ms -= choose_wait_ms(remaining_ms, 0) or 0
+        assert remaining_ms > 0
+        assert choose_wait_ms(remaining_ms, 0) is None
+
+
+def repeat_keep_alive(metadata=GO_METADATA, prepare=lose_leader):
+    call = start_call("Lease/LeaseKeepAlive", {"ID": 1}, metadata, prepare)
+    call.send(ID=1)
+    return call
+
+
+async def test_partitioned_follower_ends_keep_alive_stream(clock):
+    assert_fails_after(clock, repeat_keep_alive(), 0.5)
+
+
+async def test_partitioned_leader_ends_keep_alive_stream_when_it_steps_down():
+    assert read_error(repeat_keep_alive(prepare=lambda router: lose_leader(router, FakeLink.node_id))) == NOT_SENT_ERROR
+
+
+async def test_keep_alive_stream_survives_election(clock):
+    call = repeat_keep_alive()
+    start_election(call)
+    clock.advance(2.9)
+    call.router.leader_changed(OTHER_NODE_ID)
+    clock.advance(10)
+    await next_iteration()
+    call.link.requests.pop()[2](reply((5_000,)))
+    assert ([response.TTL for response in call.take_responses()], read_error(call)) == ([5, 5], None)
+
+
+async def test_single_keep_alive_and_streams_of_other_clients_are_not_ended(clock):
+    calls = start_call("Lease/LeaseKeepAlive", {"ID": 1}), repeat_keep_alive(metadata={})
+    clock.advance(5)
+    assert list(map(read_error, calls)) == [None, None]
+
+
+@pytest.mark.parametrize(("is_electing", "grace_s"), [(False, 1.5), (True, 3)])
+async def test_watch_that_requires_leader_fails_sooner_at_partitioned_node(clock, is_electing, grace_s):
+    call = start_call("Watch/Watch", {"create_request": KEY}, {"hasleader": "true"}, prepare=lambda router: None)
+    lose_leader(call.router)
+    if is_electing:
+        start_election(call)
+    assert_fails_after(clock, call, grace_s, "etcdserver: no leader")
+
+
+@pytest.mark.process
+def test_go_client_retries_put_at_partitioned_node_and_applies_it_once(tmp_path, find_executable):
+    etcdctl = find_executable("bin/etcdctl")
+    with RealCluster(tmp_path, proxied=True, etcd=True) as cluster:
+        node = cluster.follower()
+        address = node.environment["DANUBE_RAFT_ETCD_LISTEN"]
+        command = [etcdctl, f"--endpoints={address}", "--command-timeout=50s", "--write-out=json"]
+        until(lambda: reported_leader(address), "the port", START_S)
+        cluster.isolate(node)
+        until(lambda: not reported_leader(address), "the node to lose its leader", START_S)
+        for arguments in (["endpoint", "status"], ["get", "a", "--consistency=s"]):
+            subprocess.run([*command, *arguments], check=True)
+        # Only a starting node redirects a call whose deadline leaves enough time for a slow machine.
+        node.kill_supervisor()
+        node.spawn()
+        with subprocess.Popen([*command, "put", "a", "1"], stderr=subprocess.PIPE, text=True) as put:
+            assert NOT_SENT_ERROR in put.stderr.readline()
+            cluster.heal()
+            put.communicate()
+        assert put.returncode == 0
+        assert json.loads(subprocess.check_output([*command, "get", "a"]))["kvs"][0]["version"] == 1

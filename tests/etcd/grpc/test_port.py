@@ -1,0 +1,176 @@
+"""The port on real sockets."""
+
+import asyncio
+import socket
+
+import pytest
+from h2.connection import H2Connection
+from h2.events import DataReceived, PingAckReceived, StreamEnded
+
+from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc import port as port_module
+from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, FrameType, pack_frame
+from danube_raft.etcd.grpc.headers import ZERO_TABLE_SIZE_UPDATE, encode_header
+from danube_raft.etcd.grpc.port import GrpcPort
+from tests.support.etcd.http2_client import REQUEST
+
+
+def test_connection_has_tcp_nodelay():
+    """With Nagle's algorithm, a put took 40 ms instead of two."""
+
+    async def run():
+        with socket.socket() as bound_socket:
+            bound_socket.bind(("127.0.0.1", 0))
+            arrivals = asyncio.get_running_loop().create_future()
+            port = GrpcPort(arrivals.set_result, 10)
+            await port.listen(bound_socket)
+            _, writer = await asyncio.open_connection(*bound_socket.getsockname())
+            writer.write(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
+            await arrivals
+            (connection,) = port.connections
+            has_nodelay = connection._transport.get_extra_info("socket").getsockopt(
+                socket.IPPROTO_TCP, socket.TCP_NODELAY
+            )
+            writer.close()
+            await port.drain(0)
+            return has_nodelay
+
+    assert asyncio.run(run())
+
+
+async def test_largest_stalled_connections_are_closed_at_total_buffer_limit(monkeypatch):
+    """Each client stays below the limit of a connection, and together they could fill the memory."""
+    monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5 << 20)
+    arrivals, writers = asyncio.Queue(), []
+    with socket.socket() as bound_socket:
+        bound_socket.bind(("127.0.0.1", 0))
+        port = GrpcPort(arrivals.put_nowait, 10)
+        await port.listen(bound_socket)
+        port._limit_check_timer.cancel()
+        exchanges = []
+        for size in (0, 1 << 20, 2 << 20, 3 << 20, 4 << 20):
+            client = H2Connection()
+            client.initiate_connection()
+            client.send_headers(1, REQUEST, end_stream=True)
+            writers.append((await asyncio.open_connection(*bound_socket.getsockname()))[1])
+            writers[-1].write(client.data_to_send())
+            exchanges.append(await arrivals.get())
+            exchanges[-1].send_headers(200, {})
+            exchanges[-1].write(bytes(size))
+        port._enforce_connection_limits()
+        await asyncio.gather(*map(closed_future, exchanges[3:]))
+        assert [each.is_finished for each in exchanges] == [False, False, False, True, True]
+        for writer in writers:
+            writer.close()
+        await port.drain(0)
+
+
+@pytest.mark.parametrize("has_next_response", [True, False])
+async def test_ping_ack_is_sent_with_next_response_or_after_delay(monkeypatch, has_next_response):
+    monkeypatch.setattr(port_module, "MAX_FLUSH_DELAY_S", 3_600 if has_next_response else 0.001)
+    arrivals, client = asyncio.Queue(), H2Connection()
+
+    async def events_until(kind):
+        events = []
+        while kind not in events:
+            events += map(type, client.receive_data(await asyncio.wait_for(reader.read(1 << 16), 30)))
+        return events
+
+    async def request(stream_id):
+        client.send_headers(stream_id, REQUEST, end_stream=True)
+        writer.write(client.data_to_send())
+        return await arrivals.get()
+
+    def respond(exchange):
+        exchange.send_headers(200, {})
+        exchange.write(b"response")
+        exchange.finish()
+
+    with socket.socket() as bound_socket:
+        bound_socket.bind(("127.0.0.1", 0))
+        port = GrpcPort(arrivals.put_nowait, 10)
+        await port.listen(bound_socket)
+        reader, writer = await asyncio.open_connection(*bound_socket.getsockname())
+        client.initiate_connection()
+        respond(await request(1))
+        await events_until(StreamEnded)
+        client.ping(bytes(8))
+        second = await request(3)
+        if has_next_response:
+            (connection,) = port.connections
+            assert connection._output_chunks, "the ack was sent in a separate packet"
+            respond(second)
+        assert (DataReceived in await events_until(PingAckReceived)) == has_next_response
+        writer.close()
+        await port.drain(0)
+
+
+@pytest.mark.parametrize("count", [200, 2_000])
+async def test_request_burst_is_served_in_order_across_event_loop_iterations(monkeypatch, count):
+    monkeypatch.setattr(port_module, "INPUT_BUDGET_S", 0)
+    monkeypatch.setattr(port_module, "INPUT_CHUNK_BYTES", 100)
+    loop, client = asyncio.get_running_loop(), H2Connection()
+    arrivals, iteration_exchanges, iteration_sizes = asyncio.Queue(), [], []
+
+    def end_iteration():
+        iteration_sizes.append(len(iteration_exchanges))
+        iteration_exchanges.clear()
+
+    def serve(exchange):
+        if not iteration_exchanges:
+            loop.call_soon(end_iteration)
+        iteration_exchanges.append(exchange)
+        arrivals.put_nowait(exchange.stream_id)
+
+    client.initiate_connection()
+    client.send_headers(1, REQUEST, end_stream=True)
+    preface_bytes = client.data_to_send()
+    block = ZERO_TABLE_SIZE_UPDATE + b"".join(encode_header(*field) for field in REQUEST)
+    stream_ids = range(3, 2 * count, 2)
+    requests = [pack_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, stream_id, block) for stream_id in stream_ids]
+    with socket.socket() as bound_socket:
+        bound_socket.bind(("127.0.0.1", 0))
+        port = GrpcPort(serve, 10)
+        await port.listen(bound_socket)
+        _, writer = await asyncio.open_connection(*bound_socket.getsockname())
+        async with asyncio.timeout(30):
+            writer.write(preface_bytes + b"".join(requests[:-1]))
+            assert [await arrivals.get() for _ in stream_ids] == [1, *stream_ids[:-1]]
+            # The connection reads again after its backlog.
+            writer.write(requests[-1])
+            assert await arrivals.get() == stream_ids[-1]
+        writer.close()
+        await port.drain(0)
+    assert max(iteration_sizes) <= 2
+
+
+def closed_future(exchange):
+    closed = asyncio.get_running_loop().create_future()
+    exchange.on_close = lambda: closed.set_result(None)
+    return closed
+
+
+@pytest.mark.parametrize("is_memory_small", [False, True])
+async def test_slow_uploads_are_closed_before_a_larger_new_upload(monkeypatch, is_memory_small):
+    arrivals, writers, exchanges = asyncio.Queue(), [], []
+    with socket.socket() as bound_socket:
+        bound_socket.bind(("127.0.0.1", 0))
+        port = GrpcPort(arrivals.put_nowait, 10)
+        await port.listen(bound_socket)
+        port._limit_check_timer.cancel()
+        if is_memory_small:
+            port.max_slow_buffer_bytes = 2_000
+        else:
+            monkeypatch.setattr(limits, "MAX_PORT_BUFFER_BYTES", 5_000)
+        for size in (1_000, 2_000, 3_000):
+            writers.append((await asyncio.open_connection(*bound_socket.getsockname()))[1])
+            writers[-1].write(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9000\r\n\r\n")
+            exchanges.append(await arrivals.get())
+            exchanges[-1].set_partial_bytes(size)
+            port._shed_connections()
+        await asyncio.wait(map(closed_future, exchanges), timeout=10, return_when=asyncio.FIRST_COMPLETED)
+        were_closed = [each.is_finished for each in exchanges]
+        for writer in writers:
+            writer.close()
+        await port.drain(0)
+    assert were_closed == [False, True, False]

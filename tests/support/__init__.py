@@ -1,0 +1,16 @@
+"""Harnesses that several tests share, by purpose.
+
+suite/          plugins for pytest and mypy, seeds, and the rules for skipping
+stepped/        real handlers that a test steps manually, without sockets or clocks
+kv/             drivers, models and sample states of the state machine
+storage/        data directories, snapshots, and the trials of crashes and corruption
+nodes/          real nodes and clusters
+faults/         faults and abusive clients for real nodes
+histories/      recorded client histories, and their checks
+client/         a fake node, interrupts and applications for the Python client
+etcd/           real etcd releases, etcd's files, and the trials of the swap
+credentials/    cluster keys and certificates
+host/           namespaces, containers, users, volumes and other parts of a host
+backup/         S3 servers
+compatibility/  earlier releases, and their fixtures
+"""

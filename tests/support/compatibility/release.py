@@ -1,0 +1,137 @@
+"""Earlier releases, extracted from git history: their programs and nodes run beside those of this checkout.
+
+Nothing is installed. The environment variables of a `Release` make Python find its packages first, also in the
+processes that a node starts, which inherit them. A release uses the libraries of the tests.
+"""
+
+import fcntl
+import importlib.util
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from danube_raft import __version__
+from danube_raft.kv.limits import FEATURE_LEVEL
+from tests.support.nodes.warm_cli import WarmProcess
+
+ROOT = Path(__file__).parents[3]
+DIRECTORY_VARIABLE = "TEST_RELEASES_DIR"
+
+
+class ReleaseSource(NamedTuple):
+    """Where a release is in git history, and what it supports."""
+
+    commit: str
+    feature_level: int
+    library: str = ""
+    """A library that the release needs and this checkout does not."""
+
+
+RELEASES = {
+    "0.1.0": ReleaseSource("a07a2de20d7bdec62c6b1b5f33f17336e6e32bdc", 1, "pydantic_settings"),
+    "0.2.0": ReleaseSource("279c4735622e61de7a4be4f39eb843660553861e", 2),
+    "0.3.0": ReleaseSource("38d26d715d916ba2a3956ce397d7e92e2edf790e", 3),
+    "0.4.0": ReleaseSource("ffef3140e9408b94d74a40aed74087ee8c9145c1", 4),
+    "0.5.0": ReleaseSource("28fc31b94f6bc2b532f42864e91fc3af10e944e8", 5),
+}
+"""Oldest first."""
+OLDEST_AND_NEWEST = [
+    pytest.param(version, marks=[pytest.mark.nightly] if 0 < index < len(RELEASES) - 1 else [])
+    for index, version in enumerate(RELEASES)
+]
+"""The parameters of a costly test: all releases, of which those in between run only with `--seeds`."""
+PIDFD_OPEN = """
+import ctypes, os
+
+def pidfd_open(pid, flags=0):
+    SYS_PIDFD_OPEN = 434
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, flags)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+os.pidfd_open = pidfd_open
+"""
+"""Release 0.1.0 needs `os.pidfd_open`, which a Python built with old kernel headers lacks, as on conda-forge."""
+
+
+class Release(NamedTuple):
+    """A version that can run here."""
+
+    version: str
+    feature_level: int
+    variables: dict[str, str]
+    """The environment variables that make a process run this version."""
+
+
+CHECKOUT = Release(__version__, FEATURE_LEVEL, {})
+
+
+class ReleaseUnavailableError(Exception):
+    """The release cannot run here. The message says why."""
+
+
+def extract_release(version, directory):
+    """Extract the packages and documentation of a release into a directory. Raises ReleaseUnavailableError."""
+    commit, feature_level, library = RELEASES[version]
+    if library and importlib.util.find_spec(library) is None:
+        raise ReleaseUnavailableError(f"release {version} needs {library}, which is not installed")
+    try:
+        archive = subprocess.run(
+            ["git", "archive", commit, "danube_raft", "cli", "docs"],
+            cwd=ROOT,
+            capture_output=True,
+            check=True,
+        )
+    except (OSError, subprocess.CalledProcessError):
+        raise ReleaseUnavailableError(
+            f"release {version} is commit {commit[:7]}, which git does not find here: clone the whole history"
+        ) from None
+    directory.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
+    (directory / "cli").rename(directory / "danube_raft_cli")
+    if version == "0.1.0" and not hasattr(os, "pidfd_open"):
+        (directory / "sitecustomize.py").write_text(PIDFD_OPEN)
+    # Without its own metadata, the release would report the version of this checkout.
+    metadata = directory / f"danube_raft-{version}.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: danube-raft\nVersion: {version}\n")
+    # Without PYTHONSAFEPATH, `python -m` would look in the current directory first, which may be this checkout.
+    return Release(version, feature_level, {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"})
+
+
+def pytest_configure(config):
+    """Create the directory of the releases. The workers of pytest-xdist inherit it."""
+    if DIRECTORY_VARIABLE not in os.environ:
+        os.environ[DIRECTORY_VARIABLE] = directory = tempfile.mkdtemp(prefix="danube-raft-releases-")
+        config.add_cleanup(lambda: shutil.rmtree(directory))
+
+
+def load_release(version):
+    """A release whose nodes and scripts start as forks of a server. Skips the test if it cannot run."""
+    release = _extract_once(version)
+    if WarmProcess.server:
+        WarmProcess.server.add_release(release.variables)
+    return release
+
+
+def _extract_once(version):
+    """All tests of this run share the files of a release, so that it is compiled once."""
+    directory = Path(os.environ[DIRECTORY_VARIABLE])
+    with (directory / f"{version}.json").open("a+") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.seek(0)
+        if description := file.read():
+            return Release(*json.loads(description))
+        try:
+            release = extract_release(version, directory / version)
+        except ReleaseUnavailableError as error:
+            pytest.skip(str(error))
+        json.dump(release, file)
+        return release
