@@ -1,6 +1,7 @@
 """The architecture: which module may import which, and the few constructs that ruff cannot ban."""
 
 import ast
+import re
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -190,6 +191,21 @@ def test_client_packages_import_only_lower_layers(package, forbidden):
 
 def test_modules_have_no_import_cycles():
     TopologicalSorter({_module(path): _imported_modules(path) for path in SOURCES}).prepare()
+
+
+def test_no_file_imports_a_test_file_or_conftest():
+    """Shared code belongs in a module beside its tests or in `tests/support/`, and shared fixtures in a conftest.py."""
+    paths = sorted([*ROOT.glob("tests/**/*.py"), *ROOT.glob("scripts/**/*.py")])
+    test_modules = {path.stem for path in paths if path.stem.startswith("test_")} | {"conftest"}
+    assert Path(__file__).stem in test_modules
+    # Parsing all of these files would take seconds.
+    statement = re.compile(r"^ *(?:from [\w.]+ )?import (?:\([^)]*\)|.*)", re.MULTILINE)
+    assert [
+        f"{path.relative_to(ROOT)}: {text.strip()}"
+        for path in paths
+        for text in statement.findall(path.read_text())
+        if not test_modules.isdisjoint(re.findall(r"\w+", text))
+    ] == []
 
 
 def test_source_never_catches_failed_assertion():

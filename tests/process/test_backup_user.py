@@ -6,8 +6,8 @@ import pytest
 
 from danube_raft.errors import PermissionDenied
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
-from tests.etcd.api.calls import call, start_call
-from tests.etcd.api.test_snapshot import await_port, call_ok, download, login
+from tests.etcd.api.calls import call, call_ok, download, login, start_call
+from tests.etcd.api.single_servers import await_port
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import RealNode
 

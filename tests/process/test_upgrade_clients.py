@@ -21,7 +21,7 @@ from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import PROCESSES, RealNode, until
 from tests.support.nodes.warm_cli import run_warm
-from tests.test_readme import Shell, run_page
+from tests.support.suite.doc_pages import Shell, run_page
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 

@@ -220,3 +220,11 @@ def cluster_with_leader(size=3, configuration=None):
     cluster.run(200)
     cluster.pop_sent()
     return cluster
+
+
+def forward_read(cluster, sender, counter=1):
+    """Node 1 receives a read from `sender`, in the sender's term. Returns the read index, or None if the read waits."""
+    leader, read_id = cluster.world.nodes[1], (sender, 1, counter)
+    leader.core.read_index(read_id, cluster.now, cluster[sender].term)
+    cluster.process_output(leader)
+    return leader.read_results.get(read_id)

@@ -6,8 +6,7 @@ from danube_raft.raft.leader import MAX_SEND_DELAY_MS
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, Configuration
 
-from .cluster import Cluster, cluster_with_leader, entry
-from .test_read_index import forward_read
+from .cluster import Cluster, cluster_with_leader, entry, forward_read
 from .world import CLUSTER_ID, voters
 
 

@@ -6,16 +6,8 @@ from danube_raft.raft.leader import MAX_SEND_DELAY_MS
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, Configuration
 
-from .cluster import Cluster, cluster_with_leader
+from .cluster import Cluster, cluster_with_leader, forward_read
 from .world import voters
-
-
-def forward_read(cluster, sender, counter=1):
-    """Node 1 receives a read from `sender`, in the sender's term. Returns the read index, or None if the read waits."""
-    leader, read_id = cluster.world.nodes[1], (sender, 1, counter)
-    leader.core.read_index(read_id, cluster.now, cluster[sender].term)
-    cluster.process_output(leader)
-    return leader.read_results.get(read_id)
 
 
 def heartbeat_receivers(cluster):

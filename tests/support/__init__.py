@@ -1,6 +1,6 @@
 """Harnesses that several tests share, by purpose.
 
-suite/          plugins for pytest and mypy, seeds, and the rules for skipping
+suite/          plugins for pytest and mypy, seeds, the rules for skipping, and the runner of the docs' examples
 stepped/        real handlers that a test steps manually, without sockets or clocks
 kv/             drivers, models and sample states of the state machine
 storage/        data directories, snapshots, and the trials of crashes and corruption

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.cli.etcd_command.obstacles import assert_obstacles
 from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts, encode, hash_files
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.nodes.real_node import START_S
@@ -24,10 +25,6 @@ def check(host, *arguments, **environment):
     obstacles = [line for line in result.stdout.splitlines() if line.startswith("obstacle: ")]
     assert (result.returncode, result.stderr) == (int(bool(obstacles)), ""), result.stdout
     return result.stdout, obstacles
-
-
-def assert_obstacles(obstacles, *texts):
-    assert [[text for text in texts if text in line] for line in obstacles] == [[text] for text in texts], obstacles
 
 
 def describe_tree(directory):

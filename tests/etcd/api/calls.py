@@ -5,10 +5,11 @@ A message is a dict as in the JSON gateway, except that the bytes of a request a
 """
 
 import gzip
+import hashlib
 import http.client
 import json
 import socket
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from contextlib import closing
 from select import select
 from urllib.parse import unquote
@@ -25,6 +26,7 @@ GRPC_PATHS = {path.removeprefix("/").rpartition(".")[2]: path for path in METHOD
 """By short name, such as `KV/Range`."""
 JSON_PATHS = {method: path for path, method in GRPC_METHOD_BY_PATH.items()}
 WINDOW_BYTES = 16 << 20
+ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 
 
 def _to_json(message):
@@ -165,3 +167,24 @@ def call(address, method, request, transport="grpc", metadata=None):
     """The first response to a request, or the failure."""
     with start_call(address, method, request, transport, metadata) as open_call:
         return open_call.receive()
+
+
+def call_ok(address, method, request, metadata=None):
+    response = call(address, method, request, metadata=metadata)
+    assert "code" not in response, (method, response)
+    return response
+
+
+def login(address, name):
+    return {"token": call_ok(address, "Auth/Authenticate", {"name": name, "password": f"{name}pw"})["token"]}
+
+
+def download(open_call):
+    """The file, from a call whose responses have not been read yet."""
+    parts = []
+    while not parts or "remaining_bytes" in parts[-1]:
+        parts.append(open_call.receive())
+    database = b"".join(b64decode(part["blob"]) for part in parts)
+    digest = b64decode(open_call.receive()["blob"])
+    assert hashlib.sha256(database).digest() == digest
+    return database + digest

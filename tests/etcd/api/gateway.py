@@ -4,6 +4,7 @@ import http.client
 import json
 import urllib.error
 import urllib.request
+from contextlib import closing
 
 from tests.support.nodes.real_node import START_S, until
 
@@ -42,3 +43,10 @@ def await_another_leader(addresses, former_leader):
         "another leader",
         START_S,
     )
+
+
+def fetch(address, path, method="GET", body=None, headers=None):
+    with closing(http.client.HTTPConnection(address, timeout=20)) as connection:
+        connection.request(method, path, body, headers or {})
+        response = connection.getresponse()
+        return response.status, response.read().decode()

@@ -8,6 +8,7 @@ from random import Random
 
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from tests.etcd.api.calls import encode_request
+from tests.support.suite.seeds import series
 
 LONGEST_KEY = b"b" * MAX_KEY_BYTES
 KEYS = (b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a\xff", b"b", LONGEST_KEY, "cé".encode(), b"c\xc3", b"d")
@@ -21,6 +22,10 @@ EXTREMES = (-(2**63), -(2**53) - 1, -2, -1, 2**31, 2**32, 2**53, 2**53 + 1, 2**6
 LEASES = (1, 2, -1, -(2**63), 2**53 + 1, 2**63 - 1)
 FILTERS = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
 COMPARE_FIELDS = ("version", "create_revision", "mod_revision", "value", "lease")
+SEEDS = series([1], long=10)
+"""The requests form one sequence. The first seed selects it, and the number of seeds sets its length."""
+SEED = SEEDS[0]
+REQUESTS = 500 * len(SEEDS)
 
 
 def bulk_key(number, prefix=BULK_PREFIX):

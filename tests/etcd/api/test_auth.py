@@ -3,15 +3,13 @@ vulnerabilities are absent."""
 
 from base64 import b64encode
 from contextlib import closing
-from functools import cache
 
 import pytest
 
 from danube_raft.etcd.api.messages import METHODS
-from danube_raft.wire.passwords import hash_password
 from tests.etcd.api import calls
-from tests.etcd.api.gateway import reported_leader
-from tests.etcd.api.test_probes_and_routes import fetch
+from tests.etcd.api.gateway import fetch, reported_leader
+from tests.etcd.api.user_session import LOGIN_FAILED, NO_USER, Session
 from tests.etcd.api.websocket_client import WebSocket
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import RealNode, until
@@ -19,57 +17,8 @@ from tests.support.nodes.real_node import RealNode, until
 pytestmark = pytest.mark.process
 
 DENIED = "etcdserver: permission denied"
-NO_USER = "etcdserver: user name is empty"
 BAD_TOKEN = "etcdserver: invalid auth token"
-LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
 TRANSPORTS = pytest.mark.parametrize("transport", ["grpc", "json"])
-
-
-@cache
-def secret_hash():
-    return b64encode(hash_password(b"secret")).decode()
-
-
-class Session:
-    """The calls of one user."""
-
-    def __init__(self, address, token=None, transport="grpc"):
-        self.address, self.token, self.transport = address, token, transport
-        self.metadata = {} if token is None else {"token": token}
-
-    def __call__(self, method, **request):
-        return calls.call(self.address, method, request, self.transport, self.metadata)
-
-    def start(self, method, **request):
-        return calls.start_call(self.address, method, request, self.transport, self.metadata)
-
-    def call_ok(self, method, **request):
-        response = self(method, **request)
-        assert "code" not in response, response
-        return response
-
-    def error(self, method, **request):
-        response = self(method, **request)
-        return response.get("message") or response.get("cancel_reason", "").partition("desc = ")[2]
-
-    def with_transport(self, transport):
-        return Session(self.address, self.token, transport)
-
-    def login(self, name, password="secret"):
-        return Session(self.address, self.call_ok("Auth/Authenticate", name=name, password=password)["token"])
-
-    def add(self, name, *permissions):
-        """Add a user with a role of the same name. A permission is (type, key, range end)."""
-        self.call_ok("Auth/UserAdd", name=name, hashedPassword=secret_hash())
-        self.call_ok("Auth/RoleAdd", name=name)
-        self.call_ok("Auth/UserGrantRole", user=name, role=name)
-        for kind, key, end in permissions:
-            self.call_ok("Auth/RoleGrantPermission", name=name, perm={"permType": kind, "key": key, "range_end": end})
-
-    def enable_auth(self):
-        self.add("root")
-        self.call_ok("Auth/AuthEnable")
-        return self.login("root")
 
 
 @pytest.fixture(scope="module")

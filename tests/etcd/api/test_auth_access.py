@@ -13,10 +13,9 @@ from danube_raft.etcd.api.records import translate_error
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv.users import INVALID_TOKEN
 from danube_raft.wire.client import UNCONFIRMED_FEATURE_LEVEL
-from tests.etcd.api.test_auth import LOGIN_FAILED, NO_USER
-from tests.etcd.api.test_client_isolation import error_reply, send_replies
-from tests.etcd.api.test_port import FakeNodeCall, next_iteration, reply
-from tests.etcd.api.test_watch import events_frame
+from tests.etcd.api.event_loop import next_iteration
+from tests.etcd.api.fake_link import FakeNodeCall, error_reply, events_frame, reply, send_replies
+from tests.etcd.api.user_session import LOGIN_FAILED, NO_USER
 from tests.support.credentials.certificates import client_context, issue, settings
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import RealNode, until

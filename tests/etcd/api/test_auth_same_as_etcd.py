@@ -10,10 +10,10 @@ from contextlib import contextmanager
 import pytest
 
 from tests.etcd.api.calls import call
-from tests.etcd.api.random_requests import guarded_write
+from tests.etcd.api.random_requests import REQUESTS, SEED, guarded_write
 from tests.etcd.api.real_etcd import RealEtcd
-from tests.etcd.api.test_auth import Session
-from tests.etcd.api.test_random_same_as_etcd import REQUESTS, SEED, new_node
+from tests.etcd.api.single_servers import new_node
+from tests.etcd.api.user_session import Session
 from tests.support.nodes.real_node import START_S
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + REQUESTS // 10)]

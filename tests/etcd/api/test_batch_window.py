@@ -13,7 +13,7 @@ from danube_raft.etcd.api.batch_window import BatchWindow
 from danube_raft.node.system import host
 from danube_raft.wire import codec
 from danube_raft.wire.client import LINEARIZABLE, OP, REQUEST_ID, STALE, VERSION
-from tests.etcd.api.test_port import next_iteration
+from tests.etcd.api.event_loop import next_iteration
 
 
 def contended_cpu_times(percent):

@@ -4,7 +4,6 @@ import http.client
 import json
 
 import pytest
-from h2.settings import SettingCodes
 
 from danube_raft.errors import Compacted, LeaseNotFound, NoLeader, PermissionDenied
 from danube_raft.etcd.api import election, lease, messages, txn
@@ -12,24 +11,18 @@ from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.watches import range_watch
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.wire.operations import OPERATIONS
+from tests.etcd.api.event_loop import next_iteration
+from tests.etcd.api.fake_link import (
+    FakeNodeCall,
+    call_with_watches,
+    error_reply,
+    record,
+    reply,
+    send_replies,
+    set_window,
+)
 from tests.etcd.api.gateway import post_json
-from tests.etcd.api.test_port import FakeNodeCall, call_with_watches, next_iteration, record, reply
 from tests.support.nodes.real_node import until
-
-
-def error_reply(error):
-    return (1, 1, error.code, 1, 1, 1, 1, "failed", None)
-
-
-def send_replies(call, *replies):
-    """Reply to the requests of a call in order."""
-    for node_reply in replies:
-        call.link.requests[-1][2](node_reply)
-
-
-def set_window(call, size):
-    call.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: size})
-    call.client.step()
 
 
 @pytest.mark.process

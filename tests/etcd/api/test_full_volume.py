@@ -15,7 +15,7 @@ import pytest
 
 from danube_raft.config import MIB
 from tests.etcd.api.gateway import post_json
-from tests.etcd.api.test_snapshot import await_port, run, running_etcd
+from tests.etcd.api.single_servers import await_port, run, running_etcd
 from tests.support.host.small_volume import fill_disk, small_volume
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster

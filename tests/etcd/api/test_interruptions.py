@@ -14,9 +14,8 @@ from danube_raft.etcd.api.front import LeaderPoll
 from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY
 from danube_raft.node.supervisor.etcd_process import WATCHDOG_TIMEOUT_MS
 from danube_raft.node.transport.client_port import REBIND_STALL_THRESHOLD_MS
+from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, reply
 from tests.etcd.api.gateway import post_json, reported_leader
-from tests.etcd.api.test_client_isolation import error_reply
-from tests.etcd.api.test_port import FakeLink, FakeNodeCall, reply
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import RealNode, until
 

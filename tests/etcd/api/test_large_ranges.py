@@ -14,7 +14,7 @@ from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import GrpcCall
 from danube_raft.etcd.grpc.exchange import MAX_PART_BYTES, UNKNOWN_CALLER, ignore
 from danube_raft.etcd.grpc.http1 import Http1
-from tests.etcd.api.test_port import next_iteration
+from tests.etcd.api.event_loop import next_iteration
 from tests.support.etcd.http2_client import Client
 
 RANGE_PATH = "/etcdserverpb.KV/Range"

@@ -23,7 +23,7 @@ from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_STEPS
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.server import UiServer
 from tests.etcd.api.calls import GRPC_PATHS, GrpcCall
-from tests.etcd.api.test_snapshot import running_etcd
+from tests.etcd.api.single_servers import running_etcd
 from tests.support.compatibility.release import load_release
 from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program

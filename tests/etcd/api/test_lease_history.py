@@ -12,10 +12,11 @@ import pytest
 
 from danube_raft.errors import NoLeader, PermissionDenied, ProtocolVersion
 from danube_raft.etcd.api import lease as lease_service
+from tests.etcd.api.event_loop import next_iteration
+from tests.etcd.api.fake_link import FakeNodeCall, error_reply, reply
 from tests.etcd.api.gateway import post_json, reported_leader
 from tests.etcd.api.real_etcd import RealEtcd
-from tests.etcd.api.test_client_isolation import error_reply
-from tests.etcd.api.test_port import REQUEST, FakeNodeCall, next_iteration, reply
+from tests.support.etcd.http2_client import REQUEST
 from tests.support.histories.lease_history import LeaseHistory, LeaseRecord, Renewal, check_lease
 from tests.support.nodes.real_cluster import RealCluster, hold_for
 from tests.support.nodes.real_node import START_S, until

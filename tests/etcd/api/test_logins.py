@@ -10,7 +10,7 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.etcd.api.auth import logins
 from danube_raft.etcd.api.records import EtcdError
 from danube_raft.wire.passwords import hash_password, is_usable, verify_password
-from tests.etcd.api.test_watch import wait_until
+from tests.etcd.api.event_loop import wait_until
 from tests.support.nodes.real_node import WAIT_S
 
 

@@ -10,9 +10,8 @@ from danube_raft.etcd.api.records import EtcdError, translate_error
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembersOp, StatusOp
 from tests.etcd.api.calls import call
+from tests.etcd.api.fake_link import error_reply, reply
 from tests.etcd.api.gateway import reported_leader
-from tests.etcd.api.test_client_isolation import error_reply
-from tests.etcd.api.test_port import reply
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import START_S, RealNode, until
 

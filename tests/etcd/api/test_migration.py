@@ -10,9 +10,9 @@ from danube_raft.errors import RequestTooLarge
 from danube_raft.etcd.files.reader import PUT_OVERHEAD_BYTES
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
-from tests.etcd.api.calls import call, start_call
+from tests.etcd.api.calls import ALL_KEYS, call, call_ok, start_call
 from tests.etcd.api.real_etcd import RealEtcd
-from tests.etcd.api.test_snapshot import ALL_KEYS, call_ok, run, running_etcd, running_node
+from tests.etcd.api.single_servers import run, running_etcd, running_node
 from tests.support.etcd.etcd_files import write_snapshot_file
 from tests.support.kv.random_stores import KEY_MARK, VALUE_MARK, RandomStore
 from tests.support.nodes.real_node import RealNode

@@ -12,7 +12,7 @@ import pytest
 
 from tests.etcd.api import differences
 from tests.etcd.api.calls import call
-from tests.etcd.api.conftest import NODES
+from tests.etcd.api.etcd_cluster import NODES
 from tests.etcd.api.gateway import reported_leader
 from tests.etcd.api.real_etcd import RealEtcd
 from tests.support.nodes.real_node import START_S, until

@@ -11,10 +11,10 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.etcd.api import front, messages
 from danube_raft.etcd.api.node_link import NodeLink
-from danube_raft.etcd.api.turns import create_lanes
 from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.watch_operations import WatchPollOp
+from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, call_with_watches, record, reply
 from tests.etcd.api.gateway import post_json
 from tests.support.etcd.http2_client import REQUEST, Client
 from tests.support.nodes.ports import free_ports
@@ -132,33 +132,6 @@ def test_watch_with_prev_kv_does_not_exhaust_flow_control_credit(address):
     connection.close()
 
 
-class FakeLink:
-    """A fake node at which a watch is opened and closed."""
-
-    cluster_id = node_id = term = revision = 1
-    config = Config(etcd_listen="127.0.0.1:2379")
-
-    def __init__(self):
-        self.lanes = create_lanes()
-        self.one_way_requests = []
-        self.watch_callbacks = []
-        self.requests = []
-
-    def watch(self, user, op, arguments, on_frame):
-        self.watch_callbacks.append(on_frame)
-        return len(self.watch_callbacks)
-
-    def request(self, user, op, arguments, on_reply, *options, **keyword_options):
-        self.requests.append((op, arguments, on_reply))
-        return len(self.requests)
-
-    def send_one_way(self, user, op, *arguments):
-        self.one_way_requests.append((op, *arguments))
-
-    def remove_watch(self, watch_id):
-        pass
-
-
 @pytest.mark.parametrize("leader_returns", [False, True])
 def test_require_leader_watch_fails_only_after_grace_period(monkeypatch, leader_returns):
     monkeypatch.setattr(front, "LEADERLESS_GRACE_S", 0.01)
@@ -189,59 +162,6 @@ def test_plain_http_response_waits_for_end_of_request_body(path, status):
     client.h2.send_data(stream_id, b"}", end_stream=True)
     client.step()
     assert (client.response(stream_id)[0][":status"], client.resets()) == (status, {})
-
-
-def reply(*result, revision=1):
-    return (1, 1, 0, 1, 1, 1, revision, *result)
-
-
-def record(key, revision, value=b""):
-    return (key, value, revision, revision, 1, 0, 0)
-
-
-async def next_iteration():
-    """Let the port run the callbacks that it has scheduled for the end of this event-loop iteration."""
-    has_run = asyncio.Event()
-    asyncio.get_running_loop().call_soon(has_run.set)
-    await has_run.wait()
-
-
-class FakeNodeCall:
-    """A gRPC call to a port whose node is simulated by the test."""
-
-    def __init__(self, path, metadata=None, prepare=lambda router: None):
-        self.link = FakeLink()
-        self.router = front.EtcdRouter(self.link, has_cluster_key=False)
-        prepare(self.router)
-        self.client = Client(self.router.serve)
-        self.method = messages.METHODS[path]
-        headers = dict(REQUEST) | {":path": path} | (metadata or {})
-        self.stream_id = self.client.request(headers=tuple(headers.items()), end=False)
-        self._read_offset = 0
-
-    def send(self, data=None, end=False, **fields):
-        data = self.method.request(**fields).SerializeToString() if data is None else data
-        self.client.h2.send_data(self.stream_id, b"\0" + len(data).to_bytes(4, "big") + data, end_stream=end)
-        self.client.step()
-
-    def take_responses(self):
-        """The responses since the previous call of this method."""
-        self.client.step()
-        body, responses = self.client.response(self.stream_id)[1], []
-        while self._read_offset < len(body):
-            start = self._read_offset + 5
-            self._read_offset = start + int.from_bytes(body[start - 4 : start], "big")
-            responses.append(self.method.response.FromString(body[start : self._read_offset]))
-        return responses
-
-
-def call_with_watches(count=1, **fields):
-    call = FakeNodeCall("/etcdserverpb.Watch/Watch")
-    for watch_index in range(count):
-        call.send(create_request={"key": b"a", "range_end": b"b", **fields})
-        call.link.watch_callbacks[watch_index](reply(1, 5))
-    assert [response.created for response in call.take_responses()] == [True] * count
-    return call
 
 
 async def test_malformed_watch_request_cancels_watches_of_its_stream():

@@ -2,7 +2,6 @@
 
 import asyncio
 import base64
-import http.client
 import json
 from contextlib import closing
 from dataclasses import replace
@@ -17,22 +16,14 @@ from danube_raft.errors import NoLeader, Overloaded, Unauthenticated, Uncertain
 from danube_raft.etcd.api import front, health
 from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.node.handler import Credentials, pack_caller
-from tests.etcd.api.gateway import post_json, reported_leader
-from tests.etcd.api.test_client_isolation import error_reply, send_replies
-from tests.etcd.api.test_port import FakeLink, FakeNodeCall, record, reply
+from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, record, reply, send_replies
+from tests.etcd.api.gateway import fetch, post_json, reported_leader
 from tests.support.etcd.http2_client import REQUEST, Client
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import until
 
 HEALTHY = (200, '{"health":"true","reason":""}')
 OK = (200, "ok\n")
-
-
-def fetch(address, path, method="GET", body=None, headers=None):
-    with closing(http.client.HTTPConnection(address, timeout=20)) as connection:
-        connection.request(method, path, body, headers or {})
-        response = connection.getresponse()
-        return response.status, response.read().decode()
 
 
 def send_request(client, path, body=b"", end=True, **headers):

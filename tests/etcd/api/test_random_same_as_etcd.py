@@ -15,27 +15,25 @@ from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from tests.etcd.api import differences
 from tests.etcd.api.bursts import call_all
 from tests.etcd.api.calls import call, start_call
-from tests.etcd.api.gateway import reported_leader
 from tests.etcd.api.random_requests import (
     BULK_PREFIX,
     BULK_RANGE,
     EXTREMES,
     LEASES,
     LONGEST_KEY,
+    REQUESTS,
+    SEED,
+    SEEDS,
     LargeRequests,
     RandomRequests,
     bulk_key,
     guarded_write,
 )
 from tests.etcd.api.real_etcd import RealEtcd
-from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_node import START_S, RealNode, until
-from tests.support.suite.seeds import is_long_run, series
+from tests.etcd.api.single_servers import new_node
+from tests.support.nodes.real_node import START_S, until
+from tests.support.suite.seeds import is_long_run
 
-SEEDS = series([1], long=10)
-"""The requests form one sequence. The first seed selects it, and the number of seeds sets its length."""
-SEED = SEEDS[0]
-REQUESTS = 500 * len(SEEDS)
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + REQUESTS // 10)]
 TRANSPORTS = ("grpc", "gzip", "json")
 REQUEST_ERROR_CODES = (3, 5, 11)
@@ -170,15 +168,6 @@ class ServerPair:
             self.assert_succeeds(
                 "KV/Txn", {"success": [{"request_put": {"key": key, "value": key[-2:]}} for key in keys]}
             )
-
-
-@contextmanager
-def new_node(directory, **settings):
-    (port,) = free_ports(1)
-    address = f"127.0.0.1:{port}"
-    with RealNode(directory, etcd_listen=address, **settings):
-        until(lambda: reported_leader(address), "the port", START_S)
-        yield address
 
 
 @contextmanager

@@ -10,9 +10,9 @@ from danube_raft.errors import NoLeader
 from danube_raft.etcd.api import front, redirects
 from danube_raft.etcd.api.redirects import NOT_SENT_ERROR, choose_wait_ms
 from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS
+from tests.etcd.api.event_loop import next_iteration
+from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, reply
 from tests.etcd.api.gateway import reported_leader
-from tests.etcd.api.test_client_isolation import error_reply
-from tests.etcd.api.test_port import FakeLink, FakeNodeCall, next_iteration, reply
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import START_S, until
 

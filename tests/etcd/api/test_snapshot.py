@@ -1,90 +1,18 @@
 """`etcdctl snapshot save` against the port, and a store that moves from a real etcd to a node and back."""
 
-import hashlib
-import subprocess
-from base64 import b64decode, b64encode
-from contextlib import ExitStack, contextmanager
+from base64 import b64encode
+from contextlib import ExitStack
 
 import pytest
 
 from danube_raft.etcd.api.snapshot import MAX_SNAPSHOT_CALLS
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
-from tests.etcd.api.calls import call, start_call
-from tests.etcd.api.gateway import post_json
-from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import Guard
-from tests.support.nodes.real_node import START_S, RealNode, until
+from tests.etcd.api.calls import ALL_KEYS, call, call_ok, download, login, start_call
+from tests.etcd.api.single_servers import run, running_etcd, running_node
+from tests.support.nodes.real_node import START_S, until
 
 pytestmark = pytest.mark.process
-ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 LEASES = (-5, 7, 8)
-
-
-def run(*command):
-    return subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=60, check=False)
-
-
-def await_port(address):
-    """Wait until a linearizable read succeeds, or fails only because it has no token."""
-
-    def is_serving():
-        response = post_json(address, "kv/range", key="YQ==")
-        return "header" in response or response.get("code") == 3
-
-    until(is_serving, "the port", START_S)
-
-
-@contextmanager
-def running_node(directory, snapshot=None, **settings):
-    address = f"127.0.0.1:{free_ports(1)[0]}"
-    node = RealNode(directory / "node", etcd_listen=address, **settings)
-    if snapshot is not None:
-        addresses = "--raft-listen", node.raft_endpoint, "--client-listen", node.endpoint
-        node.run("node", "recover", "--data-dir", node.data_dir, *addresses, "--from", snapshot, check=True)
-    with node:
-        await_port(address)
-        yield node, address
-
-
-@contextmanager
-def running_etcd(find_executable, directory, snapshot=None, options=()):
-    address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
-    member = (
-        f"--data-dir={directory}",
-        f"--initial-cluster=default=http://{peer}",
-        f"--initial-advertise-peer-urls=http://{peer}",
-    )
-    if snapshot is not None:
-        for command in (("status", snapshot), ("restore", snapshot, *member)):
-            result = run(find_executable("bin/etcdutl"), "snapshot", *command)
-            assert result.returncode == 0, result.stderr
-    urls = (
-        f"--listen-peer-urls=http://{peer}",
-        f"--listen-client-urls=http://{address}",
-        f"--advertise-client-urls=http://{address}",
-    )
-    command = [find_executable("bin/server"), *member, *urls, *options, "--unsafe-no-fsync", "--bcrypt-cost=4"]
-    guard = Guard()
-    with directory.with_suffix(".log").open("wb") as log:
-        process = subprocess.Popen(command, stdout=log, stderr=log)
-    try:
-        guard.watch(process.pid)
-        await_port(address)
-        yield address
-    finally:
-        process.kill()
-        process.wait()
-        guard.close()
-
-
-def call_ok(address, method, request, metadata=None):
-    response = call(address, method, request, metadata=metadata)
-    assert "code" not in response, (method, response)
-    return response
-
-
-def login(address, name):
-    return {"token": call_ok(address, "Auth/Authenticate", {"name": name, "password": f"{name}pw"})["token"]}
 
 
 def populate_store(address):
@@ -170,17 +98,6 @@ def check_lock_and_writes(address):
     assert call_ok(address, "Lease/LeaseRevoke", {"ID": 8}, root)["header"]["revision"] == "17"
     lock_response = call_ok(address, "Lock/Lock", {"name": b"lock", "lease": -5}, root)
     assert lock_response["key"] == b64encode(b"lock/-5").decode()
-
-
-def download(open_call):
-    """The file, from a call whose responses have not been read yet."""
-    parts = []
-    while not parts or "remaining_bytes" in parts[-1]:
-        parts.append(open_call.receive())
-    database = b"".join(b64decode(part["blob"]) for part in parts)
-    digest = b64decode(open_call.receive()["blob"])
-    assert hashlib.sha256(database).digest() == digest
-    return database + digest
 
 
 @pytest.mark.parametrize("transport", ["grpc", "json"])

@@ -1,7 +1,5 @@
 """The Watch service, with the test in the role of the node."""
 
-import asyncio
-
 import pytest
 
 from danube_raft.config import Config
@@ -12,24 +10,24 @@ from danube_raft.etcd.api.watches import encoding, large_revision, progress, ran
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.client import REPLY_RESULT
-from tests.etcd.api.test_client_isolation import error_reply, set_window
-from tests.etcd.api.test_port import FakeLink, FakeNodeCall, call_with_watches, record, reply
+from tests.etcd.api.event_loop import wait_until
+from tests.etcd.api.fake_link import (
+    FakeLink,
+    FakeNodeCall,
+    call_with_watches,
+    error_reply,
+    events_frame,
+    reply,
+    reply_at,
+    set_window,
+)
 
 PATH = "/etcdserverpb.Watch/Watch"
 COMPACTED = (1, 1, Compacted.code, 1, 1, 1, 9, "compacted", 3)
 
 
-def reply_at(revision, *result):
-    """A response of a node whose store is at this revision."""
-    return (1, 1, 0, 1, 1, 1, revision, *result)
-
-
 def progress_frame(revision, store_revision=None):
     return reply_at(store_revision or revision, 1, revision)
-
-
-def events_frame(*revisions, has_more=False, key="a", value=b""):
-    return reply_at(9, 0, [(0, record(key, each, value), None) for each in revisions], revisions[-1], has_more)
 
 
 def reply_with_positions(call, store_revision, *revisions):
@@ -41,12 +39,6 @@ def reply_with_positions(call, store_revision, *revisions):
 
 def take_ids_and_revisions(call):
     return [(response.watch_id, response.header.revision) for response in call.take_responses()]
-
-
-async def wait_until(condition):
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.wait([asyncio.get_running_loop().create_future()], timeout=0.001)
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from tests.etcd.api.calls import GrpcCall
-from tests.etcd.api.conftest import NODES
+from tests.etcd.api.etcd_cluster import NODES
 from tests.etcd.api.gateway import post_json, reported_leader
 from tests.etcd.api.real_etcd import RealEtcd
 from tests.support.nodes.real_node import START_S, until

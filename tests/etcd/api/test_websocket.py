@@ -14,8 +14,8 @@ from danube_raft.etcd.grpc import limits, websocket
 from danube_raft.etcd.grpc.exchange import Caller
 from danube_raft.etcd.grpc.http1 import Http1
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
-from tests.etcd.api.test_port import FakeLink, next_iteration, reply
-from tests.etcd.api.test_watch import events_frame
+from tests.etcd.api.event_loop import next_iteration
+from tests.etcd.api.fake_link import FakeLink, events_frame, reply
 from tests.etcd.api.websocket_client import upgrade_request
 from tests.fuzz.etcd_inputs import EtcdInputs
 from tests.support.suite.seeds import series

@@ -4,7 +4,7 @@ import pytest
 
 from danube_raft.node.system.cgroups import TaskLimit, Visibility, find_cgroups, read_task_limit
 from danube_raft.node.system.memory import SystemMemory
-from tests.node.system.test_memory import write_files
+from tests.node.system.kernel_files import write_files
 from tests.support.host.other_user import as_user, needs_root, public_directory
 
 PID = 7

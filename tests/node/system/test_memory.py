@@ -5,6 +5,7 @@ import resource
 import pytest
 
 from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_counters
+from tests.node.system.kernel_files import write_files
 
 V1_UNLIMITED = 9223372036854771712
 
@@ -14,12 +15,6 @@ def resource_limits(monkeypatch):
     limits = {}
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (limits.get(kind, resource.RLIM_INFINITY),) * 2)
     return limits
-
-
-def write_files(directory, files):
-    directory.mkdir(parents=True, exist_ok=True)
-    for name, content in files.items():
-        (directory / name).write_text(f"{content}\n")
 
 
 def make_system(tmp_path, cgroups="", mounts=()):
