@@ -24,6 +24,7 @@ from danube_raft_cli.migrate.lease_copy import LeaseCopy
 from danube_raft_cli.migrate.user_copy import UserCopy
 from danube_raft_cli.progress import ProgressBar
 from tests.etcd.api.gateway import post_json
+from tests.support.etcd.real_etcd_versions import installed_program
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import Guard, hold_for
 from tests.support.nodes.real_node import START_S, embedded_node, until
@@ -84,7 +85,7 @@ class Etcd(EtcdSource):
 
 
 @pytest.fixture
-def start_etcd(find_executable, tmp_path):
+def start_etcd(tmp_path):
     """Starts one etcd with these flags. With `tls`, it requires the client certificate of the user root."""
     with ExitStack() as stack:
 
@@ -103,7 +104,7 @@ def start_etcd(find_executable, tmp_path):
                     "--client-cert-auth",
                 )
             command = [
-                find_executable("bin/server"),
+                installed_program("bin/server"),
                 f"--data-dir=etcd{client}",
                 "--unsafe-no-fsync",
                 "--bcrypt-cost=4",
@@ -119,7 +120,7 @@ def start_etcd(find_executable, tmp_path):
             process = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log))
             stack.callback(process.kill)
             guard.watch(process.pid)
-            etcd = stack.enter_context(closing(Etcd(url, find_executable("bin/etcdctl"), variables)))
+            etcd = stack.enter_context(closing(Etcd(url, installed_program("bin/etcdctl"), variables)))
             until(etcd.is_up, "etcd to start", START_S)
             return etcd
 
