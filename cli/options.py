@@ -108,6 +108,13 @@ def parse_key_argument(argument: str) -> str | bytes:
     return text
 
 
+def read_stdin() -> bytes:
+    """All of standard input. Raises typer.BadParameter if it is closed."""
+    if sys.stdin is None:
+        raise typer.BadParameter("standard input is closed")
+    return sys.stdin.buffer.read()
+
+
 def key_to_env_value(key: str | bytes) -> str:
     """Convert a key to the value of an environment variable, so that the child process receives the key's bytes.
 

@@ -208,6 +208,17 @@ def test_no_file_imports_a_test_file_or_conftest():
     ] == []
 
 
+def test_cli_packages_have_no_import_cycles():
+    """Each package of `cli/` counts as a whole, and each module beside them on its own."""
+    graph = {}
+    for path in ROOT.glob("cli/**/*.py"):
+        importer = path.relative_to(ROOT / "cli").parts[0].removesuffix(".py")
+        imported = {module.split(".")[1] for module in _imported_modules(path) if module.startswith("cli.")}
+        graph.setdefault(importer, set()).update(imported - {importer})
+    assert "commands" in graph["main"]
+    TopologicalSorter(graph).prepare()
+
+
 def test_source_never_catches_failed_assertion():
     """A bug is an AssertionError and must stop the process. ruff rejects the broader handlers."""
     assert [

@@ -15,7 +15,7 @@ from ..options import Settings, parse_key_argument, with_settings
 from ..output import print_line
 from ..progress import ProgressBar
 from ..restore.past_state import Backup, BackupOption, RevisionOption, explain_revision_errors
-from .snapshot_source import IdentityOption
+from ..snapshot_source import IdentityOption
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record

@@ -36,6 +36,7 @@ from ..options import (
     parse_duration_ms,
     parse_key_argument,
     parse_text_argument,
+    read_stdin,
     with_settings,
 )
 from ..output import (
@@ -122,13 +123,6 @@ def _read_stdin_text() -> str:
 
 def _raw_value_argument(text: str) -> bytes:
     return read_stdin() if text == "-" else os.fsencode(text)
-
-
-def read_stdin() -> bytes:
-    """All of standard input. Raises typer.BadParameter if it is closed."""
-    if sys.stdin is None:
-        raise typer.BadParameter("standard input is closed")
-    return sys.stdin.buffer.read()
 
 
 @with_settings()

@@ -25,7 +25,7 @@ from ..options import (
 )
 from ..output import Format, column_headers, escape_controls, format_table, print_line, show, show_json, warn
 from ..progress import ProgressBar
-from .snapshot_source import SOURCE_HELP, IdentityOption
+from ..snapshot_source import SOURCE_HELP, IdentityOption
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore

@@ -20,7 +20,7 @@ from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consis
 from ..options import Settings, command_group, duration_option, option_without_env, parse_duration_ms, with_settings
 from ..output import Format, column_headers, escape_controls, show, show_fields, warn
 from ..progress import ProgressBar
-from .snapshot_source import SOURCE_HELP, IdentityOption, select_latest, staged_input
+from ..snapshot_source import SOURCE_HELP, IdentityOption, select_latest, staged_input
 
 if TYPE_CHECKING:
     from danube_raft.storage.snapshot_file import SnapshotMeta
@@ -69,8 +69,8 @@ def save(
     from danube_raft.backup.catalog import is_backup_name
     from danube_raft.backup.encryption import parse_recipient, read_recipients
 
+    from ..stream import is_stdout
     from .snapshot_target import save_to_target
-    from .stream import is_stdout
 
     wait_ms = parse_duration_ms("--wait", wait)
     recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
@@ -175,7 +175,7 @@ def list_backups(
     from danube_raft.backup.transfer import open_location
     from danube_raft.config.values import is_url
 
-    from .snapshot_hints import describe_missing_backup, describe_unlisted_snapshots
+    from ..snapshot_hints import describe_missing_backup, describe_unlisted_snapshots
 
     if not is_url(address) and not Path(address).is_dir():
         raise typer.BadParameter(f"{address!r} is not a directory or an s3:// URL")

@@ -22,7 +22,7 @@ from danube_raft.storage.files import DISK, convert_os_errors
 from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta, verify
 
 from ..progress import ProgressBar
-from .stream import DESCRIPTOR_DIRECTORY, move_to_memory_if_disk_is_full
+from ..stream import DESCRIPTOR_DIRECTORY, move_to_memory_if_disk_is_full
 
 if TYPE_CHECKING:
     from danube_raft.client.core.operation import SnapshotInfo

@@ -29,8 +29,8 @@ from danube_raft.storage.snapshot_file import SUFFIX, SnapshotMeta
 
 from ..output import warn
 from ..progress import ProgressBar
+from ..stream import DESCRIPTOR_DIRECTORY, STDIO_PATH, move_to_memory_if_disk_is_full, staged_output, temporary_file
 from .snapshot_download import check_writable
-from .stream import DESCRIPTOR_DIRECTORY, STDIO_PATH, move_to_memory_if_disk_is_full, staged_output, temporary_file
 
 _OBJECT_SUFFIXES = (SUFFIX, ENCRYPTED_SUFFIX)
 """A URL with one of these endings names an object. Any other URL is a prefix."""

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from ..exit_codes import FAILED
-from ..options import Settings, with_settings
+from ..options import Settings, read_stdin, with_settings
 from ..output import escape_controls, format_key, format_value, key_to_json, record_to_json, show
-from .kv import encode_json, parse_user_json, read_stdin
+from .kv import encode_json, parse_user_json
 
 if TYPE_CHECKING:
     from danube_raft.client.transaction import Condition, Outcome, Step, Txn

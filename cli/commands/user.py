@@ -23,10 +23,9 @@ import typer
 
 from ..confirmation import YesOption, confirm_changes
 from ..exit_codes import NOT_FOUND
-from ..options import Settings, command_group, parse_text_argument, with_settings
+from ..options import Settings, command_group, parse_text_argument, read_stdin, with_settings
 from ..output import Format, escape_controls, fail, print_line, show, show_fields, warn
 from .key import create_key_files
-from .kv import read_stdin
 from .role import RoleArgument, open_admin_store
 
 if TYPE_CHECKING:

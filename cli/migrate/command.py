@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from ..commands.kv import read_stdin
-from ..commands.snapshot_source import IdentityOption, staged_input
 from ..exit_codes import FAILED
-from ..options import Settings, duration_option, option_without_env, parse_duration_ms, with_settings
+from ..options import Settings, duration_option, option_without_env, parse_duration_ms, read_stdin, with_settings
 from ..output import Format, column_headers, escape_controls, fail, format_key, show, warn_if_incomplete
 from ..progress import ProgressBar
+from ..snapshot_source import IdentityOption, staged_input
 from . import counters
 
 if TYPE_CHECKING:

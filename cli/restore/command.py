@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
-from ..commands.snapshot_source import IdentityOption
 from ..confirmation import YesOption
 from ..options import Settings, option_without_env, parse_key_argument, with_settings
+from ..snapshot_source import IdentityOption
 from .past_state import BackupOption, RevisionOption
 
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..commands.snapshot_source import SOURCE_HELP, staged_input
 from ..exit_codes import FAILED
 from ..options import option_without_env
 from ..output import fail, warn
 from ..progress import ProgressBar
+from ..snapshot_source import SOURCE_HELP, staged_input
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record

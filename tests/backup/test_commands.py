@@ -21,8 +21,8 @@ from danube_raft.backup.encryption import encrypt, read_recipients
 from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError
 from danube_raft.node.supervisor import backup_worker
-from danube_raft_cli.commands.snapshot_source import staged_input
 from danube_raft_cli.main import main
+from danube_raft_cli.snapshot_source import staged_input
 from tests.support.backup.s3_server import ACCESS_KEY_ID, BUCKET, LIMITED_ACCESS_KEY_ID, SECRET
 from tests.support.nodes.real_node import RealNode, embedded_node, until
 from tests.support.storage.saved_snapshots import OLD_CLUSTER, save_snapshot

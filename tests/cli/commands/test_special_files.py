@@ -9,7 +9,8 @@ import pytest
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.snapshot_file import read_meta
-from danube_raft_cli.commands import snapshot_download, stream
+from danube_raft_cli import stream
+from danube_raft_cli.commands import snapshot_download
 from tests.support.storage.saved_snapshots import save_snapshot
 
 

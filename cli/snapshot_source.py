@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..options import option_without_env
-from ..output import escape_controls, warn
-from ..progress import ProgressBar
+from .options import option_without_env
+from .output import escape_controls, warn
+from .progress import ProgressBar
 from .stream import temporary_file
 
 if TYPE_CHECKING:

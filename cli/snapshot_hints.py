@@ -12,7 +12,7 @@ from danube_raft.backup.s3 import S3Failed, S3Prefix, split_object_url
 from danube_raft.config.values import is_url
 from danube_raft.storage.snapshot_file import SUFFIX
 
-from ..output import escape_controls
+from .output import escape_controls
 
 MAX_NAMES = 10
 _NAMING_RULE = (
