@@ -17,6 +17,7 @@ from tempfile import mkstemp
 from typing import IO, TYPE_CHECKING
 
 from danube_raft.backup.location import NAME_PREFIX, sync_and_evict
+from danube_raft.backup.snapshot_poll import SnapshotPoll
 from danube_raft.errors import Corrupt, Timeout
 from danube_raft.storage.files import DISK, convert_os_errors
 from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta, verify
@@ -65,19 +66,18 @@ def save(
     DiskFailed, and the errors of the node.
     """
     progress = progress or ProgressBar("")
-    index, remote_meta = store.snapshot_take(consistency=consistency)
-    deadline = time.monotonic() + wait_ms / 1000
+    poll = SnapshotPoll(timeout_s=wait_ms / 1000)
     for _ in range(MAX_ATTEMPTS):
-        while remote_meta is None:
-            if time.monotonic() >= deadline:
-                raise Timeout(f"the node did not take a snapshot within {wait_ms} ms: see its log")
-            time.sleep(POLL_INTERVAL_S)
-            _, remote_meta = store.snapshot_take(index)
+        remote_meta = poll.wait_blocking(
+            lambda index: store.snapshot_take(index, consistency=None if index else consistency),
+            lambda: time.sleep(POLL_INTERVAL_S),
+        )
+        if remote_meta is None:
+            raise Timeout(f"the node did not take a snapshot within {wait_ms} ms: see its log")
         progress.start_phase("fetching the snapshot", remote_meta.size_bytes, "MiB")
         meta = _download(store, remote_meta, file, progress)
         if meta is not None:
             return meta
-        _, remote_meta = store.snapshot_take(index)
     raise Timeout(f"the node replaced its snapshot during each of {MAX_ATTEMPTS} download attempts: try again")
 
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
+from danube_raft.backup.snapshot_poll import SnapshotPoll
 from danube_raft.errors import NoLeader, NoSpace, Timeout
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.api.records import EtcdError, server_error
@@ -179,15 +180,16 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
     # The snapshot may have to wait for one that is already being taken.
     timeout_s = 2 * client.link.config.snapshot_timeout_ms(state_bytes) / 1_000
     with suppress(TimeoutError):
+        # Unlike the poll's own timeout, this one also cancels a request in flight.
         async with asyncio.timeout(timeout_s):
-            while True:
-                snapshot_row = (await _request_snapshot(client, index)).snapshot
-                if snapshot_row is not None:
-                    snapshot = as_named_tuple(SnapshotRow, snapshot_row)
-                    directory = locate_store(client.link.config.data_dir) / SNAPSHOTS_DIR
-                    meta = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0)
-                    return locate_snapshot(directory, meta, await _read_status(client))
-                await asyncio.sleep(POLL_INTERVAL_S)
+            row = await SnapshotPoll(index).wait(
+                partial(_request_snapshot, client), partial(asyncio.sleep, POLL_INTERVAL_S)
+            )
+            assert row is not None
+            snapshot = as_named_tuple(SnapshotRow, row)
+            directory = locate_store(client.link.config.data_dir) / SNAPSHOTS_DIR
+            meta = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0)
+            return locate_snapshot(directory, meta, await _read_status(client))
     raise server_error(
         Status.UNAVAILABLE, f"timed out after {timeout_s:.0f} s waiting for a snapshot; see the node's log"
     )

@@ -26,6 +26,7 @@ from typing import Any, Unpack
 
 from danube_raft import errors
 from danube_raft.backup.catalog import BackupFile
+from danube_raft.backup.snapshot_poll import SnapshotPoll
 from danube_raft.config import Config
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.supervisor.backup_worker import BackupWorker
@@ -198,20 +199,19 @@ class BackupScheduler:
             with suppress(errors.DanubeRaftError):
                 self._request(LeaseKeepAliveOp(leases=(BACKUP_LEASE_ID,)))
 
+    def _pause_between_polls(self) -> None:
+        self._closing.wait(POLL_INTERVAL_S)
+        self._keep_lease_alive()
+
     def _take_snapshot(self) -> SnapshotMeta:
         """Return a snapshot of this node that contains every write acknowledged so far."""
         self._request(EMPTY_RANGE_READ, consistency=client.LINEARIZABLE)
         state_bytes = self._view.report(KV).get("state_memory_bytes", 0)
-        deadline = time.monotonic() + self._config.snapshot_timeout_ms(state_bytes) / 1_000
-        result = self._request(SnapshotTakeOp())
-        snapshot_poll_request = SnapshotTakeOp(index=result.requested_index)
-        while result.snapshot is None:
-            if time.monotonic() > deadline:
-                raise errors.Timeout("timed out waiting for a snapshot; see the node's log for the cause")
-            self._closing.wait(POLL_INTERVAL_S)
-            self._keep_lease_alive()
-            result = self._request(snapshot_poll_request)
-        snapshot = as_named_tuple(SnapshotRow, result.snapshot)
+        poll = SnapshotPoll(timeout_s=self._config.snapshot_timeout_ms(state_bytes) / 1_000)
+        row = poll.wait_blocking(lambda index: self._request(SnapshotTakeOp(index=index)), self._pause_between_polls)
+        if row is None:
+            raise errors.Timeout("timed out waiting for a snapshot; see the node's log for the cause")
+        snapshot = as_named_tuple(SnapshotRow, row)
         return SnapshotMeta(
             snapshot.last_index,
             snapshot.last_term,
