@@ -73,6 +73,8 @@ def import_(
 
     Counters are preserved, so `next-id` never returns an ID that the source cluster has already allocated.
     """
+    from danube_raft.errors import InvalidArgument
+
     from . import dump_format
 
     if from_etcd is not None:
@@ -88,17 +90,19 @@ def import_(
     ttl_ms = None if lease_ttl is None else parse_duration_ms("--lease-ttl", lease_ttl)
     data = _read_dump(file, identity)
     with ProgressBar("reading the file") as progress:
-        dump = dump_format.parse_dump(data, file, empty_values)
+        try:
+            dump = dump_format.parse_dump(data, file, empty_values)
+        except InvalidArgument as error:
+            raise typer.BadParameter(error.message) from None
         with settings.store() as store, warn_if_incomplete("import"):
             if dump.entries:
-                dump.reject_oversized_entries(dump_format.read_request_limit(store.status()))
-            entries = [entry for entry in dump.entries.values() if ttl_ms or not entry.lease]
-            progress.start_phase("importing", len(entries), "keys")
-            _write_entries(store, entries, ttl_ms or 0, progress)
+                dump.select_entries(dump_format.read_request_limit(store.status()), include_leased=bool(ttl_ms))
+            progress.start_phase("importing", len(dump.entries), "keys")
+            _write_entries(store, list(dump.entries.values()), ttl_ms or 0, progress)
         if dump.counters:
             progress.start_phase("advancing counters")
             counters.advance_counters(settings, dump.counters)
-    _print_summary(dump, len(entries), settings.format())
+    _print_summary(dump, settings.format())
     if dump.rejected_keys or dump.missing_key_count:
         raise typer.Exit(FAILED)
 
@@ -129,12 +133,12 @@ def _import_from_etcd(settings: Settings, addresses: str, follow: bool) -> NoRet
     raise typer.Exit(code)
 
 
-def _print_summary(dump: Dump, written_count: int, output_format: Format) -> None:
+def _print_summary(dump: Dump, output_format: Format) -> None:
     """Print how many keys were imported and which were skipped."""
     rejected = {key if isinstance(key, str) else format_key(key): reason for key, reason in dump.rejected_keys.items()}
     fields = {
-        "imported": written_count + len(dump.counters),
-        "without_lease_ttl": len(dump.entries) - written_count,
+        "imported": len(dump.entries) + len(dump.counters),
+        "without_lease_ttl": len(dump.skipped_leased_keys),
         "locks": dump.lock_key_count,
         "users": len(dump.users),
         "missing": dump.missing_key_count,

@@ -6,7 +6,9 @@
 Keys and values are base64-encoded. etcdctl omits empty and zero fields, so with --keys-only all values appear to be
 empty. With --limit, `count` is still the total number of keys.
 
-`parse_dump` selects the keys that `import` can write. Every other key is either counted or recorded with a reason.
+`Dump` decides which keys of a file are imported, for both the command line and the web UI: `parse_dump` applies the
+rules that depend only on the file, and `select_entries` applies the rest. Every other key is either counted or recorded
+with a reason.
 """
 
 from __future__ import annotations
@@ -18,8 +20,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-import typer
-
+from danube_raft.errors import InvalidArgument, Rejected
 from danube_raft.wire.limits import MAX_ADVANCED_ID
 
 from ..output import compact_json
@@ -48,6 +49,8 @@ class Dump:
     """The last allocated ID of each counter."""
     rejected_keys: dict[str | bytes, str] = field(default_factory=dict)
     """The keys that cannot be imported, each with the reason."""
+    skipped_leased_keys: list[bytes] = field(default_factory=list)
+    """The keys that are skipped because they had a lease. A dump has no TTLs."""
     users: set[str] = field(default_factory=set)
     """User names. Users are skipped, because access keys and permissions are valid only in their own cluster."""
     lock_key_count: int = 0
@@ -79,11 +82,14 @@ class Dump:
         else:
             self._add_entry(key, entry)
 
-    def reject_oversized_entries(self, max_request_bytes: int) -> None:
-        """Reject the keys that a cluster with this limit cannot write."""
+    def select_entries(self, max_request_bytes: int, *, include_leased: bool) -> None:
+        """Keep only the entries to write to a cluster with this limit. Keys that had a lease need `include_leased`."""
         for key, entry in list(self.entries.items()):
             if not fits_request(entry.key, entry.value or b"", max_request_bytes):
                 self.rejected_keys[key] = f"key and value are too long for max_request_bytes = {max_request_bytes}"
+                del self.entries[key]
+            elif entry.lease and not include_leased:
+                self.skipped_leased_keys.append(entry.key)
                 del self.entries[key]
 
     def _add_entry(self, key: str | bytes, entry: KeyChange) -> None:
@@ -94,7 +100,6 @@ class Dump:
             self.rejected_keys[key] = "the key appears more than once in the file, with different values"
 
     def _add_counter(self, key: str, value: bytes) -> None:
-        from danube_raft.errors import Rejected
         from danube_raft.wire import arguments
 
         name = key.removeprefix(arguments.COUNTERS_PREFIX)
@@ -131,22 +136,22 @@ def format_dump(records: Iterable[Record]) -> Iterator[str]:
 
 
 def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
-    """Parse `data`, the content of `file`. Raises typer.BadParameter if it is not a dump or has no values."""
+    """Parse `data`, the content of `file`. Raises InvalidArgument if it is not a dump or has no values."""
     try:
         document = json.loads(data)
     except (ValueError, RecursionError) as error:
         problem = f"not valid JSON ({error})" if data.strip() else "empty"
-        raise typer.BadParameter(f"{file} is {problem}: {_FORMAT_HINT}") from None
+        raise InvalidArgument(f"{file} is {problem}: {_FORMAT_HINT}") from None
     if not isinstance(document, dict) or not (
         "kvs" in document or ("header" in document and document.keys() <= _TOP_LEVEL_FIELDS)
     ):
-        raise typer.BadParameter(f'{file} has no list "kvs": {_FORMAT_HINT}')
+        raise InvalidArgument(f'{file} has no list "kvs": {_FORMAT_HINT}')
     kvs = document.get("kvs", [])
     if not isinstance(kvs, list):
-        raise typer.BadParameter(f'"kvs" in {file} is not a list')
+        raise InvalidArgument(f'"kvs" in {file} is not a list')
     items = [_decode_entry(item, index) for index, item in enumerate(kvs)]
     if kvs and not empty_values and not any("value" in item for item in kvs):
-        raise typer.BadParameter(
+        raise InvalidArgument(
             f"no key in {file} has a value; create the file without --keys-only, or pass --empty-values if the values "
             "really are empty"
         )
@@ -164,12 +169,11 @@ def _decode_entry(item: Any, index: int) -> KeyChange:
         lease_and_revisions = (int(item.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
         return KeyChange(key, base64.b64decode(item.get("value", ""), validate=True), *lease_and_revisions)
     except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
-        raise typer.BadParameter(f"kvs[{index}]: expected a key and a value, both in base64") from None
+        raise InvalidArgument(f"kvs[{index}]: expected a key and a value, both in base64") from None
 
 
 def rejection_reason(key: str | bytes) -> str | None:
     """Return the reason why this key cannot be written, or None if it can."""
-    from danube_raft.errors import Rejected
     from danube_raft.wire import arguments
 
     try:
@@ -196,7 +200,7 @@ def _count_missing_keys(document: dict[str, Any], listed_count: int) -> int:
     try:
         return max(int(document.get("count", 0)) - listed_count, int(document.get("more", False) is True))
     except (TypeError, ValueError, OverflowError):
-        raise typer.BadParameter('"count" must be the number of keys') from None
+        raise InvalidArgument('"count" must be the number of keys') from None
 
 
 def is_user_record(value: bytes) -> bool:

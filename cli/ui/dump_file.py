@@ -1,6 +1,7 @@
 """Exports a folder and imports a file, in the format of `danube-raft export` and `danube-raft import`.
 
-- An import writes each key under its name in the file, and deletes nothing.
+- `Dump` selects the keys, as for the command line. Each is written under its name in the file, and none is deleted.
+- The writes are those of a restore, so they leave existing leased keys, locks, counters and users alone.
 - The preview returns a revision, which the browser sends back with the file. A key that was written after that revision
   is left alone, so an import overwrites only values that the preview has compared.
 - Export and import have the same limits, because both hold the file in memory. Every export can be imported.
@@ -12,8 +13,6 @@ import io
 from collections.abc import Mapping
 from itertools import chain
 from typing import Any
-
-import typer
 
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import InvalidArgument
@@ -67,10 +66,7 @@ def parse_file(content: bytes, name: str) -> Dump:
         if file.tell() + len(chunk) > MAX_FILE_BYTES:
             raise InvalidArgument(FILE_TOO_LARGE_MESSAGE)
         file.write(chunk)
-    try:
-        dump = parse_dump(file.getvalue(), name, empty_values=False)
-    except typer.BadParameter as error:
-        raise InvalidArgument(error.message) from None
+    dump = parse_dump(file.getvalue(), name, empty_values=False)
     if len(dump.entries) > MAX_FILE_KEYS:
         raise InvalidArgument(FILE_TOO_LARGE_MESSAGE)
     return dump
@@ -125,10 +121,12 @@ def _plan_import(
     scope: RestoreScope, user_permissions: EffectivePermissions, dump: Dump
 ) -> tuple[RestorePlan, dict[str, list[bytes]]]:
     """The writes of an import, and the keys that it skips, by reason."""
+    dump.select_entries(scope.max_request_bytes, include_leased=False)
     skipped_keys: dict[str, list[bytes]] = {
         "the key is a counter, which only `danube-raft import` advances": [
             (COUNTERS_PREFIX + name).encode() for name in dump.counters
-        ]
+        ],
+        "the key had a lease or a TTL, so only `danube-raft import --lease-ttl` imports it": dump.skipped_leased_keys,
     }
 
     def skip(reason: str, key: bytes) -> None:
@@ -138,9 +136,7 @@ def _plan_import(
         skip(reason, key_bytes(key))
     versions = []
     for entry in dump.entries.values():
-        if entry.lease:
-            skip("the key had a lease or a TTL, so only `danube-raft import --lease-ttl` imports it", entry.key)
-        elif user_permissions.find_missing(permissions.write_key(to_key(entry.key), reveals_value=True)) is not None:
+        if user_permissions.find_missing(permissions.write_key(to_key(entry.key), reveals_value=True)) is not None:
             skip("you lack the permission to read and write the key", entry.key)
         else:
             versions.append(KeyVersion(entry.key, entry.value or b"", 0, entry.mod_revision))

@@ -288,6 +288,21 @@ def test_delete_names_its_limits_and_an_uncertain_outcome(api, store, monkeypatc
         api.preview_delete({"prefix": "/f/"})
 
 
+def test_import_selects_the_same_keys_as_command_line(api, store, run_live, tmp_path):
+    large_value = bytes(store.status()["max_request_bytes"])
+    document = json.loads(dump_of({b"/f/plain": b"1", b"/f/leased": b"1", b"/f/large": large_value, b"": b"1"}))
+    for item in document["kvs"]:
+        item["lease"] = 0 if item["key"] == base64.b64encode(b"/f/plain").decode() else 7
+    (tmp_path / "keys.json").write_text(json.dumps(document))
+    preview = api.preview_import(upload((tmp_path / "keys.json").read_bytes()))
+    summary = json.loads(run_live("import", str(tmp_path / "keys.json"), "--output", "json").out)
+    assert (preview["created"]["count"], summary["imported"], summary["without_lease_ttl"]) == (1, 1, 1)
+    leased, *rejected = preview["skipped"]
+    assert list(listed_keys(leased)) == [b"/f/leased"]
+    assert {key.decode(): group["reason"] for group in rejected for key in listed_keys(group)} == summary["refused"]
+    assert summary["refused"].keys() == {"", "/f/large"}
+
+
 def test_export_and_undo_command_agree_with_command_line(api, store, run_live, monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     store.put(b"/f/\xff", b"\0\xfe", lease=store.lease_grant(HOUR_MS))
