@@ -1,11 +1,13 @@
-"""CI cannot pass by skipping a test or a tool."""
+"""CI cannot pass by skipping a test, a tool, a supported Python or a nightly job."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.support.suite import skip_policy
 
@@ -77,3 +79,17 @@ def test_missing_tool_fails_in_ci(ci, code, word):
     script = "source scripts/_environment; if available no-such-tool linting; then exit 3; fi"
     completed = run("bash", "-euc", script, ci=ci, cwd=ROOT)
     assert (completed.returncode, completed.stderr.partition(":")[0]) == (code, word)
+
+
+def read_workflow_matrix(job):
+    return yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"][job]["strategy"]["matrix"]
+
+
+def test_workflow_runs_quick_tests_on_every_supported_python():
+    supported_versions = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    assert read_workflow_matrix("quick") == {"python": supported_versions}
+
+
+def test_workflow_runs_every_nightly_job():
+    usage = run(ROOT / "scripts/nightly", "--help", ci="").stderr
+    assert read_workflow_matrix("nightly") == {"job": re.search(r"\[([a-z|-]+)\]\.\.\.", usage)[1].split("|")}

@@ -12,9 +12,32 @@ permissions:
   contents: read
 
 jobs:
-  test:
+  quick:
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14"]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+          cache: pip
+          cache-dependency-path: |
+            pyproject.toml
+            constraints.txt
+      # The scripts keep an existing .venv. Otherwise they would choose among all Pythons of the runner.
+      - run: python -m venv .venv
+      # This job installs no optional tools, so their tests may skip. The job `full` allows no skip.
+      - run: CI='' scripts/test --quick
+
+  full:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
     # The tests run as root in a privileged container, because some of them mount file systems, create namespaces,
     # trace processes or, in the nightly job `launchers`, boot systemd.
     container:
@@ -24,22 +47,28 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - uses: actions/setup-go@v5
+      - uses: ./.github/actions/toolchains
         with:
-          go-version-file: tests/etcd/go.mod
-          cache-dependency-path: tests/etcd/**/go.sum
-      - uses: actions/setup-node@v4
+          cache-name: full
+      - run: .ci/run
+
+  nightly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        job: [simulator, fuzzer, long-series, launchers, mutants, newest-python]
+    container:
+      image: rust:1.95-bookworm
+      options: --init --privileged
+    steps:
+      - uses: actions/checkout@v4
         with:
-          node-version: 22
-      - uses: mamba-org/setup-micromamba@v2
-      - name: Install the other toolchains
-        run: |
-          git config --system --add safe.directory '*'
-          rustup component add clippy rustfmt
-          apt-get --quiet update
-          apt-get --quiet --yes --no-install-recommends install python3-venv default-jdk-headless maven
-      - name: Run the checks
-        run: .ci/run
-      - name: Run the nightly checks
-        if: ${{ !cancelled() && (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') }}
-        run: scripts/nightly
+          fetch-depth: 0
+      - uses: ./.github/actions/toolchains
+        with:
+          cache-name: ${{ matrix.job }}
+      - run: .ci/run --install-only
+      - run: CARGO_TARGET_DIR=~/.cache/danube-raft/rust scripts/nightly ${{ matrix.job }}
