@@ -78,7 +78,7 @@ class DeclarationOptions(TypedDict, total=False):
     feature_level: int
     """The feature of `features.py` that a client write needs, if it was added at level 3 or later."""
     added_arguments: int
-    """The number of trailing arguments that release 0.1.0 lacks. They are omitted if they have their defaults."""
+    """The number of trailing arguments that the operation's first release lacks. Their defaults are not sent."""
     is_repeatable: bool
     """Whether the write is safe to apply twice, so that clients send it without a serial. Default: no."""
     needs_space: bool

@@ -1,6 +1,7 @@
 """Everything derived from an operation's declaration is correct, and each operation is fully implemented."""
 
 import copy
+import json
 import pickle
 
 import pytest
@@ -14,6 +15,7 @@ from danube_raft.wire.declarations import INTERNAL, WRITE, EmptyResult, Operatio
 from danube_raft.wire.key_operations import DeleteOp, PutOp, RangeOp
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import STEPS, TXN, PutStep, TxnOp, parse_step
+from tests.support.compatibility.compatibility_fixtures import fixture_dirs, released_versions
 from tests.support.compatibility.wire_samples import REQUESTS
 from tests.support.kv.kv_driver import Driver
 from tests.support.stepped.stepped_node import SteppedNode
@@ -53,6 +55,33 @@ def test_every_operation_has_sample_request_and_documents_its_result():
     assert OPERATIONS.keys() == REQUESTS.keys(), "add a sample to tests/support/compatibility/wire_samples.py"
     undescribed_names = [name for name, declaration in OPERATIONS.items() if not declaration.result_description]
     assert undescribed_names == [], 'end the docstring with "Result: …"'
+
+
+@pytest.mark.parametrize(
+    ("category", "declarations", "ignored_releases"),
+    # Release 0.2.0 extended the steps. Clients omit all defaults of a step, and `feature_gate.py` covers the rest.
+    [("request", OPERATIONS, ()), ("step", STEPS, ("0.1.0",))],
+    ids=["request", "step"],
+)
+def test_plain_operation_has_the_arguments_of_its_first_release(category, declarations, ignored_releases):
+    """An older node rejects a request with more arguments, and applies a command with fewer as an invalid one."""
+    releases = set(released_versions()).difference(ignored_releases)
+    unchecked, problems = dict(declarations), []
+    for directory in [path for path in fixture_dirs() if path.name in releases]:
+        items = json.loads((directory / "surface.json").read_text())["client protocol"]
+        for name in [name for name in unchecked if f"{category} {name}" in items]:
+            declaration = unchecked.pop(name)
+            released_count = sum(item.startswith(f"{category} {name}(") for item in items)
+            sent_count = len(declaration.parse(declaration.defaults).to_wire())
+            if sent_count != released_count:
+                problems.append(
+                    f"{name} is sent with {sent_count} arguments, but has {released_count} in {directory.name}: "
+                    f"declare {declaration.operation_type.__name__} with "
+                    f"added_arguments={declaration.max_arguments - released_count}"
+                )
+    assert len(unchecked) < len(declarations)
+    if problems:
+        pytest.fail("\n".join(problems), pytrace=False)
 
 
 def test_new_default_arguments_are_still_omitted_after_msgpack_round_trip():
