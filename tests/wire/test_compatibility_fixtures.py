@@ -22,10 +22,12 @@ from tests.support.compatibility.compatibility_fixtures import (
     IDS,
     LEASED_KEY,
     VALUES,
+    current_formats,
     find_modified_fixtures,
     fixture_dirs,
     pack_samples,
     read_frames,
+    recorded_formats,
     released_versions,
 )
 from tests.support.compatibility.converted_fixture import (
@@ -95,7 +97,9 @@ def test_fixture_check_reports_changed_missing_and_added_files(tmp_path):
     ]
 
 
-@every_recording
+@pytest.mark.parametrize(
+    "recording", [path for path in fixture_dirs() if (path / "node").exists()], ids=lambda path: path.name
+)
 def test_node_starts_on_released_data_directory_and_serves_it(recording, tmp_path):
     data_dir = shutil.copytree(recording / "node", tmp_path / "data")
     with embedded_node(data_dir) as node, MetadataStore(node.endpoint) as store:
@@ -166,3 +170,7 @@ def test_message_encodings_match_current_compatibility_fixture():
     assert [name for kind, name in current_frames if kind == "peer"] == [message.__name__ for message in peer.KINDS]
     assert {name for kind, name in current_frames if kind == "request"} == set(OPERATIONS)
     assert current_frames == recorded_frames
+
+
+def test_stored_data_is_recorded_for_current_formats_and_feature_level():
+    assert recorded_formats() == current_formats(), "run `scripts/record NEXT_RELEASE`"
