@@ -177,6 +177,9 @@ def _record_replies(requests, node_dir):
     }
     # watch_credit has no reply.
     ops = [op for op in REQUESTS if client.operation_kind(op) != INTERNAL and op != "watch_credit"]
+    # The sample names a node that does not exist, so the reply is a timeout.
+    report_request = client.pack_request("member_report", REQUEST_ID, *REQUESTS["member_report"][0], timeout_ms=100)
+    requests = requests | {("request", "member_report"): report_request}
     with RealNode(node_dir, **settings) as node, node.store() as store:
         _fill(store)
         replies = {("reply", op): _reply(node.endpoint, op, requests) for op in ops}
