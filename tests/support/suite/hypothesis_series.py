@@ -4,6 +4,7 @@ import os
 
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.internal.conjecture import providers
+from hypothesis.internal.entropy import deterministic_PRNG
 
 from tests.support.suite.seeds import is_long_run
 
@@ -11,6 +12,11 @@ from tests.support.suite.seeds import is_long_run
 # depend on which other tests were collected.
 if not is_long_run():
     providers._get_local_constants = providers.Constants
+
+# The first use registers Hypothesis's generator, and warns unless the garbage collector finds a reference to it. That
+# must happen before `conftest.py` freezes the heap, which hides the reference on Python 3.14.
+with deterministic_PRNG():
+    pass
 
 
 def examples(short, *, long, **options):
