@@ -27,8 +27,6 @@ from danube_raft.config.addresses import LOOPBACK_HOST, is_on_this_host
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.variables import setting_for_variable
 from danube_raft.errors import ConfigInvalid, Fatal
-from danube_raft.storage.auth_marker import AuthMarker
-from danube_raft.storage.data_dir import DataDir, locate_store
 
 from .output import warn
 
@@ -99,6 +97,8 @@ def _choose_data_dir(volume: str, is_default_command: bool) -> str:
 
 def _has_store(data_dir: str) -> bool:
     """An unreadable directory counts, so that the node reports it instead of starting empty elsewhere."""
+    from danube_raft.storage.data_dir import DataDir, locate_store
+
     try:
         return not DataDir(locate_store(data_dir)).is_new()
     except Fatal:
@@ -107,6 +107,9 @@ def _has_store(data_dir: str) -> bool:
 
 def _requires_login(data_dir: str) -> bool:
     """Whether the store has authentication enabled, with which a node rejects a port that is open without a key."""
+    from danube_raft.storage.auth_marker import AuthMarker
+    from danube_raft.storage.data_dir import locate_store
+
     try:
         return bool(AuthMarker(locate_store(data_dir)).read())
     except Fatal:

@@ -72,10 +72,10 @@ def test_node_is_forked_unless_a_variable_needs_a_new_interpreter(tmp_path, vari
 
 
 @pytest.mark.parametrize(
-    "module", ["bootstrap.conversion.converter", "bootstrap.conversion.hasher", "etcd.startup_probes"]
+    "module", ["swap.converter", "swap.hasher", "api.startup_probes"]
 )
 def test_child_that_other_tests_fork_also_starts_in_a_new_interpreter(module):
     """It exits when it finds no request."""
-    command = child_command(f"danube_raft.node.{module}", str(os.getpid()))
+    command = child_command(f"danube_raft.etcd.{module}", str(os.getpid()))
     completed = subprocess.run(command, input="", capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert (completed.returncode, completed.stderr) == (0, "")

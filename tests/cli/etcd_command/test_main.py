@@ -75,7 +75,7 @@ def test_bad_flag_exits_with_etcds_code_and_creates_nothing(tmp_path, argument, 
 @pytest.mark.parametrize(("has_served", "exit_code"), [(True, 0), (False, 17)])
 def test_removed_member_exits_with_0_only_if_it_has_served(tmp_path, has_served, exit_code):
     script = (
-        "from danube_raft import errors; from danube_raft.node import start\n"
+        "from danube_raft import errors; from danube_raft.launch import start\n"
         f"def serve(config, view, **_): view.has_served = {has_served}; "
         "raise errors.RemovedFromCluster('this node was removed')\n"
         "start.serve = serve; from danube_raft_cli.etcd_command.main import main; main()"

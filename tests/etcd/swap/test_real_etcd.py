@@ -251,7 +251,8 @@ def test_restored_snapshot_of_etcd_converts_but_not_by_default(tmp_path):
 
 
 def test_restored_snapshot_replaces_converted_store(tmp_path):
-    with Hosts(tmp_path, CLUSTER_SIZE) as hosts:
+    """With three members, the other two keep their leader however long the first restore takes."""
+    with Hosts(tmp_path, 3) as hosts:
         hosts.run(*DANUBE_RAFT)
         hosts[0].put("key", "saved")
         _, _, *data = hosts[0].read_state()
