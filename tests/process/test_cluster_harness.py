@@ -71,9 +71,7 @@ def test_node_is_forked_unless_a_variable_needs_a_new_interpreter(tmp_path, vari
         assert (node.stop()[0], node.survivors()) == (0, [])
 
 
-@pytest.mark.parametrize(
-    "module", ["swap.converter", "swap.hasher", "api.startup_probes"]
-)
+@pytest.mark.parametrize("module", ["swap.converter", "swap.hasher", "api.startup_probes"])
 def test_child_that_other_tests_fork_also_starts_in_a_new_interpreter(module):
     """It exits when it finds no request."""
     command = child_command(f"danube_raft.etcd.{module}", str(os.getpid()))
