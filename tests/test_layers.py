@@ -53,6 +53,8 @@ IMPURE_MODULES = {
 PROCESS_PACKAGES = ("node/kv_server", "node/consensus", "node/log_writer", "node/supervisor", "node/bootstrap")
 """These packages never import each other, and the etcd process imports none of them. They exchange the messages of
 `wire/local.py`."""
+WIRING_MODULES = {"launch/start.py", "launch/swap_check.py", "launch/wiring.py", "launch/process.py"}
+"""Only these modules assemble the processes, so only they may import the packages of several."""
 CONTEXT_OWNERS = {
     "etcd/api/node_link.py",
     "launch/process.py",
@@ -126,6 +128,15 @@ def test_store_never_imports_etcd():
     assert not [package for package in reachable if package.startswith("etcd")]
 
 
+def test_offline_commands_import_only_the_surviving_state_from_the_node():
+    permitted = {"danube_raft.node.bootstrap.state_time", "danube_raft.node.bootstrap.surviving_state"}
+    assert_no_import(
+        lambda path, module: (
+            _package_of_file(path) == "offline" and _package_of_module(module) == "node" and module not in permitted
+        )
+    )
+
+
 def test_pure_core_imports_no_io_clock_or_random_source():
     assert_no_import(
         lambda path, module: _package_of_file(path) in PURE_PACKAGES and module.split(".")[0] in IMPURE_MODULES
@@ -149,10 +160,12 @@ def test_nothing_is_unpickled():
 def test_packages_of_different_node_processes_do_not_import_each_other():
     def is_forbidden(path, module):
         name = _name_in_package(path)
+        if not name.startswith(("node/", "etcd/", "launch/")) or name in WIRING_MODULES:
+            return False
+        own_package = "/".join(name.split("/")[:2])
         # The swap is a way to bootstrap a cluster.
-        own_package = "node/bootstrap" if name.startswith("etcd/swap/") else "/".join(name.split("/")[:2])
-        imported_package = "/".join(module.split(".")[1:3])
-        return name.startswith(("node/", "etcd/")) and imported_package in set(PROCESS_PACKAGES) - {own_package}
+        permitted = {own_package, "node/bootstrap"} if own_package == "etcd/swap" else {own_package}
+        return "/".join(module.split(".")[1:3]) in {*PROCESS_PACKAGES, "etcd/api", "etcd/swap"} - permitted
 
     assert_no_import(is_forbidden)
 
