@@ -6,7 +6,7 @@
 3. `ensure_cluster` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is
    authoritative and the seeds are merely addresses to probe. A new node without seeds becomes a single-node cluster: it
    picks a random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes
-   through the bootstrap phase (`bootstrap/handler.py`).
+   through the bootstrap phase (`node/bootstrap/handler.py`).
 4. The supervisor starts the three core processes, and restarts them when one fails.
 
 With `convert_etcd_data`, the store is in etcd's directory `member`, where etcd can no longer start

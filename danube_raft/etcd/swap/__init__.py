@@ -3,7 +3,7 @@
 Invariants:
 
 1. *One source.* At most one cluster is completed, and it starts from the database of its initialiser. This is the
-   bootstrap's own invariant (`bootstrap/handler.py`).
+   bootstrap's own invariant (`node/bootstrap/handler.py`).
 2. *Complete.* That database holds every write that etcd has acknowledged (`etcd/files/completeness.py`), as shown by
    one report from every member.
 3. *Current.* A report belongs to a node ID, and a plan names node IDs. A node locks etcd's database until it has fenced
