@@ -1,4 +1,4 @@
-# A container image that runs one danube-raft node. See docs/guides/containers.md for usage.
+# A container image that runs one danube-raft node. See docs/operate/containers.md for usage.
 
 # The package version is derived from git, so the build stage needs git and the whole checkout, including .git.
 FROM docker.io/library/python:3.13 AS build

@@ -1,5 +1,5 @@
 # Prometheus alerting rules for danube-raft. List this file under `rule_files`, and scrape all nodes of a cluster in one
-# job whose name contains "danube-raft". See docs/guides/monitoring.md for the settings that expose the metrics.
+# job whose name contains "danube-raft". See docs/operate/monitor.md for the settings that expose the metrics.
 # When an alert fires, start by running `danube-raft doctor`.
 groups:
   - name: danube-raft

@@ -230,7 +230,7 @@ class HistoryConflict(Corrupt):
             f"{leader}. A node has lost data, for example because its VM or volume was reverted, and the cluster has "
             "continued without it. This node may have the only copy of acknowledged writes, so it is exiting with "
             "its data unchanged. "
-            'Keep its data directory, and see "Conflicting histories" in docs/guides/recover.md'
+            'Keep its data directory, and see "Conflicting histories" in docs/operate/recover.md'
         )
 
 

@@ -1,4 +1,4 @@
-# A three-node cluster on one host, with encryption and authentication. See docs/guides/containers.md.
+# A three-node cluster on one host, with encryption and authentication. See docs/operate/containers.md.
 #
 # In this directory:
 #   danube-raft key new

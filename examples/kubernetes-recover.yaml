@@ -1,4 +1,4 @@
-# A temporary pod for running `danube-raft node recover` on the volume of danube-raft-0. See docs/guides/recover.md.
+# A temporary pod for running `danube-raft node recover` on the volume of danube-raft-0. See docs/operate/recover.md.
 #
 # The pod uses the same user, cluster key and addresses as danube-raft-0 in kubernetes.yaml; set the same `image:` too.
 # It omits the label `app: danube-raft`, because the Service must not route clients to it.

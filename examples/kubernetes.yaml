@@ -1,5 +1,5 @@
 # A three-node cluster as a StatefulSet. The pods start in parallel and discover each other by DNS name, so their IP
-# addresses may change. A pod that loses its volume rejoins automatically. See docs/guides/kubernetes.md.
+# addresses may change. A pod that loses its volume rejoins automatically. See docs/operate/kubernetes.md.
 #
 # To scale up, raise `replicas` and run the command that the new pod logs; the seed nodes can stay unchanged.
 # To scale down, first run `danube-raft members remove` for each pod that will be removed. Afterward, delete the
@@ -68,7 +68,7 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
             readOnlyRootFilesystem: true # the node writes only to its volume
-          # Sized for 1.7 million keys with 256-byte values and 500 unbatched puts per second (see docs/performance.md).
+          # Sized for 1.7 million keys with 256-byte values and 500 unbatched puts per second (see docs/reference/performance.md).
           # The memory must fit DANUBE_RAFT_QUOTA_BYTES, by the rule on that page.
           # There is no CPU limit, because throttling delays heartbeats and can cause elections.
           resources:

@@ -1,6 +1,6 @@
 """A danube-raft client on one ZeroMQ REQ socket, with failover, exactly-once writes and watches.
 
-Copy it into your program, or port it: it needs only pyzmq and msgpack. docs/guides/req.md shows how a broker uses it.
+Copy it into your program, or port it: it needs only pyzmq and msgpack. docs/build/req.md shows how a broker uses it.
 As a program, it prints the changes under a prefix:
 
     python req_client.py 127.0.0.1:7750,127.0.0.1:7751,127.0.0.1:7752 /topics/
@@ -33,7 +33,7 @@ NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, FIRST_FATAL = 12, 13, 14, 100, 150
 
 
 class Rejected(Exception):
-    """The request had no effect. `status` is one of the status codes in docs/protocol.md."""
+    """The request had no effect. `status` is one of the status codes in docs/reference/protocol.md."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(f"status {status}: {message}")

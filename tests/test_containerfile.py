@@ -261,9 +261,9 @@ def test_kubernetes_example_matches_image_ports_and_user():
 
 
 def test_documented_docker_run_command_matches_image():
-    """The command in docs/guides/containers.md uses the arguments and the configuration of the systemd guide."""
-    text = (ROOT / "docs" / "guides" / "containers.md").read_text()
-    systemd = (ROOT / "docs" / "guides" / "deployment.md").read_text()
+    """The command in docs/operate/containers.md uses the arguments and the configuration of the systemd guide."""
+    text = (ROOT / "docs/operate/containers.md").read_text()
+    systemd = (ROOT / "docs/operate/deploy.md").read_text()
     (configuration,) = re.findall(r"^```yaml\n.*?^```$", systemd, re.DOTALL | re.MULTILINE)
     assert configuration in text
     (command,) = re.findall(r"^docker run (--detach --name danube-raft .*?)\n```$", text, re.DOTALL | re.MULTILINE)

@@ -51,7 +51,7 @@ def select_ignored_by_git(directory, paths):
 def test_written_files_are_ignored_in_every_directory(tmp_path):
     files = list_written_files()
     assert files >= {"backup-identity.txt", "ca-key.pem", "admin.key", "etcd.db", "trial-data/identity.json"}
-    paths = {f"{directory}{file}" for directory in ("", "examples/", "docs/guides/") for file in files}
+    paths = {f"{directory}{file}" for directory in ("", "examples/", "docs/operate/") for file in files}
     assert [path for path in sorted(paths) if not is_left_out(path)] == []
     assert select_ignored_by_git(tmp_path, paths) == paths
 

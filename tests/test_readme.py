@@ -11,7 +11,7 @@ Every other shell block must exit with code 0. The Python blocks of a page form 
 comments after its `print(…)` calls.
 
 The README and the tutorial start their own clusters. The other pages share a cluster that is built from the YAML file
-and the systemd unit in docs/guides/deployment.md. Each host is a separate loopback address, so the nodes use the
+and the systemd unit in docs/operate/deploy.md. Each host is a separate loopback address, so the nodes use the
 default ports.
 """
 
@@ -44,11 +44,11 @@ from tests.support.suite.doc_pages import (
 from tests.support.suite.seeds import is_long_run
 
 README = ROOT / "README.md"
-DEPLOYMENT = ROOT / "docs" / "guides" / "deployment.md"
-TUTORIALS = [README, ROOT / "docs" / "getting-started.md"]
+DEPLOYMENT = ROOT / "docs/operate/deploy.md"
+TUTORIALS = [README, ROOT / "docs/start/tutorial.md"]
 DOCS = sorted(set(ROOT.glob("docs/**/*.md")) - set(TUTORIALS))
 PAGES = [*TUTORIALS, *DOCS, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", ROOT / "clients/rust/README.md"]
-HANDWRITTEN = [page for page in PAGES if page.parent.name != "reference"]
+HANDWRITTEN = [page for page in PAGES if not page.read_text().startswith("<!-- Generated")]
 MAX_README_LINES = 200
 BOOTSTRAP_TIMEOUT_S = 60.0
 
@@ -187,14 +187,14 @@ def table_rows(page, header):
 
 
 def test_protocol_operations_table_matches_declarations():
-    text = (ROOT / "docs" / "protocol.md").read_text()
+    text = (ROOT / "docs/reference/protocol.md").read_text()
     match = re.search(r"<!-- operations -->\n(.*?)\n<!-- /operations -->", text, re.DOTALL)
     assert match
     assert match[1] == operations_table()
 
 
 def test_protocol_page_limits_match_code():
-    text = " ".join((ROOT / "docs" / "protocol.md").read_text().split())
+    text = " ".join((ROOT / "docs/reference/protocol.md").read_text().split())
     mib = 1 << 20
     for phrase in (
         f"up to {limits.GUARANTEED_REQUESTS_PER_FRAME:,} requests",
@@ -215,7 +215,9 @@ def test_protocol_page_limits_match_code():
 
 
 def test_protocol_error_table_lists_all_node_errors():
-    documented = {int(status): name for status, name, *_ in table_rows("protocol.md", "status") if status.isdigit()}
+    documented = {
+        int(status): name for status, name, *_ in table_rows("reference/protocol.md", "status") if status.isdigit()
+    }
     packages = ("kv", "wire", "node/kv_server", "node/consensus")
     source = "".join(path.read_text() for package in packages for path in ROOT.glob(f"danube_raft/{package}/*.py"))
     raised = {
@@ -230,13 +232,13 @@ def test_all_node_exit_codes_are_documented():
     codes = {kind.exit_code for kind in errors.BY_CODE.values() if issubclass(kind, errors.Fatal)}
     # Unexpected errors exit with code 1, which the table omits.
     expected = codes - {errors.Fatal.exit_code}
-    assert {int(code) for code, *_ in table_rows("guides/troubleshooting.md", "exit code")} == expected
+    assert {int(code) for code, *_ in table_rows("operate/troubleshoot.md", "exit code")} == expected
 
 
 def test_documented_log_lines_exist_in_source():
     """`…` stands for the variable part of a line."""
     source = "".join(path.read_text() for path in ROOT.glob("danube_raft/**/*.py"))
     joined_source = re.sub(r'"\n\s*f?"', "", source)
-    for line, _ in table_rows("guides/troubleshooting.md", "log line"):
+    for line, _ in table_rows("operate/troubleshoot.md", "log line"):
         for fragment in line.strip("`").split("…"):
             assert fragment in joined_source, line

@@ -1,4 +1,4 @@
-"""Checks that the systemd unit in docs/guides/deployment.md restarts a node only when a restart can help.
+"""Checks that the systemd unit in docs/operate/deploy.md restarts a node only when a restart can help.
 
 The behavior of systemd is derived from the unit by the rules of systemd.service(5). Other tests check that real nodes
 exit with these codes.
@@ -17,7 +17,7 @@ from danube_raft import errors
 from danube_raft.node.supervisor import restarts
 
 ROOT = Path(__file__).parent.parent
-PAGE = ROOT / "docs" / "guides" / "deployment.md"
+PAGE = ROOT / "docs/operate/deploy.md"
 
 RESTART_CAUSES = {
     "no": (),
@@ -71,7 +71,7 @@ def test_unit_does_not_restart_after_permanent_errors():
 
 
 def test_exit_code_table_matches_unit_restart_policy():
-    text = (ROOT / "docs" / "guides" / "troubleshooting.md").read_text()
+    text = (ROOT / "docs/operate/troubleshoot.md").read_text()
     documented = dict(re.findall(r"^\| (\d+) \| [^|]+ \| ((?:leaves|starts) it \w+) \|", text, re.MULTILINE))
     assert len(documented) == len(re.findall(r"^\| \d+ \|", text, re.MULTILINE))
     words = {True: "starts it again", False: "leaves it stopped"}

@@ -253,7 +253,7 @@ def _diagnose_quorum_loss(
         advice = (
             "keep the nodes that have data running, and save it with `danube-raft snapshot save FILE --consistency "
             f"stale --endpoints {endpoint}`. Then restart the empty nodes on their own "
-            "volumes. If those volumes are lost, see docs/guides/recover.md"
+            "volumes. If those volumes are lost, see docs/operate/recover.md"
         )
     if not is_quorum_possible:
         return Finding(PROBLEM, f"{health_text}: the cluster cannot accept writes", advice)

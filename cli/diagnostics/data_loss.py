@@ -24,7 +24,7 @@ _ADVICE_WITHOUT_QUORUM = (
     "To keep the history of the exited nodes, stop the other nodes and start the exited nodes. To keep the other "
     "history, stop all nodes and run `danube-raft node recover` on a node that has it. "
 )
-_GUIDE_REFERENCE = 'See "Conflicting histories" in docs/guides/recover.md'
+_GUIDE_REFERENCE = 'See "Conflicting histories" in docs/operate/recover.md'
 _LOST_ACK_ADVICE = (
     "the leader has resent them. Check its disk, and that its VM or volume was not reverted or cloned, because that "
     "can lose acknowledged writes"

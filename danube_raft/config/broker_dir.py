@@ -44,7 +44,7 @@ def _describe_broker_files(path: Path) -> str:
                 f"{'is inside' if directory in path.parents else 'holds'} Danube's embedded store "
                 f"({directory / EMBEDDED_LOG}), which danube-raft cannot read and has not changed: choose a separate "
                 "directory with --data-dir. To keep the metadata, copy it from the running brokers with "
-                "danube-raft-migrate (docs/guides/danube-migration.md)"
+                "danube-raft-migrate (docs/build/danube-migration.md)"
             )
     if os.path.lexists(path / BROKER_ID):
         return (

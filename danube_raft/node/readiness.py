@@ -40,7 +40,7 @@ def describe_lost_file(name: str) -> str:
         f"files of the data directory were removed or replaced (such as {name}), so the node rejects all writes, and "
         "its memory may hold the last copy of the data; before you stop it, run `danube-raft snapshot save FILE "
         '--consistency stale` or `etcdctl snapshot save FILE`, and see "Files were removed" in '
-        "docs/guides/troubleshooting.md"
+        "docs/operate/troubleshoot.md"
     )
 
 

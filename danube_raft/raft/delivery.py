@@ -14,7 +14,7 @@ then lack entries that it had applied, like any follower that lags. Three rules 
    follows a snapshot, and a commit index is stored after the entries that it covers.
 3. An entry stays in memory until it is durable (`log.py`). Flow control limits how many there are (`progress.py`).
 
-"Apply before the local fsync" in docs/design.md lists what depends on these rules.
+"Apply before the local fsync" in docs/concepts/design.md lists what depends on these rules.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ An operation is one class. Its fields are the arguments in wire order, each with
         def required_permissions(self) -> RequiredPermissions:
             return permissions.write_key(self.key, reveals_value=self.prev)
 
-Validation, routing, feature-level checks and the table in docs/protocol.md are derived from these classes. Senders
-construct them by keyword, and handlers receive them, so mypy checks every name and type at both ends.
+Validation, routing, feature-level checks and the table in the protocol reference are derived from these classes.
+Senders construct them by keyword, and handlers receive them, so mypy checks every name and type at both ends.
 
 Modules with declarations must not postpone the evaluation of annotations, because annotations hold the validators.
 '''

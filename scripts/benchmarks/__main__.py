@@ -16,7 +16,7 @@
     scripts/bench slow-watcher             a watcher that reads one event per second under heavy write load
     scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
     scripts/bench upgrade [--release R]    rolling upgrades and downgrades while clients of both versions work
-    scripts/bench --compare                danube-raft and etcd through real clients: the tables of docs/performance.md
+    scripts/bench --compare                danube-raft and etcd through real clients, for the performance page
     scripts/bench --curves FILE            performance by number of clients, keys and watchers, and by value size
     scripts/bench --draw FILE DIR          plot those curves
 

@@ -1,4 +1,4 @@
-"""`python -m scripts.reference` rewrites docs/reference/, and the table of operations in docs/protocol.md.
+"""`python -m scripts.reference` rewrites docs/reference/, and the table of operations in docs/reference/protocol.md.
 
 With `--check`, it writes nothing and fails if a page is stale.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 from scripts.reference import commands, etcd_flags, metrics, protocol, python_api, settings
 
 DIRECTORY = Path(__file__).parents[2] / "docs" / "reference"
-PROTOCOL_PAGE = DIRECTORY.parent / "protocol.md"
+PROTOCOL_PAGE = DIRECTORY / "protocol.md"
 PAGES = {
     "settings.md": settings,
     "metrics.md": metrics,

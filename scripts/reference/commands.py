@@ -16,7 +16,7 @@ from scripts.reference.markdown import escape, render_code, render_table
 INTRODUCTION = """\
 This page lists the commands by task, with their arguments and options. The options of `danube-raft` itself can also
 follow a command that accepts them; such a command names them under "Shared options". See the
-[command-line guide](../guides/command-line.md) for examples and exit codes."""
+[command-line guide](../build/command-line.md) for examples and exit codes."""
 
 
 def render_blocks() -> Iterator[str]:

@@ -25,7 +25,7 @@ As in etcd, `--initial-cluster` must list `--name` with its advertised peer URLs
 member, and TLS flags apply only if a listen URL uses TLS."""  # noqa: E501 -- a table row is one line
 EXIT_CODES = """\
 The exit code is 2 for a malformed flag and 1 for an invalid configuration, as in etcd. A running node has
-[its own exit codes](../guides/command-line.md#exit-codes), and exits with 0 after SIGTERM or SIGINT. Like etcd, it
+[its own exit codes](../build/command-line.md#exit-codes), and exits with 0 after SIGTERM or SIGINT. Like etcd, it
 also exits with 0 if it is removed from its cluster while it serves. A member that was removed before its start exits
 with 17.
 

@@ -1,4 +1,4 @@
-"""The table of operations in docs/protocol.md, generated from their declarations. The rest of the page is prose."""
+"""The table of operations in docs/reference/protocol.md, generated from their declarations."""
 
 from __future__ import annotations
 

@@ -81,7 +81,7 @@ INTERNAL_MEMBERS = {"of", "to_wire", "outcome", "conditions", "steps", "else_ste
 INTRODUCTION = """\
 Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is
 the installed version. Other modules are internal. Some types on this page, such as `Txn` and `NodeStatus`, are not
-exported and only describe arguments or results. The [Python guide](../guides/python.md) has examples."""
+exported and only describe arguments or results. The [Python guide](../build/python.md) has examples."""
 ALIASES_INTRODUCTION = """\
 These names from earlier releases remain valid, without warnings. Each is the same object as its class, and is
 imported from the same module."""

@@ -13,7 +13,7 @@ from scripts.reference.markdown import ensure_period, render_table
 TABLE_HEADER = ("Setting", "Default", "Range", "Description")
 INTRODUCTION = """\
 A setting can be specified in the YAML file, in the environment variable `DANUBE_RAFT_` followed by its name in
-upper case, or with `--set NAME=VALUE`. [Configuration](../guides/configuration.md) describes the syntax and the
+upper case, or with `--set NAME=VALUE`. [Configuration](../operate/configure.md) describes the syntax and the
 precedence. The suffix of a name is its unit."""
 UNSTABLE_NOTICE = """\
 These settings exist for tests and internal tuning. Later releases keep accepting them, but their effect may change.

@@ -215,7 +215,7 @@ def test_checksum_without_identity_matches_guide_download(s3, run, key_files, tm
     s3.client().put(f"download/{name}", data)
     error = run("snapshot", "status", f"s3://{BUCKET}/download", code=2)
     assert f"has {len(data)} bytes and the SHA-256 {sha256(data).hexdigest()}" in error
-    guide = (Path(__file__).parents[2] / "docs/guides/backup.md").read_text()
+    guide = (Path(__file__).parents[2] / "docs/operate/back-up.md").read_text()
     block = guide.partition("### Download a backup")[2].split("```")[1].partition("\n")[2]
     script = block.replace("my-bucket/danube-raft", f"{BUCKET}/download")
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}

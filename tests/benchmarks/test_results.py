@@ -127,13 +127,13 @@ def test_chart_draws_one_line_per_system_within_frame():
 
 
 def test_performance_docs_match_recorded_benchmark_results():
-    results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
-    assert table.format_tables(results) in (ROOT / "docs" / "performance.md").read_text()
+    results = Results.read(ROOT / "docs/reference/performance/comparison.json")
+    assert table.format_tables(results) in (ROOT / "docs/reference/performance.md").read_text()
 
 
 @pytest.mark.parametrize("client", ["go", "rust", "python"])
 def test_readme_quotes_recorded_ratios_of_runs_of_at_least_20_s(client):
-    results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
+    results = Results.read(ROOT / "docs/reference/performance/comparison.json")
     steps = comparison.select_steps(comparison.HEADLINE_DURATIONS_S, [client], comparison.HEADLINE_DELAYS_MS)
     assert min(step.duration_s(results) for step in steps) >= 20
     cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
@@ -144,6 +144,6 @@ def test_readme_quotes_recorded_ratios_of_runs_of_at_least_20_s(client):
 @pytest.mark.parametrize("client", ["go", "rust", "python"])
 @pytest.mark.parametrize("delay_ms", comparison.HEADLINE_DELAYS_MS)
 def test_recorded_headline_runs_with_1000_clients_include_snapshots(client, delay_ms):
-    results = Results.read(ROOT / "docs" / "performance" / "comparison.json")
+    results = Results.read(ROOT / "docs/reference/performance/comparison.json")
     counts = table.figures_by_round(results, Step(delay_ms, client, "put-1000"), "danube-raft", "snapshots")
     assert min(counts.values()) > 0

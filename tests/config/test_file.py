@@ -93,7 +93,7 @@ def test_cluster_key_file_can_be_a_pipe(tmp_path):
 
 
 def test_documented_example_config_loads():
-    page = Path(__file__).parents[2] / "docs" / "guides" / "configuration.md"
+    page = Path(__file__).parents[2] / "docs/operate/configure.md"
     example = page.read_text().split("```yaml\n")[1].split("```")[0]
     with pipe_path(example.encode()) as path:
         config = load(path)

@@ -19,7 +19,7 @@ HOST_USER = 4242
 
 
 def documented_endpoints():
-    guide = (ROOT / "docs/guides/containers.md").read_text()
+    guide = (ROOT / "docs/operate/containers.md").read_text()
     return re.search(r"^export DANUBE_RAFT_ENDPOINTS=(.*)$", guide, re.MULTILINE)[1]
 
 

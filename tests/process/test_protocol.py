@@ -1,4 +1,4 @@
-"""Checks docs/protocol.md against a real node, with plain REQ sockets and the example bytes from the page."""
+"""Checks docs/reference/protocol.md against a real node, with plain REQ sockets and the example bytes from the page."""
 
 import ast
 import os
@@ -30,7 +30,7 @@ from tests.support.nodes.real_node import RealNode
 
 pytestmark = pytest.mark.process
 
-PROTOCOL_DOC = Path(__file__).parents[2] / "docs" / "protocol.md"
+PROTOCOL_DOC = Path(__file__).parents[2] / "docs/reference/protocol.md"
 RESPONSE_TIMEOUT_MS = 20_000
 STREAMS = ("watch", "watch_key", "watch_range", "watch_credit", "watch_cancel", "watch_progress")
 """Operations that need a DEALER socket."""

@@ -1,4 +1,4 @@
-"""The restore steps of docs/guides/recover.md: as root for a node with its own user, and as a trial restore."""
+"""The restore steps of docs/operate/recover.md: as root for a node with its own user, and as a trial restore."""
 
 import os
 import re
@@ -15,7 +15,7 @@ from tests.support.host.other_user import USER, needs_root, public_directory
 from tests.support.nodes.real_node import RealNode
 from tests.support.suite.skip_policy import PRIVATE_CHECKOUT
 
-RECOVER_GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "recover.md"
+RECOVER_GUIDE = Path(__file__).parents[2] / "docs/operate/recover.md"
 AS_USER = ("setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups")
 
 pytestmark = pytest.mark.process

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 ROOT = Path(__file__).parents[2]
 HOSTS = "host1:7750,host2:7750,host3:7750"
 """The endpoints in the pages."""
-PYTHON_GUIDES = ("python.md", "python-recipes.md", "python-testing.md", "python-porting.md")
+PYTHON_GUIDES = ("python.md", "recipes.md", "python-testing.md", "python-porting.md")
 EMBEDDED_NODE_EXAMPLE = re.compile(r"^with Node\(.*\n(?: .*\n)+", re.MULTILINE)
 """It starts a node of this checkout, and does not use the node of the release."""
 SESSION = """
@@ -212,7 +212,7 @@ def test_current_clients_work_with_node_of_older_release(version, tmp_path, warm
     with shell_and_node(tmp_path, CHECKOUT, old_release) as (shell, node):
         assert code_directories(node) == {old_release.variables["PYTHONPATH"]}
         for name in PYTHON_GUIDES:
-            text = (ROOT / "docs/guides" / name).read_text()
+            text = (ROOT / "docs/build" / name).read_text()
             for level in range(old_release.feature_level + 1, CHECKOUT.feature_level + 1):
                 text = text.replace(f"```python with feature level {level}", "```python not run: needs a later node")
             (tmp_path / name).write_text(EMBEDDED_NODE_EXAMPLE.sub("", text))

@@ -375,7 +375,7 @@ def test_mark_of_another_node_is_rejected(node):
 
 
 def test_loss_of_entry_after_durable_mark_is_not_detected(node):
-    """This is the loss that docs/guarantees.md describes as undetectable."""
+    """This is the loss that docs/concepts/guarantees.md describes as undetectable."""
     node.write(entry(4))
     node.lose_writes(1)
     assert node.open().last.index == 3

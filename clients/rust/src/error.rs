@@ -121,7 +121,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// An error response from a node. `docs/protocol.md` lists the status codes.
+/// An error response from a node. `docs/reference/protocol.md` lists the status codes.
 #[derive(Clone, Debug)]
 pub(crate) struct ErrorResponse {
     pub status: u64,

@@ -12,7 +12,7 @@ from danube_raft.etcd.api.messages import METHODS
 
 _DOWNGRADE_REASON: Final = (
     "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; "
-    "see docs/guides/upgrade.md"
+    "see docs/operate/upgrade.md"
 )
 _REFLECTION_REASON: Final = "gRPC reflection is not supported, as in etcd; give the client etcd's .proto files"
 

@@ -347,7 +347,7 @@ class KvServer(Handler):
         if undecodable:
             replica.counters["client_bodies_malformed"] += 1
             for request_id, reason in undecodable:
-                malformed_request_error = InvalidArgument(f"the request {reason}; see docs/protocol.md")
+                malformed_request_error = InvalidArgument(f"the request {reason}; see docs/reference/protocol.md")
                 replica.replies.add_error(envelope, request_id, replica.machine.revision, malformed_request_error)
 
     def _check_large(self, raw_request: Any) -> Request:

@@ -1,8 +1,8 @@
 """`scripts/bench sick-node`: what clients see while a disk, a link or a CPU is slow. Requires root.
 
 Each run has a new cluster in a private network, so several instances can run at once. Give each its own cores with
-`taskset`, because the start of a cluster would delay the requests of another. docs/performance.md explains the columns
-and the targets.
+`taskset`, because the start of a cluster would delay the requests of another. docs/reference/performance.md
+explains the columns and the targets.
 """
 
 from __future__ import annotations

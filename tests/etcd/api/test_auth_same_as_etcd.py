@@ -103,7 +103,7 @@ def create_sessions(address):
 def is_ambiguous_regrant(root, request):
     """Whether etcd may duplicate a permission instead of replacing it.
 
-    See "Repeated grants" in docs/etcd-compatibility.md.
+    See "Repeated grants" in docs/from-etcd/differences.md.
     """
     key, end = (b64encode(request["perm"][field]).decode() for field in ("key", "range_end"))
     granted = root.with_transport("grpc")("Auth/RoleGet", role=request["name"]).get("perm", ())

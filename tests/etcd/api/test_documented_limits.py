@@ -1,4 +1,4 @@
-"""The table of limits in docs/etcd-compatibility.md has the values of the source."""
+"""The table of limits in docs/from-etcd/differences.md has the values of the source."""
 
 import re
 from pathlib import Path
@@ -71,7 +71,7 @@ def parse_numbers(text):
 
 
 def test_table_of_limits_has_the_values_of_the_source():
-    page = (Path(__file__).parents[3] / "docs" / "etcd-compatibility.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/from-etcd/differences.md").read_text()
     section = re.sub(r"(?<=\])\(.*?\)", "", page.partition("\n## Limits\n")[2].partition("\n## ")[0])
     _, *rows = re.findall(r"^\| (.+?) \| (.+?) \| .+ \| .+ \|$", section, re.MULTILINE)
     assert {name: parse_numbers(value) for name, value in rows} == VALUES

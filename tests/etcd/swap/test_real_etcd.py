@@ -21,12 +21,12 @@ from tests.support.nodes.real_node import START_S, until
 from tests.support.nodes.warm_cli import run_warm
 from tests.support.suite.seeds import is_long_run
 
-GUIDES = Path(__file__).parents[3] / "docs" / "guides"
+GUIDES = Path(__file__).parents[3] / "docs"
 NEWEST = ETCD_VERSIONS[-1]
 CLUSTER_SIZE = 3 if is_long_run() else 2
 SHOW_REVISIONS, RENAME_BACK, SAVE_SNAPSHOT, RESTORE_SNAPSHOT, DOWNGRADE = re.findall(
     rf"```sh not run: [\w/]+/{Path(__file__).name} does it\n(.*?)```",
-    (GUIDES / "etcd-swap.md").read_text() + (GUIDES / "upgrade.md").read_text(),
+    (GUIDES / "from-etcd/move.md").read_text() + (GUIDES / "operate/upgrade.md").read_text(),
     re.DOTALL,
 )
 

@@ -89,7 +89,7 @@ impl History {
     fn stop_broker(&self, cause: &str, guide_section: &str) -> Error {
         let error = Error::Fatal(format!(
             "stopping the broker, because {cause}. Before you restart it, read \"{guide_section}\" in danube-raft's \
-             docs/guides/danube.md"
+             docs/build/danube.md"
         ));
         let _ = self.stop_error.set(error.clone());
         let handler = lock_mutex(&self.on_stop).take();

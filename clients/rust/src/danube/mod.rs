@@ -8,7 +8,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! `docs/guides/danube.md` in the danube-raft repository explains how to integrate this module into a broker.
+//! `docs/build/danube.md` in the danube-raft repository explains how to integrate this module into a broker.
 
 mod assignment;
 mod broker;

@@ -1,4 +1,4 @@
-//! Encoding of requests and decoding of responses. `docs/protocol.md` specifies the format.
+//! Encoding of requests and decoding of responses. `docs/reference/protocol.md` specifies the format.
 
 pub(crate) mod curve;
 pub(crate) mod zmtp;

@@ -45,7 +45,7 @@ def run(*command, stdin=""):
 def documented_tag(target):
     """The name that the containers guide gives to the image of a target."""
     option = f"--target {target} " if target else ""
-    guide = (ROOT / "docs/guides/containers.md").read_text()
+    guide = (ROOT / "docs/operate/containers.md").read_text()
     return re.search(rf"^docker build --file Containerfile {option}--tag (\S+) \.$", guide, re.MULTILINE)[1]
 
 

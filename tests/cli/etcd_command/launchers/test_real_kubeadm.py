@@ -1,4 +1,4 @@
-"""The swap under a real kubeadm and kube-apiserver, as docs/guides/etcd-swap.md describes it, on one host.
+"""The swap under a real kubeadm and kube-apiserver, as docs/from-etcd/move.md describes it, on one host.
 
 The test plays the kubelet: it runs the manifests that kubeadm writes, probes them, and creates their mirror pods. etcd
 and danube-raft run from images. The host has its own network, and its own /etc, /run and /var/lib.
@@ -189,7 +189,7 @@ def assert_upgrade_replaces_image(host, images, image):
 
 def test_swap_keeps_objects_and_watches_and_kubeadm_upgrades(images, engine, tmp_path):
     host = ControlPlane(engine, tmp_path)
-    guide = (ROOT / "docs/guides/etcd-swap.md").read_text()
+    guide = (ROOT / "docs/from-etcd/move.md").read_text()
     built_image, image = re.search(r"docker tag (\S+) (\S+)", guide).groups()
     assert images.build("etcd") == built_image
     images.buildah("tag", built_image, image)

@@ -13,7 +13,7 @@ from tests.support.nodes.real_node import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.process]
 
-GUIDES = Path(__file__).parents[4] / "docs" / "guides"
+GUIDES = Path(__file__).parents[4] / "docs"
 DATA_DIR = "/var/lib/etcd/default"
 START_TIMEOUT_S = 15
 """Replaces systemd's 90 s, so that the test need not wait as long."""
@@ -51,7 +51,7 @@ SystemCallFilter=~@privileged @resources
 """
 
 
-def guide_block(text, guide="etcd-swap.md"):
+def guide_block(text, guide="from-etcd/move.md"):
     """The only code block of the guide that contains `text`. The hosts have no sudo, and run everything as root."""
     blocks = re.findall(r"^ *```\w[^\n]*\n(.*?)^ *```$", (GUIDES / guide).read_text(), re.DOTALL | re.MULTILINE)
     (block,) = (block for block in blocks if text in block)
@@ -192,15 +192,15 @@ def test_denied_system_call_is_named_before_data_changes(directory, directives):
 
 def test_documented_unit_serves_takes_backups_and_restarts_processes(directory):
     with boot_hosts(directory, 1) as (host,):
-        host.run(guide_block("useradd", "deployment.md"))
+        host.run(guide_block("useradd", "operate/deploy.md"))
         host.run("/opt/danube-raft/bin/danube-raft key new")
-        host.run(guide_block("install -m 0400", "deployment.md"))
+        host.run(guide_block("install -m 0400", "operate/deploy.md"))
         host.run("install -d -o danube-raft /mnt/backups/danube-raft")
-        settings = guide_block("seed_nodes:", "deployment.md").replace(", host2:7650, host3:7650", "")
+        settings = guide_block("seed_nodes:", "operate/deploy.md").replace(", host2:7650, host3:7650", "")
         settings += "etcd_listen: 127.0.0.1:2379\nbackup_dir: /mnt/backups/danube-raft\n"
         host.write("/etc/danube-raft.yaml", settings)
-        host.write("/etc/systemd/system/danube-raft.service", guide_block("[Service]", "deployment.md"))
-        host.run(guide_block("systemctl enable", "deployment.md"))
+        host.write("/etc/systemd/system/danube-raft.service", guide_block("[Service]", "operate/deploy.md"))
+        host.run(guide_block("systemctl enable", "operate/deploy.md"))
         host.await_state("danube-raft", "active")
         client = "DANUBE_RAFT_KEY_FILE=admin.key /opt/danube-raft/bin/danube-raft"
         host.run(f"{client} put /a 1")

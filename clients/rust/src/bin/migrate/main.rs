@@ -125,7 +125,7 @@ async fn migrate(options: &Options) -> Result<()> {
     println!(
         "Imported and verified {} key(s) and {} counter(s). Reset the brokers' message storage before you start the \
          patched brokers, or consumers may receive old messages instead of new ones: see \
-         docs/guides/danube-migration.md.",
+         docs/build/danube-migration.md.",
         copy.values.len(),
         copy.counters.len()
     );
