@@ -93,12 +93,12 @@ def _build_parser() -> argparse.ArgumentParser:
             With --curves: {", ".join(curves.CURVES)}.
             For slow disks, links and CPUs, see scripts/bench sick-node --help.""",
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="what to measure (default: all)")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="what to measure (default: the main cases)")
     mode_group = parser.add_mutually_exclusive_group()
     mode_group.add_argument(
         "--compare",
         action="store_true",
-        help="benchmark danube-raft and etcd alternately, and print tables (65 minutes)",
+        help="benchmark danube-raft and etcd alternately, and print tables (22 minutes)",
     )
     mode_group.add_argument(
         "--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison"
@@ -230,9 +230,11 @@ def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names
         curves.measure_curves(results, names, options.rounds, scale, systems)
         return 0
     plan = comparison.select_steps(names, options.clients or table.TITLES, options.networks or comparison.PLAN)
+    if not options.names:
+        plan = [step for step in plan if step.is_default]
     standalone_names = [name for name in names if name in STANDALONE_CASES]
     if not plan and not standalone_names:
-        parser.error("none of these cases runs with these clients on these networks")
+        parser.error("none of these cases runs with these clients on these networks; --help names more cases")
     print("building the programs, which takes some minutes the first time", file=sys.stderr, flush=True)
     for step in plan:
         for system in systems:

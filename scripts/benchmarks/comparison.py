@@ -64,13 +64,22 @@ PLAN: dict[int, dict[str, Collection[str]]] = {
     2: _DELAYED_NETWORK_CASES,
     60: _DELAYED_NETWORK_CASES,
 }
-"""The cases, by the round trip between the nodes in ms, and by client."""
+"""The cases that can be selected by name, by the round trip between the nodes in ms, and by client."""
+DEFAULT_PLAN: dict[int, dict[str, Collection[str]]] = {
+    0: {
+        GO: ("next-write", "put-1", "put-1000", "get-1", "get-linearizable", "watch", "put-large"),
+        PYTHON: ("put-1", "put-1000", "get-1000"),
+        RUST: ("put-1", "put-1000", "get-1000"),
+    },
+    60: {GO: ("put-1", "put-follower", "put-1000"), PYTHON: ("put-1",), RUST: ("put-1",)},
+}
+"""The part of `PLAN` that runs if no case is named, and that the performance page shows."""
 HEADLINE_DELAYS_MS = (0, 60)
 """The networks that the README quotes."""
-HEADLINE_DURATIONS_S = {"put-1": 20.0, "put-1000": 60.0}
-"""The cases that the README quotes, with the length of their runs on those networks.
+HEADLINE_DURATIONS_S = {"put-1": 5.0, "put-1000": 30.0, "put-1000 at 60 ms": 45.0}
+"""The length of the runs that the README quotes.
 
-A run of 60 s includes a snapshot on each node from about 4,000 puts per second."""
+Those with 1,000 clients must include a snapshot, which a node writes after about 240,000 puts."""
 
 
 class Step(NamedTuple):
@@ -83,7 +92,13 @@ class Step(NamedTuple):
     def duration_s(self, results: Results) -> float:
         """The length of each measurement of this step."""
         seconds_by_case = results.conditions["headline_seconds"] if self.delay_ms in HEADLINE_DELAYS_MS else {}
-        return seconds_by_case.get(self.case, results.conditions["seconds"])
+        seconds = seconds_by_case.get(self.case, results.conditions["seconds"])
+        return seconds_by_case.get(f"{self.case} at {self.delay_ms} ms", seconds)
+
+    @property
+    def is_default(self) -> bool:
+        """Whether `DEFAULT_PLAN` has this step."""
+        return self.case in DEFAULT_PLAN.get(self.delay_ms, {}).get(self.client, ())
 
 
 def select_steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Collection[int]) -> list[Step]:

@@ -60,7 +60,13 @@ def test_load_generator_table_has_no_etcd_columns():
 
 
 @pytest.mark.parametrize(
-    ("step", "seconds"), [(PUT, "20"), (Step(60, "rust", "put-1000"), "60"), (Step(2, "go", "put-1"), "3")]
+    ("step", "seconds"),
+    [
+        (PUT, "5"),
+        (Step(0, "go", "put-1000"), "30"),
+        (Step(60, "rust", "put-1000"), "45"),
+        (Step(2, "go", "put-1"), "3"),
+    ],
 )
 def test_table_shows_run_length_and_snapshot_count(step, seconds):
     results = make_results([3, 0, 6], [], "snapshots", step=step)
@@ -94,6 +100,8 @@ def test_table_rows_and_charts_match_benchmark_cases():
     steps = comparison.select_steps(comparison.CASES, table.TITLES, comparison.PLAN)
     assert {step.case for step in steps} == set(comparison.CASES)
     assert len(steps) == sum(len(cases) for network in comparison.PLAN.values() for cases in network.values())
+    default_count = sum(len(cases) for network in comparison.DEFAULT_PLAN.values() for cases in network.values())
+    assert sum(step.is_default for step in steps) == default_count
     assert {row.case for row in table.STANDALONE_ROWS} == set(STANDALONE_CASES)
     assert {chart.curve for chart in curves.CHARTS} == set(curves.CURVES)
 

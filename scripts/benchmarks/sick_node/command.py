@@ -53,7 +53,7 @@ def _build_parser() -> argparse.ArgumentParser:
     add("--clients", nargs="+", choices=CLIENTS, default=CLIENTS, help="danube-raft's clients (default: all at once)")
     add("--nodes", type=int, choices=(3, 5), default=3, help="number of nodes (default: 3)")
     add("--seconds", type=float, default=15, metavar="S", help="duration of a fault (default: 15)")
-    add("--warm-up", type=float, default=2, metavar="S", help="minimum duration of load before it (default: 2)")
+    add("--warm-up", type=float, default=2, metavar="S", help="load before and after it (default: 2)")
     add("--rate", type=float, default=20, metavar="N", help="requests per second of each client (default: 20)")
     add("--rounds", type=int, default=1, metavar="N", help="number of runs per scenario (default: 1)")
     add("--record", type=Path, metavar="FILE", help="save all results to FILE")

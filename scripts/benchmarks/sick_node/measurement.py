@@ -76,6 +76,7 @@ def measure(setup: Setup, scenario: Scenario, log_dir: Path) -> list[Run]:
                 kind.inject(injection)
             injection.wait(math.inf)
             _repair(cluster)
+            threading.Event().wait(setup.warm_up_s)  # The timeline also shows the recovery.
         # Otherwise a store that avoids the intercepted calls, for example, would pass as unaffected.
         assert cluster.has_met_fault or kind.inject is do_nothing, "the fault did not act"
         shared_figures = {"new_terms": cluster.fetch_term() - first_term, "load_average": os.getloadavg()[0]}
