@@ -164,6 +164,11 @@ def test_readme_stays_within_line_limit():
     assert README.read_text().count("\n") <= MAX_README_LINES
 
 
+def test_rust_guide_program_is_a_doctest_of_the_crate():
+    (program,) = (block.code for block in code_blocks(ROOT / "docs/build/rust.md") if block.language == "rust")
+    assert f"```rust,no_run\n{program}```" in (ROOT / "clients/rust/README.md").read_text()
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_doc_links_and_anchors_resolve(page):
     for link in re.findall(r"\]\((?!https:)([^)]+)\)", page.read_text()):

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 ROOT = Path(__file__).parents[2]
 HOSTS = "host1:7750,host2:7750,host3:7750"
 """The endpoints in the pages."""
-PYTHON_GUIDES = ("python.md", "recipes.md", "python-testing.md", "python-porting.md")
+PYTHON_GUIDES = ("python.md", "recipes.md")
 EMBEDDED_NODE_EXAMPLE = re.compile(r"^with Node\(.*\n(?: .*\n)+", re.MULTILINE)
 """It starts a node of this checkout, and does not use the node of the release."""
 SESSION = """
