@@ -68,8 +68,8 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
             readOnlyRootFilesystem: true # the node writes only to its volume
-          # Sized for 1.7 million keys with 256-byte values and 500 unbatched puts per second (see docs/reference/performance.md).
-          # The memory must fit DANUBE_RAFT_QUOTA_BYTES, by the rule on that page.
+          # Sized for 1.7 million keys with 256-byte values and 500 unbatched puts per second.
+          # The memory must fit DANUBE_RAFT_QUOTA_BYTES, by the rule in docs/operate/size.md.
           # There is no CPU limit, because throttling delays heartbeats and can cause elections.
           resources:
             requests: {cpu: 1000m, memory: 2Gi}

@@ -93,7 +93,7 @@ def test_pod_can_write_data_volume_and_read_cluster_key(pod):
 def test_pod_reserves_documented_memory_without_cpu_limit(pod):
     (container,) = pod["containers"]
     requests, limits = container["resources"]["requests"], container["resources"]["limits"]
-    documented = re.search(r"([\d.]+) GiB for a million", (ROOT / "docs/reference/performance.md").read_text())
+    documented = re.search(r"([\d.]+) GiB for a million", (ROOT / "docs/operate/size.md").read_text())
     assert float(requests["memory"].removesuffix("Gi")) >= float(documented[1])
     assert limits == {"memory": requests["memory"]}
     assert requests["cpu"] == "1000m"
