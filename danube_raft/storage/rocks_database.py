@@ -2,6 +2,9 @@
 
 There are two column families: `log` for the entries and `meta` for a few small values. `tests/simulator/memory_log.py`
 implements the same methods in memory, with a simulated disk that can lose and reject writes.
+
+Each restart can add one small file, which RocksDB keeps open. A compaction deletes that file after its entries are
+purged. It can remain if the log was empty at the restart.
 """
 
 from __future__ import annotations

@@ -11,4 +11,9 @@
   minutes later.
 - A sender is identified by its connection's public key, never by its routing ID, which the sender can choose freely.
 - There is no PUB socket, because it silently drops messages for a slow receiver.
+- Only application messages show that a peer is alive, because ZeroMQ replies to its own heartbeats even while the
+  process hangs.
+- A node detects that a client has disconnected only when it sends to it, because pyzmq lacks `ROUTER_NOTIFY`. Without
+  `ROUTER_MANDATORY`, that message would be dropped silently.
+- The data directory is locked before any socket is bound, because binding an `ipc` address takes it from its owner.
 """
