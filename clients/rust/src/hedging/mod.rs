@@ -1,6 +1,6 @@
 //! When a slow request is also sent to a second node (Dean and Barroso, "The Tail at Scale", 2013). It performs no I/O.
 //!
-//! The Python client follows the same rules, which `docs/reference/protocol.md` lists:
+//! The Python client follows the same rules, in `danube_raft/client/core/hedging.py`:
 //!
 //! - The *hedge delay* is a multiple of the mean latency of similar requests, so distance, load and slow disks on all
 //!   nodes raise it.
