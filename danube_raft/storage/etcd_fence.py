@@ -37,7 +37,7 @@ danube-raft runs here in the place of etcd. This file is no database and no back
 It keeps etcd from starting, because etcd would serve outdated data or none.
 {conversion}\
 To back up the data, run `etcdctl snapshot save`.
-To return to etcd, follow docs/from-etcd/data-directory.md in the documentation of danube-raft.
+To return to etcd, follow docs/from-etcd/move.md in the documentation of danube-raft.
 """
 
 
@@ -114,7 +114,7 @@ def check_has_no_database(member_dir: Path) -> None:
     if _has_database(member_dir):
         raise ConfigInvalid(
             f"{member_dir / DATABASE} was replaced, but the node does not read that file. To serve the node's data, "
-            "move the file away. To restore a snapshot or to return to etcd, follow docs/from-etcd/data-directory.md"
+            "move the file away. To restore a snapshot or to return to etcd, follow docs/from-etcd/move.md"
         )
 
 

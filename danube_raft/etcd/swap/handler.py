@@ -60,7 +60,7 @@ LOST_MEMBER_ADVICE_DELAY_MS = 60_000
 """Hosts usually start one after another, so a shorter wait does not suggest that a member is lost."""
 RESTORE_GRACE_MS = 3_000
 """How long a majority of restores waits for the other members, which may report a cluster that still has a leader."""
-GUIDE = "docs/from-etcd/data-directory.md"
+GUIDE = "docs/reference/etcd-data.md"
 _RESTART_ETCD = (
     "start etcd on all members, wait until `etcdctl endpoint status --cluster` shows the same index for all, and stop "
     "them with SIGTERM"

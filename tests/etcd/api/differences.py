@@ -1,4 +1,4 @@
-"""The differences from etcd that the comparisons tolerate, named after their rows in docs/from-etcd/differences.md."""
+"""The differences from etcd that the comparisons tolerate, named as in docs/from-etcd/differences.md."""
 
 from copy import deepcopy
 

@@ -355,4 +355,4 @@ def test_new_cluster_does_not_reuse_lease_ids_of_previous_cluster(tmp_path):
 def test_each_tolerated_difference_from_etcd_is_documented():
     page = (Path(__file__).parents[3] / "docs/from-etcd/differences.md").read_text()
     section = page.partition("\n## Differences in behavior\n")[2].partition("\n## ")[0]
-    assert set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE)) >= differences.NAMES
+    assert set(re.findall(r"^- \*\*(.+?)\.\*\*", section, re.MULTILINE)) >= differences.NAMES

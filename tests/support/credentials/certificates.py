@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.support.suite.optional_tools import require_tool
 
-TLS_GUIDE = Path(__file__).parents[3] / "docs/from-etcd/tls.md"
+TLS_GUIDE = Path(__file__).parents[3] / "docs/from-etcd/serve.md"
 
 
 def _run(directory, *command):
