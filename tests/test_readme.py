@@ -6,6 +6,7 @@ comment before the block.
     ```sh not run: REASON              the block needs something that a test lacks
     ```sh stays                        it runs in the background, until the next such block or the end of the page
     ```sh stopped node                 the node of host1 is stopped during the block, and must become ready afterwards
+    ```text output                     in the README and the tutorial: what the preceding shell block prints
 
 Every other shell block must exit with code 0. The Python blocks of a page form one program, whose output must equal the
 comments after its `print(…)` calls.
@@ -44,6 +45,7 @@ from tests.support.suite.doc_pages import (
 from tests.support.suite.seeds import is_long_run
 
 README = ROOT / "README.md"
+INDEX = ROOT / "docs/README.md"
 DEPLOYMENT = ROOT / "docs/operate/deploy.md"
 TUTORIALS = [README, ROOT / "docs/start/tutorial.md"]
 DOCS = sorted(set(ROOT.glob("docs/**/*.md")) - set(TUTORIALS))
@@ -139,25 +141,46 @@ def test_tutorial_commands_start_and_use_a_cluster(tmp_path, page, warm_cli):
     port = free_ports(9)[0]
     # The default ports may be in use. No command of these pages depends on the number of nodes.
     start = f"cluster start --base-port {port}" + ("" if is_long_run() else " --nodes 1")
+    listeners = (f"--{name}-listen 127.0.0.1:{port + i}" for i, name in enumerate(("client", "raft", "health")))
     replacements = {
+        # First, because the ports that the other replacements insert can contain these digits.
+        "7750": str(port),
         "cluster start": start,
         "scripts/run\n": f"scripts/run {start}\n",
-        "7750": str(port),
+        "node start": f"node start {' '.join(listeners)}",
     }
     shell = Shell(tmp_path, replacements, {"DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"}, warm_cli)
     with closing(Guard()) as guard, ExitStack() as cluster:
+        output = ""
         for block in code_blocks(page):
             if block.directive == "stays":
                 cluster.close()
                 cluster.enter_context(shell.run_in_background(block, guard))
             elif block.language == "sh" and not is_skipped(block):
-                shell.run_shell(block)
+                output = shell.run_shell(block)
+            # With three nodes, a session read may miss the write of the previous command.
+            elif block.directive == "output" and not is_long_run():
+                assert matches_documented_output(output, block.code), f"{block.location}:\n{output}"
         run_python(page, shell)
 
 
-def test_readme_links_to_every_doc_page():
-    linked = {ROOT / link for link in re.findall(r"\]\(([^)#]+)", README.read_text())}
-    assert set(ROOT.glob("docs/**/*.md")) <= linked
+def matches_documented_output(output, documented):
+    """`…` stands for any text, and alone on a line for any lines. Ports, IDs and the width of columns may differ."""
+
+    def normalize(text):
+        return re.sub(r"[ \t]+", " ", re.sub(r"\d{4,}", "N", text))
+
+    pattern = ".*".join(map(re.escape, re.split(r"(?m)^…\n|…", normalize(documented))))
+    return re.fullmatch(pattern, normalize(output), re.DOTALL) is not None
+
+
+def linked_files(page):
+    return {(page.parent / link).resolve() for link in re.findall(r"\]\(([^)#]+)", page.read_text())}
+
+
+def test_index_links_to_every_doc_page():
+    assert INDEX.resolve() in linked_files(README)
+    assert {page.resolve() for page in ROOT.glob("docs/**/*.md") if page != INDEX} <= linked_files(INDEX)
 
 
 def test_readme_stays_within_line_limit():

@@ -86,8 +86,8 @@ class Shell:
         return completed.stdout
 
     def run_shell(self, block):
-        """Run a shell block. Every command in it must succeed."""
-        self.run(block.location, "bash", "-euo", "pipefail", "-c", self._preamble + self.substitute(block.code))
+        """Run a shell block, and return its standard output. Every command in it must succeed."""
+        return self.run(block.location, "bash", "-euo", "pipefail", "-c", self._preamble + self.substitute(block.code))
 
     @contextmanager
     def run_in_background(self, block, guard):
