@@ -18,7 +18,7 @@
     scripts/bench upgrade [--release R]    rolling upgrades and downgrades while clients of both versions work
     scripts/bench --compare                danube-raft and etcd through real clients, for the performance page
     scripts/bench --curves FILE            performance by number of clients, keys and watchers, and by value size
-    scripts/bench --draw FILE DIR          plot those curves
+    scripts/bench --draw FILE DIR          draw the charts of recorded curves, comparisons or sick-node runs
 
 Exit codes: 0 all targets and guarantees were met; 1 a target was missed, a guarantee was violated or a run failed; 2
 usage error.
@@ -36,7 +36,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
 
-from scripts.benchmarks import build, clients, comparison, curves, table
+from scripts.benchmarks import build, clients, comparison, curves, performance_page, table
 from scripts.benchmarks.big_delete import big_delete
 from scripts.benchmarks.broker_failover import broker_failover
 from scripts.benchmarks.broker_load import broker_load
@@ -101,10 +101,12 @@ def _build_parser() -> argparse.ArgumentParser:
         help="benchmark danube-raft and etcd alternately, and print tables (22 minutes)",
     )
     mode_group.add_argument(
-        "--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison"
+        "--show", type=Path, metavar="FILE", help="print the Markdown tables of a comparison or sick-node record"
     )
     mode_group.add_argument("--curves", type=Path, metavar="FILE", help="measure curves, and record them in FILE")
-    mode_group.add_argument("--draw", nargs=2, type=Path, metavar=("FILE", "DIR"), help="draw recorded curves into DIR")
+    mode_group.add_argument(
+        "--draw", nargs=2, type=Path, metavar=("FILE", "DIR"), help="draw the charts of a record in DIR"
+    )
     parser.add_argument("--record", type=Path, metavar="FILE", help="with --compare: save all results to FILE")
     _add_comparison_options(parser)
     table_group = parser.add_argument_group(f"with {', '.join(TABLE_SCENARIOS)}, which also take --tree")
@@ -194,14 +196,10 @@ def main() -> int:
         Scale(options.share),
     )
     if options.show:
-        results = Results.read(options.show)
-        if not isinstance(results.conditions.get("headline_seconds"), dict):
-            parser.error(f"{options.show} has an older format: show it with the checkout that recorded it")
-        return _print_tables(results)
+        return _show_record(parser, options.show)
     if options.draw:
         source, directory = options.draw
-        print(*curves.draw_all(Results.read(source), directory), sep="\n")
-        return 0
+        return _write_charts(Results.read(source), directory)
     try:
         if not options.compare and not options.curves:
             selection = Selection((options.tree or build.ROOT).resolve(), options.rounds, options.rows, options.shapes)
@@ -246,6 +244,24 @@ def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names
                 figures = STANDALONE_CASES[name](Path(directory), scale)
             results.add(Run(name, DanubeCluster.name, figures, round=round_number), f"round {round_number}")
     return _print_tables(results)
+
+
+def _show_record(parser: argparse.ArgumentParser, path: Path) -> int:
+    results = Results.read(path)
+    if not isinstance(results.conditions.get("headline_seconds"), dict):
+        parser.error(f"{path} has an older format: show it with the checkout that recorded it")
+    if any(run.timeline for run in results.runs):
+        print(performance_page.format_sick_node_table(results))
+        return 0
+    return _print_tables(results)
+
+
+def _write_charts(results: Results, directory: Path) -> int:
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, svg in (curves.draw_charts(results) | performance_page.draw_charts(results)).items():
+        (directory / name).write_text(svg)
+        print(directory / name)
+    return 0
 
 
 def _print_tables(results: Results) -> int:

@@ -1,13 +1,14 @@
-"""Plots curves as SVG. Both axes are logarithmic, and the x-axis labels are the measured points.
+"""The SVG elements of all charts, and the plot of a curve.
 
-Each point is the median of all rounds, and the thin line through it is their range.
+Both axes of a curve are logarithmic, and the x-axis labels are the measured points. Each point is the median of all
+rounds, and the thin line through it is their range.
 """
 
 from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from html import escape
 from typing import NamedTuple
 
@@ -16,6 +17,8 @@ from scripts.benchmarks.results import Results
 WIDTH, HEIGHT = 640, 340
 LEFT, RIGHT, TOP, BOTTOM = 80, 620, 50, 290
 COLOURS = {"danube-raft": "#0b66c3", "etcd": "#c2571a"}
+GRID = "#ddd"
+GREY = " fill='#555'"
 MAX_TICKS = 7
 
 
@@ -63,40 +66,57 @@ def draw(results: Results, chart: Chart) -> str:
     ticks = choose_ticks(min(values), max(values))
     x_axis = Axis(x_values[0], x_values[-1], LEFT + 20, RIGHT - 20)
     y_axis = Axis(ticks[0], ticks[-1], BOTTOM, TOP)
-    parts = [_text(LEFT, 22, chart.title, "start", " font-weight='bold'")]
+    parts = [text(LEFT, 22, chart.title, "start", " font-weight='bold'")]
     for tick in ticks:
-        parts.append(_line(LEFT, y_axis.to_pixel(tick), RIGHT, y_axis.to_pixel(tick), "#ddd"))
-        parts.append(_text(LEFT - 8, y_axis.to_pixel(tick) + 4, f"{tick:,.10g}", "end"))
-    parts += [_text(x_axis.to_pixel(x), BOTTOM + 20, chart.format_x(x), "middle") for x in x_values]
-    parts.append(_text((LEFT + RIGHT) / 2, BOTTOM + 42, chart.x_title, "middle"))
+        parts.append(line(LEFT, y_axis.to_pixel(tick), RIGHT, y_axis.to_pixel(tick), GRID))
+        parts.append(text(LEFT - 8, y_axis.to_pixel(tick) + 4, f"{tick:,.10g}", "end"))
+    parts += [text(x_axis.to_pixel(x), BOTTOM + 20, chart.format_x(x), "middle") for x in x_values]
+    parts.append(text((LEFT + RIGHT) / 2, BOTTOM + 42, chart.x_title, "middle"))
     systems = [system for system in COLOURS if any(run.system == system for run in runs)]
     for number, system in enumerate(systems):
-        parts.append(_text(RIGHT - 90 * number, 22, system, "end", f" fill='{COLOURS[system]}'"))
+        parts.append(text(RIGHT - 90 * number, 22, system, "end", f" fill='{COLOURS[system]}'"))
         points = [(x, results.values(chart.curve, system, chart.figure, x)) for x in x_values]
         parts += _curve(
             [(x_axis.to_pixel(x), [y_axis.to_pixel(value) for value in samples]) for x, samples in points if samples],
             system,
         )
-    svg_tag = (
-        f"<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {WIDTH} {HEIGHT}' width='{WIDTH}' height='{HEIGHT}' "
-        "font-family='sans-serif' font-size='12'>"
-    )
-    return "\n".join([svg_tag, "<rect width='100%' height='100%' fill='white'/>", *parts, "</svg>\n"])
+    return document(parts, HEIGHT)
 
 
-def _curve(points: Iterable[tuple[float, list[float]]], system: str) -> list[str]:
+def _curve(points: Sequence[tuple[float, list[float]]], system: str) -> list[str]:
     """Return the SVG elements of a line through the medians, and of the range at each point."""
     colour = COLOURS[system]
     medians = [(x, statistics.median(samples)) for x, samples in points]
-    path = " ".join(f"{x},{y:g}" for x, y in medians)
-    parts = [f"<polyline points='{path}' fill='none' stroke='{colour}' stroke-width='2'/>"]
-    parts += [_line(x, min(samples), x, max(samples), colour) for x, samples in points if len(samples) > 1]
-    return parts + [f"<circle cx='{x}' cy='{y:g}' r='3' fill='{colour}'/>" for x, y in medians]
+    parts = [polyline(medians, colour)]
+    parts += [line(x, min(samples), x, max(samples), colour) for x, samples in points if len(samples) > 1]
+    return parts + [dot(x, y, colour, 3) for x, y in medians]
 
 
-def _line(x1: float, y1: float, x2: float, y2: float, colour: str) -> str:
-    return f"<line x1='{x1}' y1='{y1}' x2='{x2}' y2='{y2}' stroke='{colour}'/>"
+def document(parts: Iterable[str], height: int) -> str:
+    """Return an SVG file. It has its own background, so that it is legible on a dark page too."""
+    svg_tag = (
+        f"<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {WIDTH} {height}' width='{WIDTH}' height='{height}' "
+        "font-family='Helvetica, Arial, sans-serif' font-size='12'>"
+    )
+    return "\n".join([svg_tag, "<rect width='100%' height='100%' rx='6' fill='white'/>", *parts, "</svg>\n"])
 
 
-def _text(x: float, y: float, text: str, anchor: str, attributes: str = "") -> str:
-    return f"<text x='{x}' y='{y}' text-anchor='{anchor}'{attributes}>{escape(text)}</text>"
+def polyline(points: Iterable[tuple[float, float]], colour: str) -> str:
+    path = " ".join(f"{x:g},{y:g}" for x, y in points)
+    return f"<polyline points='{path}' fill='none' stroke='{colour}' stroke-width='2' stroke-linejoin='round'/>"
+
+
+def line(x1: float, y1: float, x2: float, y2: float, colour: str) -> str:
+    return f"<line x1='{x1:g}' y1='{y1:g}' x2='{x2:g}' y2='{y2:g}' stroke='{colour}'/>"
+
+
+def dot(x: float, y: float, colour: str, radius: float, attributes: str = "") -> str:
+    return f"<circle cx='{x:g}' cy='{y:g}' r='{radius}' fill='{colour}'{attributes}/>"
+
+
+def rectangle(x: float, y: float, width: float, height: float, colour: str) -> str:
+    return f"<rect x='{x:g}' y='{y:g}' width='{width:g}' height='{height:g}' fill='{colour}'/>"
+
+
+def text(x: float, y: float, content: str, anchor: str, attributes: str = "") -> str:
+    return f"<text x='{x:g}' y='{y:g}' text-anchor='{anchor}'{attributes}>{escape(content)}</text>"

@@ -60,13 +60,11 @@ def measure_curves(
                     results.add(Run(name, system.name, figures, x), f"round {round_number}, {x:,} {name}")
 
 
-def draw_all(results: Results, directory: Path) -> list[Path]:
-    """Write the charts of all measured curves, and return their paths."""
+def draw_charts(results: Results) -> dict[str, str]:
+    """The SVG of the charts of all measured curves, by file name."""
     measured_curves = {each.case for each in results.runs}
-    directory.mkdir(parents=True, exist_ok=True)
-    files = []
-    for chart in CHARTS:
-        if chart.curve in measured_curves:
-            files.append(directory / f"{chart.curve}-{chart.figure.replace('_', '-')}.svg")
-            files[-1].write_text(draw(results, chart))
-    return files
+    return {
+        f"{chart.curve}-{chart.figure.replace('_', '-')}.svg": draw(results, chart)
+        for chart in CHARTS
+        if chart.curve in measured_curves
+    }

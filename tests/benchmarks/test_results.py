@@ -4,7 +4,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from scripts.benchmarks import comparison, curves, table
+from scripts.benchmarks import comparison, curves, performance_page, table
 from scripts.benchmarks.build import ROOT
 from scripts.benchmarks.charts import Chart, choose_ticks, draw
 from scripts.benchmarks.comparison import Step
@@ -13,6 +13,7 @@ from scripts.benchmarks.standalone_cases import STANDALONE_CASES
 from scripts.benchmarks.table import TargetRow, comparison_table, standalone_table
 
 PUT = Step(0, "go", "put-1")
+RECORDS = ROOT / "docs/reference/performance"
 
 
 def make_results(danube_values, etcd_values, figure, path=None, step=PUT):
@@ -135,13 +136,24 @@ def test_chart_draws_one_line_per_system_within_frame():
 
 
 def test_performance_docs_match_recorded_benchmark_results():
-    results = Results.read(ROOT / "docs/reference/performance/comparison.json")
-    assert table.format_tables(results) in (ROOT / "docs/reference/performance.md").read_text()
+    results = Results.read(RECORDS / "comparison.json")
+    page = (ROOT / "docs/reference/performance.md").read_text()
+    assert table.format_tables(results) in page
+    assert performance_page.format_sick_node_table(Results.read(RECORDS / "sick-node.json")) in page
+
+
+def test_committed_charts_match_recorded_benchmark_results():
+    """To update them, run `scripts/bench --draw RECORD docs/reference/performance`."""
+    charts = {}
+    for record in RECORDS.glob("*.json"):
+        charts |= performance_page.draw_charts(Results.read(record))
+    assert charts == {path.name: path.read_text() for path in RECORDS.glob("*.svg")}
+    assert [ET.fromstring(svg).tag for svg in charts.values()] == ["{http://www.w3.org/2000/svg}svg"] * 3
 
 
 @pytest.mark.parametrize("client", ["go", "rust", "python"])
 def test_readme_quotes_recorded_ratios_of_runs_of_at_least_20_s(client):
-    results = Results.read(ROOT / "docs/reference/performance/comparison.json")
+    results = Results.read(RECORDS / "comparison.json")
     steps = comparison.select_steps(comparison.HEADLINE_DURATIONS_S, [client], comparison.HEADLINE_DELAYS_MS)
     assert min(step.duration_s(results) for step in steps) >= 20
     cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
@@ -152,6 +164,6 @@ def test_readme_quotes_recorded_ratios_of_runs_of_at_least_20_s(client):
 @pytest.mark.parametrize("client", ["go", "rust", "python"])
 @pytest.mark.parametrize("delay_ms", comparison.HEADLINE_DELAYS_MS)
 def test_recorded_headline_runs_with_1000_clients_include_snapshots(client, delay_ms):
-    results = Results.read(ROOT / "docs/reference/performance/comparison.json")
+    results = Results.read(RECORDS / "comparison.json")
     counts = table.figures_by_round(results, Step(delay_ms, client, "put-1000"), "danube-raft", "snapshots")
     assert min(counts.values()) > 0

@@ -2,7 +2,22 @@
 
 Each run has a new cluster in a private network, so several instances can run at once. Give each its own cores with
 `taskset`, because the start of a cluster would delay the requests of another. docs/reference/performance.md
-explains the columns and the targets.
+describes the load.
+
+columns:
+  p50, p99, failed   requests that started during the fault; a failed request counts as 5,000 ms
+  gap                the longest time without an acknowledged put
+  normal             the time after which the remaining requests have a p99 under 200 ms
+  lag                the longest time from a put's response to its event
+  lost, terms        leases that their holders reported as lost, and new Raft terms
+  resent             hedges and retries, counted on the network, as a share of the requests
+
+targets of the native clients, by group:
+  invisible          no failed request, no lost lease, a p99 under 200 ms, and a lag under 1 s
+  recovery           no failed request, no lost lease, and normal latency within 3 s
+  all-disks          no worse than etcd, beyond a margin for noise; also the Go client's target in every fault
+  controls           no failed request, lost lease or new term, under 1 % resent and, with --stores release,
+                     at least 90 % of the release's throughput
 """
 
 from __future__ import annotations
