@@ -75,9 +75,9 @@ DEFAULT_PLAN: dict[int, dict[str, Collection[str]]] = {
 }
 """The part of `PLAN` that runs if no case is named, and that the performance page shows."""
 HEADLINE_DELAYS_MS = (0, 60)
-"""The networks that the README quotes."""
+"""The networks on which `HEADLINE_DURATIONS_S` applies."""
 HEADLINE_DURATIONS_S = {"put-1": 5.0, "put-1000": 30.0, "put-1000 at 60 ms": 45.0}
-"""The length of the runs that the README quotes.
+"""The length of the headline runs, by case, or by case and network.
 
 Those with 1,000 clients must include a snapshot, which a node writes after about 240,000 puts."""
 

@@ -125,7 +125,7 @@ def _draw_puts(results: Results, steps: Sequence[Step]) -> str:
 
 
 def _draw_ratios(results: Results, steps: Sequence[Step]) -> str:
-    left, right, top, row_height = 300, WIDTH - MARGIN - 20, 84, 22
+    left, right, top, row_height = 280, WIDTH - MARGIN - 50, 84, 22
     ratios = {step: table.ratios(results, step) for step in steps}
     low, high = min(*RATIO_TICKS, *map(min, ratios.values())), max(*RATIO_TICKS, *map(max, ratios.values()))
     axis = Axis(low, high, left, right)
@@ -143,7 +143,7 @@ def _draw_ratios(results: Results, steps: Sequence[Step]) -> str:
             rows.append(text(MARGIN + 10, y - 6, title, "start"))
             rows.append(line(axis.to_pixel(min(values)), y - 10, axis.to_pixel(max(values)), y - 10, colour))
             rows.append(dot(axis.to_pixel(median), y - 10, colour, 4))
-            rows.append(text(axis.to_pixel(max(values)) + 8, y - 6, f"{median:.2f}", "start"))
+            rows.append(text(WIDTH - MARGIN, y - 6, f"{median:.2f}", "end"))
     parts = _heading("Speed relative to etcd", "etcd's Go client against both stores. Median and range.")
     for tick in RATIO_TICKS:
         x = axis.to_pixel(tick)
