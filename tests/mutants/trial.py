@@ -41,6 +41,7 @@ SEED_LIMIT_S = 300
 START_LIMIT_S = 60
 """The time to start the simulator."""
 MEMORY_BYTES = 4 << 30
+"""Limits the data of a process and not its address space, because a real etcd maps 10 GiB of its database."""
 MAX_ERROR_LENGTH = 150
 """The maximum length of a simulator failure message, in characters."""
 MISSING_NAME = re.compile(
@@ -131,7 +132,7 @@ class ChildProcesses:
                 start_new_session=True,
             )
             self._running.add(child)
-        resource.prlimit(child.pid, resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
+        resource.prlimit(child.pid, resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
         return child
 
     def kill(self):
