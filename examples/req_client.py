@@ -1,7 +1,7 @@
 """A danube-raft client on one ZeroMQ REQ socket, with failover, exactly-once writes and watches.
 
 Copy it into your program, or port it: it needs only pyzmq and msgpack. docs/build/req.md shows how a broker uses it.
-As a program, it prints the changes under a prefix:
+As a program, it prints the changes under a prefix, in a cluster without authentication:
 
     python req_client.py 127.0.0.1:7750,127.0.0.1:7751,127.0.0.1:7752 /topics/
 """
