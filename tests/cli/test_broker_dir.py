@@ -1,5 +1,7 @@
 """No command changes the directory of a Danube broker, and each names the cause."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from danube_raft import Node
@@ -32,6 +34,8 @@ def root(tmp_path, monkeypatch):
     # If the check failed, these would run until they are stopped.
     for function in ("danube_raft.launch.start.serve", "danube_raft.launch.embed.local_cluster.running"):
         monkeypatch.setattr(function, lambda *_arguments, **_options: pytest.fail("a node was started"))
+    # It would replace the signal handlers of pytest's process, and children would inherit an ignored SIGHUP.
+    monkeypatch.setattr("danube_raft.node.system.signals.StopRequest", Mock())
     before = fingerprint(tmp_path)
     yield tmp_path
     assert fingerprint(tmp_path) == before

@@ -25,6 +25,12 @@ sys.exit(stop.exit_code)
 """
 
 
+@pytest.fixture(autouse=True)
+def _default_sighup():
+    """The script inherits an ignored SIGHUP, so the result must not depend on the tests that ran before."""
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+
 @contextmanager
 def start_script(*arguments, ignored=None):
     """The script, running in a session without a terminal, once it has reported that it is waiting."""
