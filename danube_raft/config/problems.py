@@ -31,7 +31,7 @@ class Problems:
     def __init__(self) -> None:
         self.messages: list[str] = []
         self.hints: list[str] = []
-        """Possible causes that are no errors by themselves."""
+        """Possible causes of an error, which are not reported alone."""
         self.doubtful_settings: set[str] = set()
         self.has_unreadable_values = False
         """Whether defaults stand in for values that could not be read."""
