@@ -39,6 +39,7 @@ RELEASES = {
     "0.3.0": ReleaseSource("38d26d715d916ba2a3956ce397d7e92e2edf790e", 3),
     "0.4.0": ReleaseSource("ffef3140e9408b94d74a40aed74087ee8c9145c1", 4),
     "0.5.0": ReleaseSource("28fc31b94f6bc2b532f42864e91fc3af10e944e8", 5),
+    "0.6.0": ReleaseSource("772c0749a7ed486cb76da64d84beabb624383080", 6),
 }
 """Oldest first."""
 OLDEST_AND_NEWEST = [
