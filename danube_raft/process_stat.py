@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,3 +38,13 @@ def read_main_thread_cpu_ms(pid: int) -> int:
         return read_process_stat(pid, main_thread_only=True).cpu_ms
     except OSError:
         return 0
+
+
+def read_thread_states(pid: int) -> str:
+    """Return the state letter of each thread, starting with the main thread. Threads that have exited are left out."""
+    states = ""
+    with suppress(OSError):
+        for thread_dir in sorted(Path(f"/proc/{pid}/task").iterdir(), key=lambda path: path.name != str(pid)):
+            with suppress(OSError, IndexError):
+                states += (thread_dir / "stat").read_bytes().rpartition(b")")[2].split()[0].decode()
+    return states

@@ -324,12 +324,14 @@ class Config:
         doc="Interval at which each process of the node reports progress to the supervisor. Each `*_stuck_ms` setting "
             "must be at least three times as long.")
     consensus_stuck_ms: int = setting(SUPERVISION, 5_000, low=500, high=600_000,
-        doc="Time without progress after which the supervisor kills the consensus process.")
+        doc="Time without progress after which the supervisor kills the consensus process. Waiting for the disk does "
+            "not count.")
     kv_stuck_ms: int = setting(SUPERVISION, 10_000, low=500, high=600_000,
-        doc="Time without progress after which the supervisor kills the kv-server process.")
+        doc="Time without progress after which the supervisor kills the kv-server process. Waiting for the disk does "
+            "not count.")
     log_stuck_ms: int = setting(SUPERVISION, 15_000, low=500, high=600_000,
-        doc="Time without progress after which the supervisor kills the log-writer process. It is extended "
-            "while the disk itself hangs and the node keeps up with its leader.")
+        doc="Time without progress after which the supervisor kills the log-writer process. Waiting for the disk does "
+            "not count.")
     space_check_ms: int = setting(DISK, 5_000, low=50, high=60_000,
         doc="Maximum interval between checks of the free disk space.")
     disk_stable_ms: int = setting(SUPERVISION, 300_000, low=0, high=86_400_000,

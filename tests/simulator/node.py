@@ -65,6 +65,7 @@ from tests.simulator.rolling_upgrade import OldKvServer
 from tests.simulator.schedule import MS, SECOND
 from tests.simulator.slow_jobs import make_job_factory
 from tests.simulator.snapshot_steps import SnapshotSteps
+from tests.simulator.supervisor import Supervisor
 from tests.simulator.wall_clock import WallClock
 
 _BULK_MESSAGE_TYPES = (peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch)
@@ -82,6 +83,9 @@ class RoutedFrame(NamedTuple):
 
 class Node:
     """One simulated node. `boot` starts it, and `crash` stops it."""
+
+    is_supervised = False
+    """Whether the real watchdog and restart policy decide on restarts. Set it before the first boot."""
 
     def __init__(self, member, config, bootstrap_record, env, rng, drift_ppm=0, predecessor=None):
         self.node_id = node_id = member.node_id
@@ -129,12 +133,12 @@ class Node:
         self._env = env
         self._rng = rng
         self._clock = MonotonicClock(env.schedule, rng, drift_ppm)
+        self.supervisor = Supervisor(self, env, self._clock)
         self._processes = {}
         self._last_ipc_arrival_times = {}
         self._peer_addresses = {}
         """By node ID: the address of each peer that consensus has requested a link to."""
-        self._kv_server = None
-        self._consensus = None
+        self._kv_server = self._consensus = None
 
     @property
     def machine(self):
@@ -246,6 +250,8 @@ class Node:
         if env.assign_new_id is not None:
             for process in self._processes.values():
                 process.on_removal_or_state_loss = self._on_removal_or_state_loss
+        if self.is_supervised:
+            self.supervisor.watch(config, self._processes)
         env.network.start(self.network_id)
         for process in self._processes.values():
             process.start(self._rng.randrange(1, 100 * MS))
@@ -294,7 +300,11 @@ class Node:
         self._env.schedule.after(self._rng.randrange(1, 50 * MS), self._restart, boot_epoch)
 
     def _restart(self, boot_epoch):
-        if self.is_up and self.boot_epoch == boot_epoch:
+        if not self.is_up or self.boot_epoch != boot_epoch:
+            return
+        if self.is_supervised:
+            self.supervisor.restart()
+        else:
             self.crash()
             self._env.schedule.after(self._rng.randrange(100 * MS, SECOND), self.boot_if_down, boot_epoch)
 

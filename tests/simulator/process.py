@@ -58,6 +58,8 @@ class Process:
         self.name = name
         self.handler = handler
         self.is_alive = True
+        self.exit_error = None
+        """The disk failure with which the process has exited, if any."""
         self._schedule = scheduler
         self._event_tiebreak_rank = scheduler.new_rank()
         self._rng = rng
@@ -93,6 +95,15 @@ class Process:
         """Called with each (edge, message) just before the handler receives it."""
         self.on_delayed_by_pause = lambda: None
         """Called when a pause delays an iteration or its output."""
+
+    @property
+    def is_paused(self):
+        return self._paused
+
+    @property
+    def is_busy(self):
+        """Whether an iteration has started and not yet ended."""
+        return self._has_pending_output
 
     def start(self, delay_us):
         self._schedule.after(delay_us, self._start)
@@ -181,9 +192,10 @@ class Process:
                 raise
             self.on_copy_detected()
             return False
-        except DiskFailed:
+        except DiskFailed as error:
             if not self.is_disk_failure_expected():
                 raise
+            self.exit_error = error
         else:
             return True
         self.is_alive = False

@@ -45,6 +45,8 @@ class Scenario:
     """One run. `effects` counts what has happened."""
 
     name = ""
+    is_supervised = False
+    """Whether the nodes run under the real watchdog and restart policy (`supervisor.py`)."""
 
     def __init__(self, seed, print_trace_line=None):
         self._seed = seed
@@ -106,7 +108,9 @@ class Scenario:
         if member.node_id > self._initial_member_count:
             self._network.add_node(member.node_id)
         rng = self._make_rng(f"node {member.node_id}")
-        return Node(member, self._config, self._bootstrap_record, self._env, rng, predecessor=predecessor)
+        node = Node(member, self._config, self._bootstrap_record, self._env, rng, predecessor=predecessor)
+        node.is_supervised = self.is_supervised
+        return node
 
     def _restart_with_new_node_id(self, node_id):
         replacement_node = self._fleet.assign_new_id(self._fleet.nodes[node_id])

@@ -29,7 +29,8 @@ The seed enables these variations:
   running nodes must be exactly the members.
 
 The simulator does not cover bootstrapping, the worker thread of background jobs (their generators run in the event
-loop), long polls for watches and leadership, sockets, or the supervisor. Each of these has its own tests.
+loop), long polls for watches and leadership, or sockets. Each of these has its own tests. Only scripted scenarios run
+the supervisor's decisions (`supervisor.py`).
 """
 
 import random

@@ -1,9 +1,9 @@
 """The supervisor: starts, monitors and stops a node's three core processes, and does none of their work.
 
-The core processes (log-writer, consensus and kv-server) run and fail as a unit. When one exits or stops making
-progress, the supervisor kills the others and restarts all three in a new boot epoch. `restarts.py` decides the delay,
-or that the node stays down. If the disk has lost a vote or acknowledged entries, the node first gets a new node ID
-(`rejoin.py`). If the whole store was removed or replaced, the node exits, because only a new start locks and checks
+The core processes (log-writer, consensus and kv-server) run and fail as a unit. When one exits or is stuck
+(`watchdog.py`), the supervisor kills the others and restarts all three in a new boot epoch. `restarts.py` decides the
+delay, or that the node stays down. If the disk has lost a vote or acknowledged entries, the node first gets a new node
+ID (`rejoin.py`). If the whole store was removed or replaced, the node exits, because only a new start locks and checks
 what is now at that path.
 
 The supervisor holds the lock on the data directory. Its children inherit the lock, so no other node can start on the
@@ -29,7 +29,7 @@ from danube_raft import errors
 from danube_raft.config import Config, scale_snapshot_limit
 from danube_raft.config.addresses import RUN_DIR
 from danube_raft.node.boot import Boot, next_boot
-from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
+from danube_raft.node.handler import CONSENSUS, KV, PROCESSES, SUPERVISOR
 from danube_raft.node.readiness import fault_reasons, missing_member_reasons
 from danube_raft.node.rejoin import assign_new_id
 from danube_raft.node.supervisor.child import (
@@ -41,13 +41,14 @@ from danube_raft.node.supervisor.child import (
     is_root_cause,
     kill_failed_child,
 )
-from danube_raft.node.supervisor.disk_probe import DiskProbe
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
+from danube_raft.node.supervisor.inspector import HostInspector
 from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector
 from danube_raft.node.supervisor.outage_responder import reject_requests
 from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.node.supervisor.watchdog import Watchdog, watchdog_timeouts_ms
 from danube_raft.node.system.child_process import PROGRESS, RESULT, format_message, send_request
 from danube_raft.node.system.fork_server import ChildProcess, ForkServer
 from danube_raft.node.system.memory import SystemMemory
@@ -55,15 +56,12 @@ from danube_raft.node.system.output import child_stderr_fd
 from danube_raft.node.transport.local_edge import LocalEdge, internal_client_address, ipc_address, open_context
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
-from danube_raft.process_stat import read_main_thread_cpu_ms
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import features
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, KeyRecipients, ProgressReport, Ready, StatusReport, SupervisorReport
 from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
 
-SUPERVISOR_STALL_THRESHOLD_MS = 1_000
-"""If an event-loop iteration is this late, the supervisor itself was paused."""
 STACK_DUMP_WAIT_MS = 200
 """Time for a stuck process to print its stacks before it is killed."""
 PROGRESS_LOG_INTERVAL_MS = 5_000
@@ -126,14 +124,9 @@ class Supervisor:
         self._etcd_process = EtcdProcess(config.etcd_url, self._render_metrics)
         view.has_etcd_port = bool(config.etcd_url)
         self._full_disk = FullDisk(config, data_dir.path)
-        self._disk_probe = DiskProbe(data_dir.path)
+        self._inspector = HostInspector(data_dir.path)
         self._out_of_memory_detector = OutOfMemoryDetector(SystemMemory())
         self._restart_policy = RestartPolicy(config, self._full_disk)
-        self._watchdog_ms_by_process = {
-            LOG: config.log_stuck_ms,
-            CONSENSUS: config.consensus_stuck_ms,
-            KV: config.kv_stuck_ms,
-        }
 
     def run(self) -> int:
         """Run successive boot epochs until shutdown. Returns the exit code; raises Fatal."""
@@ -227,7 +220,7 @@ class Supervisor:
             boot = boot._replace(drop_counter_fd=self._view.log_relay.drop_counter_fd)
         self._etcd_process.boot = boot
         for name in PROCESSES:
-            self._children.append(self._start_child(name, boot, self._watchdog_ms_by_process[name]))
+            self._children.append(self._start_child(name, boot, watchdog_timeouts_ms(self._config)[name]))
         self._view.loopback.connect(self._context, internal_client_address(boot.socket_dir), boot.keys)
         self._view.record_start(identity, tuple(child.view for child in self._children), boot.keys)
 
@@ -268,7 +261,7 @@ class Supervisor:
 
     def _monitor(self) -> str | None:
         """Monitor the processes. Returns the reason for a restart, or None on a shutdown request."""
-        previous_check_at = monotonic_ms()
+        watchdog = Watchdog(self._config, self._inspector, monotonic_ms())
         while True:
             is_stop_requested = self._await_event(
                 self._config.progress_ms, self._stop_descriptors, self._etcd_process.edges
@@ -281,14 +274,7 @@ class Supervisor:
             self._publish_status()
             if is_stop_requested:
                 return None
-            # If the supervisor itself was paused, missing progress reports do not show that a child is stuck.
-            was_paused = now - previous_check_at > SUPERVISOR_STALL_THRESHOLD_MS + self._config.progress_ms
-            for view in (*(child.view for child in self._children), *self._etcd_process.view):
-                if was_paused:
-                    view.last_progress_at = now
-                if not view.ready:
-                    view.record_cpu_time(now, read_main_thread_cpu_ms(view.pid))
-            previous_check_at = now
+            watchdog.check((*(child.view for child in self._children), *self._etcd_process.view), now)
             self._monitor_etcd_process(now)
             self._announce_ready()
             exited_child = next((child for child in self._children if child.describe_exit()), None)
@@ -296,8 +282,6 @@ class Supervisor:
                 return self._describe_root_cause_exit(exited_child)
             if self._can_leave_read_only(now):
                 return SPACE_AVAILABLE_REASON
-            log_writer = self._children[PROCESSES.index(LOG)].view
-            self._disk_probe.extend_timeout(log_writer, self._view.report(CONSENSUS), now)
             stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck_child is not None:
                 self._failed_process_and_cause = (stuck_child.name, stuck_child.failure_cause())

@@ -59,6 +59,8 @@ class ProcessView:
         self._running_watchdog_timeout_ms = running_timeout_ms
         self.ready = False
         self.last_progress_at = now
+        self.last_disk_wait_at = now
+        """When the watchdog last found the process waiting for the disk. The timeout starts over from then."""
         self._cpu_ms = 0
         self._reported_cpu_ms: int | None = 0
         """The CPU time at the last progress report; None until it has been measured."""
@@ -87,7 +89,7 @@ class ProcessView:
 
     def is_stuck(self, now: int) -> bool:
         """Whether the process has made no progress for longer than the watchdog allows."""
-        return now - self.last_progress_at > self.watchdog_timeout_ms
+        return now - max(self.last_progress_at, self.last_disk_wait_at) > self.watchdog_timeout_ms
 
 
 class NodeView:

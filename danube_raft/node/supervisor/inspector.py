@@ -1,0 +1,41 @@
+"""The watchdog's observations of the host: what a process is doing, and whether the disk responds.
+
+The kernel answers for a process even if the disk hangs. The disk is probed in a thread, which may never return.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+from danube_raft.process_stat import read_main_thread_cpu_ms, read_thread_states
+
+
+class HostInspector:
+    """The `watchdog.Inspector` of a real node. It probes the disk of `directory` with at most one thread at a time."""
+
+    read_cpu_ms = staticmethod(read_main_thread_cpu_ms)
+    read_thread_states = staticmethod(read_thread_states)
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._probe_thread: threading.Thread | None = None
+        self._probe_started_at = 0
+
+    def probe_disk(self, now: int) -> int:
+        """Start an fsync of a temporary file unless one is pending. Returns how long it has been pending, in ms."""
+        if self._probe_thread is None or not self._probe_thread.is_alive():
+            self._probe_started_at = now
+            self._probe_thread = threading.Thread(target=self._sync_temporary_file, name="disk-probe", daemon=True)
+            # If no thread can be started, the disk counts as responsive.
+            with suppress(RuntimeError):
+                self._probe_thread.start()
+        return now - self._probe_started_at
+
+    def _sync_temporary_file(self) -> None:
+        with suppress(OSError), tempfile.TemporaryFile(dir=self._directory, buffering=0) as file:
+            file.write(b"\0")
+            os.fsync(file.fileno())

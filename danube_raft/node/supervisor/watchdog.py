@@ -1,0 +1,89 @@
+"""The watchdog: decides which of a node's processes is stuck, so that the supervisor restarts it.
+
+A process is stuck if it has reported no progress for its timeout. Time in which it could not report does not count:
+
+- The supervisor was paused too, as on a suspended host.
+- The process is starting, and gets little CPU time (`ProcessView.record_cpu_time`).
+- The process waits for the disk. A restart would end a node that still serves from memory, and the next start would
+  wait for the same disk. This holds for every process and every Raft role, and has no time limit.
+
+A process waits for the disk if its main thread is blocked, and one of its threads is in disk sleep. FUSE file systems
+block in an ordinary sleep, which looks like a deadlock, so an fsync of the supervisor that hangs counts too.
+
+Times and observations are passed as arguments, so that the simulator runs this module. It kills no process.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Protocol
+
+from danube_raft.config import Config
+from danube_raft.node.handler import CONSENSUS, KV, LOG
+from danube_raft.node.supervisor.view import ProcessView
+
+SUPERVISOR_STALL_THRESHOLD_MS = 1_000
+"""If a check is this late, the supervisor itself was paused."""
+HUNG_PROBE_TIMEOUT_DIVISOR = 6
+"""A probe hangs if it takes this fraction (1/n) of a process's timeout. That much always remains, because the probe
+starts at the first check after half of the timeout, and checks are at most a third of the timeout apart."""
+RUNNABLE, STOPPED, DISK_SLEEP = "R", "T", "D"
+"""Thread states, as in proc_pid_stat(5)."""
+
+log = logging.getLogger("danube_raft.supervisor")
+
+
+class Inspector(Protocol):
+    """What the watchdog observes of the host. No method blocks."""
+
+    def read_cpu_ms(self, pid: int) -> int:
+        """Return the CPU time of a process's main thread, or 0 if it is unknown."""
+
+    def read_thread_states(self, pid: int) -> str:
+        """Return one letter for each thread of a process, starting with the main thread. Empty if unknown."""
+
+    def probe_disk(self, now: int) -> int:
+        """Start an fsync in the data directory unless one is pending. Returns how long it has been pending, in ms."""
+
+
+def watchdog_timeouts_ms(config: Config) -> dict[str, int]:
+    """The timeout of each core process."""
+    return {LOG: config.log_stuck_ms, CONSENSUS: config.consensus_stuck_ms, KV: config.kv_stuck_ms}
+
+
+def is_waiting_for_disk(inspector: Inspector, pid: int, timeout_ms: int, now: int) -> bool:
+    """Whether the disk explains why a process has been silent for half of `timeout_ms`."""
+    states = inspector.read_thread_states(pid)
+    if states.startswith((RUNNABLE, STOPPED)):
+        return False
+    return DISK_SLEEP in states or inspector.probe_disk(now) >= timeout_ms // HUNG_PROBE_TIMEOUT_DIVISOR
+
+
+class Watchdog:
+    """Watches the processes of one boot epoch."""
+
+    def __init__(self, config: Config, inspector: Inspector, now: int) -> None:
+        self._max_check_gap_ms = config.progress_ms + SUPERVISOR_STALL_THRESHOLD_MS
+        self._inspector = inspector
+        self._checked_at = now
+
+    def check(self, processes: Sequence[ProcessView], now: int) -> None:
+        """Bring `ProcessView.is_stuck` up to date. Call it every `progress_ms`, after recording the reports."""
+        was_paused, self._checked_at = now - self._checked_at > self._max_check_gap_ms, now
+        for process in processes:
+            if was_paused:
+                process.last_progress_at = now
+            if not process.ready:
+                process.record_cpu_time(now, self._inspector.read_cpu_ms(process.pid))
+            silence_ms, timeout_ms = now - process.last_progress_at, process.watchdog_timeout_ms
+            if silence_ms >= timeout_ms // 2 and is_waiting_for_disk(self._inspector, process.pid, timeout_ms, now):
+                if process.last_disk_wait_at <= process.last_progress_at:
+                    log.warning(
+                        "%s (pid %d) is waiting for the disk, and has made no progress for %d ms; check the disk, and "
+                        "do not restart the node, because its next start would wait for the same disk",
+                        process.name,
+                        process.pid,
+                        silence_ms,
+                    )
+                process.last_disk_wait_at = now
