@@ -15,6 +15,7 @@ from scripts.benchmarks.charts import COLOURS, GREY, GRID, WIDTH, Axis, document
 from scripts.benchmarks.clients import GO, PYTHON, RUST
 from scripts.benchmarks.comparison import CASES, DEFAULT_PLAN, Step, select_steps
 from scripts.benchmarks.results import Results, Run
+from scripts.benchmarks.sick_node.combinations import is_combination
 from scripts.benchmarks.sick_node.figures import TIMELINE_STEP_S, TIMEOUT_MS
 from scripts.benchmarks.sick_node.report import build_table
 from scripts.benchmarks.systems import DANUBE, ETCD, Figures
@@ -158,7 +159,7 @@ def _draw_ratios(results: Results, steps: Sequence[Step]) -> str:
 def format_sick_node_table(results: Results) -> str:
     """A row for each scenario, with the medians of its runs. The last column has the worst of the native clients."""
     columns: dict[str, list[list[Figures]]] = defaultdict(lambda: [[], [], []])
-    for row, figures in build_table(results.runs).items():
+    for row, figures in build_table(run for run in results.runs if not is_combination(run.case)).items():
         if row.system in COLOURS:
             columns[row.case][0 if row.system == ETCD else 1 if row.client == GO else 2].append(figures)
     cells = [["scenario", "etcd, Go client", "danube-raft, Go client", "danube-raft, native clients"]]

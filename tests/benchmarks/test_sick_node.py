@@ -1,19 +1,26 @@
 """`scripts/bench sick-node` computes its figures and verdicts correctly, and its faults reach the clients."""
 
+import asyncio
 import socket
 import subprocess
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
 from scripts.benchmarks.guarantees import GuaranteeViolation
 from scripts.benchmarks.results import Results, Run
 from scripts.benchmarks.sick_node import command
+from scripts.benchmarks.sick_node.availability import compute_serving_times
+from scripts.benchmarks.sick_node.availability_report import find_run_misses
 from scripts.benchmarks.sick_node.capture import TCP_HEADER, TCP_SYN, join_streams
 from scripts.benchmarks.sick_node.client_log import check_log, parse_log
+from scripts.benchmarks.sick_node.combinations import DISK_KINDS, LINK_KINDS, PROCESS_KINDS, parse_combinations
 from scripts.benchmarks.sick_node.figures import compute_figures, compute_timeline
+from scripts.benchmarks.sick_node.network import Impairment, Network, host_address
 from scripts.benchmarks.sick_node.report import COLUMNS, Row, build_table, find_misses
 from scripts.benchmarks.sick_node.scenarios import parse_scenarios
 from tests.support.host.namespaces import needs_namespaces
+from tests.support.nodes.real_node import WAIT_S
 from tests.support.suite.skip_policy import NO_NAMESPACES
 
 LOG = """\
@@ -142,6 +149,75 @@ def test_invalid_scenario_is_rejected(text):
         parse_scenarios(text)
 
 
+@pytest.mark.parametrize(
+    ("bad_puts", "expected"),
+    [
+        ({}, {"first_serves_s": 0, "all_serve_s": 0}),
+        ({2: "ok", 5: "uncertain", 6: "ok"}, {"first_serves_s": 5, "all_serve_s": 6}),
+        ({1: "ok", 11: "uncertain"}, {"first_serves_s": 0, "all_serve_s": 0}),
+        ({3: "ok", 10: "rejected"}, {"first_serves_s": 3}),
+        ({9: "ok", 10: "ok"}, {}),
+    ],
+)
+def test_node_serves_after_its_last_slow_or_failed_put(bad_puts, expected):
+    lines = (f"put {n} {n + (bad_puts.get(n) == 'ok')} {bad_puts.get(n, 'ok')} {n} {n}" for n in range(12))
+    assert compute_serving_times(parse_log("\n".join(lines)), 2, start=2, end=12) == expected
+
+
+@pytest.mark.parametrize("node_count", [3, 5])
+@pytest.mark.parametrize("group", ["leader-faults", "follower-faults"])
+def test_drawn_faults_leave_healthy_quorum(group, node_count):
+    combinations = parse_combinations(f"{group}:1-100", node_count)
+    for combination in combinations:
+        sick = combination.sick_positions
+        assert (len(sick), 0 in sick) == (node_count // 2, group == "leader-faults")
+        assert all(sick & set(link) for fault in combination.faults for link in fault.list_links(node_count))
+        assert parse_combinations(combination.name, node_count) == [combination]
+    assert {fault.kind for each in combinations for fault in each.faults} == {*DISK_KINDS, *PROCESS_KINDS, *LINK_KINDS}
+
+
+@pytest.mark.parametrize("text", ["leader-faults:", "leader-faults:9-1", "follower-faults:x"])
+def test_invalid_seeds_are_rejected(text):
+    with pytest.raises(ValueError, match=text):
+        parse_combinations(text, 3)
+
+
+def make_combined_run(case, node_count=3, system="danube-raft", **figures):
+    return Run(case, system, {"first_serves_s": 1, "new_terms": 0, "stall_s": 0} | figures, node_count, "go")
+
+
+def test_only_bad_link_to_leader_excuses_new_term():
+    combinations = {each.describe(): each.name for each in parse_combinations("follower-faults:1-500", 3)}
+    runs = [
+        make_combined_run(combinations[faults], all_serve_s=1, new_terms=new_terms)
+        for faults, new_terms in (("F1 disk hangs", 1), ("F1<->all cut", 1), ("F1<->L cut", 1), ("F1<->L cut", 2))
+    ]
+    assert [find_run_misses(run) for run in runs] == [["terms"], ["terms"], [], ["terms"]]
+
+
+@pytest.mark.parametrize(
+    ("node_count", "system", "times", "exit_code"),
+    [
+        (3, "danube-raft", [1, 3, 10], 0),
+        (3, "danube-raft", [1, 1, 10.1], 1),
+        (3, "danube-raft", [1, 1, None], 1),
+        (3, "danube-raft", [1, 4, 4], 1),
+        (5, "danube-raft", [None, 4, 4], 0),
+        (3, "etcd", [None], 0),
+    ],
+)
+def test_records_of_combined_faults_are_judged_together(node_count, system, times, exit_code, tmp_path):
+    paths = [tmp_path / f"{seed}.json" for seed in range(len(times))]
+    for path, time_s in zip(paths, times, strict=True):
+        figures = {"all_serve_s": time_s} if time_s else {}
+        Results(path).add(make_combined_run(f"leader-faults:{path.stem}", node_count, system, **figures), "")
+    assert command.main(["--show", *map(str, paths)]) == exit_code
+
+
+def test_impairments_of_one_link_add_up():
+    assert Impairment(1, 0.5, 900).combine(Impairment(2, 0.5)) == Impairment(3, 0.75, 900)
+
+
 @pytest.fixture
 def private_network():
     if subprocess.run(["unshare", "--net", "true"], check=False).returncode:
@@ -166,3 +242,37 @@ def test_run_fails_if_fault_does_not_act(tmp_path, capsys, private_network):
     options = "--stores", "danube-raft", "--clients", "sync", "--seconds", "1", "--logs", str(tmp_path)
     assert command.main(["leader-fsync:0", *options]) == 1
     assert "FAILED: the fault did not act" in capsys.readouterr().out
+
+
+@needs_namespaces
+@pytest.mark.parametrize(("max_packet_bytes", "received_bytes"), [(1500, 4100), (1400, 100)])
+def test_black_hole_sees_segments_and_stalls_connection(max_packet_bytes, received_bytes, private_network):
+    async def transfer(network):
+        with network.on_host(1):
+            listener = stack.enter_context(socket.create_server((host_address(1), 0)))
+        with network.on_host(0):
+            sender = stack.enter_context(socket.create_connection(listener.getsockname()))
+        receiver, writer = await asyncio.open_connection(sock=listener.accept()[0])
+        network.impair([(0, 1)], max_packet_bytes=max_packet_bytes)
+        network.impair([(0, 1)], delay_s=0.01)
+        with closing(writer):
+            sender.sendall(bytes(100))
+            data = await asyncio.wait_for(receiver.readexactly(100), WAIT_S)
+            sender.sendall(bytes(4000))
+            with suppress(TimeoutError):
+                data += await asyncio.wait_for(receiver.readexactly(4000), WAIT_S if received_bytes > 100 else 0.5)
+        return len(data)
+
+    with asyncio.Runner() as runner, ExitStack() as stack:
+        assert runner.run(transfer(Network(2, runner.get_loop(), stack))) == received_bytes
+
+
+@pytest.mark.nightly
+@pytest.mark.process
+@needs_namespaces
+def test_batch_of_combined_faults_reaches_real_nodes(tmp_path, private_network):
+    path = tmp_path / "record.json"
+    options = "--stores", "danube-raft", "--clients", "asyncio", "--seconds", "3", "--rounds", "2", "--jobs", "2"
+    command.main(["cut-black-hole", *options, "--record", str(path), "--logs", str(tmp_path)])
+    runs = Results.read(path).runs
+    assert [bool(run.figures) and run.figures.get("all_serve_s") != 0 for run in runs] == [True, True]

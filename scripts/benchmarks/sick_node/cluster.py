@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import http.client
+import json
 import os
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -61,7 +64,8 @@ class Cluster:
         self.nodes = range(len(programs))
         self.network = Network(len(programs), loop, stack)
         self.disks = [Disk(loop, stack) for _ in self.nodes]
-        self.pause_count = 0
+        self.signal_count = 0
+        self._stack = stack
         self._programs = programs
         self._log_dir = log_dir
         self._data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -98,29 +102,38 @@ class Cluster:
     def has_met_fault(self) -> bool:
         """Whether a fault has affected any fsync, packet or process."""
         delayed_call_count = sum(disk.delayed_call_count for disk in self.disks)
-        return delayed_call_count + self.network.impaired_packet_count + self.pause_count > 0
+        return delayed_call_count + self.network.impaired_packet_count + self.signal_count > 0
 
-    def await_leader(self) -> int:
+    def await_leader(self, wait_s: float = BOOTSTRAP_WAIT_S) -> int:
         """Wait until all nodes agree on a leader, and return it."""
 
         def find_agreed_leader() -> list[int]:
-            statuses = self._fetch_statuses()
+            statuses = self._fetch_statuses(self._running)
             leaders = {status.get("leader") for status in statuses.values()}
             return [node for node, status in statuses.items() if status and leaders == {status["header"]["member_id"]}]
 
-        return until(find_agreed_leader, "the nodes to elect a leader", BOOTSTRAP_WAIT_S)[0]
+        return until(find_agreed_leader, "the nodes to elect a leader", wait_s)[0]
 
-    def fetch_term(self) -> int:
-        """The highest term of any node."""
+    def fetch_term(self, nodes: Sequence[int] = ()) -> int:
+        """The highest term of these nodes, or of all that are running."""
+        nodes = nodes or list(self._running)
         return until(
-            lambda: max(int(status.get("raftTerm", 0)) for status in self._fetch_statuses().values()),
+            lambda: max(int(status.get("raftTerm", 0)) for status in self._fetch_statuses(nodes).values()),
             "a node to report its term",
         )
 
-    def _fetch_statuses(self) -> dict[int, dict[str, Any]]:
-        for node, process in self._running.items():
+    def start_put(self, node: int, value_bytes: int) -> None:
+        """Send a node a put to a key that no load program uses, without waiting for the response."""
+        connection = self._stack.enter_context(closing(http.client.HTTPConnection(host_address(node), ETCD_PORT)))
+        fields = {"key": b"/large", "value": os.urandom(value_bytes)}
+        body = json.dumps({name: base64.b64encode(value).decode() for name, value in fields.items()})
+        connection.request("POST", "/v3/kv/put", body)
+
+    def _fetch_statuses(self, nodes: Iterable[int]) -> dict[int, dict[str, Any]]:
+        for node in nodes:
+            process = self._running[node]
             assert process.poll() is None, f"node {node} exited with code {process.returncode}"
-        return {node: fetch_status(f"{host_address(node)}:{ETCD_PORT}") for node in self._running}
+        return {node: fetch_status(f"{host_address(node)}:{ETCD_PORT}") for node in nodes}
 
     def _build_danube_command(self, node: int) -> list[str]:
         return [

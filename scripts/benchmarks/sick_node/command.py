@@ -1,10 +1,11 @@
 """`scripts/bench sick-node`: what clients see while a disk, a link or a CPU is slow. Requires root.
 
-Each run has a new cluster in a private network, so several instances can run at once. Give each its own cores with
-`taskset`, because the start of a cluster would delay the requests of another. docs/reference/performance.md
-describes the load.
+Each run has a new cluster in a private network, so a batch of runs (--jobs) can share a machine. No measurement starts
+until all clusters of the batch have started. That suffices for combined faults, which are judged in seconds, but the
+latencies of single faults need an idle machine. Every history is checked for linearizability.
+docs/reference/performance.md describes the load of single faults.
 
-columns:
+columns of single faults:
   p50, p99, failed   requests that started during the fault; a failed request counts as 5,000 ms
   gap                the longest time without an acknowledged put
   normal             the time after which the remaining requests have a p99 under 200 ms
@@ -18,23 +19,61 @@ targets of the native clients, by group:
   all-disks          no worse than etcd, beyond a margin for noise; also the Go client's target in every fault
   controls           no failed request, lost lease or new term, under 1 % resent and, with --stores release,
                      at least 90 % of the release's throughput
+
+combined faults:
+  All faults start at once and last until the end. Each healthy node gets puts of 2 kB from a client that never fails
+  over, and the next healthy node gets a linearizable get after each acknowledged put. A node *serves* from the time
+  after which it acknowledges every put in under 1 s, or "never" if it does not by the last second. The tables show when
+  one and when all healthy nodes serve, and the new terms at those nodes. "median" and "worst" refer to all nodes.
+  "stall" is the most by which a timer of the benchmark itself was late. Above about 0.1 s, reduce --jobs.
+
+  L is the leader, and F1, F2… are the followers. L->F1 is the direction from L to F1. A seed gives each sick node one
+  to three faults, the same for every store. One of three nodes is sick, or two of five.
+    disk             fsync takes 0.1 to 10 s, or hangs
+    process          pauses of 0.1 to 5 s between runs of 0.1 s, or a crash and restart every 3 to 8 s
+    links            to some or all peers, in one or both directions: cut, late by 0.05 to 3 s, losing 5 to 70 %, or
+                     dropping packets above 500 to 1,450 bytes without ICMP
+
+targets of combined faults:
+  three nodes        both healthy nodes serve within 10 s in every run, and within 3 s in the median of a group
+  five nodes         one healthy node serves within 10 s
+  follower-faults    also no new term, or one if a fault is on the link to the leader but not on those to all peers
+
+The exit code is 1 if a run fails, a history is not linearizable, or this checkout misses a target.
 """
 
 from __future__ import annotations
 
 import argparse
+import compileall
+import functools
 import itertools
+import multiprocessing
 import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Sequence
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from scripts.benchmarks import build
 from scripts.benchmarks.guarantees import GuaranteeViolation
 from scripts.benchmarks.results import Results, Run
+from scripts.benchmarks.sick_node.availability import measure_availability
+from scripts.benchmarks.sick_node.availability_report import format_runs, format_summary, is_available
 from scripts.benchmarks.sick_node.cluster import ETCD_PORT, NATIVE_PORT
+from scripts.benchmarks.sick_node.combinations import (
+    DEFAULT_SEEDS,
+    FOLLOWER_FAULTS,
+    LEADER_FAULTS,
+    NAMED,
+    NAMED_COMBINATIONS,
+    Combination,
+    is_combination,
+    parse_combinations,
+)
 from scripts.benchmarks.sick_node.measurement import LoadProgram, Setup, measure
 from scripts.benchmarks.sick_node.report import GO, MIXED, RELEASE, build_table, format_report, is_success
 from scripts.benchmarks.sick_node.scenarios import KINDS, Scenario, parse_scenarios
@@ -42,6 +81,9 @@ from scripts.benchmarks.systems import DANUBE, ETCD
 from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
 
 CLIENTS = (GO, "sync", "asyncio", "rust")
+PINNED_CLIENTS = (GO, "asyncio")
+RATE, PINNED_RATE = 20, 4
+MIN_COMBINATION_S = 3
 
 
 def _build_parser() -> argparse.ArgumentParser:
@@ -49,14 +91,21 @@ def _build_parser() -> argparse.ArgumentParser:
         f"  {name:<19}{kind.target.value:<11}{','.join(map(str, kind.default_magnitudes)):<9}{kind.description}"
         for name, kind in KINDS.items()
     ]
+    combinations = [
+        *(f"  {name:<19}{NAMED:<11}{each.describe()}" for name, each in NAMED_COMBINATIONS.items()),
+        f"  {LEADER_FAULTS + ':N[-N]':<30}drawn from these seeds (default: {DEFAULT_SEEDS}); the leader is sick",
+        f"  {FOLLOWER_FAULTS + ':N[-N]':<30}drawn likewise; only followers are sick",
+    ]
     parser = argparse.ArgumentParser(
         prog="scripts/bench sick-node",
         description=__doc__,
-        epilog="\n".join(["scenarios, with their group and default N:", *kinds]),
+        epilog="\n".join(
+            ["single faults, with their group and default N:", *kinds, "", "combined faults:", *combinations]
+        ),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("names", nargs="*", metavar="SCENARIO[:N]", help="scenarios or groups (default: all)")
+    add("names", nargs="*", metavar="SCENARIO[:N]", help="scenarios or groups (default: all that have no seed)")
     add(
         "--stores",
         nargs="+",
@@ -65,12 +114,23 @@ def _build_parser() -> argparse.ArgumentParser:
         help="release: its nodes and clients; mixed: the odd nodes run the release (default: etcd danube-raft)",
     )
     add("--release", choices=RELEASES, default=list(RELEASES)[-1], help="the release (default: %(default)s)")
-    add("--clients", nargs="+", choices=CLIENTS, default=CLIENTS, help="danube-raft's clients (default: all at once)")
+    add(
+        "--clients",
+        nargs="+",
+        choices=CLIENTS,
+        help="danube-raft's clients (default: all at once); for combined faults, go (default) or asyncio",
+    )
     add("--nodes", type=int, choices=(3, 5), default=3, help="number of nodes (default: 3)")
     add("--seconds", type=float, default=15, metavar="S", help="duration of a fault (default: 15)")
-    add("--warm-up", type=float, default=2, metavar="S", help="load before and after it (default: 2)")
-    add("--rate", type=float, default=20, metavar="N", help="requests per second of each client (default: 20)")
+    add("--warm-up", type=float, default=2, metavar="S", help="load before it, and after a single fault (default: 2)")
+    add(
+        "--rate",
+        type=float,
+        metavar="N",
+        help=f"requests per second of each client (default: {RATE}); combined faults: puts per node ({PINNED_RATE})",
+    )
     add("--rounds", type=int, default=1, metavar="N", help="number of runs per scenario (default: 1)")
+    add("--jobs", type=int, default=1, metavar="N", help="number of runs per batch (default: 1)")
     add("--record", type=Path, metavar="FILE", help="save all results to FILE")
     add("--logs", type=Path, metavar="DIR", help="keep the logs and histories of all runs, not only of failed runs")
     add("--show", nargs="+", type=Path, metavar="FILE", help="run nothing, and judge these records together")
@@ -83,37 +143,73 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     if options.show:
         return _print_report([run for path in options.show for run in Results.read(path).runs])
+    scenarios, combinations = [], []
     try:
-        scenarios = [scenario for name in options.names or KINDS for scenario in parse_scenarios(name)]
+        for name in options.names or (*KINDS, NAMED):
+            if is_combination(name):
+                combinations += parse_combinations(name, options.nodes)
+            else:
+                scenarios += parse_scenarios(name)
     except ValueError as error:
         parser.error(str(error))
-    if min(options.seconds, options.warm_up, options.rate, options.rounds) < 1:
-        parser.error("--seconds, --warm-up, --rate and --rounds must be at least 1")
+    numbers = options.seconds, options.warm_up, options.rate, options.rounds, options.jobs
+    if any(number is not None and number < 1 for number in numbers):
+        parser.error("--seconds, --warm-up, --rate, --rounds and --jobs must be at least 1")
+    if combinations and options.seconds < MIN_COMBINATION_S:
+        parser.error(f"combined faults need --seconds {MIN_COMBINATION_S} or more")
+    if combinations and not set(options.clients or ()) <= set(PINNED_CLIENTS):
+        parser.error(f"combined faults support only --clients {' '.join(PINNED_CLIENTS)}")
     if os.geteuid() or not shutil.which("ip"):
         parser.error("creating network namespaces requires root and the ip command")
     results = Results(options.record, seconds=options.seconds)
-    results.conditions |= {"release": options.release, "requests_per_s": options.rate}
+    rate = options.rate or (RATE if scenarios else PINNED_RATE)
+    results.conditions |= {"release": options.release, "requests_per_s": rate, "jobs": options.jobs}
     with tempfile.TemporaryDirectory() as directory:
         try:
-            setups = [_prepare_setup(system, options, Path(directory, system)) for system in options.stores]
+            plan = _plan_runs(scenarios, combinations, options, Path(directory))
         except (build.BuildError, ReleaseUnavailableError) as error:
             parser.error(str(error))
-        for round_number, scenario, setup in itertools.product(range(1, options.rounds + 1), scenarios, setups):
-            for loads in [[load] for load in setup.loads] if scenario.kind.has_one_client else [setup.loads]:
-                for run in _run_scenario(setup._replace(loads=loads), scenario, options.logs):
-                    results.add(run._replace(round=round_number), run.client)
+        arguments_by_run = [(*each, number, options.logs) for number in range(1, options.rounds + 1) for each in plan]
+        for first in range(0, len(arguments_by_run), options.jobs):
+            for run in _run_batch(arguments_by_run[first : first + options.jobs]):
+                results.add(run, run.client)
     return _print_report(results.runs)
 
 
-def _prepare_setup(system: str, options: argparse.Namespace, release_dir: Path) -> Setup:
-    release = extract_release(options.release, release_dir) if system in (RELEASE, MIXED) else CHECKOUT
+def _plan_runs(
+    scenarios: Sequence[Scenario], combinations: Sequence[Combination], options: argparse.Namespace, release_dir: Path
+) -> list[tuple[Setup, Scenario | Combination]]:
+    """The runs of one round. The stores alternate, so that all meet the same noise."""
+    needs_release = {RELEASE, MIXED} & set(options.stores)
+    release = extract_release(options.release, release_dir) if needs_release else CHECKOUT
+    compileall.compile_dir(release_dir, quiet=1)  # Otherwise all nodes of the first batch would compile the release.
+    plan = []
+    for scenario, system in itertools.product((*scenarios, *combinations), options.stores):
+        is_combined = isinstance(scenario, Combination)
+        setup = _prepare_setup(system, options, release, is_combined)
+        has_one_client = is_combined or scenario.kind.has_one_client
+        loads_by_run = [[load] for load in setup.loads] if has_one_client else [setup.loads]
+        plan += [(setup._replace(loads=loads), scenario) for loads in loads_by_run]
+    return plan
+
+
+def _prepare_setup(system: str, options: argparse.Namespace, release: Release, is_combined: bool) -> Setup:
     version = release if system == RELEASE else CHECKOUT
     if system == ETCD:
         nodes, clients = [build.build_go_program("server")] * options.nodes, [GO]
     else:
-        nodes, clients = [release if node % 2 else version for node in range(options.nodes)], options.clients
-    loads = [_prepare_load(client, version) for client in clients]
-    return Setup(system, nodes, loads, options.rate, options.warm_up, options.seconds)
+        nodes = [release if node % 2 and system == MIXED else version for node in range(options.nodes)]
+        clients = options.clients or ([GO] if is_combined else CLIENTS)
+    prepare_load, rate = (_prepare_pinned_load, PINNED_RATE) if is_combined else (_prepare_load, RATE)
+    loads = [prepare_load(client, version) for client in clients]
+    return Setup(system, nodes, loads, options.rate or rate, options.warm_up, options.seconds)
+
+
+def _prepare_pinned_load(client: str, version: Release) -> LoadProgram:
+    if client == GO:
+        return LoadProgram(client, [build.build_go_program("pinned")], ETCD_PORT, {})
+    command = [sys.executable, build.BENCH_DIR / "python" / "pinned.py"]
+    return LoadProgram(client, command, NATIVE_PORT, version.variables)
 
 
 def _prepare_load(client: str, version: Release) -> LoadProgram:
@@ -126,22 +222,43 @@ def _prepare_load(client: str, version: Release) -> LoadProgram:
     return LoadProgram(client, command, NATIVE_PORT, version.variables)
 
 
-def _run_scenario(setup: Setup, scenario: Scenario, logs: Path | None) -> list[Run]:
+def _run_batch(batch: Sequence[tuple]) -> Iterator[Run]:
+    """Each run gets a process, because it forwards packets and completes fsyncs in Python."""
+    if len(batch) == 1:
+        yield from _run_scenario(*batch[0], threading.Barrier(1))
+        return
+    with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(batch)) as pool:
+        barrier = manager.Barrier(len(batch))
+        for future in [pool.submit(_run_scenario, *arguments, barrier) for arguments in batch]:
+            yield from future.result()
+
+
+def _run_scenario(
+    setup: Setup, scenario: Scenario | Combination, round_number: int, logs: Path | None, barrier: threading.Barrier
+) -> list[Run]:
+    await_batch = functools.cache(barrier.wait)
+    measure_run = measure_availability if isinstance(scenario, Combination) else measure
     if logs:
         logs.mkdir(parents=True, exist_ok=True)
     log_dir = Path(tempfile.mkdtemp(prefix=f"{scenario.name}-{setup.system}-", dir=logs))
     try:
-        runs = measure(setup, scenario, log_dir)
+        runs = measure_run(setup, scenario, log_dir, await_batch)
     except (GuaranteeViolation, AssertionError) as error:
         label = "VIOLATED" if isinstance(error, GuaranteeViolation) else "FAILED"
         print(f"{label}: {error} (the logs are in {log_dir})", flush=True)
-        return [Run(scenario.name, setup.system, {}, len(setup.nodes), load.client) for load in setup.loads]
-    if not logs:
-        shutil.rmtree(log_dir)
-    return runs
+        runs = [Run(scenario.name, setup.system, {}, len(setup.nodes), load.client) for load in setup.loads]
+    else:
+        if not logs:
+            shutil.rmtree(log_dir)
+    finally:
+        await_batch()  # The batch must not wait forever for a cluster that failed to start.
+    return [run._replace(round=round_number) for run in runs]
 
 
 def _print_report(runs: Sequence[Run]) -> int:
-    table = build_table(runs)
-    print(format_report(table))
-    return 0 if is_success(table) else 1
+    table = build_table(run for run in runs if not is_combination(run.case))
+    combined_runs = [run for run in runs if is_combination(run.case)]
+    reports = [format_report(table)] if table else []
+    reports += [format_runs(combined_runs), format_summary(combined_runs)] if combined_runs else []
+    print(*reports, sep="\n\n")
+    return 0 if is_success(table) and is_available(combined_runs) else 1

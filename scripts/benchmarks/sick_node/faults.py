@@ -6,7 +6,7 @@ import itertools
 import signal
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from scripts.benchmarks.sick_node.cluster import Cluster, send_signal
@@ -14,7 +14,9 @@ from scripts.benchmarks.sick_node.network import CLIENT_HOST
 
 STALL_PERIOD_S = 5.0
 PAUSE_PERIOD_S = 0.5
+SHORT_RUN_S = 0.1
 KILL_DELAY_S = 2.0
+RESTART_DELAY_S = 0.5
 
 
 class Injection(NamedTuple):
@@ -25,6 +27,8 @@ class Injection(NamedTuple):
     leader: int
     magnitude: int
     ends_at: float
+    links: Sequence[tuple[int, int]] = ()
+    """The sender and the receiver of each link, for a fault that applies to selected links."""
 
     @property
     def peers(self) -> list[int]:
@@ -85,14 +89,48 @@ def power_off(at: Injection) -> None:
     lose_packets(at._replace(magnitude=100))
 
 
+def cut_links(at: Injection) -> None:
+    at.cluster.network.impair(at.links, loss=1)
+
+
+def delay_links(at: Injection) -> None:
+    at.cluster.network.impair(at.links, delay_s=at.magnitude / 1000)
+
+
+def lose_on_links(at: Injection) -> None:
+    at.cluster.network.impair(at.links, loss=at.magnitude / 100)
+
+
+def drop_large_packets(at: Injection) -> None:
+    at.cluster.network.impair(at.links, max_packet_bytes=at.magnitude)
+
+
+def crash_repeatedly(at: Injection) -> None:
+    while at.remaining_s:
+        at.cluster.kill(at.sick_node)
+        at.cluster.signal_count += 1
+        at.wait(RESTART_DELAY_S)
+        at.cluster.start(at.sick_node)
+        at.wait(at.magnitude / 1000 - RESTART_DELAY_S)
+
+
 def pause_repeatedly(at: Injection) -> None:
-    processes, pause_s = at.cluster.list_processes(at.sick_node), PAUSE_PERIOD_S * at.magnitude / 100
+    pause_s = PAUSE_PERIOD_S * at.magnitude / 100
+    _pause_and_run(at, pause_s, PAUSE_PERIOD_S - pause_s)
+
+
+def pause_between_short_runs(at: Injection) -> None:
+    _pause_and_run(at, at.magnitude / 1000, SHORT_RUN_S)
+
+
+def _pause_and_run(at: Injection, pause_s: float, run_s: float) -> None:
+    processes = at.cluster.list_processes(at.sick_node)
     while at.remaining_s:
         send_signal(processes, signal.SIGSTOP)
-        at.cluster.pause_count += len(processes)
+        at.cluster.signal_count += len(processes)
         at.wait(pause_s)
         send_signal(processes, signal.SIGCONT)
-        at.wait(PAUSE_PERIOD_S - pause_s)
+        at.wait(run_s)
 
 
 def slow_all_disks(at: Injection) -> None:

@@ -8,7 +8,7 @@ import random
 import subprocess
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -23,6 +23,8 @@ from scripts.benchmarks.sick_node.network import CLIENT_HOST, host_address
 from scripts.benchmarks.sick_node.scenarios import Scenario, Target
 from tests.support.nodes.real_node import until
 
+BATCH_START_WAIT_S = 180
+"""How long a cluster may take to start, while it shares the CPUs with the others of its batch."""
 LOAD_WAIT_S = 60
 """How long a load program may take to start or to exit."""
 RENEWAL_PERIOD_S = 2.0
@@ -30,7 +32,7 @@ RENEWAL_PERIOD_S = 2.0
 
 
 class LoadProgram(NamedTuple):
-    """A program with the interface that `client_log.py` describes."""
+    """A program with the interface that `client_log.py` or `availability.py` describes."""
 
     client: str
     command: Sequence[str | Path]
@@ -54,17 +56,22 @@ class Setup(NamedTuple):
     duration_s: float
 
 
-def measure(setup: Setup, scenario: Scenario, log_dir: Path) -> list[Run]:
-    """Return one run for each client. Raises GuaranteeViolation, or AssertionError if a program fails."""
+def measure(setup: Setup, scenario: Scenario, log_dir: Path, await_batch: Callable[[], object]) -> list[Run]:
+    """Return one run for each client. Raises GuaranteeViolation, or AssertionError if a program fails.
+
+    `await_batch` returns when all concurrent runs have started their nodes.
+    """
     kind = scenario.kind
     with create_cluster(setup.nodes, log_dir) as cluster, start_capture() as capture:
+        cluster.await_leader(BATCH_START_WAIT_S)
+        await_batch()
         leader = cluster.await_leader()
         sick_node = leader if kind.is_at_leader else random.choice([node for node in cluster.nodes if node != leader])
         injection = Injection(cluster, sick_node, leader, scenario.magnitude, math.inf)
         first_term = cluster.fetch_term()
         if kind.target is Target.CONTROL:
             kind.inject(injection)  # A control is a steady state, so the clients never see anything else.
-        with _run_loads(cluster, setup, [sick_node, *injection.peers], kind.worker_count, log_dir):
+        with run_loads(cluster, setup, [sick_node, *injection.peers], kind.worker_count, log_dir):
             # The random part shifts the fault against lease renewals and other timers.
             threading.Event().wait(setup.warm_up_s + random.uniform(0, RENEWAL_PERIOD_S))
             assert kind.target is Target.CONTROL or cluster.await_leader() == leader, "the leader changed too early"
@@ -100,7 +107,7 @@ def _repair(cluster: Cluster) -> None:
 
 
 @contextmanager
-def _run_loads(cluster: Cluster, setup: Setup, nodes: list[int], worker_count: int, log_dir: Path) -> Iterator[None]:
+def run_loads(cluster: Cluster, setup: Setup, nodes: list[int], last_argument: int, log_dir: Path) -> Iterator[None]:
     """Run the load programs for the duration of the block, with their endpoints in the order of `nodes`."""
     processes: dict[str, subprocess.Popen[bytes]] = {}
 
@@ -113,7 +120,7 @@ def _run_loads(cluster: Cluster, setup: Setup, nodes: list[int], worker_count: i
             endpoints = ",".join(f"{host_address(node)}:{load.port}" for node in nodes)
             with cluster.network.on_host(CLIENT_HOST):
                 process = subprocess.Popen(
-                    [*load.command, endpoints, load.key, str(setup.requests_per_s), str(worker_count)],
+                    [*load.command, endpoints, load.key, str(setup.requests_per_s), str(last_argument)],
                     env=build_environment(load.variables),
                     stdin=subprocess.PIPE,
                     stdout=stack.enter_context((log_dir / f"{load.client}.out").open("w")),

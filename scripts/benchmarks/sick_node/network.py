@@ -4,7 +4,8 @@ Every host is a network namespace with one link to a router, which is a namespac
 outside, so several networks can exist at once, and each disappears with its processes.
 
 The kernel forwards the packets of a healthy link. Those of an impaired link take a detour through a TUN device and this
-process, because many kernels lack netem. Unlike a TCP proxy, this leaves retransmissions and their backoff real.
+process, because many kernels lack netem. Unlike a TCP proxy, this leaves retransmissions and their backoff real. The
+device has no segmentation offload, so the kernel hands it packets of at most 1,500 bytes, as they would be on a wire.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 CLONE_NEWNET = 0x4000_0000
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x4004_54CA, 0x0001, 0x1000
@@ -53,6 +55,21 @@ def _run_ip(*commands: str) -> None:
     subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
 
+class Impairment(NamedTuple):
+    """What one direction of a link does to packets."""
+
+    delay_s: float = 0.0
+    loss: float = 0.0
+    """The probability that a packet is dropped."""
+    max_packet_bytes: int = MAX_PACKET_BYTES
+    """A larger packet is dropped without an ICMP message."""
+
+    def combine(self, other: Impairment) -> Impairment:
+        """The effect of passing through both impairments."""
+        loss = 1 - (1 - self.loss) * (1 - other.loss)
+        return Impairment(self.delay_s + other.delay_s, loss, min(self.max_packet_bytes, other.max_packet_bytes))
+
+
 class Network:
     """Until `stack` closes, the creating thread is on the router, from where no fault affects its connections."""
 
@@ -60,8 +77,8 @@ class Network:
         self.impaired_packet_count = 0
         self._loop = loop
         self._stack = stack
-        self._impairments: dict[bytes, tuple[float, float]] = {}
-        """The delay and the probability of loss, by source and destination address."""
+        self._impairments: dict[bytes, Impairment] = {}
+        """By source and destination address."""
         stack.callback(call_libc, "setns", self._open_current_namespace(), CLONE_NEWNET)
         self._hosts = {host: self._enter_new_namespace() for host in (*range(node_count), CLIENT_HOST)}
         self._router = self._enter_new_namespace()
@@ -83,18 +100,19 @@ class Network:
         finally:
             call_libc("setns", self._router, CLONE_NEWNET)
 
-    def impair(self, links: Iterable[tuple[int, int]], delay_s: float = 0.0, loss: float = 0.0) -> None:
-        """Delay the packets from the first host of each pair to the second, and drop them with probability `loss`."""
+    def impair(self, links: Iterable[tuple[int, int]], **effects: float) -> None:
+        """Add an `Impairment` with these fields to the packets from the first host of each pair to the second."""
         rules = []
         for source, destination in links:
             addresses = socket.inet_aton(host_address(source)) + socket.inet_aton(host_address(destination))
-            self._impairments[addresses] = delay_s, loss
+            self._impairments[addresses] = self._impairments.get(addresses, Impairment()).combine(Impairment(**effects))
             rules.append(f"rule add iif {router_interface(source)} to {host_address(destination)} table {DETOUR_TABLE}")
         _run_ip(*rules)
 
     def repair(self) -> None:
         """End all impairments."""
         _run_ip(f"rule flush table {DETOUR_TABLE}")
+        self._impairments.clear()
 
     def _open(self, path: str, flags: int) -> int:
         descriptor = os.open(path, flags)
@@ -126,8 +144,8 @@ class Network:
     def _forward_packets(self) -> None:
         with suppress(BlockingIOError):
             while packet := os.read(self._detour, MAX_PACKET_BYTES):
-                # Any other packet is the kernel's own, such as an IPv6 router solicitation.
-                delay_s, loss = self._impairments.get(packet[IP_ADDRESSES], (0.0, 1.0))
-                self.impaired_packet_count += packet[IP_ADDRESSES] in self._impairments
-                if random.random() >= loss:
-                    self._loop.call_later(delay_s, os.write, self._detour, packet)
+                # A packet without an impairment is the kernel's own, such as an IPv6 router solicitation.
+                if impairment := self._impairments.get(packet[IP_ADDRESSES]):
+                    self.impaired_packet_count += 1
+                    if len(packet) <= impairment.max_packet_bytes and random.random() >= impairment.loss:
+                        self._loop.call_later(impairment.delay_s, os.write, self._detour, packet)

@@ -119,10 +119,10 @@ def format_report(table: Table) -> str:
         cells = [format(figures[name], style) if figures else "" for name, (_, style) in COLUMNS.items()]
         lines.append([*map(str, row), *cells, verdict])
     totals = [[*group, f"{sum(met)} of {len(met)}"] for group, met in sorted(outcomes.items())]
-    return _format_markdown(lines) + "\n\n" + _format_markdown([["store", "client", "target", "met"], *totals])
+    return format_markdown(lines) + "\n\n" + format_markdown([["store", "client", "target", "met"], *totals])
 
 
-def _format_markdown(lines: list[list[str]]) -> str:
+def format_markdown(lines: list[list[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     lines = [lines[0], ["-" * width for width in widths], *lines[1:]]
     return "\n".join(f"| {' | '.join(map(str.ljust, cells, widths))} |" for cells in lines)
