@@ -29,6 +29,9 @@ from danube_raft.wire.entry import (
     pack_configuration,
 )
 
+MIN_DISK_LATENCY_RATIO = 4
+"""A stalled disk is this many times slower than the leader's. On equal disks, writes take 1 to 3 fsyncs."""
+
 
 class Core:
     """Raft on one node. Each input is a method; `take_output` returns what the caller must do."""
@@ -151,6 +154,20 @@ class Core:
         # A leader that is low on disk space transfers only to a voter that has reported enough space.
         target_id = target_id or transfer.pick_target(state, include_unreported=not state.low_space)
         return transfer.start(state, target_id, cause)
+
+    def step_down(self, now: int) -> None:
+        """On a leader: become a follower, so that the other voters elect a leader."""
+        state = self._state
+        state.advance_time(now)
+        if state.role == LEADER:
+            state.become_follower(state.term, 0)
+
+    def take_over(self, now: int) -> None:
+        """On a follower: campaign as after TimeoutNow, because the leader is too slow even to transfer leadership."""
+        state = self._state
+        state.advance_time(now)
+        if state.role == FOLLOWER:
+            candidate.campaign_against_leader(state, is_takeover=True)
 
     def read_index(self, read_id: ReadId, now: int, requester_term: int = 0) -> None:
         """Request the index that a linearizable read must wait for. The reply is in `Output.read_results`.
@@ -395,7 +412,7 @@ class Core:
 
     @property
     def recent_transfer_cause(self) -> str:
-        """Why this node has recently started a leadership transfer, as in TimeoutNow."""
+        """Why this node has recently started a leadership transfer, as in TimeoutNow, or `peer.TAKEOVER`."""
         recent_transfer = self._state.recent_transfer()
         return "" if recent_transfer is None else recent_transfer.cause
 
@@ -408,7 +425,7 @@ class Core:
         """On a leader: whether entries wait for a disk of `node_id` that has stalled, unlike this node's."""
         state = self._state
         progress = None if state.leader_state is None else state.leader_state.peers.get(node_id)
-        limit_ms = max(state.config.election_max_ms, leader.MIN_DISK_LATENCY_RATIO * state.writes.latency_ms(state.now))
+        limit_ms = max(state.config.election_max_ms, MIN_DISK_LATENCY_RATIO * state.writes.latency_ms(state.now))
         return (
             progress is not None and progress.match_index < state.log.last_index and progress.disk_latency_ms > limit_ms
         )
@@ -427,6 +444,15 @@ class Core:
         """How long the oldest write that is not durable yet has waited for the disk."""
         inflight_writes = self._state.writes.inflight
         return now - inflight_writes[0].issued_at if inflight_writes else 0
+
+    def disk_stall_ms(self, now: int) -> int:
+        """For how long the disk has completed no write, although one was due."""
+        return self._state.writes.stall_ms(now)
+
+    def disk_latency_ms(self, now: int) -> int:
+        """The duration of the last or pending write. 0 if the disk has been idle, because it may have recovered."""
+        writes = self._state.writes
+        return 0 if writes.is_idle(now, self._state.config.election_max_ms) else writes.latency_ms(now)
 
     def unsynced_entries(self) -> tuple[Entry, ...]:
         """The entries after the durable index, which are all in memory."""

@@ -2,7 +2,7 @@
 
 - A message with a newer term makes this node a follower in that term, whatever its role (§5.1 of the Raft paper). There
   are two exceptions. A RequestPreVote changes nothing. A RequestVote is ignored while this node is in contact with a
-  leader, unless it is part of a leadership transfer, so that a previously partitioned node cannot disrupt the cluster.
+  leader, so that a previously partitioned node cannot disrupt the cluster, unless it is marked `transfer`.
 - A request with an older term has no effect. The reply carries the newer term, which makes the sender step down.
 - Messages of the current term go through `MESSAGE_HANDLERS`. So do the two Pre-Vote messages, which concern the next
   term, even if their sender's term is older: without the newer term in the reply, a lagging node could never win an
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.raft import candidate, follower, leader
-from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, RaftState
+from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, LeadershipTransfer, RaftState
 from danube_raft.wire import peer
 
 Handler = Callable[[RaftState, peer.Header, Any], None]
@@ -92,6 +92,9 @@ def adopt_term(state: RaftState, header: peer.Header, message: peer.Message) -> 
         return
     if isinstance(message, peer.RequestVote) and not message.transfer and state.has_active_leader():
         return
+    if isinstance(message, peer.RequestVote) and message.is_takeover and state.role == LEADER:
+        # This node has the longest log, and must not use it to win back the leadership if the sender loses.
+        state.last_transfer = LeadershipTransfer(header.sender, state.now, peer.TAKEOVER)
     state.become_follower(header.term, header.sender if isinstance(message, _LEADER_MESSAGES) else 0)
 
 

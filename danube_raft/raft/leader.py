@@ -16,9 +16,8 @@ See §5.3 and §5.4 of the Raft paper, and §6.4 of the Raft dissertation.
   ms later, it is also sent to the other peers. This affects only which peers receive the heartbeat; a round still
   requires replies from a quorum.
 - The leader steps down if it has not heard from a quorum of voters for an election timeout (CheckQuorum). Otherwise a
-  partitioned leader could prevent the other nodes from electing a new leader.
-- If its disk has stalled for as long, it leaves only if the other voters have a quorum with much faster disks. An
-  election on disks that are all slow would only add several fsyncs to the outage.
+  partitioned leader would keep its clients waiting. The core does not judge a leader that is heard but does too little
+  work: its caller does, and then transfers leadership or has a follower take over.
 - It counts only replies of its own term (`Core.step` checks that) that come from members.
 """
 
@@ -40,8 +39,6 @@ MAX_SEND_DELAY_MS = 5
 """The longest deferral of entries and of the commit index for a peer on which nothing is waiting for them."""
 MAX_DEFERRED_ENTRIES = 64
 """A peer that lags by more entries than this receives them immediately."""
-MIN_DISK_LATENCY_RATIO = 4
-"""A stalled leader leaves for disks that are this many times faster. On equal disks, writes take 1 to 3 fsyncs."""
 
 
 def become_leader(state: RaftState) -> None:
@@ -106,19 +103,14 @@ def _complete_read(state: RaftState, leader_state: LeaderState, read_id: ReadId,
 
 
 def tick(state: RaftState) -> None:
-    """Send heartbeats. Leave if a quorum has stopped replying, or if only the local disk has stalled."""
+    """Send heartbeats, or step down if a quorum has stopped replying."""
     leader_state = state.as_leader
     if state.now < leader_state.heartbeat_at:
         return
-    timeout_ms = state.config.election_max_ms
-    if state.now - last_quorum_contact_at(state) > timeout_ms:
+    if state.now - last_quorum_contact_at(state) > state.config.election_max_ms:
         state.become_follower(state.term, 0)
         return
     _pause_clock_while_nothing_commits(state, leader_state)
-    is_stalled = state.writes.is_stalled(state.now, timeout_ms)
-    if is_stalled and _have_peers_faster_disks(state) and not _transfer_once_per_stall(state, leader_state):
-        state.become_follower(state.term, 0)
-        return
     # ReadIndex rounds do not postpone this timer. Otherwise a partitioned leader would never step down under a steady
     # read load.
     leader_state.heartbeat_at = state.now + state.config.heartbeat_ms
@@ -133,19 +125,6 @@ def _pause_clock_while_nothing_commits(state: RaftState, leader_state: LeaderSta
         leader_state.blocked_commit_index = state.commit_index if state.commit_index < state.log.last_index else -1
         leader_state.commit_blocked_at = state.now
     state.clock.is_paused = state.now - leader_state.commit_blocked_at > state.config.election_min_ms // 2
-
-
-def _have_peers_faster_disks(state: RaftState) -> bool:
-    stall_ms = state.now - state.writes.inflight[0].issued_at
-    return stall_ms > MIN_DISK_LATENCY_RATIO * transfer.disk_latency_without_leader(state)
-
-
-def _transfer_once_per_stall(state: RaftState, leader_state: LeaderState) -> bool:
-    """Return whether a transfer is in progress. It fails if its target needs anything from the stalled disk."""
-    if leader_state.stalled_after_seq != state.writes.durable_seq:
-        leader_state.stalled_after_seq = state.writes.durable_seq
-        transfer.start(state, transfer.pick_target(state, include_unreported=True), peer.STALLED_DISK)
-    return leader_state.transfer is not None and state.now < leader_state.transfer.deadline
 
 
 def advance_commit(state: RaftState) -> None:

@@ -103,8 +103,6 @@ class LeaderState:
         not postpone the check.
         """
         self.transfer: LeadershipTransfer | None = None
-        self.stalled_after_seq = -1
-        """The last durable write before the disk stall for which a transfer was last attempted."""
         self.blocked_commit_index = -1
         """The commit index at the last heartbeat, or -1 if no entry was waiting then."""
         self.commit_blocked_at = now
@@ -332,7 +330,7 @@ class RaftState:
         )
 
     def recent_transfer(self) -> LeadershipTransfer | None:
-        """The transfer that this node has started, if it may be the reason for a new term now."""
+        """The transfer or takeover of this node's leadership, if it may be the reason for a new term now."""
         transfer = self.last_transfer
         return transfer if transfer and self.now < transfer.deadline + self.config.election_max_ms else None
 

@@ -194,7 +194,15 @@ class LogWrites:
 
     def is_stalled(self, now: int, timeout_ms: int) -> bool:
         """Whether the disk has acknowledged nothing for `timeout_ms`, although a write was due."""
-        return bool(self.inflight) and now - max(self.inflight[0].due_at, self._acked_at) > timeout_ms
+        return self.stall_ms(now) > timeout_ms
+
+    def stall_ms(self, now: int) -> int:
+        """For how long the disk has acknowledged nothing, although a write was due."""
+        return max(0, now - max(self.inflight[0].due_at, self._acked_at)) if self.inflight else 0
+
+    def is_idle(self, now: int, duration_ms: int) -> bool:
+        """Whether the disk has had nothing to write for `duration_ms`."""
+        return not self.inflight and now - self._acked_at > duration_ms
 
     def latency_ms(self, now: int) -> int:
         """How long the last write took, or the oldest write in flight has taken so far, whichever is longer."""

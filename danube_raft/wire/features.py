@@ -77,4 +77,4 @@ COUNTER_JUMPS: Final = 6
 CHUNKED_MESSAGES: Final = 6
 """No member needs a frame above `peer_frame_max_bytes` (`node/consensus/chunk_support.py`)."""
 LATENCY_REPORTS: Final = 6
-"""Every member accepts the messages with which a slow leader finds a successor (`node/consensus/slow_leader.py`)."""
+"""Every member accepts the messages with which the voters measure their links (`node/consensus/link_monitor.py`)."""

@@ -79,12 +79,14 @@ class PreVoteReply(NamedTuple):
 class RequestVote(NamedTuple):
     """Request the receiver's vote in the header's term.
 
-    `transfer`: the old leader started this election by TimeoutNow.
+    `transfer`: the election replaces a running leader, so the receiver votes although it is in contact with it.
+    `is_takeover`: the sender started it because that leader is too slow, and not because of TimeoutNow.
     """
 
     last_index: int
     last_term: int
     transfer: bool
+    is_takeover: bool = False
 
 
 class VoteReply(NamedTuple):
@@ -237,13 +239,17 @@ OPERATOR_REQUEST = "operator"
 STALLED_DISK = "disk"
 SLOW_NETWORK = "network"
 SLOW_CPU = "cpu"
+UNREACHED_VOTER = "link"
+TAKEOVER = "takeover"
+"""Never sent in TimeoutNow: a follower has campaigned without it."""
+FAULT_CAUSES = (STALLED_DISK, SLOW_NETWORK, SLOW_CPU, UNREACHED_VOTER, TAKEOVER)
 
 
 class TimeoutNow(NamedTuple):
     """The leader transfers leadership to the receiver, which starts an election immediately."""
 
     cause: str = ""
-    """One of the four constants above, or empty for any other cause."""
+    """One of the constants above, or empty for any other cause."""
 
 
 class ForwardBatch(NamedTuple):
@@ -417,29 +423,44 @@ class ReportReply(NamedTuple):
     report: bytes
 
 
-# ---------------------------------------------------------------- a slow leader
+# ---------------------------------------------------------------- latencies
 
 
 class MeasureLatency(NamedTuple):
-    """The leader suspects that it is slow. For a few seconds, the receiver pings the other voters and reports."""
+    """Progress is overdue at the sender. For a few seconds, the receiver pings the other voters and reports to them.
+
+    A node of 0.6.0 accepts the request only from its leader, and reports only to that leader.
+    """
 
 
 class LatencyReport(NamedTuple):
-    """The sender can become the leader, and reaches a quorum without the current leader within `latency_ms`."""
+    """What the sender has measured. As the leader, it would commit within `latency_ms`; NEVER if it cannot lead.
+
+    `lasting_ms` and `worst_ms` are the response times of `peer_ids` (`node/consensus/response_times.py`). A leader sets
+    `margin_ms` to the latency that its traffic and its distance explain. A node of 0.6.0 sends only `latency_ms`,
+    which then excludes the disks.
+    """
 
     latency_ms: int
+    disk_latency_ms: int = 0
+    margin_ms: int = 0
+    peer_ids: tuple[int, ...] = ()
+    lasting_ms: tuple[int, ...] = ()
+    worst_ms: tuple[int, ...] = ()
 
 
 class Ping(NamedTuple):
-    """Request an echo of `time_ms`, which is on the sender's clock."""
+    """Request an echo of `time_ms`, which is on the sender's clock. `padding` tests whether large packets pass."""
 
     time_ms: int
+    padding: bytes = b""
 
 
 class PingReply(NamedTuple):
-    """Reply to a Ping."""
+    """Reply to a Ping. It is padded if the Ping was."""
 
     time_ms: int
+    padding: bytes = b""
 
 
 Message = (
@@ -452,6 +473,10 @@ Message = (
 """All messages. The position of a class is its kind on the wire, so add new classes only at the end."""
 
 KINDS: tuple[type[Message], ...] = get_args(Message)
+
+CONNECTIONS = CONTROL, BULK, PING = range(3)
+"""The connections from one node to another (`node/transport/peers.py`)."""
+_CONNECTION_BY_TYPE = {AppendEntries: BULK, SnapshotChunk: BULK, ForwardBatch: BULK, Ping: PING, PingReply: PING}
 
 _KIND_BY_TYPE: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
 _HEADER_FIELD_COUNT = 7
@@ -515,6 +540,11 @@ def _build_schema(message: type[Message]) -> _Schema:
 
 
 _SCHEMAS = tuple(map(_build_schema, KINDS))
+
+
+def connection_for(message: Message) -> int:
+    """Return the connection on which a message travels."""
+    return _CONNECTION_BY_TYPE.get(type(message), CONTROL)
 
 
 def pack(header: Header, message: Message) -> bytes:

@@ -10,6 +10,7 @@ random timeout is the minimum plus 10 ms times its ID.
     bootstrap N… · load N… · restart N…
     propose N text [count] · read N counter · applied N index · unreachable N peer
     transfer N peer                    transfer leadership (0: to the best candidate)
+    take_over N · step_down N          a follower replaces its leader / a leader leaves
     ack N [count] · chunk N            the disk completes writes / serves ReadLogs
     time ms · timer N…                 the clock moves / runs what is due
     deliver|drop|duplicate [A->B] [Kind]     messages in flight; `*` is any node; all of them if nothing is named
@@ -161,6 +162,16 @@ class Script:
         if rejection is not None:
             self._print(f"{node.node_id}: rejected {rejection.reason}, hint {rejection.hint}")
         self._print_output(node)
+
+    def do_take_over(self, words):
+        for node in self._nodes(words):
+            node.core.take_over(self.world.now)
+            self._print_output(node)
+
+    def do_step_down(self, words):
+        for node in self._nodes(words):
+            node.core.step_down(self.world.now)
+            self._print_output(node)
 
     def do_ack(self, words):
         node = self._node(words[0])
@@ -321,7 +332,7 @@ class Script:
         assert fields.pop("supports_chunks", True), "the receiver would raise its frame limit"
         # Unusual values are printed only when they occur.
         space_fields = ("low_space", "low_space_node_ids", "memory_capacity_bytes", "memory_node_id", "is_memory_full")
-        for field in (*space_fields, "offer_index", "received_index", "disk_latency_ms", "cause"):
+        for field in (*space_fields, "offer_index", "received_index", "disk_latency_ms", "cause", "is_takeover"):
             if not fields.get(field):
                 fields.pop(field, None)
         text = " ".join(f"{key}={value}" for key, value in fields.items())

@@ -164,18 +164,6 @@ def test_leader_without_quorum_steps_down(direction, has_reads):
     assert "leader" in (cluster[2].role, cluster[3].role)
 
 
-@pytest.mark.parametrize("has_reads", [False, True], ids=["idle", "reading"])
-def test_leader_with_stalled_disk_steps_down(has_reads):
-    """Not in the paper: §5.2 assumes that a leader that sends heartbeats is healthy (hashicorp/raft#503)."""
-    cluster = Cluster(3)
-    cluster.elect(1)
-    cluster.stalled_disks = {1}
-    cluster.propose(1)
-    run_until_step_down(cluster, has_reads)
-    cluster.run(4_000)
-    assert "leader" in (cluster[2].role, cluster[3].role)
-
-
 def test_pre_candidate_with_stalled_disk_stops_campaigning():
     """Not in the paper: its vote could never become durable, and it would only drive its term up."""
     cluster = Cluster(3)

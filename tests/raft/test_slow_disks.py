@@ -1,4 +1,4 @@
-"""No timeout of an election has to cover an fsync, and a leader leaves only for faster disks."""
+"""No timeout of an election has to cover an fsync, and a slow leader is replaced without a timeout."""
 
 import pytest
 
@@ -115,7 +115,7 @@ def test_duplicate_votes_do_not_elect_a_former_leader_again(has_restarted):
 
 
 @pytest.mark.parametrize(("stalled_disks", "down_nodes"), [({1, 2, 3}, set()), ({1, 2}, set()), ({1}, {3})])
-def test_stalled_leader_stays_if_the_others_cannot_commit_either(stalled_disks, down_nodes):
+def test_leader_keeps_its_term_and_its_leases_while_a_quorum_stalls(stalled_disks, down_nodes):
     cluster = cluster_with_leader()
     cluster.stalled_disks, cluster.down_nodes = stalled_disks, down_nodes
     cluster.propose(1)
@@ -140,12 +140,24 @@ def test_cluster_time_pauses_only_while_nothing_commits(stalled_disks, is_paused
     assert cluster[1].cluster_time(cluster.now) - time_ms == 1_000
 
 
-def test_stalled_leader_transfers_to_faster_disks_without_a_timeout():
-    cluster = cluster_with_leader()
-    cluster.stalled_disks = {1}
-    cluster.propose(1)
-    cluster.run(2_200)
+def test_follower_takes_over_from_a_leader_that_all_still_hear():
+    cluster = cluster_with_leader(5)
+    cluster[2].take_over(cluster.now)
+    cluster.process_output(cluster.world.nodes[2])
+    cluster.settle()
     assert cluster.leaders == {2: 1, 3: 2}
+
+
+def test_deposed_leader_does_not_win_back_a_failed_takeover():
+    cluster = cluster_with_leader()
+    cluster.cut_links = {(1, 2)}
+    cluster.propose(1)
+    cluster.settle()
+    cluster.cut_links.clear()
+    cluster[2].take_over(cluster.now)
+    cluster.process_output(cluster.world.nodes[2])
+    cluster.run(300)
+    assert cluster.leaders == {2: 1, 4: 3}
 
 
 def test_voter_with_more_entries_replaces_the_target_of_a_slow_leader():

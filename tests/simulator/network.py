@@ -46,8 +46,8 @@ class Link:
     )
 
     def __init__(self):
-        self.last_arrival_at = [0, 0]
-        self.in_flight = [0, 0]
+        self.last_arrival_at = [0, 0, 0]
+        self.in_flight = [0, 0, 0]
         self.disconnect_count = 0
         """The number of times that the link's connection was lost."""
         self.clogged_frames = []

@@ -68,7 +68,6 @@ from tests.simulator.snapshot_steps import SnapshotSteps
 from tests.simulator.supervisor import Supervisor
 from tests.simulator.wall_clock import WallClock
 
-_BULK_MESSAGE_TYPES = (peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch)
 _NO_SEND_FAILURES = []
 _STARTING_ROLE = local.Role("starting", 0, 0, 0, 0, 0)
 
@@ -468,8 +467,7 @@ class Node:
         self.counts["timeout_now_sent"] += isinstance(message, peer.TimeoutNow)
         self.counts["transfer_campaigns"] += isinstance(message, peer.RequestVote) and message.transfer
         frame = peer.pack(header, message)
-        lane_index = 1 if isinstance(message, _BULK_MESSAGE_TYPES) else 0
-        was_accepted = env.network.send(self.network_id, receiver, frame, lane_index)
+        was_accepted = env.network.send(self.network_id, receiver, frame, peer.connection_for(message))
         env.trace.add(
             env.schedule.now,
             "peer",

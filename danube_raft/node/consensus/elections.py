@@ -36,6 +36,7 @@ _SLOW_LEADER_REASONS = {
     peer.STALLED_DISK: f" {SLOW_LEADER_PHRASE}: its disk has stalled",
     peer.SLOW_NETWORK: f" {SLOW_LEADER_PHRASE}: its network delays or loses packets",
     peer.SLOW_CPU: f" {SLOW_LEADER_PHRASE}: its process was paused or starved of CPU",
+    peer.UNREACHED_VOTER: f" {SLOW_LEADER_PHRASE}: its link to a voter is cut or slow",
 }
 
 log = logging.getLogger("danube_raft.consensus")
@@ -95,12 +96,22 @@ class Elections(Collaborator):
         """Record that this leader has started a leadership transfer."""
         self._last_leader_transfer = _LeaderChangeCause(now, f"it handed over leadership {reason}")
 
+    def record_takeover(self, successor_id: int, now: int) -> None:
+        """Record that a follower has started an election, because the leader is too slow for a quorum."""
+        successor = "this node" if successor_id == self._node_id else self._nodes.describe_node(successor_id)
+        leader = "it" if self._leader_id == self._node_id else self._nodes.describe_node(self._leader_id)
+        self._last_leader_transfer = _LeaderChangeCause(
+            now, f"{leader} was replaced by {successor} {SLOW_LEADER_PHRASE}: writes did not reach a quorum in time"
+        )
+
     def _on_election_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:  # noqa: ARG002
         """Record an election message. Messages of an election that is already decided are ignored."""
         is_transfer = (isinstance(message, peer.TimeoutNow) and header.term == self._term) or (
             isinstance(message, peer.RequestVote) and message.transfer and header.term > self._term
         )
-        if is_transfer and self._leader_id != self._node_id:
+        if is_transfer and isinstance(message, peer.RequestVote) and message.is_takeover:
+            self.record_takeover(header.sender, now)
+        elif is_transfer and self._leader_id != self._node_id:
             reason = _SLOW_LEADER_REASONS.get(message.cause, "") if isinstance(message, peer.TimeoutNow) else ""
             self._last_leader_transfer = _LeaderChangeCause(
                 now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership{reason}"

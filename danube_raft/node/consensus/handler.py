@@ -46,6 +46,7 @@ from danube_raft.node.consensus.elections import Elections, RoundTrips
 from danube_raft.node.consensus.forwarding import Forwarding
 from danube_raft.node.consensus.history_check import HistoryCheck, HistoryResponder
 from danube_raft.node.consensus.known_nodes import KnownNodes, LeaderlessLogger
+from danube_raft.node.consensus.link_monitor import LinkMonitor
 from danube_raft.node.consensus.log_hashes import LogHashes
 from danube_raft.node.consensus.lost_files import LostFiles
 from danube_raft.node.consensus.member_changes import MemberChanges
@@ -54,8 +55,8 @@ from danube_raft.node.consensus.memory_capacity import MemoryCapacities
 from danube_raft.node.consensus.peer_boots import PeerBoots
 from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.consensus.report_relay import ReportRelay
-from danube_raft.node.consensus.slow_leader import FollowerLatency, SlowLeader
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
+from danube_raft.node.consensus.succession import Succession
 from danube_raft.node.handler import (
     CONSENSUS,
     KV,
@@ -84,6 +85,8 @@ MAX_APPLY_DELAY_MS = 5
 Each message wakes the kv-server, which costs several times as much as applying one more write."""
 _DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Local messages that concern only ordinary writes and reads."""
+_DISPENSABLE_MESSAGES = (peer.ReportRequest, peer.MeasureLatency, peer.LatencyReport, peer.Ping, peer.PingReply)
+"""Peer messages whose loss does not concern replication."""
 
 log = logging.getLogger("danube_raft.consensus")
 
@@ -146,7 +149,7 @@ class Consensus(Handler):
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._boot_nonce, self._on_member_message, snapshots.on_leader_change)
         self._history_responder = HistoryResponder(state, self._data_losses)
-        follower_latency = FollowerLatency(state)
+        link_monitor = LinkMonitor(state)
         # This order is also the order of the messages that the hooks send.
         self._collaborators: tuple[Collaborator, ...] = (
             self._forwarding,
@@ -154,8 +157,8 @@ class Consensus(Handler):
             member_changes,
             elections,
             RoundTrips(),
-            SlowLeader(state, nodes.describe_node, follower_latency.hold_off),
-            follower_latency,
+            Succession(state, link_monitor, self._random, nodes.describe_node, elections.record_takeover),
+            link_monitor,
             ChunkSupport(state),
             MemoryCapacities(state.identity.node_id),
             # Must follow `MemoryCapacities`, whose result it passes to the kv-server.
@@ -455,7 +458,7 @@ class Consensus(Handler):
 
         If a message is lost later in transit, Raft or the kv-server retries after a timeout.
         """
-        if not (self._forwarding.on_send_failed(failure.message) or type(failure.message) is peer.ReportRequest):
+        if not (self._forwarding.on_send_failed(failure.message) or type(failure.message) in _DISPENSABLE_MESSAGES):
             if isinstance(failure.message, peer.SnapshotChunk):
                 self._snapshot_coordinator.on_send_failed(failure.header.receiver)
             self._state.require_core().report_unreachable(failure.header.receiver, now)

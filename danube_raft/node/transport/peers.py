@@ -68,9 +68,6 @@ LINK_TIMEOUT_MS = 5_000
 RESOLVE_INTERVAL_S = 10.0
 """How often a node re-resolves the host names of all peers, including connected ones."""
 
-_BULK_MESSAGES = frozenset((peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch))
-
-
 _link_id_counter = itertools.count()
 """Each link has an inproc address for its events."""
 
@@ -129,7 +126,7 @@ def configure_reconnect(socket: zmq.Socket[bytes]) -> None:
 
 
 class _Link:
-    """The two connections to one peer, `control` and `bulk`."""
+    """The connections to one peer: `control`, `bulk` and `ping`."""
 
     def __init__(
         self,
@@ -146,6 +143,7 @@ class _Link:
         self._create_dealer = partial(_Dealer, context, io_thread, keys, keys and keys.node_secret)
         self.control = self._create_dealer()
         self.bulk = self._create_dealer()
+        self.ping = self._create_dealer()
         # ZeroMQ reports a retry whenever a connection is lost or refused. It documents a PAIR socket for these
         # events, but a PAIR could monitor only one link.
         monitor_address = f"inproc://link-{next(_link_id_counter)}"
@@ -168,17 +166,20 @@ class _Link:
             self.ip_address = ip_address
             self.control.connect_to(ip_address)
             self.bulk.connect_to(ip_address)
+            self.ping.connect_to(ip_address)
 
     def close(self) -> None:
         self.control.socket.close()
         self.bulk.socket.close()
+        self.ping.socket.close()
 
 
 class PeerLinks:
-    """Sends to all other nodes, over two DEALER sockets per peer: heartbeats and votes never queue behind data.
+    """Sends to all other nodes, over three DEALER sockets per peer: heartbeats and votes never queue behind data.
 
     - `control` carries small, urgent messages: votes, heartbeats, acks, read indexes, rejections. `bulk` carries
-      entries, snapshot chunks and forwarded batches. Each keeps its order as long as its connection lives.
+      entries, snapshot chunks and forwarded batches. `ping` carries the padded pings, which block their connection if
+      the path drops large packets. Each keeps its order as long as its connection lives.
     - A link that is down or whose queue is full rejects the message (`IMMEDIATE`, `DONTWAIT`, a short queue). The
       handler gets it back as `SendFailed` in the same iteration, so no message arrives minutes late. When a connection
       breaks, its queued messages are lost, and Raft resends them.
@@ -265,9 +266,10 @@ class PeerLinks:
         link = self._links.get(message.header.receiver)
         if link is None:
             return 0
-        if type(message.message) in _BULK_MESSAGES:
+        connection = peer.connection_for(message.message)
+        if connection == peer.BULK:
             return link.bulk.try_send(message, can_chunk=message.header.receiver not in self._unchunked_ids)
-        return link.control.try_send(message)
+        return (link.control if connection == peer.CONTROL else link.ping).try_send(message)
 
     def _set_peers(self, peers: SetPeers) -> None:
         """Connect to new peers, and disconnect from those that left or have a new address."""

@@ -124,11 +124,19 @@ def test_successor_logs_why_the_leader_was_slow(follower):
     assert logged_cause(follower, "elected") == expected
 
 
+def test_voters_log_a_takeover_as_a_fault_of_the_leader(follower, leader):
+    for node, name in ((follower, "N1"), (leader, "this node lost leadership: it")):
+        node.receive_from_peer(3, peer.RequestVote(9, 2, True, True), term=3)
+        node.follow(3, term=3)
+        expected = f"{name} was replaced by N3 because it was slow: writes did not reach a quorum in time"
+        assert logged_cause(node, "elected") == expected
+
+
 def test_step_down_log_blames_hung_fsync_rather_than_process_pause(leader):
     leader.is_disk_stalled = True
     leader.receive(KV, local.Propose(1, b"batch"))
     pause(leader, 1_100)
-    advance_as_leader(leader, 1_500, 1, 3)
+    advance_as_leader(leader, 1_800, 1, 3)
     assert re.fullmatch(r"an fsync on its disk has been pending for 2\.\d s", logged_cause(leader, "lost"))
 
 

@@ -1,0 +1,197 @@
+"""While progress is overdue anywhere, every voter measures its links and its disk, and reports them to all others.
+
+A heartbeat shows only that a small message has passed in one direction. A link is therefore measured with a ping that
+is as large as a network packet can be, and whose echo has the same size. Pings have their own connection, so a backlog
+of entries does not delay them, and a ping that is stuck blocks nothing else.
+
+- A node that suspects a fault requests a measurement from all voters, and repeats the request while the suspicion
+  lasts. A cluster that makes progress sends nothing extra.
+- A measurement starts over in each term, so it holds nothing against a new leader from the time before its election.
+- The hold-off prevents flapping under a load that overwhelms any leader. If a link recovers as soon as this node has
+  been replaced, the node reports the earlier response time for a while, which doubles each time. That response time is
+  limited to an election timeout, so the node can still replace a leader that does not serve at all.
+
+`succession.py` decides what is suspicious, and acts on the reports.
+"""
+
+from __future__ import annotations
+
+from danube_raft.config import NEVER
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.leader_ranking import MIN_GAIN_MS, Latencies, commit_latency_ms, is_clearly_slower
+from danube_raft.node.consensus.response_times import ResponseTimes
+from danube_raft.raft.core import Core
+from danube_raft.wire import features, local, peer
+from danube_raft.wire.entry import Configuration
+
+MEASURE_HEARTBEATS = 20
+"""For how many heartbeat intervals a node measures after a request."""
+PADDING = bytes(9_216)
+"""Larger than a jumbo frame. To save traffic, a link whose padded ping has recently returned gets small pings."""
+MIN_HOLD_OFF_MS = 30_000
+MAX_HOLD_OFF_MS = 86_400_000
+HOLD_OFF_RESET_MS = 3_600_000
+"""A hold-off that ended this long ago is forgotten."""
+
+
+class _HoldOff:
+    """The response times that this node expects on its links if it leads again."""
+
+    def __init__(self, max_response_ms: int) -> None:
+        self._max_response_ms = max_response_ms
+        self._response_ms_as_leader: dict[int, int] = {}
+        self._recovery_deadline = 0
+        """A link that recovers later was slow for another reason than the leader's load."""
+        self._expected_ms: dict[int, int] = {}
+        self._duration_ms = self._ends_at = 0
+
+    def record_replacement(self, response_ms: dict[int, int], recovery_deadline: int) -> None:
+        self._response_ms_as_leader, self._recovery_deadline = response_ms, recovery_deadline
+
+    def adjust(self, response_ms: dict[int, int], now: int) -> dict[int, int]:
+        """Return the measured response times, raised to the expected times."""
+        if now < self._recovery_deadline and any(
+            is_clearly_slower(self._response_ms_as_leader.get(peer_id, 0), each, MIN_GAIN_MS)
+            for peer_id, each in response_ms.items()
+        ):
+            previous_ms = self._duration_ms if now < self._ends_at + HOLD_OFF_RESET_MS else 0
+            self._duration_ms = min(max(MIN_HOLD_OFF_MS, 2 * previous_ms), MAX_HOLD_OFF_MS)
+            self._expected_ms, self._ends_at = self._response_ms_as_leader, now + self._duration_ms
+            self._recovery_deadline = 0
+        if now >= self._ends_at:
+            return response_ms
+        return {
+            peer_id: max(each, min(self._expected_ms.get(peer_id, 0), self._max_response_ms))
+            for peer_id, each in response_ms.items()
+        }
+
+
+class LinkMonitor(Collaborator):
+    """Pings the other voters and collects their reports. `Succession` calls `run_round` once per heartbeat interval."""
+
+    def __init__(self, state: ConsensusState) -> None:
+        self.member_messages = {
+            peer.MeasureLatency: self._on_request,
+            peer.Ping: self._on_ping,
+            peer.PingReply: self._on_ping_reply,
+            peer.LatencyReport: self._on_report,
+        }
+        self._state = state
+        self._node_id = state.identity.node_id
+        self._term = 0
+        self._response_times: ResponseTimes | None = None
+        self._reports: dict[int, tuple[int, Latencies]] = {}
+        """By voter: when its last report arrived, and the report."""
+        self._padded_echo_at: dict[int, int] = {}
+        self._measure_until = 0
+        self._is_request_due = False
+        self._hold_off = _HoldOff(state.config.election_min_ms)
+        self.next_round_at = NEVER
+        """NEVER unless this node is measuring."""
+
+    def request_measurement(self, now: int) -> None:
+        """Start or prolong a measurement on all voters."""
+        self._is_request_due = True
+        self._measure(now)
+
+    def record_replacement(self, response_ms: dict[int, int], now: int) -> None:
+        """Record that this node has lost the leadership because of these response times."""
+        self._hold_off.record_replacement(response_ms, now + 2 * self._state.config.election_max_ms)
+
+    def _measure(self, now: int) -> None:
+        self._measure_until = now + MEASURE_HEARTBEATS * self._state.config.heartbeat_ms
+        if self.next_round_at == NEVER:
+            self.next_round_at = self._state.housekeeping_due_at = now
+
+    def _start_over(self) -> None:
+        self._response_times = None
+        self._reports.clear()
+        self._padded_echo_at.clear()
+
+    def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
+        if role.term != self._term:
+            self._term = role.term
+            self._start_over()
+
+    def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:  # noqa: ARG002
+        self._start_over()
+
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
+        return self.next_round_at
+
+    # ---------------------------------------------------------------- messages
+
+    def _on_request(self, core: Core, header: peer.Header, request: peer.MeasureLatency, now: int) -> bool:  # noqa: ARG002
+        self._measure(now)
+        return True
+
+    def _on_ping(self, core: Core, header: peer.Header, ping: peer.Ping, now: int) -> bool:  # noqa: ARG002
+        if not core.passive:
+            self._state.send(header.sender, peer.PingReply(ping.time_ms, PADDING if ping.padding else b""))
+        return True
+
+    def _on_ping_reply(self, core: Core, header: peer.Header, reply: peer.PingReply, now: int) -> bool:  # noqa: ARG002
+        if self._response_times is not None and 0 <= reply.time_ms <= now:
+            self._response_times.record_echo(header.sender, reply.time_ms, now)
+            if reply.padding:
+                self._padded_echo_at[header.sender] = now
+        return True
+
+    def _on_report(self, core: Core, header: peer.Header, report: peer.LatencyReport, now: int) -> bool:
+        commit_ms, disk_ms, margin_ms, peer_ids, lasting_ms, worst_ms = report
+        if min(commit_ms, disk_ms, margin_ms) < 0 or not len(peer_ids) == len(lasting_ms) == len(worst_ms):
+            return False
+        if header.term >= core.term:
+            links = dict(zip(peer_ids, lasting_ms, strict=True)), dict(zip(peer_ids, worst_ms, strict=True))
+            self._reports[header.sender] = now, Latencies(commit_ms, disk_ms, margin_ms, *links)
+        return True
+
+    # ---------------------------------------------------------------- rounds
+
+    def run_round(self, core: Core, margin_ms: int, now: int) -> dict[int, Latencies]:
+        """Ping and report. Returns the recent reports and this node's own, or nothing if the measurement is over."""
+        state, configuration = self._state, core.configuration
+        # A leader that is being removed is no voter, but the voters depend on it until the change is committed.
+        node_ids = sorted({*configuration.voters, *configuration.outgoing, core.leader_id} - {0})
+        if now >= self._measure_until or self._node_id not in node_ids or len(node_ids) < 3:
+            self.next_round_at, self._is_request_due = NEVER, False
+            self._start_over()
+            return {}
+        self.next_round_at = now + state.config.heartbeat_ms
+        # Nodes before 0.6.0 would count these messages as malformed.
+        is_supported = state.feature_level >= features.LATENCY_REPORTS
+        peer_ids = [node_id for node_id in node_ids if node_id != self._node_id and is_supported]
+        if self._response_times is None or self._response_times.peer_ids != peer_ids:
+            self._response_times = ResponseTimes(peer_ids, state.config, now)
+        self._response_times.advance(now)
+        reports = {
+            node_id: report
+            for node_id, (received_at, report) in self._reports.items()
+            if node_id in peer_ids and now - received_at < state.config.election_min_ms
+        }
+        own_report = self._build_report(core, self._response_times, reports, margin_ms, now)
+        self._send_round(own_report, now)
+        return {**reports, self._node_id: own_report}
+
+    def _build_report(
+        self, core: Core, times: ResponseTimes, reports: dict[int, Latencies], margin_ms: int, now: int
+    ) -> Latencies:
+        own_disk_ms, worst_ms = core.disk_latency_ms(now), self._hold_off.adjust(times.worst_ms(), now)
+        commit_ms = NEVER
+        if core.can_campaign and not core.low_space:
+            disk_ms = {node_id: report.disk_ms for node_id, report in reports.items()}
+            # The election needs this node's own disk, whichever quorum is the fastest.
+            commit_ms = max(own_disk_ms, commit_latency_ms(core.configuration, worst_ms, disk_ms))
+        return Latencies(commit_ms, own_disk_ms, margin_ms, times.lasting_ms(), worst_ms)
+
+    def _send_round(self, report: Latencies, now: int) -> None:
+        state, peer_ids = self._state, tuple(report.worst_ms)
+        links = tuple(report.lasting_ms.values()), tuple(report.worst_ms.values())
+        message = peer.LatencyReport(report.commit_ms, report.disk_ms, report.margin_ms, peer_ids, *links)
+        for peer_id in peer_ids:
+            if self._is_request_due:
+                state.send(peer_id, peer.MeasureLatency())
+            is_verified = now - self._padded_echo_at.get(peer_id, -NEVER) < state.config.election_min_ms
+            state.send(peer_id, peer.Ping(now, b"" if is_verified else PADDING))
+            state.send(peer_id, message)
+        self._is_request_due = False

@@ -1,0 +1,102 @@
+"""The rule by which a voter outranks a leader, on every graph of working links and on drawn latencies."""
+
+import random
+from itertools import combinations, product
+
+import pytest
+
+from danube_raft.node.consensus.leader_ranking import MIN_GAIN_MS, Latencies, LeaderRanking, commit_latency_ms
+from tests.raft.world import voters
+from tests.support.suite.seeds import series
+
+UNREACHABLE_MS = 4_000
+LEADER = 1
+
+
+def find_successors(leader, link_ms, disk_ms):
+    """The voters to which `leader` may transfer. `link_ms` is by pair, and a cut link carries no report."""
+    configuration, reports = voters(disk_ms), {}
+    for node in disk_ms:
+        row = {other: link_ms[frozenset((node, other))] for other in disk_ms if other != node}
+        if row.get(leader, 0) < UNREACHABLE_MS:
+            commit_ms = max(disk_ms[node], commit_latency_ms(configuration, row, disk_ms))
+            reports[node] = Latencies(commit_ms, disk_ms[node], 0, row, row)
+    ranking = LeaderRanking(configuration, reports, reports[leader].lasting_ms, MIN_GAIN_MS)
+    rivals = reports.keys() - {leader}
+    return set(filter(ranking.commits_faster, rivals)) or set(filter(ranking.serves_more_voters, rivals))
+
+
+def find_final_leaders(leader, link_ms, disk_ms, earlier_leaders=()):
+    """Follow every sequence of transfers to its end, or return the leaders among which it circulates."""
+    if leader in earlier_leaders:
+        is_graph = {*link_ms.values(), *disk_ms.values()} <= {0, 1, UNREACHABLE_MS}
+        assert len(disk_ms) > 3 and not is_graph, f"leadership circulates: {link_ms}, {disk_ms}"  # noqa: PT018
+        return set(earlier_leaders[earlier_leaders.index(leader) :])
+    successors = find_successors(leader, link_ms, disk_ms)
+    sequences = [find_final_leaders(each, link_ms, disk_ms, (*earlier_leaders, leader)) for each in successors]
+    return set().union(*sequences) or {leader}
+
+
+def list_pairs(nodes):
+    return list(map(frozenset, combinations(nodes, 2)))
+
+
+@pytest.mark.parametrize("voter_count", [3, 4, pytest.param(5, marks=pytest.mark.slow)])
+def test_final_leader_reaches_every_healthy_quorum_in_any_graph(voter_count):
+    nodes = range(1, voter_count + 1)
+    for latencies in product((1, UNREACHABLE_MS), repeat=len(list_pairs(nodes))):
+        link_ms = dict(zip(list_pairs(nodes), latencies, strict=True))
+        reach = {a: {b for b in nodes if link_ms.get(frozenset((a, b)), 1) == 1} for a in nodes}
+        if 2 * len(reach[LEADER]) <= voter_count:
+            continue  # CheckQuorum removes this leader
+        quorums = [set(each) for each in combinations(nodes, voter_count // 2 + 1)]
+        healthy_voters = set().union(*[quorum for quorum in quorums if all(quorum <= reach[a] for a in quorum)])
+        for leader in find_final_leaders(LEADER, link_ms, dict.fromkeys(nodes, 0)):
+            assert healthy_voters <= reach[leader], link_ms
+            assert not any(reach[leader] < reach[other] for other in nodes), link_ms
+
+
+@pytest.mark.parametrize("seed", series(2, long=200))
+def test_leadership_settles_on_a_node_that_serves_the_healthy_quorum(seed):
+    rng = random.Random(seed)
+    for _ in range(500):
+        nodes = range(1, rng.choice((3, 5, 5)) + 1)
+        healthy = set(rng.sample(nodes, len(nodes) // 2 + 1))
+        link_ms, disk_ms = dict.fromkeys(list_pairs(nodes), 1), dict.fromkeys(nodes, 0)
+        for pair in [pair for pair in link_ms if not pair <= healthy]:
+            link_ms[pair] = rng.choice((1, 1, rng.randrange(400), rng.randrange(2_000), UNREACHABLE_MS))
+        for node in set(nodes) - healthy:
+            disk_ms[node] = rng.choice((0, 0, rng.randrange(1_000), 10_000))
+        if all(link_ms.get(frozenset((LEADER, node))) == UNREACHABLE_MS for node in healthy):
+            continue  # CheckQuorum removes this leader
+        for leader in find_final_leaders(LEADER, link_ms, disk_ms):
+            assert max(link_ms.get(frozenset((leader, node)), 0) for node in healthy) < 1_000, (link_ms, disk_ms)
+
+
+@pytest.mark.parametrize("seed", series(2, long=200))
+def test_follower_cannot_remove_a_healthy_leader_whatever_it_reports(seed):
+    rng = random.Random(seed)
+    for _ in range(300):
+        nodes = range(1, rng.choice((3, 5)) + 1)
+        reports = {node: Latencies(1, 0, 0, *[dict.fromkeys(set(nodes) - {node}, 1)] * 2) for node in nodes}
+        figures = [rng.choice((0, rng.randrange(10_000))) for _ in range(3 + 2 * len(nodes))]
+        rows = dict(zip(nodes, figures[3::2], strict=True)), dict(zip(nodes, figures[4::2], strict=True))
+        reports[2] = Latencies(*figures[:3], *rows)
+        leaders_view = LeaderRanking(voters(nodes), reports, reports[LEADER].lasting_ms, MIN_GAIN_MS)
+        reported_link_ms = {node: reports[node].lasting_ms[LEADER] for node in nodes[1:]}
+        followers_view = LeaderRanking(voters(nodes), reports, reported_link_ms, MIN_GAIN_MS)
+        for rival in nodes[1:]:
+            assert not leaders_view.commits_faster(rival)
+            assert not leaders_view.serves_more_voters(rival)
+            assert not followers_view.commits_faster(rival)
+
+
+def test_distant_voter_does_not_move_the_leader():
+    link_ms = dict(zip(list_pairs((1, 2, 3)), (80, 280, 150), strict=True))
+    assert not find_successors(LEADER, link_ms, {1: 0, 2: 0, 3: 0})
+
+
+def test_outdated_report_of_fast_disks_does_not_move_the_leader():
+    """A third voter is down, and the leader's fsync has started since the follower's report."""
+    reports = {1: Latencies(0, 900), 2: Latencies(1, 0, 0, *[{1: 1, 3: UNREACHABLE_MS}] * 2)}
+    assert not LeaderRanking(voters((1, 2, 3)), reports, {2: 1, 3: UNREACHABLE_MS}, MIN_GAIN_MS).commits_faster(2)
