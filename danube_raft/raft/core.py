@@ -14,7 +14,14 @@ from __future__ import annotations
 
 from danube_raft.config import Config
 from danube_raft.raft import candidate, commit_offer, follower, leader, membership_change, transfer
-from danube_raft.raft.dispatch import MESSAGE_HANDLERS, RAFT_MESSAGES, TICK_HANDLERS, adopt_term, reject_stale_term
+from danube_raft.raft.dispatch import (
+    COUNTED_REPLIES,
+    MESSAGE_HANDLERS,
+    RAFT_MESSAGES,
+    TICK_HANDLERS,
+    adopt_term,
+    reject_stale_term,
+)
 from danube_raft.raft.membership import ConfigurationEntry
 from danube_raft.raft.output import Output, RandomSource, ReadId, Rejection
 from danube_raft.raft.read_index import NOT_LEADER
@@ -100,6 +107,10 @@ class Core:
             return
         if header.term > state.term:
             adopt_term(state, header, message)
+        if message_type in COUNTED_REPLIES:
+            receiver_nonce = message.receiver_nonce  # type: ignore[union-attr]  # faster than `isinstance`
+            if receiver_nonce != state.boot_nonce and 0 not in (receiver_nonce, state.boot_nonce):
+                return
         # The two pre-vote messages are about the next term, which no node has entered yet.
         if header.term == state.term or message_type in (peer.RequestPreVote, peer.PreVoteReply):
             MESSAGE_HANDLERS[state.role][message_type](state, header, message)
@@ -113,7 +124,7 @@ class Core:
         assert header.term >= state.term
         if header.term > state.term:
             adopt_term(state, header, message)
-        follower.follow_unverified(state, header.sender, message)
+        follower.follow_unverified(state, header, message)
 
     def propose(self, origin: tuple[int, int, int], payload: bytes, wall_ms: int, now: int) -> Rejection | None:
         """Append one batch of `origin`, stamped with cluster time. Returns None if it was appended."""

@@ -7,6 +7,10 @@
 - Messages of the current term go through `MESSAGE_HANDLERS`. So do the two Pre-Vote messages, which concern the next
   term, even if their sender's term is older: without the newer term in the reply, a lagging node could never win an
   election.
+- A reply counts toward a quorum only in the boot that sent its request. The term does not ensure that, because a node
+  whose disk was reverted can campaign in the same term again, with another log. An earlier vote would then vouch for a
+  log that the voter has not seen, an ack for entries that the follower does not have, and a heartbeat reply for a read
+  that arrived later. Each of these replies therefore echoes the boot nonce of its request (`COUNTED_REPLIES`).
 - Every role has a row for every Raft message. `_ignore` marks a message that has no effect in that role.
 """
 
@@ -82,6 +86,9 @@ TICK_HANDLERS: dict[str, Callable[[RaftState], None]] = {
 
 RAFT_MESSAGES = frozenset(MESSAGE_HANDLERS[FOLLOWER])
 """The messages that `Core.step` processes. The caller of the core handles all other peer messages."""
+
+COUNTED_REPLIES = frozenset((peer.VoteReply, peer.AppendReply, peer.HeartbeatReply))
+"""The replies on which safety depends. A pre-vote only starts an election, and a snapshot's replies only pace it."""
 
 _LEADER_MESSAGES = (peer.AppendEntries, peer.Heartbeat)
 

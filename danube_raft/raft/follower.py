@@ -50,7 +50,7 @@ def on_append_entries(state: RaftState, header: peer.Header, message: peer.Appen
             _check_committed_term(state, header.sender, entry.index, entry.term)
         prev_index, entries = state.commit_index, entries[already_committed_count:]
     elif not state.log.matches(prev_index, message.prev_term):
-        _reject_append(state, header.sender, message)
+        _reject_append(state, header, message)
         return
     if state.passive:
         _match_entries_without_append(state, prev_index, entries)
@@ -67,7 +67,7 @@ def on_append_entries(state: RaftState, header: peer.Header, message: peer.Appen
         state.offer_index = message.offer_index
         commit_offer.commit_offered_entries(state)
     if should_ack:
-        state.send_when_durable(header.sender, peer.AppendReply(True, last_index, 0, 0, True))
+        state.send_when_durable(header.sender, peer.AppendReply(True, last_index, 0, 0, True, header.boot_nonce))
 
 
 def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat) -> None:
@@ -92,12 +92,14 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
         supports_chunks=True,
         received_index=state.verified_index if has_receipt else 0,
         disk_latency_ms=state.writes.latency_ms(state.now),
+        receiver_nonce=header.boot_nonce,
     )
     state.send(header.sender, reply)
 
 
-def follow_unverified(state: RaftState, leader_id: int, message: peer.AppendEntries | peer.Heartbeat) -> None:
+def follow_unverified(state: RaftState, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat) -> None:
     """Follow a leader whose log is not compared with this log yet. Nothing is appended, committed or acknowledged."""
+    leader_id = header.sender
     state.become_follower(state.term, leader_id)
     state.forget_leader_log()
     state.record_leader_contact(leader_id, 0, message.time_ms)
@@ -105,7 +107,8 @@ def follow_unverified(state: RaftState, leader_id: int, message: peer.AppendEntr
         reply = peer.HeartbeatReply(
             message.round, 0, 0, not state.passive, state.low_space, message.time_ms, supports_chunks=True
         )
-        state.send(leader_id, reply._replace(disk_latency_ms=state.writes.latency_ms(state.now)))
+        latency_ms = state.writes.latency_ms(state.now)
+        state.send(leader_id, reply._replace(disk_latency_ms=latency_ms, receiver_nonce=header.boot_nonce))
 
 
 def _append_entries(state: RaftState, entries: tuple[Entry, ...]) -> None:
@@ -130,14 +133,14 @@ def _match_entries_without_append(state: RaftState, prev_index: int, entries: tu
     state.verified_index = max(state.verified_index, match_index)
 
 
-def _reject_append(state: RaftState, leader_id: int, message: peer.AppendEntries) -> None:
+def _reject_append(state: RaftState, header: peer.Header, message: peer.AppendEntries) -> None:
     log = state.log
     hint_index = log.find_conflict_by_term(message.prev_index, message.prev_term)
     hint_index = max(hint_index, state.commit_index)
     counts_for_quorum = not state.passive
-    state.send(
-        leader_id, peer.AppendReply(False, message.prev_index, hint_index, log.term(hint_index), counts_for_quorum)
-    )
+    hint_term = log.term(hint_index)
+    reply = peer.AppendReply(False, message.prev_index, hint_index, hint_term, counts_for_quorum, header.boot_nonce)
+    state.send(header.sender, reply)
 
 
 def _check_committed_term(state: RaftState, leader_id: int, index: int, term: int) -> None:
@@ -170,7 +173,7 @@ def on_request_vote(state: RaftState, header: peer.Header, message: peer.Request
         state.set_hard_state(state.term, header.sender)
     if state.election_at != NEVER:
         state.election_at = state.now + state.election_timeout_ms
-    state.send_when_durable(header.sender, peer.VoteReply(True))
+    state.send_when_durable(header.sender, peer.VoteReply(True, header.boot_nonce))
 
 
 def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.RequestPreVote) -> None:

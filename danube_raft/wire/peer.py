@@ -90,9 +90,10 @@ class RequestVote(NamedTuple):
 
 
 class VoteReply(NamedTuple):
-    """Reply to a RequestVote, in the header's term."""
+    """Reply to a RequestVote, in the header's term. `receiver_nonce` is as in AppendReply."""
 
     granted: bool
+    receiver_nonce: int = 0
 
 
 class AppendEntries(NamedTuple):
@@ -117,6 +118,9 @@ class AppendReply(NamedTuple):
     Otherwise `match_index` is the rejected `prev_index`, which lets the leader detect a stale rejection, and the hint
     is the last entry up to that index that may match. If `counted` is false, the sender's disk is full, so the reply is
     used for flow control but does not count toward a quorum.
+
+    `receiver_nonce` is the boot nonce in the request's header, so that no other boot of the receiver counts the reply.
+    It is 0 up to release 0.6.0, and may be 0 in a reply that counts toward no quorum.
     """
 
     success: bool
@@ -124,6 +128,7 @@ class AppendReply(NamedTuple):
     hint_index: int
     hint_term: int
     counted: bool
+    receiver_nonce: int = 0
 
 
 class Heartbeat(NamedTuple):
@@ -161,7 +166,8 @@ class HeartbeatReply(NamedTuple):
     `supports_chunks` is as in Heartbeat.
 
     `received_index` is a receipt, or 0: the sender's log matches up to there, but is not durable that far. It serves
-    only flow control. `disk_latency_ms` is the duration of the sender's last or pending write.
+    only flow control. `disk_latency_ms` is the duration of the sender's last or pending write. `receiver_nonce` is as
+    in AppendReply.
     """
 
     round: int
@@ -174,6 +180,7 @@ class HeartbeatReply(NamedTuple):
     supports_chunks: bool = False
     received_index: int = 0
     disk_latency_ms: int = 0
+    receiver_nonce: int = 0
 
 
 class CompareLog(NamedTuple):

@@ -67,11 +67,11 @@ class Cluster:
 
     # ---------------------------------------------------------------- nodes
 
-    def boot(self, node_id):
+    def boot(self, node_id, boot_nonce=0):
         """Restart a node from its durable state. Unsynced writes are lost."""
         node = self.world.nodes[node_id]
         self.down_nodes.discard(node_id)
-        node.start()
+        node.start(boot_nonce)
         node.load()
         self.process_output(node)
 

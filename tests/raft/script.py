@@ -329,6 +329,7 @@ class Script:
         fields = message._asdict()
         entries = fields.pop("entries", None)
         fields.pop("boot_nonce", None)
+        fields.pop("receiver_nonce", None)
         assert fields.pop("supports_chunks", True), "the receiver would raise its frame limit"
         # Unusual values are printed only when they occur.
         space_fields = ("low_space", "low_space_node_ids", "memory_capacity_bytes", "memory_node_id", "is_memory_full")

@@ -587,14 +587,3 @@ def test_is_waiting_for_peers_is_false_while_leader_reads_log_from_disk():
     cluster.inject(1, 3, 2, peer.HeartbeatReply(0, 2, 2, True))
     assert node.log_reads
     assert not node.core.is_waiting_for_peers
-
-
-def test_ack_beyond_the_leaders_log_is_discarded():
-    """A leader whose disk was reverted may win the same term again, and receive an ack for its earlier log."""
-    cluster = cluster_with_leader()
-    cluster.down_nodes = {2, 3}
-    cluster.propose(1)
-    cluster.settle()
-    leader = cluster[1]
-    cluster.inject(1, 2, leader.term, peer.AppendReply(True, leader.last_index + 1, 0, 0, True))
-    assert (leader.role, leader.commit_index) == ("leader", leader.last_index - 1)

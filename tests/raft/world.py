@@ -147,9 +147,10 @@ class Node:
         self.boot_epoch = 0
         self.start()
 
-    def start(self):
+    def start(self, boot_nonce=0, *, passive=False):
         """Start a core from the durable state. Unsynced writes are lost."""
         self.boot_epoch += 1
+        self.boot_nonce = boot_nonce
         self.disk.pending.clear()
         self.log_reads = deque()
         self.delivered = []
@@ -157,7 +158,9 @@ class Node:
         """The index of the state machine's snapshot. `delivered` continues after it."""
         self.read_results = {}
         self.lost_acks = []
-        self.core = Core(self.node_id, self.config, self.disk.recovered(), self.random, self.world.now)
+        self.core = Core(
+            self.node_id, self.config, self.disk.recovered(), self.random, self.world.now, passive, boot_nonce
+        )
         self.core.enable_commit_offers()
 
     def has_deferred_messages(self):
@@ -255,7 +258,9 @@ class World:
         self.inflight = []
 
     def post(self, node, outgoing):
-        header = peer.Header(CLUSTER_ID, node.node_id, outgoing.receiver, outgoing.term, node.boot_epoch)
+        header = peer.Header(
+            CLUSTER_ID, node.node_id, outgoing.receiver, outgoing.term, node.boot_epoch, node.boot_nonce
+        )
         # Through the wire format: what a peer could not decode must not be sent.
         self.inflight.append(peer.unpack(peer.pack(header, outgoing.message)))
 

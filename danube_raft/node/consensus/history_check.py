@@ -71,6 +71,8 @@ class HistoryCheck(Collaborator):
         self._process_deferred_message = process_deferred
         self._on_check_restart = on_check_restart
         self._term = self._leader_id = self._leader_nonce = 0
+        self._header_nonce = 0
+        """The leader's nonce in the header of all its messages. It is 0 up to 0.5.0, unlike `_leader_nonce`."""
         self._leader_contact_at = 0
         self._has_passed = False
         self._deferred_messages: deque[tuple[peer.Header, peer.Message]] = deque(maxlen=MAX_DEFERRED_MESSAGES)
@@ -133,11 +135,13 @@ class HistoryCheck(Collaborator):
         return (
             header.term == self._term
             and header.sender == self._leader_id
+            and header.boot_nonce == self._header_nonce
             and now - self._leader_contact_at <= self._config.election_min_ms
         )
 
     def _restart_check(self, header: peer.Header, leader_nonce: int) -> None:
         self._term, self._leader_id, self._leader_nonce = header.term, header.sender, leader_nonce
+        self._header_nonce = header.boot_nonce
         self._has_passed = self._is_awaiting_log_writer = False
         self._deferred_messages.clear()
         self._compare_log_request, self._last_append_entries, self._retry_at = None, None, 0

@@ -116,6 +116,13 @@ def test_log_divergence_check_is_repeated_if_leader_may_have_changed(sender, non
     assert bool(node.peek(local.Write)) != is_repeated
 
 
+def test_read_index_and_snapshot_of_an_unchecked_boot_are_ignored():
+    node = verified_follower()
+    for message in (peer.ForwardReadReply((2, 4, 8), 5), chunk()):
+        node.receive_raw_from_peer(1, message, boot_epoch=50, boot_nonce=NONCE + 1)
+    assert node.peek(local.ReadReady | local.StageChunk) == []
+
+
 def test_snapshot_install_records_leaders_first_index_of_each_term():
     node = verified_follower()
     node.receive_raw_from_peer(1, chunk())
