@@ -66,9 +66,7 @@ class Supervisor:
         now = self._clock.read()
         self._receive_reports(now)
         self._watchdog.check(self._views, now)
-        node.counts["disk_waits_tolerated"] += any(
-            view.last_disk_wait_at > view.last_progress_at for view in self._views
-        )
+        node.counts["disk_waits_tolerated"] += any(view.is_waiting_for_disk for view in self._views)
         stuck_view = next((view for view in self._views if view.is_stuck(now)), None)
         if stuck_view is not None:
             reason = f"{stuck_view.name} made no progress for {now - stuck_view.last_progress_at} ms"

@@ -2,7 +2,7 @@
 
 A node is healthy if its three core processes are running and making progress. Otherwise the supervisor restarts them
 automatically; if the node stays unhealthy, an operator should check its log. A node that is waiting for its seed nodes
-is healthy, because a restart would not help.
+or for its disk is healthy, because a restart would not help.
 
 A node is ready if it can serve clients now. The supervisor tests this as a client would, with one linearizable read on
 the node's own client port, which requires a leader, a quorum and an up-to-date state machine. The read is issued only
@@ -42,9 +42,13 @@ def unhealthy_reasons(view: NodeView, now: int) -> list[str]:
         return []
     if view.phase == STOPPING:
         return ["the node is shutting down"]
+    if view.is_supervisor_waiting_for_disk:
+        return []
     if view.phase == DOWN or not view.processes:
         return [f"{view.exit_reason}; the node is about to restart its core processes"]
-    is_restarting = view.exit_reason and not any(process.ready for process in view.processes)
+    is_restarting = view.exit_reason and not any(
+        process.ready or process.is_waiting_for_disk for process in view.processes
+    )
     reasons = [f"{view.exit_reason}; the node is restarting its core processes"] if is_restarting else []
     reasons += [
         f"{process.name} (pid {process.pid}) has made no progress for {now - process.last_progress_at} ms (limit: "
@@ -59,6 +63,8 @@ def unready_reasons(view: NodeView, now: int, *, excludes_no_space: bool = False
     """Reasons why the node is not ready; may take up to `RESPONSE_TIMEOUT_MS`."""
     if view.phase == BOOTSTRAPPING:
         return [view.wait_reason() or "the node is starting"]
+    if view.is_supervisor_waiting_for_disk:
+        return ["the supervisor is waiting for the disk; check the disk"]
     reasons = unhealthy_reasons(view, now) or _startup_unready_reasons(view) or _failed_read_reasons(view.loopback)
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)

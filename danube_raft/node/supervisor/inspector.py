@@ -1,6 +1,6 @@
 """The watchdog's observations of the host: what a process is doing, and whether the disk responds.
 
-The kernel answers for a process even if the disk hangs. The disk is probed in a thread, which may never return.
+/proc is readable even if the disk hangs. The disk is probed in a thread, which may never return.
 """
 
 from __future__ import annotations

@@ -46,8 +46,9 @@ from danube_raft.node.supervisor.inspector import HostInspector
 from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector
 from danube_raft.node.supervisor.outage_responder import reject_requests
 from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
+from danube_raft.node.supervisor.self_watch import SelfWatch
 from danube_raft.node.supervisor.systemd import Systemd
-from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.node.supervisor.view import DOWN, NodeView, ProcessView
 from danube_raft.node.supervisor.watchdog import Watchdog, watchdog_timeouts_ms
 from danube_raft.node.system.child_process import PROGRESS, RESULT, format_message, send_request
 from danube_raft.node.system.fork_server import ChildProcess, ForkServer
@@ -125,11 +126,21 @@ class Supervisor:
         view.has_etcd_port = bool(config.etcd_url)
         self._full_disk = FullDisk(config, data_dir.path)
         self._inspector = HostInspector(data_dir.path)
+        self._self_watch = SelfWatch(view, self._systemd, HostInspector(data_dir.path), self._get_awaited_pids)
         self._out_of_memory_detector = OutOfMemoryDetector(SystemMemory())
         self._restart_policy = RestartPolicy(config, self._full_disk)
 
     def run(self) -> int:
         """Run successive boot epochs until shutdown. Returns the exit code; raises Fatal."""
+        with self._self_watch.running():
+            return self._run_boot_epochs()
+
+    def _get_awaited_pids(self) -> list[int]:
+        """This process, and the children that it kills and waits for. Called from another thread."""
+        children = tuple(self._children)
+        return [os.getpid(), *(child.process.pid for child in children if child.error or self._view.phase == DOWN)]
+
+    def _run_boot_epochs(self) -> int:
         try:
             while (outcome := self._start_and_monitor_processes()) is not None:
                 self._view.record_exit(outcome.reason, _wall_ms(), *self._failed_process_and_cause)
@@ -168,7 +179,7 @@ class Supervisor:
     def _await_restart(self, outcome: BootOutcome, delay_ms: int) -> bool:
         """Wait until the next start is due. Returns True on a shutdown request."""
         if delay_ms and isinstance(outcome.error, errors.OutOfMemory):
-            view, ping_watchdog = self._view, self._systemd.ping_watchdog
+            view, ping_watchdog = self._view, self._self_watch.record_progress
             with contextlib.suppress(errors.PortInUse):
                 reject_requests(
                     self._config,
@@ -343,7 +354,7 @@ class Supervisor:
         ipc_channels: tuple[LocalEdge, ...] = (),
     ) -> bool:
         """Wait until a message arrives, a process exits, or one of `stop_descriptors` is readable (returns True)."""
-        self._systemd.ping_watchdog(monotonic_ms())
+        self._self_watch.record_progress(monotonic_ms())
         poller = zmq.Poller()
         for child in self._children:
             poller.register(child.edge.socket, zmq.POLLIN)

@@ -87,6 +87,11 @@ class ProcessView:
             self.last_progress_at = now
         self._cpu_ms = cpu_ms
 
+    @property
+    def is_waiting_for_disk(self) -> bool:
+        """Whether the watchdog has found the process waiting for the disk since its last progress."""
+        return self.last_disk_wait_at > self.last_progress_at
+
     def is_stuck(self, now: int) -> bool:
         """Whether the process has made no progress for longer than the watchdog allows."""
         return now - max(self.last_progress_at, self.last_disk_wait_at) > self.watchdog_timeout_ms
@@ -108,6 +113,8 @@ class NodeView:
         self.etcd_unready_reason = ""
         """Why the etcd port keeps the node from being ready; empty if it does not."""
         self.has_etcd_port = False
+        self.is_supervisor_waiting_for_disk = False
+        """Set by `self_watch.py`. The rest of the view is then out of date."""
         self.has_served = False
         """Whether the core processes have been ready at any time since the node started."""
         self.restarts = 0

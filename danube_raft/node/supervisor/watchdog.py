@@ -78,7 +78,7 @@ class Watchdog:
                 process.record_cpu_time(now, self._inspector.read_cpu_ms(process.pid))
             silence_ms, timeout_ms = now - process.last_progress_at, process.watchdog_timeout_ms
             if silence_ms >= timeout_ms // 2 and is_waiting_for_disk(self._inspector, process.pid, timeout_ms, now):
-                if process.last_disk_wait_at <= process.last_progress_at:
+                if not process.is_waiting_for_disk:
                     log.warning(
                         "%s (pid %d) is waiting for the disk, and has made no progress for %d ms; check the disk, and "
                         "do not restart the node, because its next start would wait for the same disk",

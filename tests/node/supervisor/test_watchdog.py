@@ -1,0 +1,65 @@
+"""A stuck process is killed after its timeout, and a process that waits for the disk never is, with any settings."""
+
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from danube_raft.config import Config
+from danube_raft.node.handler import KV
+from danube_raft.node.supervisor.health import check_health
+from danube_raft.node.supervisor.self_watch import SelfWatch
+from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.node.supervisor.watchdog import Watchdog
+
+CASES = pytest.mark.parametrize(
+    ("thread_states", "is_probe_hung", "is_stuck"),
+    [
+        pytest.param("DS", False, False, id="hung read"),
+        pytest.param("SD", False, False, id="waits for a thread in disk sleep"),
+        pytest.param("SS", True, False, id="hung FUSE file system"),
+        pytest.param("", True, False, id="states unknown"),
+        pytest.param("SS", False, True, id="deadlock"),
+        pytest.param("RD", True, True, id="endless loop"),
+        pytest.param("TT", True, True, id="stopped"),
+    ],
+)
+
+
+def fake_inspector(thread_states, is_probe_hung):
+    probe_times = []
+
+    def probe_disk(now):
+        probe_times.append(now)
+        return is_probe_hung * (now - probe_times[0])
+
+    return SimpleNamespace(read_cpu_ms=lambda _: 0, read_thread_states=lambda _: thread_states, probe_disk=probe_disk)
+
+
+@CASES
+def test_silent_process_is_stuck_unless_it_waits_for_the_disk(thread_states, is_probe_hung, is_stuck):
+    for seed in range(50):
+        rng = random.Random(seed)
+        progress_ms = rng.randint(200, 1_500)
+        timeout_ms = progress_ms * rng.choice((3, 3, 15))
+        watchdog = Watchdog(Config(progress_ms=progress_ms), fake_inspector(thread_states, is_probe_hung), 0)
+        process, now = ProcessView(KV, 1, timeout_ms, 0), 0
+        process.record_progress(now)
+        process.ready = rng.random() < 0.5
+        while now < 4 * timeout_ms:
+            now += rng.choice((progress_ms, rng.randint(1, progress_ms)))
+            watchdog.check([process], now)
+            assert process.is_stuck(now) == (is_stuck and now > timeout_ms), seed
+
+
+@CASES
+def test_silent_supervisor_is_kept_alive_only_for_the_disk(thread_states, is_probe_hung, is_stuck):
+    view, ping_times = NodeView(), []
+    view.record_exit("kv-server has exited")
+    systemd = SimpleNamespace(ping_watchdog=ping_times.append)
+    self_watch = SelfWatch(view, systemd, fake_inspector(thread_states, is_probe_hung), lambda: [1])
+    self_watch.record_progress(0)
+    for now in range(0, 60_001, 1_000):
+        self_watch.check(now)
+    assert ping_times[-1] == (0 if is_stuck else now)
+    assert check_health(view, now)["status"] == ("failing" if is_stuck else "ok")
