@@ -83,7 +83,7 @@ def check_fsync_latency(survey: Survey) -> list[Finding]:
                 Finding(
                     PROBLEM,
                     f"an fsync on {node.name} is still pending after {format_duration(pending_fsync_ms)}",
-                    advice,
+                    f"{advice}. Do not restart the node, because its next start would wait for the same disk",
                 )
             )
         elif latency is not None:

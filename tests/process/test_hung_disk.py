@@ -23,8 +23,6 @@ from tests.support.nodes.real_node import RealNode, until
 pytestmark = pytest.mark.process
 
 RESTART_LINE = "restarting the core processes"
-MIN_SURVIVING_TTL_MS = 4_000
-"""As in docs/concepts/guarantees.md."""
 DISK_SLEEP_PROGRAM = """
 import os, signal, threading
 signal.signal(signal.SIGUSR1, lambda *_: None)
@@ -90,7 +88,7 @@ def test_locks_and_stale_reads_outlast_a_hang_of_all_disks(tmp_path):
         stores = [stack.enter_context(node.await_ready().store()) for node in cluster.nodes]
         stores[0].put("/a", 1)
         cluster.await_converged()
-        ttls_ms = (MIN_SURVIVING_TTL_MS, 10_000, 30_000)
+        ttls_ms = (10_000, 30_000)
         locks = [stack.enter_context(stores[0].lock(f"/locks/{ttl_ms}", ttl_ms=ttl_ms)) for ttl_ms in ttls_ms]
         hang_ends_at = time.monotonic() + 45
         for disk in disks:

@@ -26,16 +26,17 @@ class HostInspector:
         self._probe_started_at = 0
 
     def probe_disk(self, now: int) -> int:
-        """Start an fsync of a temporary file unless one is pending. Returns how long it has been pending, in ms."""
+        """Start to write, fsync and read a temporary file, unless a probe is pending. Returns its age in ms."""
         if self._probe_thread is None or not self._probe_thread.is_alive():
             self._probe_started_at = now
-            self._probe_thread = threading.Thread(target=self._sync_temporary_file, name="disk-probe", daemon=True)
+            self._probe_thread = threading.Thread(target=self._use_temporary_file, name="disk-probe", daemon=True)
             # If no thread can be started, the disk counts as responsive.
             with suppress(RuntimeError):
                 self._probe_thread.start()
         return now - self._probe_started_at
 
-    def _sync_temporary_file(self) -> None:
+    def _use_temporary_file(self) -> None:
         with suppress(OSError), tempfile.TemporaryFile(dir=self._directory, buffering=0) as file:
             file.write(b"\0")
             os.fsync(file.fileno())
+            os.pread(file.fileno(), 1, 0)

@@ -8,7 +8,7 @@ A process is stuck if it has reported no progress for its timeout. Time in which
   wait for the same disk. This holds for every process and every Raft role, and has no time limit.
 
 A process waits for the disk if its main thread is blocked, and one of its threads is in disk sleep. FUSE file systems
-block in an ordinary sleep, which looks like a deadlock, so an fsync of the supervisor that hangs counts too.
+block in an ordinary sleep, which looks like a deadlock, so it also counts if the supervisor's own disk probe hangs.
 
 Times and observations are passed as arguments, so that the simulator runs this module. It kills no process.
 """
@@ -44,7 +44,7 @@ class Inspector(Protocol):
         """Return one letter for each thread of a process, starting with the main thread. Empty if unknown."""
 
     def probe_disk(self, now: int) -> int:
-        """Start an fsync in the data directory unless one is pending. Returns how long it has been pending, in ms."""
+        """Start to write, fsync and read a file in the data directory, unless a probe is pending. Returns its age."""
 
 
 def watchdog_timeouts_ms(config: Config) -> dict[str, int]:
