@@ -33,7 +33,7 @@ MISSED_NOTE = " (not by its `caught_by`, which needs an update)"
 UNIT_TESTS = ("tests/raft", "tests/kv")
 TIMING_TEST = "tests/raft/test_core.py::test_proposal_stays_within_cpu_budget"
 """This test measures time, which is unreliable while other trials run, so it is skipped."""
-SLOW_TESTS = ("tests/kv/test_model.py",)
+SLOW_TESTS = ("tests/raft/test_fuzzer.py", "tests/kv/test_model.py")
 """Long randomized tests. They run last, because a fast test catches most mutants."""
 UNIT_LIMIT_S = 900.0
 SEED_LIMIT_S = 300

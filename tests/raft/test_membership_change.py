@@ -1,12 +1,9 @@
 """Membership changes of one or several voters at a time, by joint consensus (§6 of the Raft paper)."""
 
-import random
-
 import pytest
 
 from danube_raft.raft.membership_change import CHANGE_IN_PROGRESS, NO_VOTERS, NOT_READY
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, Member
-from tests.support.suite.seeds import series
 
 from .cluster import Cluster
 from .world import voters
@@ -163,33 +160,6 @@ def test_new_leader_completes_membership_change_of_predecessor():
     configuration = cluster[leader].configuration
     assert configuration.outgoing == ()
     assert {member.node_id for member in configuration.members} in ({1, 4, 5}, {1, 2, 3})
-
-
-@pytest.mark.slow
-def test_random_membership_changes_and_partitions_preserve_safety():
-    """`Cluster` checks that each term has one leader, and `Node` that entries are delivered in order."""
-    change_count = 0
-    seeds = series(8, long=200)
-    for seed in seeds:
-        rng = random.Random(seed)
-        cluster = start_cluster((1, 2, 3), (4, 5))
-        for _ in range(25):
-            leaders = [
-                node for node in range(1, 6) if cluster[node].role == "leader" and node not in cluster.down_nodes
-            ]
-            if leaders:
-                target = rng.sample(range(1, 6), rng.randint(1, 5))
-                change_count += change_members(cluster, rng.choice(leaders), members(*sorted(target))) is None
-            if rng.random() < 0.5:
-                cluster.cut_links.clear()
-            if rng.random() < 0.4:
-                cluster.isolate(rng.randint(1, 5))
-            cluster.run(rng.choice((10, 100, 1_000, 3_000)))
-        cluster.cut_links.clear()
-        cluster.run(10_000)
-        cluster.settle()
-        assert any(cluster[node].role == "leader" for node in range(1, 6)), seed
-    assert change_count > 5 * len(seeds)
 
 
 def test_joining_node_catches_up_before_it_counts_for_quorum():

@@ -259,22 +259,6 @@ def test_idle_leader_sends_periodic_heartbeats():
     assert len(heartbeats) == 2 * 10
 
 
-def test_each_term_has_at_most_one_leader():
-    """§5.2, Figure 3: at most one leader per term in any interleaving; `Cluster.process_output` checks every step."""
-    rng = random.Random(3)
-    for _ in range(30):
-        cluster = Cluster(5)
-        for _ in range(6):
-            for node in rng.sample(range(1, 6), 2):
-                if cluster[node].role != "leader":
-                    cluster.fire_timer(node)
-            rng.shuffle(cluster.world.inflight)
-            cluster.isolate(rng.randint(1, 5))
-            cluster.settle()
-            cluster.cut_links.clear()
-        assert cluster.leaders
-
-
 # ---------------------------------------------------------------- §5.4.1 election restriction
 
 LOGS = [((1, 1, 3), (1, 2, 2, 2)), ((1, 2, 2), (1, 2)), ((1, 2), (1, 2)), ((1, 4), (1, 3, 3, 3, 3))]

@@ -5,9 +5,9 @@ covers. An entry counts as durable from its fsync on. As in §10.2.1 of the Raft
 log in parallel with its followers. Figures 7 and 8 also exist as step-by-step scripts.
 
 Snapshots (§7) are tested in test_snapshots.py. The unique serial numbers of §8 belong to the state machine.
+The fuzzer checks State Machine Safety (§5.4.3).
 """
 
-import random
 from itertools import permutations
 
 import pytest
@@ -265,54 +265,6 @@ def test_elected_leader_has_every_committed_entry():
         [survivor] = {1, 2, 3} - {writer, lagging}
         assert cluster[survivor].role == "leader"
         assert [log_entry.payload for log_entry in cluster.world.nodes[lagging].delivered].count(b"kept") == 1
-
-
-@pytest.mark.parametrize("seed", range(5))
-def test_all_nodes_apply_same_entry_at_each_index(seed):
-    """§5.4.3, Figure 3 "State Machine Safety": all nodes deliver the same entry at each index, in every boot.
-
-    A leader is repeatedly partitioned with one follower and appends entries that no quorum sees, while the other nodes
-    elect a new leader and commit.
-    """
-    rng = random.Random(seed)
-    cluster = Cluster(5)
-    applied = {}
-    overwrite_count = 0
-    leader = 1
-    cluster.elect(leader)
-    for number in range(12):
-        others = [node for node in cluster.world.nodes if node != leader]
-        partitioned_follower, next_leader, restarted, _ = rng.sample(others, 4)
-        lost_payload = b"lost %d" % number
-        cluster.isolate(leader, partitioned_follower)
-        for _ in range(rng.randint(1, 4)):
-            cluster.propose(leader, lost_payload)
-        cluster.settle()
-        cluster.world.now += 2 * CONFIG.election_max_ms
-        cluster.elect(next_leader)
-        for _ in range(rng.randint(1, 4)):
-            cluster.propose(next_leader, b"kept %d" % number)
-        cluster.settle()
-        overwrite_count += any(
-            entry.payload == lost_payload for entry in cluster.world.nodes[partitioned_follower].disk.log.values()
-        )
-        record_delivered(cluster, applied)
-        cluster.boot(rng.choice((partitioned_follower, restarted)))
-        cluster.cut_links.clear()
-        cluster.run(2 * CONFIG.heartbeat_ms)
-        record_delivered(cluster, applied)
-        leader = next_leader
-        assert cluster[leader].role == "leader"
-        assert {cluster[node].commit_index for node in cluster.world.nodes} == {max(applied)}
-        assert not any(entry.payload == lost_payload for entry in applied.values())
-    assert overwrite_count == 12, "every round must overwrite uncommitted entries"
-
-
-def record_delivered(cluster, applied):
-    """The entries delivered so far by any node. No node may deliver a different entry at the same index."""
-    for node in cluster.world.nodes.values():
-        for delivered in node.delivered:
-            assert applied.setdefault(delivered.index, delivered) == delivered, f"two entries at {delivered.index}"
 
 
 # ---------------------------------------------------------------- §5.5 crashes
