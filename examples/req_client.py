@@ -70,10 +70,12 @@ class Client:
         """
         # Every attempt has the same client ID and serial, so the cluster applies a write once.
         self._serial += 1
-        header = [PROTOCOL_VERSION, op, self._serial, ATTEMPT_MS + wait_ms, consistency, self._seen]
-        request = msgpack.packb([*header, self._client_id, self._serial, None, *args])
+        header = [PROTOCOL_VERSION, op, self._serial, ATTEMPT_MS + wait_ms, consistency]
         deadline, backoff_s, may_be_applied = time.monotonic() + RETRY_S, 0.01, False
         while True:
+            # Once an attempt may have been applied, its revision identifies all later attempts as duplicates.
+            if not may_be_applied:
+                request = msgpack.packb([*header, self._seen, self._client_id, self._serial, self._serial, *args])
             status, result = self._attempt(request, ATTEMPT_MS + wait_ms)
             if status == 0:
                 return result
@@ -118,7 +120,7 @@ class Client:
         _version, _request_id, status, cluster_id, _node_id, _term, revision, *result = msgpack.unpackb(
             self._socket.recv()
         )
-        if status == 0 and (self._seen is None or revision > self._seen[1]):
+        if status in (0, TIMEOUT) and (self._seen is None or revision > self._seen[1]):
             self._seen = [cluster_id, revision]
         return status, result
 

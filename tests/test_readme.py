@@ -26,7 +26,7 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from danube_raft import errors
-from danube_raft.kv.limits import MAX_SESSIONS, SESSION_IDLE_TIMEOUT_MS
+from danube_raft.kv.limits import MAX_EXPIRED_SESSIONS, MAX_SESSIONS, SESSION_IDLE_TIMEOUT_MS
 from danube_raft.wire import limits
 from scripts.reference.protocol import operations_table
 from tests.support.nodes.ports import free_ports
@@ -236,6 +236,7 @@ def test_protocol_page_limits_match_code():
         f"later than {limits.WRITE_RETRY_WINDOW_MS // 60_000} minutes after its first attempt",
         f"until {SESSION_IDLE_TIMEOUT_MS // 60_000} minutes after your last write",
         f"only {limits.MAX_WRITE_LIFETIME_MS // 60_000} minutes if more than {MAX_SESSIONS:,} clients write",
+        f"the {MAX_EXPIRED_SESSIONS:,} newest expired sessions",
         f"more than {limits.DEFAULT_MAX_TXN_STEPS} conditions",
         f"at most {limits.MAX_READ_RECORDS:,} records and {limits.MAX_READ_BYTES // mib} MiB in total",
     ):

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from danube_raft.errors import NewerFormat
 
-FEATURE_LEVEL = 6
+FEATURE_LEVEL = 7
 """The highest feature level that this release can apply.
 
 The cluster's current level is `Machine.feature_level`, and apply must depend only on that. `wire/features.py` lists
@@ -45,7 +45,10 @@ MAX_SESSIONS_PER_ACCESS_KEY = MAX_SESSIONS // 4
 """Maximum number of sessions per access key, so that one key cannot exhaust the sessions for all other clients."""
 
 SESSION_IDLE_TIMEOUT_MS = 600_000
-"""A session without a write for this long (in cluster time) is dropped."""
+"""A session without a write for this long (in cluster time) expires."""
+
+MAX_EXPIRED_SESSIONS = 20_000
+"""Maximum number of expired sessions whose next serial is kept (`expired_sessions.py`)."""
 
 MAX_CACHED_RESULT_BYTES = 64 << 10
 """If the records and other tuples in a result exceed this size, the session caches the result without them."""

@@ -45,10 +45,12 @@ from danube_raft.kv.quota import find_lease_renewed_by_put, txn_steps_consume_qu
 from danube_raft.kv.record import Record, next_version
 from danube_raft.kv.results import (
     ALARM_ACTIVE,
+    BEHIND_HORIZON,
     LOCK_KEY_COLLISION,
     RESERVED_KEY,
     RESULT_FIELDS_INDEX,
     Result,
+    error_message,
     iter_records,
     limit_error,
     rejection_result,
@@ -74,6 +76,7 @@ from danube_raft.wire.commands import (
     SESSION_PUBLIC_KEY,
     Command,
     SessionId,
+    find_seen_revision,
     unpack_batch,
 )
 from danube_raft.wire.declarations import EmptyResult, Handlers, RemovedResult
@@ -118,7 +121,8 @@ class Machine(ReplicatedState):
         self.cluster_ms = max(self.cluster_ms, entry.stamp_ms)
         self.wall_ms = entry.wall_ms
         self._origin_node_id = entry.origin[ORIGIN_NODE_ID]
-        self.sessions.drop_idle(self.cluster_ms)
+        keeps_expired_sessions = self.feature_level >= features.EXPIRED_SESSIONS
+        self.sessions.drop_idle(self.cluster_ms, self.history.revision if keeps_expired_sessions else None)
         if entry.kind == KIND_BATCH:
             if entry.origin != NO_ORIGIN:
                 node, boot_epoch, batch_sequence_number = entry.origin
@@ -146,6 +150,10 @@ class Machine(ReplicatedState):
             return rejection_result(InvalidArgument(), self.history.revision)
         op_name, session, request_serial, low_water_serial = command[:ARGUMENTS]
         try:
+            if isinstance(low_water_serial, tuple):
+                low_water_serial, seen_revision = low_water_serial
+                if seen_revision < self.sessions.expired.horizon:
+                    self.check_horizon(command)
             if request_serial:
                 cached_result = self.sessions.deduplicate(session, request_serial, low_water_serial, self.cluster_ms)
                 if cached_result is not None:
@@ -167,6 +175,16 @@ class Machine(ReplicatedState):
         if request_serial:
             self.sessions.cache_result(session, request_serial, result, self.cluster_ms)
         return result
+
+    def check_horizon(self, command: Command) -> None:
+        """Raise Timeout if a write may duplicate a write of a forgotten session (`expired_sessions.py`)."""
+        seen_revision = find_seen_revision(command)
+        if (
+            seen_revision is not None
+            and seen_revision < min(self.sessions.expired.horizon, self.history.revision)
+            and not self.sessions.may_have_applied_request(command[SESSION], command[SERIAL])
+        ):
+            raise Timeout(error_message(Timeout.code, BEHIND_HORIZON), BEHIND_HORIZON)
 
     def cached_result(self, command: Command) -> Result | None:
         """Return the cached result of a write that was already applied, if there is one."""

@@ -24,6 +24,7 @@ from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.kv.accounts import Account, Accounts, Permission
 from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.chains import ChainTable, find_chain, share_chains
+from danube_raft.kv.expired_sessions import ExpiredSessions
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.limits import check_feature_level
@@ -37,6 +38,7 @@ from danube_raft.kv.snapshot import (
     CLUSTER_SECTION,
     CURRENT_RECORDS_SECTION,
     EVENTS_SECTION,
+    EXPIRED_SESSIONS_SECTION,
     FORMAT,
     LAST_BATCH_IDS_SECTION,
     LEASE_KEYS_SECTION,
@@ -188,7 +190,7 @@ def _parse_cluster_section(items: list[Any], feature_level: int) -> ClusterSecti
 
 
 def _restore_cluster_sections(machine: Machine, sections: _Sections) -> None:
-    """Restore the alarms, the accounts, the roles and the items of the cluster section."""
+    """Restore the alarms, the accounts, the roles, the items of the cluster section and the expired sessions."""
     machine.alarms = Alarms(sections.read_items(ALARMS_SECTION))
     accounts, roles = list(sections.read_items(ACCOUNTS_SECTION)), list(sections.read_items(ROLES_SECTION))
     cluster_section = _parse_cluster_section(list(sections.read_items(CLUSTER_SECTION)), machine.feature_level)
@@ -200,6 +202,9 @@ def _restore_cluster_sections(machine: Machine, sections: _Sections) -> None:
     machine.stored_quota_bytes = cluster_section.stored_quota_bytes
     machine.new_counter_value = cluster_section.new_counter_value
     machine.users.attach_accounts(restore_accounts(accounts, roles, cluster_section))
+    if machine.feature_level >= features.EXPIRED_SESSIONS:
+        expired_sessions = sections.read_items(EXPIRED_SESSIONS_SECTION)
+        machine.sessions.expired = ExpiredSessions(expired_sessions, cluster_section.session_horizon)
 
 
 def _restore_record(key: AnyKey, fields: Any, integers: dict[int, int]) -> Record:

@@ -41,6 +41,7 @@ RESERVED_KEY = "reserved key"
 ALARM_ACTIVE = "alarm"
 TOO_MANY_ALARMS = "too many alarms"
 LEASE_KEYS_DENIED = "lease keys"
+BEHIND_HORIZON = "horizon"
 """Rejection details. They are part of the replicated state and must never change."""
 
 READ_LIMIT_MESSAGE = (
@@ -59,6 +60,10 @@ EXPOSED_NODE_MESSAGE = (
 )
 
 _MESSAGES_BY_DETAILS = {
+    BEHIND_HORIZON: (
+        "this attempt was not applied, because its min_revision is too old to rule out a duplicate: unless an earlier "
+        "attempt may have been applied, retry with the revision of this response"
+    ),
     TOO_MANY_LOCK_KEYS: f"the limit of {limits.MAX_KEYS_PER_LOCK} keys under the lock's name is reached: choose a "
     "name with no other keys under it",
     LOCK_KEY_COLLISION: "cannot join the lock's queue, because a waiter with another lease has the same key: retry "
@@ -164,7 +169,7 @@ def error_message(code: int, details: Any) -> str:
             return f"the request is over a node's limit of {limit} {_LIMIT_UNITS_BY_CODE[code]}"
         case errors.InvalidArgument.code, int(remaining_ids):
             return f"the counter has {remaining_ids} IDs left"
-        case errors.InvalidArgument.code | errors.LeaseNotFound.code, str(problem):
+        case errors.InvalidArgument.code | errors.LeaseNotFound.code | errors.Timeout.code, str(problem):
             return _MESSAGES_BY_DETAILS[problem]
         case errors.NoSpace.code | errors.Rejected.code, "alarm":
             alarm = "NOSPACE" if code == errors.NoSpace.code else "CORRUPT"

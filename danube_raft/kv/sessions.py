@@ -3,6 +3,7 @@
 A client's first write creates its session. The session expires after ten minutes of cluster time without a write. It is
 also evicted if a new client needs its slot and none of its writes can still be retried. Clients that share an access
 key may hold at most a quarter of all sessions. Beyond that, a new session is rejected until an existing one is dropped.
+A dropped session loses its results, but its duplicates are still recognized (`expired_sessions.py`).
 
 With `low_water`, a client declares that it has received the responses for all lower serials. nil means all serials
 below this write, which suits a client that sends one request at a time. Results below the low-water mark are discarded,
@@ -31,6 +32,7 @@ from typing import Final, final
 
 from danube_raft.errors import Overloaded, StaleSerial
 from danube_raft.kv import limits
+from danube_raft.kv.expired_sessions import ExpiredSessions
 from danube_raft.kv.results import RESULT_FIELDS_INDEX, Result, tuple_fields_size_bytes, without_records
 from danube_raft.wire import codec
 from danube_raft.wire import limits as shared
@@ -73,13 +75,18 @@ class Sessions:
     __slots__ = (
         "_by_id",
         "_earliest_eviction_ms",
+        "_expiry_revision",
         "_next_idle_expiry_ms",
         "_session_count_by_access_key",
         "cached_bytes",
+        "expired",
     )
 
     def __init__(self) -> None:
         self._by_id: dict[SessionId, CompactSession | SessionState] = {}
+        self.expired = ExpiredSessions()
+        self._expiry_revision: int | None = None
+        """The revision before the current entry, or None if a dropped session leaves no trace."""
         self.cached_bytes = 0
         """The size that all cached results add to the state."""
         self._next_idle_expiry_ms = 0
@@ -138,8 +145,12 @@ class Sessions:
             for session_id, last_used_ms, low_water, *results in map(codec.unpack, packed_sessions)
         )
 
-    def drop_idle(self, now_ms: int) -> None:
-        """Drop the sessions without a write for `SESSION_IDLE_TIMEOUT_MS` of cluster time."""
+    def drop_idle(self, now_ms: int, revision: int | None) -> None:
+        """Drop the sessions without a write for `SESSION_IDLE_TIMEOUT_MS` of cluster time. Call this before each entry.
+
+        `revision` is the store revision, or None below `features.EXPIRED_SESSIONS`.
+        """
+        self._expiry_revision = revision
         if now_ms < self._next_idle_expiry_ms:
             return
         idle_ids = []
@@ -160,7 +171,7 @@ class Sessions:
         if type(existing_session) is tuple and existing_session[_REQUEST_SERIAL_INDEX] < serial == low_water:
             return None
         session = (
-            self._create(session_id, now_ms)
+            self._create(session_id, serial, now_ms)
             if existing_session is None
             else _to_full_session(self._by_id.pop(session_id))
         )
@@ -190,7 +201,9 @@ class Sessions:
         session = self._by_id.get(session_id)
         if isinstance(session, tuple):
             return serial <= session[_REQUEST_SERIAL_INDEX]
-        return session is not None and (serial < session.low_water or serial in session.results)
+        if session is None:
+            return serial < self.expired.next_serial(session_id)
+        return serial < session.low_water or serial in session.results
 
     def cache_result(self, session_id: SessionId, serial: int, result: Result, now_ms: int) -> None:
         """Cache the result of a write for which `deduplicate` returned None."""
@@ -215,7 +228,11 @@ class Sessions:
             self.cached_bytes += size
         session.results[serial] = result
 
-    def _create(self, session_id: SessionId, now_ms: int) -> SessionState:
+    def _create(self, session_id: SessionId, serial: int, now_ms: int) -> SessionState:
+        """Create a session for a write. An expired session continues after the serials that it has used."""
+        low_water = self.expired.next_serial(session_id)
+        if serial < low_water:
+            raise StaleSerial(details=low_water)
         if (
             type(session_id) is tuple
             and self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] >= limits.MAX_SESSIONS_PER_ACCESS_KEY
@@ -231,7 +248,8 @@ class Sessions:
             self._drop(oldest_session_id)
         if type(session_id) is tuple:
             self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] += 1
-        return SessionState(now_ms)
+        self.expired.remove(session_id)
+        return SessionState(now_ms, low_water)
 
     def _discard_acknowledged_results(self, session: SessionState, low_water: int) -> None:
         results, nested_bytes_by_serial = session.results, session.nested_bytes_by_serial
@@ -245,6 +263,9 @@ class Sessions:
 
     def _drop(self, session_id: SessionId) -> None:
         session = _to_full_session(self._by_id.pop(session_id))
+        if self._expiry_revision is not None:
+            next_serial = max(session.results) + 1 if session.results else session.low_water
+            self.expired.add(session_id, next_serial, self._expiry_revision)
         self.cached_bytes -= len(session.results) * limits.CACHED_RESULT_OVERHEAD_BYTES + sum(
             session.nested_bytes_by_serial.values()
         )

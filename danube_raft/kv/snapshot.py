@@ -24,6 +24,10 @@ From feature level 3 on, these follow:
     roles        [role, [key, range end, access] of each permission], by role
     cluster      the fields of `ClusterSection`
 
+From feature level 7 on:
+
+    expired sessions   [client id or [public key, client id], next serial, revision of the expiry], oldest first
+
 No fields may be added to the header, because an older release must be able to read the feature level from it and reject
 the snapshot for that reason.
 
@@ -72,6 +76,7 @@ ALARMS_SECTION: Final = 8
 ACCOUNTS_SECTION: Final = 9
 ROLES_SECTION: Final = 10
 CLUSTER_SECTION: Final = 11
+EXPIRED_SESSIONS_SECTION: Final = 12
 SECTION_NAMES = (
     "present",
     "past",
@@ -85,6 +90,7 @@ SECTION_NAMES = (
     "accounts",
     "roles",
     "cluster",
+    "expired sessions",
 )
 
 MAX_BLOCK_ITEMS = 4096
@@ -127,7 +133,7 @@ class SnapshotHeader(NamedTuple):
 
 
 class ClusterSection(NamedTuple):
-    """The items of the cluster section. Feature levels 4 and 6 add the fields that have defaults.
+    """The items of the cluster section. Feature levels 4, 6 and 7 add the fields that have defaults.
 
     A new piece of replicated state that is small and not a key belongs at the end.
     """
@@ -142,6 +148,7 @@ class ClusterSection(NamedTuple):
     oldest_revision: int = 0
     stored_quota_bytes: int = 0
     new_counter_value: int = 0
+    session_horizon: int = 0
 
 
 def cluster_section_field_count(feature_level: int) -> int:
@@ -149,7 +156,9 @@ def cluster_section_field_count(feature_level: int) -> int:
     fields = ClusterSection._fields
     if feature_level < features.FULL_CLUSTER_SECTION:
         return fields.index("unconfirmed_members")
-    return fields.index("new_counter_value") if feature_level < features.COUNTER_JUMPS else len(fields)
+    if feature_level < features.COUNTER_JUMPS:
+        return fields.index("new_counter_value")
+    return fields.index("session_horizon") if feature_level < features.EXPIRED_SESSIONS else len(fields)
 
 
 def encode(machine: Machine) -> Iterator[bytes]:
@@ -170,6 +179,7 @@ class FrozenState(Iterator[bytes]):
         self._leases = self._captures.enter_context(machine.leases.capture())
         with gc_paused():
             self._sessions = list(machine.sessions.export())
+        self._expired_sessions = machine.sessions.expired.export()
         self._header = _build_header(machine)
         self._sections: list[_Section] = [deque() for _ in SECTION_NAMES]
         for section, items in _copy_small_sections(machine).items():
@@ -228,6 +238,7 @@ class FrozenState(Iterator[bytes]):
             for request_serial, result in sorted(results.items())
         )
         yield from self._collect(RESULTS_SECTION, self._slice(results))
+        yield from self._collect(EXPIRED_SESSIONS_SECTION, self._slice(self._expired_sessions))
 
     def _collect(self, section: int, slices: Iterable[Sequence[Any]]) -> Iterator[None]:
         for items in slices:
@@ -328,6 +339,7 @@ def _copy_small_sections(machine: Machine) -> dict[int, list[Any]]:
         oldest_revision=machine.history.oldest_revision,
         stored_quota_bytes=machine.stored_quota_bytes,
         new_counter_value=machine.new_counter_value,
+        session_horizon=machine.sessions.expired.horizon,
     )
     return {
         LAST_BATCH_IDS_SECTION: [(node, *last_batch_id) for node, last_batch_id in sorted(machine.origins.items())],
@@ -340,7 +352,9 @@ def _copy_small_sections(machine: Machine) -> dict[int, list[Any]]:
 
 def section_count(feature_level: int) -> int:
     """The number of sections in a snapshot of this feature level."""
-    return ALARMS_SECTION if feature_level < features.CLUSTER_SECTION else len(SECTION_NAMES)
+    if feature_level < features.CLUSTER_SECTION:
+        return ALARMS_SECTION
+    return EXPIRED_SESSIONS_SECTION if feature_level < features.EXPIRED_SESSIONS else len(SECTION_NAMES)
 
 
 def _collect_event(event: Record, records: Capture[Record]) -> AnyKey | Record:

@@ -29,6 +29,7 @@ _EXTRA_BYTES_PER_LEASE = 192
 _BYTES_PER_LEASED_KEY = 96
 """The lease ID in the record, and the key's entry in the lease."""
 _BYTES_PER_SESSION = 512
+_BYTES_PER_EXPIRED_SESSION = 384
 _EXTRA_RESULT_DIVISOR = 4
 """A snapshot copies the table of cached results."""
 
@@ -106,6 +107,7 @@ class ReplicatedState:
             + _EXTRA_BYTES_PER_LEASE * len(self.leases)
             + _BYTES_PER_LEASED_KEY * self.leases.key_count
             + _BYTES_PER_SESSION * len(self.sessions)
+            + _BYTES_PER_EXPIRED_SESSION * len(self.sessions.expired)
             + self.sessions.cached_bytes // _EXTRA_RESULT_DIVISOR
         )
 

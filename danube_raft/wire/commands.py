@@ -4,6 +4,9 @@
     command   [operation, session, serial, low water, arguments…]; without a serial, serial and low water are 0.
               Arguments added after feature level 1 are omitted if they have their default values
     session   the client ID, or 0. If the sender used a user's access key: [public key, client ID or 0]
+    low water a serial. From feature level 7 on, if the request has both `low_water` and `min_revision`:
+              [serial, seen revision]. A request without `low_water` is exempt, because the simple clients that omit it
+              retry with the same bytes, and could never pass the horizon (`kv/expired_sessions.py`)
 
 A command without an access key is unrestricted, because it comes from an admin, from the node itself, or from a node
 that runs without keys. Otherwise the access key determines whose permissions the replicas check, at the exact log
@@ -23,7 +26,7 @@ from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
 from danube_raft.errors import Rejected
-from danube_raft.wire import client, codec
+from danube_raft.wire import client, codec, features
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import INTERNAL, WRITE, Operation
 from danube_raft.wire.limits import MAX_INTEGER
@@ -34,7 +37,10 @@ SessionId: TypeAlias = int | tuple[str, int]
 SESSION_PUBLIC_KEY: Final = 0
 SESSION_CLIENT_ID: Final = 1
 
-Command: TypeAlias = tuple[str, SessionId, int, int, *tuple[object, ...]]
+LowWater: TypeAlias = int | tuple[int, int]
+"""A low-water mark, or the pair (low-water mark, the revision that the client has seen)."""
+
+Command: TypeAlias = tuple[str, SessionId, int, LowWater, *tuple[object, ...]]
 """A validated command. Its declaration's `parse` gives names to `command[ARGUMENTS:]`."""
 
 NAME: Final = 0
@@ -59,13 +65,13 @@ _WRITES_WITH_OMITTABLE_ARGUMENTS = {
 }
 
 
-def to_authenticated_command(request: client.Request, public_key: str) -> Command:
+def to_authenticated_command(request: client.Request, public_key: str, feature_level: int = features.BASE) -> Command:
     """Convert a validated request that was sent with the user access key `public_key` to a command."""
-    command = to_command(request)
+    command = to_command(request, feature_level)
     return command[NAME], (public_key, request[client.CLIENT_ID] or NO_SESSION), *command[SERIAL:]
 
 
-def to_command(request: client.Request) -> Command:
+def to_command(request: client.Request, feature_level: int = features.BASE) -> Command:
     """Convert a validated request to a command. A missing low water means that all lower serials have completed."""
     name, arguments = request[client.OP], request[client.ARGS :]
     if name in _WRITES_WITH_OMITTABLE_ARGUMENTS:
@@ -73,7 +79,16 @@ def to_command(request: client.Request) -> Command:
     client_id, serial, low_water = request[client.CLIENT_ID], request[client.SERIAL], request[client.LOW_WATER]
     if client_id is None or serial is None:
         return (name, NO_SESSION, 0, 0) + arguments  # noqa: RUF005 -- twice as fast as unpacking
-    return (name, client_id, serial, serial if low_water is None else low_water) + arguments  # noqa: RUF005
+    min_revision = request[client.MIN_REVISION]
+    if low_water is None or min_revision is None or feature_level < features.EXPIRED_SESSIONS:
+        return (name, client_id, serial, serial if low_water is None else low_water) + arguments  # noqa: RUF005
+    return (name, client_id, serial, (low_water, min_revision[client.MIN_REVISION_NUMBER])) + arguments  # noqa: RUF005
+
+
+def find_seen_revision(command: Command) -> int | None:
+    """Return the revision that the client of a command had seen, or None if the command does not carry it."""
+    low_water = command[LOW_WATER]
+    return low_water[1] if isinstance(low_water, tuple) else None
 
 
 def build_command(
@@ -81,7 +96,7 @@ def build_command(
     *,
     session: SessionId = NO_SESSION,
     serial: int = 0,
-    low_water: int = 0,
+    low_water: LowWater = 0,
     min_count: int | None = None,
 ) -> Command:
     """Build a command that a node proposes without a request. See `Operation.to_wire` for `min_count`."""
@@ -115,6 +130,10 @@ def _validate_command(command: Any) -> Command | None:
     omitted_argument_count = ARGUMENTS + declaration.max_arguments - len(command)
     if omitted_argument_count and not 0 < omitted_argument_count <= declaration.added_arguments:
         return None
+    if type(low_water) is tuple and len(low_water) == 2:
+        low_water, seen_revision = low_water
+        if type(seen_revision) is not int:
+            return None
     if not type(session) is type(serial) is type(low_water) is int:
         if not (_is_authenticated_session(session) and type(serial) is type(low_water) is int):
             return None

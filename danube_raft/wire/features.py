@@ -78,3 +78,8 @@ CHUNKED_MESSAGES: Final = 6
 """No member needs a frame above `peer_frame_max_bytes` (`node/consensus/chunk_support.py`)."""
 LATENCY_REPORTS: Final = 6
 """Every member accepts the messages with which the voters measure their links (`node/consensus/link_monitor.py`)."""
+
+# Release 0.7.0.
+EXPIRED_SESSIONS: Final = 7
+"""A duplicate is recognized after its session has expired, and commands carry the revision that their client has seen
+(`kv/expired_sessions.py`)."""

@@ -90,7 +90,7 @@ WRITE_RETRY_WINDOW_MS = 180_000
 """A client does not retry a write later than this after its first attempt."""
 
 MAX_WRITE_LIFETIME_MS = WRITE_RETRY_WINDOW_MS + MAX_REQUEST_DURATION_MS + 60_000
-"""After this time, no duplicate of a write is still in flight.
+"""After this time, no client still waits for the result of a write.
 
 It covers the last retry, the time that a node works on it, and a minute of network delay. A session keeps its results
 for longer (see `kv/limits.py`).

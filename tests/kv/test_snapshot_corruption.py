@@ -11,6 +11,8 @@ import pytest
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.kv import snapshot
 from danube_raft.kv.alarms import Alarms
+from danube_raft.kv.expired_sessions import ExpiredSessions
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.restorer import restore
 from danube_raft.wire import codec
 from danube_raft.wire.user_operations import RoleAddOp, UserCreateOp
@@ -21,7 +23,8 @@ from tests.support.kv.kv_snapshots import encode_snapshot, populated_machine
 def full_snapshot():
     """A snapshot that has items in every section."""
     machine = populated_machine()
-    machine.set_feature_level(3)
+    machine.set_feature_level(FEATURE_LEVEL)
+    machine.sessions.expired = ExpiredSessions((client_id, 2, 1) for client_id in range(100, 103))
     machine.alarms = Alarms((member, "nospace") for member in range(3))
     for name in "abc":
         machine.users.change_accounts(UserCreateOp(name, b"hash", b"s" * 32))

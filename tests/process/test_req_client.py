@@ -13,6 +13,8 @@ import pytest
 import zmq
 
 from danube_raft import errors
+from danube_raft.wire import codec
+from danube_raft.wire.client import MIN_REVISION
 from examples import req_client
 from examples.req_client import DELETE, PUT, Client, Rejected, Uncertain
 from tests.support.nodes.ports import free_ports
@@ -170,3 +172,22 @@ def test_write_is_not_retried_after_a_long_pause(monkeypatch):
     with closing(Client([f"127.0.0.1:{free_ports(1)[0]}"])) as client, pytest.raises(Uncertain):
         client.call("put", "/a", b"1")
     assert len(attempts) == 1
+
+
+class ScriptedClient(Client):
+    """Gets the scripted statuses, each with a newer revision, and records the revision of each attempt."""
+
+    def __init__(self, statuses):
+        super().__init__([f"127.0.0.1:{port}" for port in free_ports(1)])
+        self._statuses, self._seen, self.sent_revisions = iter(statuses), [9, 1], []
+
+    def _attempt(self, request, timeout_ms):
+        self.sent_revisions.append(codec.unpack(request)[MIN_REVISION][1])
+        self._seen = [9, self._seen[1] + 1]
+        return next(self._statuses), ["scripted"]
+
+
+def test_write_keeps_its_revision_once_it_may_have_been_applied():
+    with closing(ScriptedClient([req_client.TIMEOUT, req_client.UNCERTAIN, req_client.TIMEOUT, 0])) as client:
+        client.call("put", "/a", b"")
+    assert client.sent_revisions == [1, 2, 2, 2]

@@ -9,7 +9,8 @@ so they behave identically.
   respond, it fails over after at most 1 s. Retries continue until the deadline.
 - A slow first attempt is hedged (`hedging.py`). At `hedge_at`, the caller calls `start_hedge`, and `on_hedge_sent` if
   it sends the hedge before the next attempt. A hedge may complete the call, but its failure causes no retry or error.
-- All attempts of a write carry the same serial, so the nodes deduplicate them.
+- All attempts of a write carry the same serial, so the nodes deduplicate them. While an attempt is unsettled, the
+  later ones repeat its `min_revision`, which identifies them as duplicates after any pause (`kv/expired_sessions.py`).
 - Each attempt has its own request ID, which identifies late replies. A late success completes the call. A late
   rejection settles only its own attempt.
 - A write with an unsettled attempt never fails as Rejected, unless the rejection applies to every attempt. At the
@@ -28,7 +29,7 @@ from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.hedging import MAX_HEDGED_REQUEST_BYTES, has_omitted_records
 from danube_raft.client.core.large_request import LIMIT_ERRORS, LargeRequest
-from danube_raft.client.core.session import ClientSession
+from danube_raft.client.core.session import ClientSession, SessionToken
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, limits
@@ -134,6 +135,7 @@ class Call:
         "_sent_at_by_request_id",
         "_serial",
         "_session",
+        "_session_token",
         "_single_attempt",
         "_started_at",
         "_timeout_ms",
@@ -176,6 +178,8 @@ class Call:
         self.is_write = wire.needs_deduplication_serial(op)
         self._has_side_effects = self.is_write or OPERATIONS[op].kind == WRITE or op == "change_members"
         self._session, self._endpoints = session, endpoints
+        self._session_token: SessionToken | None = None
+        """The `min_revision` of the last attempt."""
         self._op = op
         self._args = args
         self._large_request: LargeRequest | None = None
@@ -381,7 +385,7 @@ class Call:
                 self._session.revisions.observe(self.cluster_id, self.revision)
             return
         if self._session.token is not None:
-            # The next attempt of a `lock` reports the newest revision that the client has seen.
+            # A `lock` or a write may have been rejected because its revision was too old.
             self._session.observe(reply[wire.REPLY_CLUSTER_ID], reply[wire.REPLY_REVISION])
         self._on_error_reply(request_id, decode_error(reply), now)
 
@@ -438,7 +442,10 @@ class Call:
             remaining_ms = min(remaining_ms, self._large_attempt_timeout_ms(now) + lock_wait_ms)
         if self._op == "delete_prefix":
             remaining_ms = min(remaining_ms / 2, DELETE_PROGRESS_INTERVAL_MS)
-        session_token = None if self._op in _CLUSTER_AGNOSTIC_OPS else self._session.revisions.token
+        session_token = self._session_token
+        if session_token is None or not (self.is_write and self._unsettled_request_ids):
+            session_token = None if self._op in _CLUSTER_AGNOSTIC_OPS else self._session.revisions.token
+            self._session_token = session_token
         if session_token is not None:
             self.cluster_id = session_token.cluster_id
         session_fields: tuple[int | None, ...] = (None, None, None)

@@ -265,10 +265,11 @@ class Access(Service):
 
         It omits the access key for the cluster's admin and, below feature level 3, for anonymous clients.
         """
-        is_unnamed = request.key == ANONYMOUS and self._replica.machine.feature_level < features.ACCOUNTS
+        feature_level = self._replica.machine.feature_level
+        is_unnamed = request.key == ANONYMOUS and feature_level < features.ACCOUNTS
         if is_unnamed or self.authenticate(request.key) is ADMIN_CREDENTIAL:
-            return to_command(request.fields)
-        return to_authenticated_command(request.fields, request.key)
+            return to_command(request.fields, feature_level)
+        return to_authenticated_command(request.fields, request.key, feature_level)
 
     # ---------------------------------------------------------------- rejections
 

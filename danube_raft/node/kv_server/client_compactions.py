@@ -74,6 +74,8 @@ class ClientCompactions:
     def add(self, request: ClientRequest, now: int) -> None:
         """Queue a request, or propose it at once if it is a single step. Raises Overloaded."""
         compaction = ClientCompaction(request, self._write_service.build_command(request))
+        # The steps have no session, so apply would reject the request only after them.
+        self._replica.machine.check_horizon(compaction.command)
         if self._next_step(compaction) is None:
             self._write_service.write(request, now)
         else:

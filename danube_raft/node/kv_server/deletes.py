@@ -150,6 +150,8 @@ class DeleteService(Service):
         key_count, chunks = self._count_affected_keys(request), None
         if request.fields[OP] == DELETE_PREFIX_OP:
             chunks = self._create_chunk_tracker(request)
+            # The chunks have their own session, so apply would reject only the last command of a late duplicate.
+            self._replica.machine.check_horizon(chunks.command)
             # This node may lag, and not have seen yet that other nodes are running the same delete in chunks.
             request = request._replace(on_success=partial(self._respond_to_unchunked_delete, chunks))
             if key_count <= self._max_unchunked_keys and not chunks.deleted_keys:

@@ -11,9 +11,9 @@ Invariants:
 - A request gets exactly one response, when it is applied or at its deadline. If its batch may be in any node's log
   (`proposals_in_doubt`), the response at the deadline is `Uncertain`. Otherwise it is `NoLeader` or `Timeout`, and the
   request is removed from the batch, so that it is never applied.
-- A batch is not proposed once its requests are older than `MAX_REQUEST_DURATION_MS`. Otherwise a node that was
-  partitioned for a long time could propose writes that its clients have retried elsewhere, after the sessions that
-  would detect the duplicates have expired. `housekeeping.py` retries its own commands from such a batch.
+- A batch is not proposed once its requests are older than `MAX_REQUEST_DURATION_MS`, because their clients have given
+  up. Below `features.EXPIRED_SESSIONS`, this also keeps a node that was partitioned for a long time from proposing
+  duplicates whose sessions have expired. `housekeeping.py` retries its own commands from such a batch.
 - Pending commands and bytes are bounded. Requests beyond the limit are rejected with `Overloaded`.
 """
 
@@ -431,7 +431,9 @@ class WriteService(Service):
 
     def build_command(self, request: ClientRequest) -> Command:
         """Build the log command for a request."""
-        return self._access.build_command(request) if request.key else to_command(request.fields)
+        if request.key:
+            return self._access.build_command(request)
+        return to_command(request.fields, self._replica.machine.feature_level)
 
     def propose_read_heavy_write(self, request: ClientRequest, now: int) -> None:
         """Propose a write that may read as much as a range read, and may return far more data than it sends.

@@ -698,3 +698,17 @@ def test_unresponsive_leader_is_not_tried_first_again():
     call.on_sent(0.0)
     assert call.next_attempt(call.wait_until).endpoint == endpoints.addresses[2]
     assert route_request(endpoints, "put", 2_000) == 0
+
+
+def test_write_keeps_its_min_revision_while_an_attempt_is_unsettled():
+    driver = CallDriver()
+    driver.session.observe(9, 10)
+    driver.reply(driver.send(), errors.Timeout.code, "too old", "horizon", revision=15)
+    driver.wait()
+    assert driver.send()[wire.MIN_REVISION] == (9, 15)
+    driver.session.observe(9, 20)
+    driver.wait()
+    retry = driver.send()
+    assert retry[wire.MIN_REVISION] == (9, 15)
+    driver.reply(retry, errors.Timeout.code, "too old", "horizon", revision=25)
+    assert isinstance(driver.run_until_error(), errors.Uncertain)

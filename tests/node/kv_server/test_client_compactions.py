@@ -2,14 +2,14 @@
 
 import pytest
 
-from danube_raft.errors import Compacted, FutureRevision, NoLeader, Uncertain
+from danube_raft.errors import Compacted, FutureRevision, NoLeader, Timeout, Uncertain
 from danube_raft.kv import history
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.wire import local
 from danube_raft.wire.commands import ANONYMOUS, SESSION, unpack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from tests.support.kv.payloads import payload
-from tests.support.stepped.stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch
+from tests.support.stepped.stepped_kv import CLUSTER_ID, FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch
 
 STEP_EVENTS = 5
 LATENCY_MS = 10
@@ -82,6 +82,13 @@ def test_lagging_node_catches_up_and_then_compacts_in_steps(node):
     node.apply("put", "/k", b"")
     assert node.finish() == [0, 6, 11, 16, 21, 22]
     assert node.statuses(1) == [0]
+
+
+def test_compaction_behind_the_session_horizon_compacts_nothing(node):
+    node.machine.sessions.expired.horizon = REVISION
+    node.send_and_run("compact", 1, 20, low_water=1, min_revision=(CLUSTER_ID, 1), **SERIAL)
+    assert node.finish() == [0]
+    assert node.statuses(1) == [Timeout.code]
 
 
 def test_retry_of_rejected_compaction_compacts_nothing(node):

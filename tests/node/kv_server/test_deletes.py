@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.errors import LeaseNotFound, NoLeader, Unauthenticated, Uncertain
+from danube_raft.errors import LeaseNotFound, NoLeader, Timeout, Unauthenticated, Uncertain
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, FromClient
 from danube_raft.node.kv_server.deletes import CHUNK_SIZE_DIVISOR, MAX_QUEUE_BYPASS_KEYS, DeleteChunks
@@ -17,7 +17,7 @@ from danube_raft.wire.commands import NAME, unpack_batch
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
 from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
 from tests.support.stepped.stepped_kv import batch
-from tests.support.stepped.stepped_node import ENVELOPE, SteppedNode
+from tests.support.stepped.stepped_node import CLUSTER_ID, ENVELOPE, SteppedNode
 
 CONFIG = replace(Config(), delete_max_keys=20)
 CHUNK_KEYS = 2
@@ -80,6 +80,18 @@ def test_retried_chunked_delete_returns_same_key_count(node):
     put_keys(node, 50)
     assert node.call("delete_prefix", "/many/", client_id=7, serial=1)[2:] == first[2:] == (KEY_COUNT,)
     assert len(node.machine.history.records) == 50, "keys written after the response remain"
+
+
+@pytest.mark.parametrize(("max_expired_sessions", "error"), [(10, Uncertain), (0, Timeout)])
+def test_late_duplicate_of_chunked_delete_deletes_nothing(node, monkeypatch, max_expired_sessions, error):
+    monkeypatch.setattr(limits, "MAX_EXPIRED_SESSIONS", max_expired_sessions)
+    node.machine.set_feature_level(limits.FEATURE_LEVEL)
+    header = {"client_id": 7, "serial": 1, "low_water": 1, "min_revision": (CLUSTER_ID, node.machine.revision)}
+    assert node.call("delete_prefix", "/many/", **header)[::2] == (0, 0)
+    node.machine.cluster_ms += limits.SESSION_IDLE_TIMEOUT_MS
+    put_keys(node)
+    assert node.call("delete_prefix", "/many/", **header)[0] == error.code
+    assert deletes_by_revision(node) == {}
 
 
 def record_batches(node):

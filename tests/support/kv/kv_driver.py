@@ -73,6 +73,7 @@ def dump(machine):
             (client_id, used_ms, floor, sorted(results.items()))
             for client_id, used_ms, floor, results in sessions.export()
         ],
+        "expired_sessions": (sessions.expired.export(), sessions.expired.horizon),
         "kept_bytes": sessions.cached_bytes,
     }
 
@@ -96,7 +97,7 @@ class Driver:
 
     def batch(self, requests, origin=None):
         """Apply one entry. Returns None if it was a duplicate."""
-        return self.apply([to_command(checked_request) for checked_request in requests], origin)
+        return self.apply([to_command(fields, self.machine.feature_level) for fields in requests], origin)
 
     def apply(self, commands, origin=None):
         """Like `batch`, but takes commands."""
@@ -138,7 +139,7 @@ class Driver:
 
     def result_for(self, key, op, *args, **header):
         """Like `result`, but sent with this access key."""
-        results = self.apply([to_authenticated_command(request(op, *args, **header), key)])
+        results = self.apply([to_authenticated_command(request(op, *args, **header), key, self.machine.feature_level)])
         return results[0]
 
     def execute(self, op, *args, **header):

@@ -8,7 +8,8 @@
 //! - A slow first attempt is hedged (see `hedging`). The caller sends what `next_hedge` returns at `hedge_at`.
 //!   A hedge may complete the request, but its failure causes no retry and no error. It counts as sent until the caller
 //!   reports `on_hedge_withdrawn`, because the rejection of the first attempt can overtake the report of the send.
-//! - All attempts of a write have the same serial, so the nodes deduplicate them.
+//! - All attempts of a write have the same serial, so the nodes deduplicate them. While an attempt is unsettled, the
+//!   later ones repeat its `min_revision`, which identifies them as duplicates after any pause.
 //! - Each attempt has its own ID, which identifies late responses. A late success completes the request. A late
 //!   rejection settles only its own attempt.
 //! - A write is never reported as Rejected while one of its attempts is unsettled. At the deadline it is Uncertain.
@@ -177,6 +178,8 @@ pub(crate) struct Call<'a> {
     request: &'a Request,
     /// The cluster that the request is bound to, or 0 if it is not known yet.
     cluster_id: u64,
+    /// The `min_revision` of the last attempt.
+    min_revision: Option<(u64, u64)>,
     write: Option<InFlightWrite<'a>>,
     connect_timeout: Duration,
     started_at: Instant,
@@ -279,6 +282,7 @@ impl<'a> Call<'a> {
             limit_query_ids: Vec::new(),
             admitting_endpoint_index: None,
             cluster_id: request.cluster_id,
+            min_revision: None,
             request,
         }
     }
@@ -527,7 +531,7 @@ impl<'a> Call<'a> {
             Err(error_response) => error_response,
         };
         if self.session.cluster_id() != 0 {
-            // A retried `lock` must carry the highest revision that the client has seen.
+            // A `lock` or a write may have been rejected because its revision was too old.
             self.session.observe_revision(response.cluster_id, response.revision);
         }
         self.on_error_response(response.id, error_response, now)?;
@@ -607,11 +611,11 @@ impl<'a> Call<'a> {
             // Send only the remaining wait time. Otherwise the response would arrive too late.
             arguments.to_mut()[LOCK_WAIT_ARGUMENT_INDEX] = milliseconds(lock_wait).into();
         }
-        let min_revision = if self.request.is_cluster_independent() {
-            None
-        } else {
-            self.session.seen_revision()
-        };
+        let may_be_duplicate = self.write.is_some() && !self.unsettled_attempt_ids.is_empty();
+        if !self.request.is_cluster_independent() && (self.min_revision.is_none() || !may_be_duplicate) {
+            self.min_revision = self.session.seen_revision();
+        }
+        let min_revision = self.min_revision;
         if let Some((cluster_id, _)) = min_revision {
             self.cluster_id = cluster_id;
         }

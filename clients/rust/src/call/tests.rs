@@ -516,6 +516,22 @@ fn lock_retry_sends_the_rejection_revision_as_min_revision() {
 }
 
 #[test]
+fn write_keeps_its_min_revision_while_an_attempt_is_unsettled() {
+    let session = leak(Session::new());
+    session.observe_revision(CLUSTER_ID, 10);
+    let token = |revision: u64| Value::Array(vec![CLUSTER_ID.into(), revision.into()]);
+    let mut harness = start_call_in(session, "a:1", request("put", 5_000));
+    let rejected = harness.send();
+    harness.reject_with(rejected.id, 14, Value::Nil, 15).unwrap();
+    harness.wait();
+    let uncertain = harness.send();
+    assert_eq!(uncertain.fields[5], token(15));
+    harness.reject_with(uncertain.id, 100, Value::Nil, 20).unwrap();
+    harness.wait();
+    assert_eq!(harness.send().fields[5], token(15));
+}
+
+#[test]
 fn delete_prefix_extends_its_deadline_while_it_progresses() {
     let mut harness = start_call("delete_prefix", "a:1,b:2");
     for deleted_key_count in 1..=100 {

@@ -1,0 +1,63 @@
+"""What remains of expired sessions, so that a duplicate of a write is not applied however long it was delayed.
+
+Invariant, from `features.EXPIRED_SESSIONS` on: at most one command with a given session and serial is applied. A clock
+only decides when a session enters its next stage, and each stage recognizes a duplicate:
+
+    live        its results are cached (`sessions.py`)     the duplicate gets the result
+    expired     only its next serial is kept               a lower serial gets StaleSerial
+    forgotten   it has raised the horizon                  a write that has not seen the horizon gets Timeout
+
+Only the `MAX_EXPIRED_SESSIONS` newest expired sessions are kept. The last stage needs commands that carry the revision
+which their client had seen (`wire/commands.py`). For every attempt of a write that a forgotten session has applied:
+
+    seen revision ≤ the revision at which the session expired < horizon
+
+The first inequality holds because a client repeats the revision of an attempt that may have been applied. Clients up to
+0.6.0 do not, but stop retrying minutes before the session can expire, unless their clock stops.
+
+A client that was merely idle has seen an old revision too. It learns the current one from the rejection, and retries.
+A write that has seen the current revision always passes, or a store whose keys never change could reject all writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from danube_raft.kv import limits
+from danube_raft.wire.commands import SessionId
+
+ExpiredSession = tuple[SessionId, int, int]
+"""(session ID, the serial after its highest, the revision at which it expired)"""
+
+
+class ExpiredSessions:
+    """The newest expired sessions, oldest first, and the horizon of all others."""
+
+    __slots__ = ("_by_id", "horizon")
+
+    def __init__(self, sessions: Iterable[ExpiredSession] = (), horizon: int = 0) -> None:
+        self._by_id = {session[0]: session for session in sessions}
+        self.horizon = horizon
+
+    def __len__(self) -> int:
+        return len(self._by_id)
+
+    def export(self) -> list[ExpiredSession]:
+        """Return the sessions in the form that the constructor takes."""
+        return list(self._by_id.values())
+
+    def add(self, session_id: SessionId, next_serial: int, revision: int) -> None:
+        """Record a session that expires at `revision`, and forget the oldest one if there are too many."""
+        self._by_id[session_id] = session_id, next_serial, revision
+        if len(self._by_id) > limits.MAX_EXPIRED_SESSIONS:
+            _, _, expiry_revision = self._by_id.pop(next(iter(self._by_id)))
+            self.horizon = max(self.horizon, expiry_revision + 1)
+
+    def remove(self, session_id: SessionId) -> None:
+        """Remove a session that is live again, if it is here."""
+        self._by_id.pop(session_id, None)
+
+    def next_serial(self, session_id: SessionId) -> int:
+        """Return the serial after the highest that the session has used, or 0 if the session is not here."""
+        _, next_serial, _ = self._by_id.get(session_id, (session_id, 0, 0))
+        return next_serial
