@@ -10,7 +10,7 @@ import pytest
 from scripts.benchmarks.guarantees import GuaranteeViolation
 from scripts.benchmarks.results import Results, Run
 from scripts.benchmarks.sick_node import command
-from scripts.benchmarks.sick_node.availability import compute_serving_times
+from scripts.benchmarks.sick_node.availability import compute_baseline_ms, compute_serving_times
 from scripts.benchmarks.sick_node.availability_report import find_run_misses
 from scripts.benchmarks.sick_node.capture import TCP_HEADER, TCP_SYN, join_streams
 from scripts.benchmarks.sick_node.client_log import check_log, parse_log
@@ -164,6 +164,13 @@ def test_node_serves_after_its_last_slow_or_failed_put(bad_puts, expected):
     assert compute_serving_times(parse_log("\n".join(lines)), 2, start=2, end=12) == expected
 
 
+def test_slow_puts_before_faults_fail_run():
+    log = parse_log("put 1 1.25 ok 0 1\nput 2 4 ok 1 2")
+    assert compute_baseline_ms(log, start=3) == 250
+    with pytest.raises(AssertionError, match="overloaded"):
+        compute_baseline_ms(log, start=5)
+
+
 @pytest.mark.parametrize("node_count", [3, 5])
 @pytest.mark.parametrize("group", ["leader-faults", "follower-faults"])
 def test_drawn_faults_leave_healthy_quorum(group, node_count):
@@ -183,7 +190,7 @@ def test_invalid_seeds_are_rejected(text):
 
 
 def make_combined_run(case, node_count=3, system="danube-raft", **figures):
-    return Run(case, system, {"first_serves_s": 1, "new_terms": 0, "stall_s": 0} | figures, node_count, "go")
+    return Run(case, system, {"first_serves_s": 1, "new_terms": 0, "baseline_ms": 0} | figures, node_count, "go")
 
 
 def test_only_bad_link_to_leader_excuses_new_term():

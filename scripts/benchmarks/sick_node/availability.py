@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 import random
+import statistics
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -33,7 +34,7 @@ from scripts.benchmarks.systems import Figures
 from tests.support.histories.history import OK, PUT, Operation
 
 MAX_PUT_S = 1.0
-STALL_PROBE_INTERVAL_S = 0.05
+MAX_BASELINE_MS = 500
 FIRST_SERVES, ALL_SERVE = "first_serves_s", "all_serve_s"
 """A run lacks such a figure if the time is never."""
 
@@ -67,7 +68,7 @@ def measure_availability(
                     fault.kind.inject(injection)
             if combination.large_put_bytes:
                 cluster.start_put(leader, combination.large_put_bytes)
-            stall_s = _measure_longest_stall(end)
+            injection.wait(math.inf)
             new_terms = cluster.fetch_term(healthy_nodes) - first_term
         for future in periodic_faults:
             future.result()
@@ -76,17 +77,16 @@ def measure_availability(
     log = parse_log((log_dir / f"{load.client}.out").read_text())
     check_log(log)
     figures = compute_serving_times(log, len(healthy_nodes), start, end)
-    figures |= {"new_terms": new_terms, "first_leader": leader, "stall_s": stall_s}
+    figures |= {"new_terms": new_terms, "first_leader": leader, "baseline_ms": compute_baseline_ms(log, start)}
     return [Run(combination.name, setup.system, figures, len(nodes), load.client)]
 
 
-def _measure_longest_stall(end: float) -> float:
-    """Wait until `end`, and return the most by which a timer was late, which shows an overloaded machine."""
-    stall_s = 0.0
-    while (now := time.time()) < end:
-        threading.Event().wait(STALL_PROBE_INTERVAL_S)
-        stall_s = max(stall_s, time.time() - now - STALL_PROBE_INTERVAL_S)
-    return stall_s
+def compute_baseline_ms(log: ClientLog, start: float) -> float:
+    """The median latency of the puts before the faults. Raises AssertionError if it is too high for a measurement."""
+    puts = [each for each in log.operations if each.kind == PUT and each.ended_at < start]
+    baseline_ms = 1000 * statistics.median(put.ended_at - put.started_at for put in puts)
+    assert baseline_ms < MAX_BASELINE_MS, f"puts took {baseline_ms:.0f} ms before the faults: the machine is overloaded"
+    return baseline_ms
 
 
 def compute_serving_times(log: ClientLog, endpoint_count: int, start: float, end: float) -> Figures:

@@ -72,12 +72,12 @@ def _format_verdict(system: str, misses: Sequence[str]) -> str:
 
 def format_runs(runs: Iterable[Run]) -> str:
     """A Markdown table with a row for each run."""
-    lines = [["scenario", "nodes", "store", "client", *TITLES.values(), "terms", "stall", "target", "faults"]]
+    lines = [["scenario", "nodes", "store", "client", *TITLES.values(), "terms", "baseline", "target", "faults"]]
     for run in _sort_runs(runs):
         cells = ["FAILED"] * 4
         if run.figures:
             cells = [_format_time(run.figures.get(figure, math.inf)) for figure in TITLES]
-            cells += [f"{run.figures['new_terms']:g}", f"{run.figures['stall_s']:.2f} s"]
+            cells += [f"{run.figures['new_terms']:g}", f"{run.figures['baseline_ms']:.0f} ms"]
         verdict = _format_verdict(run.system, find_run_misses(run))
         lines.append([run.case, str(run.x), run.system, run.client, *cells, verdict, _get_combination(run).describe()])
     return format_markdown(lines)

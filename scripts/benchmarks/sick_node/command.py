@@ -25,7 +25,7 @@ combined faults:
   over, and the next healthy node gets a linearizable get after each acknowledged put. A node *serves* from the time
   after which it acknowledges every put in under 1 s, or "never" if it does not by the last second. The tables show when
   one and when all healthy nodes serve, and the new terms at those nodes. "median" and "worst" refer to all nodes.
-  "stall" is the most by which a timer of the benchmark itself was late. Above about 0.1 s, reduce --jobs.
+  "baseline" is the median put before the faults. Above about 100 ms, reduce --jobs; from 500 ms, the run fails.
 
   L is the leader, and F1, F2… are the followers. L->F1 is the direction from L to F1. A seed gives each sick node one
   to three faults, the same for every store. One of three nodes is sick, or two of five.
