@@ -36,7 +36,9 @@ MAX_TERM_INCREASE = 1 << 32
 """No election advances the term this far. Adopting a term near the limit would prevent all further elections."""
 
 
-_ONE_WAY_MESSAGES = (peer.RequestPreVote, peer.RequestVote, peer.ReportRequest)
+_ONE_WAY_MESSAGES = frozenset(
+    (peer.RequestPreVote, peer.RequestVote, peer.ReportRequest, peer.MeasureLatency, peer.Ping, peer.LatencyReport)
+)
 """These messages do not show two-way contact, because a member that receives nothing keeps sending them."""
 
 
@@ -271,7 +273,7 @@ class KnownNodes(Collaborator):
         if not (is_admitted_boot or admit_boot(core, incoming, now)):
             return False
         self._last_message_at[header.sender] = now
-        if not isinstance(message, _ONE_WAY_MESSAGES):
+        if type(message) not in _ONE_WAY_MESSAGES:
             self._last_two_way_contact_at[header.sender] = now
         return True
 
