@@ -29,6 +29,7 @@ CATCHER = f"{QUORUM_TESTS}::test_majority"
 MAJORITY = "count // 2 + 1"
 ENDLESS_LOOP = "any(False for _ in iter(int, 1))"
 CHECKOUT_FILES = {
+    "scripts/__init__.py": "",
     "pyproject.toml": "",
     "cli/__init__.py": "",
     "danube_raft/__init__.py": "",
