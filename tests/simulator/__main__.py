@@ -3,6 +3,8 @@
 For a failing seed, it prints the violated invariant, a shrunk list of faults, the last events and the command that
 reproduces the failure. It then exits or, with `--keep-going`, continues and lists the failed seeds at the end.
 
+With `--promise`, each seed is a combination of lasting faults instead (`promise/`).
+
 Exit codes: 0 all seeds passed, 1 failure, 2 usage error, 130 interrupted.
 """
 
@@ -11,6 +13,8 @@ import logging
 import sys
 import time
 
+from tests.simulator.promise.campaign import run_series
+from tests.simulator.promise.combinations import ENUMERATED_COUNTS, SERIES
 from tests.simulator.run import Report, run_seed
 from tests.simulator.settings import MAX_NODES, Options
 from tests.simulator.shrink import format_failure
@@ -25,6 +29,9 @@ def main(arguments=None):
     parsed_args = _parse_arguments(arguments)
     # Corrupt snapshots and failing disks are expected here, so suppress the nodes' log lines about them.
     logging.getLogger("danube_raft").setLevel(logging.CRITICAL)
+    if parsed_args.promise:
+        seeds = range(parsed_args.seed, parsed_args.seed + parsed_args.seeds)
+        return run_series(parsed_args.promise, seeds, parsed_args.trace)
     campaign = Campaign(
         parsed_args.seed,
         parsed_args.seeds,
@@ -91,12 +98,22 @@ def _parse_arguments(arguments):
         metavar="N,N…",
         help="inject only the planned faults with these numbers, or 'none'",
     )
+    add_argument(
+        "--promise",
+        choices=SERIES,
+        help="check instead that a healthy quorum serves under this series of lasting faults, and list every failure "
+        "(without --seed and --seeds: all of an enumerated series)",
+    )
     add_argument("--trace", action="store_true", help="print every event (one seed only)")
     add_argument("--keep-going", action="store_true", help="continue after a failure")
     add_argument("--worker-of", type=int, default=0, metavar="PID", help=argparse.SUPPRESS)
     parsed_args = parser.parse_args(arguments)
     if (parsed_args.seeds is not None and parsed_args.seeds < 1) or parsed_args.seconds <= 0 or parsed_args.minutes < 0:
         parser.error("--seeds, --seconds and --minutes must be positive")
+    if parsed_args.promise and (parsed_args.minutes or parsed_args.nodes or parsed_args.faults is not None):
+        parser.error("--promise cannot be combined with --minutes, --nodes or --faults")
+    if parsed_args.seeds is None and parsed_args.seed is None:
+        parsed_args.seeds = ENUMERATED_COUNTS.get(parsed_args.promise)
     if parsed_args.seeds is None:
         parsed_args.seeds = (
             UNLIMITED_SEED_COUNT if parsed_args.minutes else 1 if parsed_args.seed is not None else DEFAULT_SEED_COUNT

@@ -47,17 +47,17 @@ class Scenario:
     name = ""
     is_supervised = False
     """Whether the nodes run under the real watchdog and restart policy (`supervisor.py`)."""
+    network_class = Network
 
     def __init__(self, seed, print_trace_line=None):
         self._seed = seed
         self._rng = self._make_rng("scenario")
         self.schedule, self.trace, self.effects = Schedule(), Trace(print_trace_line), Counter()
-        node_ids = tuple(range(1, self._rng.choice((3, 3, 5)) + 1))
+        self._initial_configuration = Configuration(self._choose_members())
+        node_ids = tuple(member.node_id for member in self._initial_configuration.members)
         self._config = self._choose_config(len(node_ids))
-        self._bootstrap_record = BootstrapRecord(
-            CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(make_member, node_ids, node_ids)))), 1
-        )
-        self._network = Network(
+        self._bootstrap_record = BootstrapRecord(CLUSTER_ID, 1, pack_configuration(self._initial_configuration), 1)
+        self._network = self.network_class(
             self.schedule,
             self._make_rng("network"),
             node_ids,
@@ -85,6 +85,9 @@ class Scenario:
 
     def _make_rng(self, stream_name):
         return random.Random(f"{self._seed}/{self.name}/{stream_name}")
+
+    def _choose_members(self):
+        return tuple(make_member(node_id, node_id) for node_id in range(1, self._rng.choice((3, 3, 5)) + 1))
 
     def _choose_config(self, node_count):
         return choose_config(self._rng, node_count)

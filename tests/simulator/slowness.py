@@ -1,24 +1,18 @@
 """Progress *during* lasting slowness, with the default timeouts and drawn magnitudes. The faults never end.
 
-Writes start at a fixed rate, each at one node and without failover, so that the nodes are judged and not the client.
-Each fault states how soon and how fast the writes must succeed, and how many terms that may cost. The online safety
-checks run throughout.
+Writes start at a fixed rate. Each fault states how soon and how fast they must succeed, and how many terms that may
+cost. These limits are tighter than those of `promise/`, which checks combinations of faults, and all faults of followers.
 """
 
 import math
-from dataclasses import replace
 from functools import partial
 
-from danube_raft.config import Config
-from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from tests.simulator.application import Application
 from tests.simulator.checks.facts import Violation
-from tests.simulator.checks.online import OnlineChecks
-from tests.simulator.client import Client
 from tests.simulator.history import OK
-from tests.simulator.scenario import Scenario
 from tests.simulator.schedule import MS
+from tests.simulator.steady_scenario import NORMAL_WRITE_MS, SteadyScenario
 
 FAULTS = (
     "cold_start",
@@ -26,7 +20,6 @@ FAULTS = (
     "slow_disks_and_crash",
     "stalled_disks",
     "one_slow_disk",
-    "slow_follower",
     "slow_leader",
     "lossy_leader",
     "distant_nodes",
@@ -36,7 +29,6 @@ FAULTS = (
 )
 WRITE_INTERVAL_MS = 200
 WRITE_TIMEOUT_MS = 60_000
-NORMAL_WRITE_MS = 200
 OBSERVATION_MS = 5_000
 HANDOVER_MS = 3_000
 ELECTION_ROUND_FSYNCS = 6
@@ -45,7 +37,7 @@ MAX_ELECTION_ROUNDS = 4
 RETRANSMISSION_MS = 200
 
 
-class SlownessSimulation(Scenario):
+class SlownessSimulation(SteadyScenario):
     """One fault of `FAULTS`. `magnitude_ms` replaces the drawn magnitude."""
 
     name = "slowness"
@@ -54,24 +46,13 @@ class SlownessSimulation(Scenario):
         super().__init__(seed, print_trace_line)
         self.fault = fault or self._rng.choice(FAULTS)
         self.magnitude_ms = magnitude_ms
-        self._nodes = list(self._fleet.nodes.values())
-        self._checks = OnlineChecks(tuple(self._fleet.nodes))
         self._written_nodes = self._nodes
         self._writes = []
         self._first_term = 1
 
-    def _choose_config(self, node_count):
-        return replace(Config(), slow_request_ms=0, seed_nodes=super()._choose_config(node_count).seed_nodes)
-
-    def _report_fact(self, fact):
-        self._checks.report_fact(fact)
-
     def run(self):
-        for node in self._nodes:
-            node.has_slow_background_jobs = False
         if self.fault != "cold_start":
-            self._start_nodes(self._nodes)
-            self._wait_for("the newest feature level", self._is_at_newest_level)
+            self._start_cluster()
             self._first_term = self._leader.role.term
         self._write_periodically()
         self._run_for(self._rng.randrange(1_000 * MS))
@@ -114,10 +95,6 @@ class SlownessSimulation(Scenario):
         return fsync_ms
 
     # ---------------------------------------------------------------- network and CPU
-
-    def _slow_follower(self):
-        self._rng.choice((self._delay, self._starve, self._lose_packets))(self._exclude(self._follower))
-        self._require_writes(0, max_new_terms=0)
 
     def _slow_leader(self):
         self._rng.choice((self._delay, self._starve))(self._exclude(self._leader))
@@ -217,16 +194,8 @@ class SlownessSimulation(Scenario):
     # ---------------------------------------------------------------- the cluster
 
     @property
-    def _leader(self):
-        leaders = [node for node in self._nodes if node.is_up and node.role.role == "leader"]
-        return max(leaders, key=lambda node: node.role.term, default=None)
-
-    @property
     def _follower(self):
         return self._rng.choice([node for node in self._nodes if node is not self._leader])
-
-    def _is_at_newest_level(self):
-        return all(node.is_ready and node.machine.feature_level == FEATURE_LEVEL for node in self._nodes)
 
     def _draw_magnitude(self, low_ms, high_ms):
         """Draw once, uniformly on a logarithmic scale."""
@@ -237,14 +206,7 @@ class SlownessSimulation(Scenario):
         self._written_nodes = [node for node in self._nodes if node is not sick_node]
         return sick_node
 
-    def _run_for(self, duration_us):
-        self.schedule.run_until(self.schedule.now + duration_us)
-
     def _write_periodically(self):
-        endpoint = self._rng.choice(self._written_nodes).client_address
-        number = next(self._client_number_counter)
-        client = Client(number, (endpoint,), self.schedule, Application(self._rng), self._send_to_node, lambda _: None)
-        self._clients[client.envelope] = client
-        client.invoke("put", ("/key", b""), None, WRITE_TIMEOUT_MS)
-        self._writes += client.operations
+        node = self._rng.choice(self._written_nodes)
+        self._writes.append(self._put(node, Application(self._rng), b"", WRITE_TIMEOUT_MS))
         self.schedule.after(WRITE_INTERVAL_MS * MS, self._write_periodically)

@@ -1,0 +1,5 @@
+"""Checks that a healthy quorum keeps serving under every mix of lasting faults of the other nodes.
+
+`combinations.py` chooses the faults, `faults.py` injects them, `simulation.py` runs one combination and states the
+requirements, and `campaign.py` runs many for `scripts/simulate --promise`.
+"""
