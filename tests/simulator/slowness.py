@@ -1,7 +1,7 @@
 """Progress *during* lasting slowness, with the default timeouts and drawn magnitudes. The faults never end.
 
 Writes start at a fixed rate. Each fault states how soon and how fast they must succeed, and how many terms that may
-cost. These limits are tighter than those of `promise/`, which checks combinations of faults, and all faults of followers.
+cost. These limits are tighter than those of `promise/`, which checks mixed faults and the faults of followers.
 """
 
 import math

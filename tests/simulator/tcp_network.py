@@ -24,6 +24,7 @@ MIN_RETRANSMISSION_US = 200 * MS
 SYN_RETRANSMISSION_US = SECOND
 HANDSHAKE_ROUND_TRIPS = 3
 """One for TCP, and two for ZeroMQ."""
+SOCKET_BUFFER_BYTES = 1 << 20
 UNLIMITED_BYTES = 1 << 62
 
 
@@ -49,6 +50,11 @@ class _Connection:
         self.generation = 0
         """Rises when the connection closes, which makes its scheduled events stale."""
         self.segments = deque()
+        self.queued_bytes = 0
+
+    @property
+    def is_full(self):
+        return len(self.segments) >= peers.MAX_SEND_QUEUE_MESSAGES and self.queued_bytes >= SOCKET_BUFFER_BYTES
 
 
 class _Segment:
@@ -90,11 +96,12 @@ class TcpNetwork:
     def send(self, sender, receiver, frame, lane=CONTROL_LANE):
         """Returns False if the connection rejects the frame."""
         connection = self.paths[sender, receiver].connections[lane]
-        if not connection.is_open or len(connection.segments) >= peers.MAX_SEND_QUEUE_MESSAGES:
+        if not connection.is_open or connection.is_full:
             self.counts["frames_rejected"] += 1
             return False
         segment = _Segment(frame, self._schedule.now)
         connection.segments.append(segment)
+        connection.queued_bytes += _size_of(frame)
         backoff_us = MIN_RETRANSMISSION_US + self._round_trip_us(connection.path)
         self._transmit(connection, connection.generation, segment, backoff_us)
         return True
@@ -119,7 +126,9 @@ class TcpNetwork:
     def _arrive(self, connection, generation, segment):
         segment.has_arrived = True
         while generation == connection.generation and connection.segments and connection.segments[0].has_arrived:
-            self._deliver_frame(connection.path.receiver, connection.segments.popleft().frame)
+            frame = connection.segments.popleft().frame
+            connection.queued_bytes -= _size_of(frame)
+            self._deliver_frame(connection.path.receiver, frame)
 
     def _round_trip_us(self, path):
         return 2 * self._latency_us + path.delay_us + self.paths[path.receiver, path.sender].delay_us
@@ -171,6 +180,7 @@ class TcpNetwork:
         connection.is_open = False
         connection.generation += 1
         connection.segments.clear()
+        connection.queued_bytes = 0
 
     def _retry(self, connection, generation, backoff_us):
         if generation != connection.generation:

@@ -51,7 +51,7 @@ def run_series(series, seeds, should_print_trace):
 def _report(outcomes):
     counts, recovery_times_ms = Counter(), []
     for outcome in outcomes:
-        counts.update(combinations=1, elections=outcome.elections, failures=bool(outcome.failure))
+        counts.update(combinations=1, elections=outcome.elections, failures=int(bool(outcome.failure)))
         recovery_times_ms += [recovery.milliseconds for recovery in outcome.recoveries if recovery.was_leader_sick]
         if outcome.failure:
             print_line(outcome.failure)

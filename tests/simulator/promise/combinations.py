@@ -125,9 +125,8 @@ def _enumerate_coarse_combinations():
         for (first_link, second_link), host in product(pairs, ((), DISK_KINDS, PROCESS_KINDS)):
             if any(paths := first_link + second_link):
                 coarse_combinations.append((position, (host,), paths))
-        for host in product(*([(), *zip(kinds)] for kinds in (DISK_KINDS, PROCESS_KINDS))):
-            if any(host):
-                coarse_combinations.append((position, host, ((),) * 4))
+        hosts = product([(), *zip(DISK_KINDS)], [(), *zip(PROCESS_KINDS)])
+        coarse_combinations += [(position, host, ((),) * 4) for host in hosts if any(host)]
     # Any range of seeds is then a fair sample.
     random.Random(0).shuffle(coarse_combinations)
     return coarse_combinations

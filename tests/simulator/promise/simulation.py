@@ -118,7 +118,7 @@ class PromiseSimulation(SteadyScenario):
             self.schedule.run_until(started_at + at_ms * MS)
             leaders |= {self._leader} - {None}
             for fault in group:
-                self.trace.add(self.schedule.now, "fault", str(fault))
+                self.trace.add(self.schedule.now, "fault", f"at {at_ms} ms", str(fault._replace(at_ms=0)))
                 injector.inject(fault)
             excused_elections += any(
                 injector.impairment(node, leader).may_be_worse_than(injector.impairment(node, voter))

@@ -1,0 +1,35 @@
+"""A healthy quorum serves under mixed lasting faults. The long series runs the whole enumeration for three nodes."""
+
+import pytest
+
+from tests.simulator.promise.campaign import run_combination
+from tests.simulator.promise.combinations import ENUMERATED_COUNTS, KNOWN_EPISODES
+from tests.support.suite.seeds import series
+
+pytestmark = pytest.mark.slow
+
+
+def _assert_passes(series_name, seed):
+    if failure := run_combination(series_name, seed).failure:
+        pytest.fail(failure, pytrace=False)
+
+
+@pytest.mark.parametrize("round_number", series([1], long=10))
+@pytest.mark.parametrize("name", KNOWN_EPISODES)
+def test_healthy_nodes_serve_despite_known_faults_of_the_leader(name, round_number):
+    _assert_passes("known", round_number * len(KNOWN_EPISODES) + list(KNOWN_EPISODES).index(name))
+
+
+@pytest.mark.parametrize("seed", series(6, long=ENUMERATED_COUNTS["three"]))
+def test_two_of_three_nodes_serve_despite_any_faults_of_the_third(seed):
+    _assert_passes("three", seed)
+
+
+@pytest.mark.parametrize("seed", series(2, long=200))
+def test_three_of_five_voters_serve_despite_any_faults_of_two(seed):
+    _assert_passes("five", seed)
+
+
+@pytest.mark.parametrize("seed", series(1, long=50))
+def test_healthy_nodes_serve_when_faults_heal_and_hit_the_next_leader(seed):
+    _assert_passes("repeated", seed)
