@@ -13,8 +13,8 @@ import logging
 import sys
 import time
 
-from tests.simulator.promise.campaign import run_series
-from tests.simulator.promise.combinations import ENUMERATED_COUNTS, SERIES
+from tests.simulator.promise.campaign import SERIES, run_series
+from tests.simulator.promise.combinations import ENUMERATED_COUNTS
 from tests.simulator.run import Report, run_seed
 from tests.simulator.settings import MAX_NODES, Options
 from tests.simulator.shrink import format_failure

@@ -33,3 +33,8 @@ def test_three_of_five_voters_serve_despite_any_faults_of_two(seed):
 @pytest.mark.parametrize("seed", series(1, long=50))
 def test_healthy_nodes_serve_when_faults_heal_and_hit_the_next_leader(seed):
     _assert_passes("repeated", seed)
+
+
+@pytest.mark.parametrize("seed", series(1, long=90))
+def test_leader_stays_if_no_other_voter_would_do_better(seed):
+    _assert_passes("stalemate", seed)

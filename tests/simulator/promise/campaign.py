@@ -9,11 +9,14 @@ from typing import NamedTuple
 
 from danube_raft.node.system.prctl import die_with_parent
 from tests.simulator.livelock import cpu_time_limit
-from tests.simulator.promise.combinations import choose_combination
+from tests.simulator.promise.combinations import CHOOSERS, choose_combination
 from tests.simulator.promise.simulation import PromiseSimulation, Recovery
+from tests.simulator.promise.stalemate import StalemateSimulation
 from tests.simulator.run import CPU_LIMIT_S
 from tests.simulator.workers import WORKER_COUNT, print_line
 
+STALEMATE = "stalemate"
+SERIES = (*CHOOSERS, STALEMATE)
 MEDIAN_RECOVERY_LIMIT_MS = 3_000
 MIN_RECOVERIES_FOR_MEDIAN = 20
 
@@ -26,7 +29,10 @@ class Outcome(NamedTuple):
 
 
 def run_combination(series, seed, print_trace_line=None):
-    simulation = PromiseSimulation(seed, choose_combination(series, seed), print_trace_line)
+    if series == STALEMATE:
+        simulation = StalemateSimulation(seed, print_trace_line)
+    else:
+        simulation = PromiseSimulation(seed, choose_combination(series, seed), print_trace_line)
     failure = ""
     try:
         with cpu_time_limit(CPU_LIMIT_S, lambda: simulation.schedule.now):

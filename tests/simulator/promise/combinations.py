@@ -99,7 +99,7 @@ KNOWN_EPISODES = {
     "fsync_7_s_and_cut_link": Episode((Fault(SLOW_DISK, LEADER, 7_000), *_ONE_LINK_CUT)),
     "fsync_2_s_and_cut_link": Episode((Fault(SLOW_DISK, LEADER, 2_000), *_ONE_LINK_CUT)),
     "hung_disk_late_and_mute": Episode(
-        (Fault(HUNG_DISK, LEADER), *_ONE_LINK_CUT, *_on_leader_paths(LATE, 500, (OUT,)))
+        (*_ONE_LINK_CUT, *_on_leader_paths(LATE, 500, (OUT,)), Fault(HUNG_DISK, LEADER, at_ms=1_000))
     ),
     "one_put_above_the_mtu": Episode(_on_leader_paths(DROPS_LARGE, 1_400), Load(SMALL_PUT_BYTES, 4_000)),
     "small_mtu_and_cut_link": Episode((*_on_leader_paths(DROPS_LARGE, 1_200, (IN,)), *_ONE_LINK_CUT)),
@@ -230,10 +230,10 @@ class _EpisodeDrawer:
         return draw_logarithmically(self._rng, low, high)
 
 
-SERIES = {"known": _choose_known, "three": _choose_three, "five": _choose_five, "repeated": _choose_repeated}
+CHOOSERS = {"known": _choose_known, "three": _choose_three, "five": _choose_five, "repeated": _choose_repeated}
 ENUMERATED_COUNTS = {"known": len(KNOWN_EPISODES), "three": len(COARSE_COMBINATIONS)}
 """By series: the number of consecutive seeds that cover it."""
 
 
 def choose_combination(series, seed):
-    return SERIES[series](seed, random.Random(f"{seed}/promise/{series}"))
+    return CHOOSERS[series](seed, random.Random(f"{seed}/promise/{series}"))

@@ -17,6 +17,7 @@ DOWN = "down"
 CUT, RESET, LATE, LOSSY, DROPS_LARGE = PATH_KINDS = ("cut", "reset", "late", "lossy", "drops_large")
 OUT, IN = "to", "from"
 LEADER = 0
+PROCESS_NAMES = (CONSENSUS, KV, LOG)
 UNITS = {SLOW_DISK: "ms", STARVED: "ms", CRASH_LOOP: "ms", LATE: "ms", LOSSY: "%", DROPS_LARGE: "B"}
 
 
@@ -120,6 +121,8 @@ class FaultInjector:
             node.disk.directory.is_full = True
         elif fault.kind == STARVED:
             self._starve(node, fault.magnitude * MS)
+        elif fault.kind == CRASH_LOOP and self._rng.random() < 0.5:
+            self._kill_repeatedly(node, fault.magnitude * MS)
         elif fault.kind == CRASH_LOOP:
             self._crash_repeatedly(node, fault.magnitude * MS)
         elif fault.kind == PAUSED:
@@ -131,7 +134,7 @@ class FaultInjector:
 
     @staticmethod
     def _pause(node):
-        for process_name in (CONSENSUS, KV, LOG):
+        for process_name in PROCESS_NAMES:
             node.pause(process_name)
 
     def _is_running(self, node):
@@ -146,6 +149,12 @@ class FaultInjector:
         if self._is_running(node):
             node.resume()
             self._schedule.after(self._rng.randrange(10 * MS, 100 * MS), self._starve, node, pause_us)
+
+    def _kill_repeatedly(self, node, interval_us):
+        """Kill one process at a time, so that the supervisor decides on the restarts."""
+        if self._is_running(node):
+            node.kill(self._rng.choice(PROCESS_NAMES))
+            self._schedule.after(interval_us, self._kill_repeatedly, node, interval_us)
 
     def _crash_repeatedly(self, node, uptime_us):
         if self._is_running(node):

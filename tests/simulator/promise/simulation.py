@@ -1,4 +1,4 @@
-"""One combination of lasting faults, with the default timeouts and the online safety checks.
+"""One combination of lasting faults, with the default timeouts, the supervisor and the online safety checks.
 
 Every healthy voter receives puts at a fixed rate, without failover. The requirements of each episode:
 
@@ -27,7 +27,6 @@ from tests.simulator.tcp_network import TcpNetwork
 RECOVERY_LIMIT_MS = 10_000
 PUT_LIMIT_MS = 1_000
 PUT_INTERVAL_MS = 400
-PUT_TIMEOUT_MS = 5_000
 HEALING_OBSERVATION_MS = 5_000
 
 
@@ -41,6 +40,8 @@ class Recovery(NamedTuple):
 class PromiseSimulation(SteadyScenario):
     name = "promise"
     network_class = TcpNetwork
+    is_supervised = True
+    put_timeout_ms = 5_000
 
     def __init__(self, seed, combination, print_trace_line=None):
         self._combination = combination
@@ -69,11 +70,16 @@ class PromiseSimulation(SteadyScenario):
         for episode in self._combination.episodes:
             self._run_episode(episode)
 
-    def _run_episode(self, episode):
+    def _assign_positions(self, description):
+        """Return the nodes by position, and add the description to the history."""
         followers = [node for node in self._voters if node is not self._leader]
         self._rng.shuffle(followers)
         nodes = [self._leader, *followers, *self._nodes[len(self._voters) :]]
-        self.history.append(f"{episode}; node IDs by position: {[node.node_id for node in nodes]}")
+        self.history.append(f"{description}; node IDs by position: {[node.node_id for node in nodes]}")
+        return nodes
+
+    def _run_episode(self, episode):
+        nodes = self._assign_positions(episode)
         sick_nodes = [nodes[position] for position in sorted({fault.position for fault in episode.faults})]
         self._healthy_voters = [node for node in self._voters if node not in sick_nodes]
         self._puts, load = [], episode.load
@@ -214,7 +220,8 @@ class PromiseSimulation(SteadyScenario):
 
     def _put_periodically(self, generation, node, size_bytes, next_size_bytes):
         if generation == self._load_generation:
-            self._puts.append((node, self._put(node, self._applications[node], bytes(size_bytes), PUT_TIMEOUT_MS)))
+            put = self._put(node, self._applications[node], bytes(size_bytes), self.put_timeout_ms)
+            self._puts.append((node, put))
             delay_us = self._rng.randrange(PUT_INTERVAL_MS * MS // 2, 3 * PUT_INTERVAL_MS * MS // 2)
             self.schedule.after(delay_us, self._put_periodically, generation, node, next_size_bytes, next_size_bytes)
 
