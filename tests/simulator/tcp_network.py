@@ -15,10 +15,10 @@ A *path* is one direction between two nodes, and has the faults. It carries one 
 from collections import Counter, deque
 
 from danube_raft.node.transport import peers
+from danube_raft.wire import peer
 from tests.simulator.schedule import MS, SECOND
 
 LANE_COUNT = 3
-CONTROL_LANE = 0
 PACKET_BYTES = 1_448
 MIN_RETRANSMISSION_US = 200 * MS
 SYN_RETRANSMISSION_US = SECOND
@@ -93,7 +93,7 @@ class TcpNetwork:
 
     # ---------------------------------------------------------------- frames
 
-    def send(self, sender, receiver, frame, lane=CONTROL_LANE):
+    def send(self, sender, receiver, frame, lane=peer.CONTROL):
         """Returns False if the connection rejects the frame."""
         connection = self.paths[sender, receiver].connections[lane]
         if not connection.is_open or connection.is_full:
@@ -185,7 +185,7 @@ class TcpNetwork:
     def _retry(self, connection, generation, backoff_us):
         if generation != connection.generation:
             return
-        if connection.lane == CONTROL_LANE:
+        if connection.lane == peer.CONTROL:
             self._on_connection_closed(connection.path.sender, connection.path.receiver)
         next_backoff_us = min(2 * backoff_us, peers.MAX_RECONNECT_MS * MS)
         self._schedule.after(backoff_us, self._connect, connection, generation, next_backoff_us)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from danube_raft.node.consensus.leader_ranking import LeaderRanking
 from tests.simulator.promise.campaign import run_combination
 from tests.simulator.promise.combinations import ENUMERATED_COUNTS, KNOWN_EPISODES
 from tests.support.suite.seeds import series
@@ -14,7 +15,7 @@ def _assert_passes(series_name, seed):
         pytest.fail(failure, pytrace=False)
 
 
-@pytest.mark.parametrize("round_number", series([1], long=10))
+@pytest.mark.parametrize("round_number", series([3], long=10))
 @pytest.mark.parametrize("name", KNOWN_EPISODES)
 def test_healthy_nodes_serve_despite_known_faults_of_the_leader(name, round_number):
     _assert_passes("known", round_number * len(KNOWN_EPISODES) + list(KNOWN_EPISODES).index(name))
@@ -38,3 +39,8 @@ def test_healthy_nodes_serve_when_faults_heal_and_hit_the_next_leader(seed):
 @pytest.mark.parametrize("seed", series(1, long=90))
 def test_leader_stays_if_no_other_voter_would_do_better(seed):
     _assert_passes("stalemate", seed)
+
+
+def test_check_detects_a_leader_that_ignores_an_unreached_voter(monkeypatch):
+    monkeypatch.setattr(LeaderRanking, "serves_more_voters", lambda _ranking, _rival_id: False)
+    assert "a healthy voter does not serve" in run_combination("known", list(KNOWN_EPISODES).index("cut_link")).failure

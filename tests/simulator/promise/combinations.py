@@ -99,7 +99,7 @@ KNOWN_EPISODES = {
     "fsync_7_s_and_cut_link": Episode((Fault(SLOW_DISK, LEADER, 7_000), *_ONE_LINK_CUT)),
     "fsync_2_s_and_cut_link": Episode((Fault(SLOW_DISK, LEADER, 2_000), *_ONE_LINK_CUT)),
     "hung_disk_late_and_mute": Episode(
-        (*_ONE_LINK_CUT, *_on_leader_paths(LATE, 500, (OUT,)), Fault(HUNG_DISK, LEADER, at_ms=1_000))
+        (*_ONE_LINK_CUT, *_on_leader_paths(LATE, 500, (OUT,)), Fault(HUNG_DISK, LEADER))
     ),
     "one_put_above_the_mtu": Episode(_on_leader_paths(DROPS_LARGE, 1_400), Load(SMALL_PUT_BYTES, 4_000)),
     "small_mtu_and_cut_link": Episode((*_on_leader_paths(DROPS_LARGE, 1_200, (IN,)), *_ONE_LINK_CUT)),
