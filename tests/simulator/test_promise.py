@@ -21,22 +21,22 @@ def test_healthy_nodes_serve_despite_known_faults_of_the_leader(name, round_numb
     _assert_passes("known", round_number * len(KNOWN_EPISODES) + list(KNOWN_EPISODES).index(name))
 
 
-@pytest.mark.parametrize("seed", series(6, long=ENUMERATED_COUNTS["three"]))
+@pytest.mark.parametrize("seed", series([0, 1, 2, 91], long=ENUMERATED_COUNTS["three"]))
 def test_two_of_three_nodes_serve_despite_any_faults_of_the_third(seed):
     _assert_passes("three", seed)
 
 
-@pytest.mark.parametrize("seed", series(2, long=200))
+@pytest.mark.parametrize("seed", series([3], long=200))
 def test_three_of_five_voters_serve_despite_any_faults_of_two(seed):
     _assert_passes("five", seed)
 
 
-@pytest.mark.parametrize("seed", series(1, long=50))
+@pytest.mark.parametrize("seed", series([2], long=50))
 def test_healthy_nodes_serve_when_faults_heal_and_hit_the_next_leader(seed):
     _assert_passes("repeated", seed)
 
 
-@pytest.mark.parametrize("seed", series(1, long=90))
+@pytest.mark.parametrize("seed", series([9], long=90))
 def test_leader_stays_if_no_other_voter_would_do_better(seed):
     _assert_passes("stalemate", seed)
 

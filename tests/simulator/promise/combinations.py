@@ -1,6 +1,6 @@
 """The series of fault combinations. A series and a seed determine one combination.
 
-- `known`: combinations that stopped real clusters of earlier releases.
+- `known`: combinations that stop a cluster if heartbeats alone keep a leader.
 - `three`: the coarse combinations for one sick node of three. The seed selects one, and draws its details.
 - `five`: drawn faults of one or two nodes of a cluster with five voters, with or without learners.
 - `repeated`: drawn faults that heal and then hit the new leader or another node, several times in one cluster.
