@@ -50,7 +50,6 @@ from danube_raft.kv.results import (
     RESERVED_KEY,
     RESULT_FIELDS_INDEX,
     Result,
-    error_message,
     iter_records,
     limit_error,
     rejection_result,
@@ -152,8 +151,8 @@ class Machine(ReplicatedState):
         try:
             if isinstance(low_water_serial, tuple):
                 low_water_serial, seen_revision = low_water_serial
-                if seen_revision < self.sessions.expired.horizon:
-                    self.check_horizon(command)
+                if seen_revision < self.sessions.expired.horizon and self.is_behind_horizon(command):
+                    return rejection_result(Timeout(details=BEHIND_HORIZON), self.history.revision)
             if request_serial:
                 cached_result = self.sessions.deduplicate(session, request_serial, low_water_serial, self.cluster_ms)
                 if cached_result is not None:
@@ -176,15 +175,14 @@ class Machine(ReplicatedState):
             self.sessions.cache_result(session, request_serial, result, self.cluster_ms)
         return result
 
-    def check_horizon(self, command: Command) -> None:
-        """Raise Timeout if a write may duplicate a write of a forgotten session (`expired_sessions.py`)."""
+    def is_behind_horizon(self, command: Command) -> bool:
+        """Whether a write may duplicate a write of a forgotten session (`expired_sessions.py`)."""
         seen_revision = find_seen_revision(command)
-        if (
+        return (
             seen_revision is not None
             and seen_revision < min(self.sessions.expired.horizon, self.history.revision)
             and not self.sessions.may_have_applied_request(command[SESSION], command[SERIAL])
-        ):
-            raise Timeout(error_message(Timeout.code, BEHIND_HORIZON), BEHIND_HORIZON)
+        )
 
     def cached_result(self, command: Command) -> Result | None:
         """Return the cached result of a write that was already applied, if there is one."""

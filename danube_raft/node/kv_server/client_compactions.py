@@ -6,6 +6,7 @@ itself, whose result is the response. Until the first step, nothing has changed,
 - A revision that this node has not reached gets no step. An empty command goes through the log first, because the node
   may only be lagging.
 - A retry of a request that was already applied gets no step either, because its cached result may be a rejection.
+  Neither does a request behind the horizon, which may be such a retry. Both are checked before every step.
 
 Each step carries the sender's access key, so the replicas check its permissions. After the first step, a rejection
 would imply that nothing was compacted. The request therefore fails only with Uncertain, or with Compacted if another
@@ -74,8 +75,6 @@ class ClientCompactions:
     def add(self, request: ClientRequest, now: int) -> None:
         """Queue a request, or propose it at once if it is a single step. Raises Overloaded."""
         compaction = ClientCompaction(request, self._write_service.build_command(request))
-        # The steps have no session, so apply would reject the request only after them.
-        self._replica.machine.check_horizon(compaction.command)
         if self._next_step(compaction) is None:
             self._write_service.write(request, now)
         else:
@@ -86,6 +85,8 @@ class ClientCompactions:
         """Return the revision of the next step, or None if only the request itself remains."""
         machine, serial = self._replica.machine, compaction.command[SERIAL]
         if serial and machine.sessions.may_have_applied_request(compaction.command[SESSION], serial):
+            return None
+        if machine.is_behind_horizon(compaction.command):
             return None
         revision = machine.history.next_compaction_step(compaction.revision)
         return None if revision == compaction.revision else revision

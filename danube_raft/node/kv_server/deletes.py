@@ -13,7 +13,9 @@ still has the correct total, because the chunks are writes of a session that the
 
 - The session ID is derived from the request's client ID and serial, and a chunk's serial is its sequence number. Each
   chunk is therefore applied at most once, whichever node proposes it, and every node has the results of all chunks.
-- No chunk deletes a key that was written after the request completed (`kv/deletion.py`).
+- No chunk deletes a key that was written after the request completed. Each chunk is built from a state in which
+  the request is neither applied nor behind the horizon, and its condition fails if that state was outdated
+  (`kv/deletion.py`).
 - Once a chunk has been proposed, the request returns either the total or Uncertain, because a rejection would imply
   that nothing was deleted.
 """
@@ -27,7 +29,7 @@ from hashlib import blake2b
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
 from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.results import RESULT_STATUS_INDEX, Result, error_message
+from danube_raft.kv.results import BEHIND_HORIZON, RESULT_STATUS_INDEX, Result, error_message
 from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
 from danube_raft.node.kv_server.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -150,8 +152,6 @@ class DeleteService(Service):
         key_count, chunks = self._count_affected_keys(request), None
         if request.fields[OP] == DELETE_PREFIX_OP:
             chunks = self._create_chunk_tracker(request)
-            # The chunks have their own session, so apply would reject only the last command of a late duplicate.
-            self._replica.machine.check_horizon(chunks.command)
             # This node may lag, and not have seen yet that other nodes are running the same delete in chunks.
             request = request._replace(on_success=partial(self._respond_to_unchunked_delete, chunks))
             if key_count <= self._max_unchunked_keys and not chunks.deleted_keys:
@@ -246,6 +246,12 @@ class DeleteService(Service):
         )
         if result is not None or (not serial and not remaining_key_count):
             self._respond(delete, chunks, result or (STATUS_OK, machine.revision, RemovedResult(0)))
+        elif machine.is_behind_horizon(chunks.command):
+            # The chunks have their own session, so apply would reject only the last command of a late duplicate.
+            self._remove_pending(delete)
+            error = Timeout(error_message(Timeout.code, BEHIND_HORIZON), BEHIND_HORIZON)
+            reason = "its min_revision is too old to rule out a duplicate"
+            self._fail(delete, reason, None if delete.is_final_command_proposed else error)
         elif delete.is_final_command_proposed or 1 < chunks.next_serial <= chunks.proposed_serial:
             # A snapshot replaced the state, or the client's session has discarded the result.
             self._remove_pending(delete)

@@ -91,6 +91,14 @@ def test_compaction_behind_the_session_horizon_compacts_nothing(node):
     assert node.statuses(1) == [Timeout.code]
 
 
+def test_lagging_node_checks_the_horizon_after_it_has_caught_up(node):
+    node.send_and_run("compact", 1, REVISION + 1, low_water=1, min_revision=(CLUSTER_ID, 1), **SERIAL)
+    node.apply("put", "/k0", b"")
+    node.machine.sessions.expired.horizon = REVISION
+    assert node.finish() == [0]
+    assert node.statuses(1) == [Timeout.code]
+
+
 def test_retry_of_rejected_compaction_compacts_nothing(node):
     node.send_and_run("compact", 1, REVISION + 1, **SERIAL)
     node.finish()

@@ -94,6 +94,37 @@ def test_late_duplicate_of_chunked_delete_deletes_nothing(node, monkeypatch, max
     assert deletes_by_revision(node) == {}
 
 
+@pytest.mark.parametrize(
+    ("pause_ms", "max_expired_sessions"),
+    [pytest.param(1_000, 0, id="live"), pytest.param(5_000, 10, id="expired"), pytest.param(5_000, 0, id="forgotten")],
+)
+def test_late_duplicate_at_lagging_node_deletes_no_new_key(monkeypatch, pause_ms, max_expired_sessions):
+    monkeypatch.setattr(limits, "MAX_EXPIRED_SESSIONS", max_expired_sessions)
+    monkeypatch.setattr(limits, "SESSION_IDLE_TIMEOUT_MS", 4_000)
+    cluster = SteppedCluster([ClusterNode(node_id, CONFIG, 1_000) for node_id in (1, 2, 3)], 1_000)
+    leader = cluster.await_leader()
+    cluster.advance(5_000)
+    paused_node = next(node for node in cluster.nodes.values() if node is not leader)
+    keys = [f"/many/{number:03}" for number in range(30)]
+    for key in keys:
+        cluster.call(leader, "put", key, b"")
+    cluster.advance(500)
+    header = {"client_id": 7, "serial": 1, "low_water": 1, "min_revision": (CLUSTER_ID, leader.machine.revision)}
+    cluster.down.add(paused_node.node_id)
+    assert cluster.call(leader, "delete_prefix", "/many/", **header)[0] == 0
+    cluster.advance(pause_ms)
+    for key in keys:
+        cluster.call(leader, "put", key, b"")
+
+    cluster.down.clear()
+    paused_node.now = cluster.now
+    request_id = paused_node.send("delete_prefix", "/many/", timeout_ms=5_000, **header)
+    cluster.advance(6_000)
+    assert leader.machine.history.records.keys() >= set(keys)
+    (reply,) = paused_node.pop_replies(request_id)
+    assert ("min_revision" in str(reply)) == (leader.machine.sessions.expired.horizon > 0)
+
+
 def record_batches(node):
     """The commands of each batch that the node proposes from now on."""
     batches = []
