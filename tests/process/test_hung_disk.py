@@ -13,7 +13,7 @@ import pytest
 
 from danube_raft.client.state import State
 from danube_raft.node.supervisor.inspector import HostInspector
-from danube_raft.node.supervisor.watchdog import is_waiting_for_disk
+from danube_raft.node.supervisor.watchdog import DiskWaitDetector
 from tests.support.faults.hung_disk import open_disks, start_on_disk
 from tests.support.nodes.node_reports import get, unready_reasons
 from tests.support.nodes.ports import free_ports
@@ -42,7 +42,9 @@ def test_disk_sleep_of_any_thread_counts_although_the_probe_responds(tmp_path):
         with start_on_disk(disk, lambda: subprocess.Popen([sys.executable, "-c", DISK_SLEEP_PROGRAM])) as process:
             try:
                 until(lambda: inspector.read_thread_states(process.pid) == "SD", "the thread to block")
-                until(lambda: is_waiting_for_disk(inspector, process.pid, 600_000, 0), "the wait to count", 5)
+                until(
+                    lambda: DiskWaitDetector(inspector).is_waiting(process.pid, 0, 600_000, 0), "the wait to count", 5
+                )
             finally:
                 process.kill()
 

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
-from danube_raft.node.supervisor.watchdog import Inspector, is_waiting_for_disk
+from danube_raft.node.supervisor.watchdog import DiskWaitDetector, Inspector
 from danube_raft.node.transport.loop import monotonic_ms
 
 CHECK_INTERVAL_MS = 1_000
@@ -31,7 +31,7 @@ class SelfWatch:
     ) -> None:
         self._view = view
         self._systemd = systemd
-        self._inspector = inspector
+        self._detector = DiskWaitDetector(inspector)
         self._get_awaited_pids = get_awaited_pids
         self._last_progress_at = monotonic_ms()
 
@@ -44,7 +44,8 @@ class SelfWatch:
     def check(self, now: int) -> None:
         """Send the keep-alive in place of a supervisor that waits for the disk."""
         is_waiting = now - self._last_progress_at >= MAX_SILENCE_MS and any(
-            is_waiting_for_disk(self._inspector, pid, 2 * MAX_SILENCE_MS, now) for pid in self._get_awaited_pids()
+            self._detector.is_waiting(pid, self._last_progress_at, 2 * MAX_SILENCE_MS, now)
+            for pid in self._get_awaited_pids()
         )
         self._view.is_supervisor_waiting_for_disk = is_waiting
         if is_waiting:

@@ -9,6 +9,7 @@ A process is stuck if it has reported no progress for its timeout. Time in which
 
 A process waits for the disk if its main thread is blocked, and one of its threads is in disk sleep. FUSE file systems
 block in an ordinary sleep, which looks like a deadlock, so it also counts if the supervisor's own disk probe hangs.
+A slow disk is no excuse for a process that stays silent while many such probes complete.
 
 Times and observations are passed as arguments, so that the simulator runs this module. It kills no process.
 """
@@ -16,6 +17,7 @@ Times and observations are passed as arguments, so that the simulator runs this 
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -28,6 +30,9 @@ SUPERVISOR_STALL_THRESHOLD_MS = 1_000
 HUNG_PROBE_TIMEOUT_DIVISOR = 6
 """A probe hangs if it takes this fraction (1/n) of a process's timeout. That much always remains, because the probe
 starts at the first check after half of the timeout, and checks are at most a third of the timeout apart."""
+MAX_SLOW_PROBES = 100
+"""A process that shows neither progress nor disk sleep while this many slow probes complete is deadlocked. The limit is
+a count, so the time that it allows grows with the disk's latency, and is unlimited if the disk hangs."""
 RUNNABLE, STOPPED, DISK_SLEEP = "R", "T", "D"
 """Thread states, as in proc_pid_stat(5)."""
 
@@ -52,12 +57,32 @@ def watchdog_timeouts_ms(config: Config) -> dict[str, int]:
     return {LOG: config.log_stuck_ms, CONSENSUS: config.consensus_stuck_ms, KV: config.kv_stuck_ms}
 
 
-def is_waiting_for_disk(inspector: Inspector, pid: int, timeout_ms: int, now: int) -> bool:
-    """Whether the disk explains why a process has been silent for half of `timeout_ms`."""
-    states = inspector.read_thread_states(pid)
-    if states.startswith((RUNNABLE, STOPPED)):
-        return False
-    return DISK_SLEEP in states or inspector.probe_disk(now) >= timeout_ms // HUNG_PROBE_TIMEOUT_DIVISOR
+class DiskWaitDetector:
+    """Decides whether the disk explains the silence of one process."""
+
+    def __init__(self, inspector: Inspector) -> None:
+        self._inspector = inspector
+        self._silent_since = 0
+        self._slow_probes: set[int] = set()
+        """The start times of the slow probes since the last progress or disk sleep. All but the last have completed."""
+
+    def is_waiting(self, pid: int, silent_since: int, timeout_ms: int, now: int) -> bool:
+        """Whether a process waits for the disk. Requires that it has been silent for half of `timeout_ms`."""
+        states = self._inspector.read_thread_states(pid)
+        if states.startswith((RUNNABLE, STOPPED)):
+            return False
+        if silent_since != self._silent_since or DISK_SLEEP in states:
+            self._silent_since, self._slow_probes = silent_since, set()
+        return DISK_SLEEP in states or self._is_excused_by_probe(timeout_ms, now)
+
+    def _is_excused_by_probe(self, timeout_ms: int, now: int) -> bool:
+        if len(self._slow_probes) > MAX_SLOW_PROBES:
+            return False
+        age_ms = self._inspector.probe_disk(now)
+        is_slow = age_ms >= timeout_ms // HUNG_PROBE_TIMEOUT_DIVISOR
+        if is_slow:
+            self._slow_probes.add(now - age_ms)
+        return is_slow
 
 
 class Watchdog:
@@ -67,6 +92,7 @@ class Watchdog:
         self._max_check_gap_ms = config.progress_ms + SUPERVISOR_STALL_THRESHOLD_MS
         self._inspector = inspector
         self._checked_at = now
+        self._detectors_by_name: defaultdict[str, DiskWaitDetector] = defaultdict(lambda: DiskWaitDetector(inspector))
 
     def check(self, processes: Sequence[ProcessView], now: int) -> None:
         """Bring `ProcessView.is_stuck` up to date. Call it every `progress_ms`, after recording the reports."""
@@ -77,7 +103,8 @@ class Watchdog:
             if not process.ready:
                 process.record_cpu_time(now, self._inspector.read_cpu_ms(process.pid))
             silence_ms, timeout_ms = now - process.last_progress_at, process.watchdog_timeout_ms
-            if silence_ms >= timeout_ms // 2 and is_waiting_for_disk(self._inspector, process.pid, timeout_ms, now):
+            detector, silent_since = self._detectors_by_name[process.name], process.last_progress_at
+            if silence_ms >= timeout_ms // 2 and detector.is_waiting(process.pid, silent_since, timeout_ms, now):
                 if not process.is_waiting_for_disk:
                     log.warning(
                         "%s (pid %d) is waiting for the disk, and has made no progress for %d ms; check the disk, and "

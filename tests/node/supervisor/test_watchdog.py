@@ -63,3 +63,53 @@ def test_silent_supervisor_is_kept_alive_only_for_the_disk(thread_states, is_pro
         self_watch.check(now)
     assert ping_times[-1] == (0 if is_stuck else now)
     assert check_health(view, now)["status"] == ("failing" if is_stuck else "ok")
+
+
+class SlowDisk:
+    """An inspector whose probes take `probe_ms` each."""
+
+    def __init__(self, thread_states, probe_ms):
+        self._thread_states, self._probe_ms, self._started_at = thread_states, probe_ms, -probe_ms
+
+    def read_thread_states(self, _pid):
+        return self._thread_states
+
+    def probe_disk(self, now):
+        if now - self._started_at >= self._probe_ms:
+            self._started_at = now
+        return now - self._started_at
+
+
+SLOW_DISK_CASES = pytest.mark.parametrize(
+    ("thread_states", "probes_per_report", "is_stuck"),
+    [
+        pytest.param("SS", 200, True, id="deadlock"),
+        pytest.param("SS", 50, False, id="slow FUSE file system"),
+        pytest.param("SD", 200, False, id="disk sleep"),
+    ],
+)
+
+
+@SLOW_DISK_CASES
+@pytest.mark.parametrize("probe_ms", [1_200, 7_000, 60_000])
+def test_slow_disk_excuses_no_deadlock(probe_ms, thread_states, probes_per_report, is_stuck):
+    watchdog, process = Watchdog(Config(), SlowDisk(thread_states, probe_ms), 0), ProcessView(KV, 1, 5_000, 0)
+    process.ready, was_stuck = True, False
+    for now in range(0, 400 * probe_ms, 1_000):
+        if now % (probes_per_report * probe_ms) == 0:
+            process.record_progress(now)
+        watchdog.check([process], now)
+        was_stuck |= process.is_stuck(now)
+    assert was_stuck == is_stuck
+
+
+@SLOW_DISK_CASES
+def test_slow_disk_excuses_no_deadlock_of_the_supervisor(thread_states, probes_per_report, is_stuck):
+    ping_times, probe_ms = [], 3_000
+    systemd = SimpleNamespace(ping_watchdog=ping_times.append)
+    self_watch = SelfWatch(NodeView(), systemd, SlowDisk(thread_states, probe_ms), lambda: [1, 2])
+    for now in range(0, 400 * probe_ms, 1_000):
+        if now % (probes_per_report * probe_ms) == 0:
+            self_watch.record_progress(now)
+        self_watch.check(now)
+    assert (now - ping_times[-1] > 10_000) == is_stuck
