@@ -9,7 +9,7 @@ import zmq
 
 from danube_raft import AsyncMetadataStore, errors
 from danube_raft.client.aio import pool as async_pool
-from danube_raft.client.core import operation, watch_protocol
+from danube_raft.client.core import endpoints, operation, watch_protocol
 from danube_raft.wire import client as wire
 from tests.support.client.fake_node import DROP, HOLD, TIMEOUT_S, put_event
 from tests.support.nodes.real_node import until
@@ -36,6 +36,27 @@ def test_write_is_hedged_with_same_serial(node, other_node, open_store):
     (first,) = node.until(lambda: node.requests_for("put"))
     (hedge,) = other_node.requests_for("put")
     assert first[wire.CLIENT_ID :] == hedge[wire.CLIENT_ID :]
+
+
+@pytest.mark.parametrize(
+    "write", [lambda store: store.put("/a", 1), lambda store: store.put_many([("/a", 1)])], ids=["put", "put_many"]
+)
+def test_write_after_idle_time_has_a_current_revision(node, other_node, open_store, monkeypatch, write):
+    """The first node still serves session reads, but only from its outdated state."""
+    with open_store([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
+        store.put("/a", 0)
+        node.requests.clear()
+        other_node.revision = 1_000
+        execute = node._execute
+
+        def execute_without_quorum(connection, request):
+            needs_quorum = request[wire.OP] == "put" or request[wire.CONSISTENCY] == wire.LINEARIZABLE
+            return None if needs_quorum else execute(connection, request)
+
+        monkeypatch.setattr(node, "_execute", execute_without_quorum)
+        monkeypatch.setattr(endpoints, "MAX_REVISION_AGE_MS", 0, raising=False)
+        write(store)
+    assert other_node.requests_for("put")[-1][wire.MIN_REVISION] == (node.cluster_id, 1_000)
 
 
 def test_hedge_without_connection_does_not_delay_response(node, open_store):

@@ -33,7 +33,7 @@ from danube_raft.errors import (
     InvalidArgument,
     NoConnection,
 )
-from danube_raft.wire.client import SESSION, STALE, validate_before_sending
+from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE, needs_deduplication_serial, validate_before_sending
 from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp
 from danube_raft.wire.key_operations import RangeOp
 
@@ -95,9 +95,13 @@ class AsyncStoreBase:
         consistency = self._consistency if consistency is None else consistency
         started_at = now_ms()
         deadline = started_at + timeout_ms
+        halfway_at = started_at + timeout_ms / 2
+        if endpoints.is_revision_old(started_at) and needs_deduplication_serial(request.op):
+            await self._refresh_revision(halfway_at - started_at)
+            timeout_ms = max(1, round(deadline - now_ms()))
         if endpoints is self._endpoints and endpoints.is_cluster_selected and endpoints.is_discovery_due(started_at):
             # Refresh before the request, because the node that would serve it may be partitioned.
-            await self._discover_members(timeout_ms / 2)
+            await self._discover_members(halfway_at - now_ms())
             timeout_ms = max(1, round(deadline - now_ms()))
         while True:
             if not endpoints.is_cluster_selected:
@@ -116,6 +120,16 @@ class AsyncStoreBase:
                     raise
             await sleep_ms(cluster.RETRY_DELAY_MS)
         return call
+
+    async def _refresh_revision(self, remaining_ms: float) -> None:
+        """Try to learn the current revision, with a read that fails over and that no lagging node can serve."""
+        if not self._endpoints.is_cluster_selected:
+            # Selecting the cluster queries the revision of every endpoint.
+            return
+        read = operation.empty_read()
+        with suppress(DanubeRaftError):
+            await self._pool.run(self._endpoints, read.op, read.args, max(1, round(remaining_ms)), LINEARIZABLE)
+            self._endpoints.revision_confirmed_at = now_ms()
 
     async def _discover_members(self, remaining_ms: float) -> None:
         """Discover the endpoints of all members, and fail over if the current node has no leader.

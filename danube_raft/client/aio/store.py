@@ -545,7 +545,7 @@ class AsyncMetadataStore(AsyncStoreBase):
     ) -> int:
         with IncompleteReporter(backlog, on_incomplete) as incomplete_reporter:
             reader = self._create_input_reader(items, backlog)
-            async with reader, aclosing(self._run_pipelined(reader, SESSION, on_error is None)) as results:
+            async with reader, aclosing(self._run_pipelined(reader, SESSION, on_error is None, True)) as results:
                 cause = await _report_write_results(results, backlog, on_result, on_error)
             if cause is not None:
                 raise incomplete_reporter.build_error(cause)
@@ -558,7 +558,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         return AsyncInputReader(items, backlog)
 
     async def _run_pipelined(
-        self, reader: AsyncInputReader, consistency: str, stops_at_error: bool
+        self, reader: AsyncInputReader, consistency: str, stops_at_error: bool, is_write: bool = False
     ) -> AsyncGenerator[list[Job] | DanubeRaftError, None]:
         """Yield the finished jobs in input order.
 
@@ -588,6 +588,8 @@ class AsyncMetadataStore(AsyncStoreBase):
                 bulk_pipeline.queued_jobs.extend(await reader.read_batch())
             if not bulk_pipeline.queued_jobs:
                 return
+            if is_write and self._endpoints.is_revision_old(now_ms()):
+                await self._refresh_revision(self._timeout_ms / 2)
             try:
                 # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
                 # After a timeout it must reach a quorum, because a node without a leader still serves session reads.

@@ -24,6 +24,10 @@ QUOTES_AND_WHITESPACE = " \t\r\n'\""
 """Characters to strip from an environment variable's value, because `docker --env-file` keeps quotes."""
 MEMBER_DISCOVERY_INTERVAL_MS = 10_000
 """Interval at which an active client discovers new members."""
+MAX_REVISION_AGE_MS = 60_000
+"""A write first reads the current revision if no quorum has confirmed the client's revision for this long. An older
+revision may be behind the horizon (`kv/expired_sessions.py`), and an attempt without a response would commit the write
+to it."""
 
 
 class Endpoints:
@@ -64,6 +68,8 @@ class Endpoints:
         self._retry_state_by_index: dict[int, tuple[float, int]] = {}
         """By endpoint index: the time of the next retry, and the backoff after it."""
         self._next_member_discovery_at = 0.0
+        self.revision_confirmed_at: float | None = None
+        """The time of the last write or refresh of the revision, or else of the first request."""
         self.hedging = Hedging()
         self.watch_groups: dict[str, WatchGroup] = {}
         """By address."""
@@ -74,6 +80,12 @@ class Endpoints:
         if is_due or not self._next_member_discovery_at:
             self._next_member_discovery_at = now + MEMBER_DISCOVERY_INTERVAL_MS
         return is_due
+
+    def is_revision_old(self, now: float) -> bool:
+        """Whether a write must refresh the client's revision first. The first call only starts the timer."""
+        if self.revision_confirmed_at is None:
+            self.revision_confirmed_at = now
+        return now - self.revision_confirmed_at > MAX_REVISION_AGE_MS
 
     def add_members(self, addresses: Sequence[str]) -> None:
         """Add the endpoints of discovered members. A new member reuses the index of a removed member.
@@ -142,7 +154,7 @@ class Endpoints:
         A late response from an endpoint that the client has left does not move the client back.
         """
         if is_write:
-            self._last_write_latency_ms = latency_ms
+            self._last_write_latency_ms, self.revision_confirmed_at = latency_ms, now
             if self.watch_groups and (watch_group := self.watch_groups.get(self.addresses[index])) is not None:
                 watch_group.postpone_check(now - latency_ms)
         if index != initial_index:

@@ -535,7 +535,7 @@ class MetadataStore(StoreBase):
     ) -> int:
         with IncompleteReporter(backlog, on_incomplete) as incomplete_reporter:
             reader = self._create_input_reader(items, backlog)
-            with reader, closing(self._run_pipelined(reader, SESSION, on_error is None)) as results:
+            with reader, closing(self._run_pipelined(reader, SESSION, on_error is None, True)) as results:
                 cause = _report_write_results(results, backlog, on_result, on_error)
             if cause is not None:
                 raise incomplete_reporter.build_error(cause)
@@ -548,7 +548,7 @@ class MetadataStore(StoreBase):
         return InputReader(items, backlog)
 
     def _run_pipelined(
-        self, reader: InputReader, consistency: str, stops_at_error: bool
+        self, reader: InputReader, consistency: str, stops_at_error: bool, is_write: bool = False
     ) -> Generator[list[Job] | DanubeRaftError, None, None]:
         """Yield the finished jobs in input order.
 
@@ -578,6 +578,8 @@ class MetadataStore(StoreBase):
                 bulk_pipeline.queued_jobs.extend(reader.read_batch())
             if not bulk_pipeline.queued_jobs:
                 return
+            if is_write and self._endpoints.is_revision_old(now_ms()):
+                self._refresh_revision(self._timeout_ms / 2)
             try:
                 # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
                 # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
