@@ -148,13 +148,17 @@ class Machine(ReplicatedState):
         if command is None:
             return rejection_result(InvalidArgument(), self.history.revision)
         op_name, session, request_serial, low_water_serial = command[:ARGUMENTS]
+        seen_revision = 0
         try:
             if isinstance(low_water_serial, tuple):
-                low_water_serial, seen_revision = low_water_serial
+                declared_low_water, seen_revision = low_water_serial
+                low_water_serial = request_serial if declared_low_water is None else declared_low_water
                 if seen_revision < self.sessions.expired.horizon and self.is_behind_horizon(command):
                     return rejection_result(Timeout(details=BEHIND_HORIZON), self.history.revision)
             if request_serial:
-                cached_result = self.sessions.deduplicate(session, request_serial, low_water_serial, self.cluster_ms)
+                cached_result = self.sessions.deduplicate(
+                    session, request_serial, low_water_serial, self.cluster_ms, seen_revision
+                )
                 if cached_result is not None:
                     return cached_result if isinstance(session, int) else self._redact_result(cached_result, session)
         except (Rejected, StaleSerial) as error:

@@ -162,7 +162,9 @@ class Sessions:
         for session_id in idle_ids:
             self._drop(session_id)
 
-    def deduplicate(self, session_id: SessionId, serial: int, low_water: int, now_ms: int) -> Result | None:
+    def deduplicate(
+        self, session_id: SessionId, serial: int, low_water: int, now_ms: int, seen_revision: int = 0
+    ) -> Result | None:
         """Return the cached result of a write. On None, the caller must apply the write and call `cache_result`.
 
         Raises StaleSerial if the result was discarded, and Overloaded if a session or serial limit is reached.
@@ -171,7 +173,7 @@ class Sessions:
         if type(existing_session) is tuple and existing_session[_REQUEST_SERIAL_INDEX] < serial == low_water:
             return None
         session = (
-            self._create(session_id, serial, now_ms)
+            self._create(session_id, serial, seen_revision, now_ms)
             if existing_session is None
             else _to_full_session(self._by_id.pop(session_id))
         )
@@ -228,9 +230,10 @@ class Sessions:
             self.cached_bytes += size
         session.results[serial] = result
 
-    def _create(self, session_id: SessionId, serial: int, now_ms: int) -> SessionState:
+    def _create(self, session_id: SessionId, serial: int, seen_revision: int, now_ms: int) -> SessionState:
         """Create a session for a write. An expired session continues after the serials that it has used."""
-        low_water = self.expired.next_serial(session_id)
+        is_reused_id = self.expired.is_reused_id(session_id, serial, seen_revision)
+        low_water = 0 if is_reused_id else self.expired.next_serial(session_id)
         if serial < low_water:
             raise StaleSerial(details=low_water)
         if (
@@ -248,7 +251,8 @@ class Sessions:
             self._drop(oldest_session_id)
         if type(session_id) is tuple:
             self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] += 1
-        self.expired.remove(session_id)
+        if is_reused_id:
+            self.expired.remove(session_id)
         return SessionState(now_ms, low_water)
 
     def _discard_acknowledged_results(self, session: SessionState, low_water: int) -> None:
@@ -265,7 +269,7 @@ class Sessions:
         session = _to_full_session(self._by_id.pop(session_id))
         if self._expiry_revision is not None:
             next_serial = max(session.results) + 1 if session.results else session.low_water
-            self.expired.add(session_id, next_serial, self._expiry_revision)
+            self.expired.add(session_id, session.low_water, next_serial, self._expiry_revision)
         self.cached_bytes -= len(session.results) * limits.CACHED_RESULT_OVERHEAD_BYTES + sum(
             session.nested_bytes_by_serial.values()
         )

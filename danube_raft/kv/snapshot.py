@@ -26,7 +26,8 @@ From feature level 3 on, these follow:
 
 From feature level 7 on:
 
-    expired sessions   [client id or [public key, client id], next serial, revision of the expiry], oldest first
+    expired sessions   [client id or [public key, client id], low water, next serial, revision of the expiry],
+                       oldest first
 
 No fields may be added to the header, because an older release must be able to read the feature level from it and reject
 the snapshot for that reason.

@@ -4,9 +4,9 @@
     command   [operation, session, serial, low water, arguments…]; without a serial, serial and low water are 0.
               Arguments added after feature level 1 are omitted if they have their default values
     session   the client ID, or 0. If the sender used a user's access key: [public key, client ID or 0]
-    low water a serial. From feature level 7 on, if the request has both `low_water` and `min_revision`:
-              [serial, seen revision]. A request without `low_water` is exempt, because the simple clients that omit it
-              retry with the same bytes, and could never pass the horizon (`kv/expired_sessions.py`)
+    low water a serial. From feature level 7 on, if the request has `min_revision`: [serial or nil, seen revision].
+              A request without `low_water` is exempt from the horizon (`kv/expired_sessions.py`), because the simple
+              clients that omit it retry with the same bytes, and could never pass
 
 A command without an access key is unrestricted, because it comes from an admin, from the node itself, or from a node
 that runs without keys. Otherwise the access key determines whose permissions the replicas check, at the exact log
@@ -37,7 +37,7 @@ SessionId: TypeAlias = int | tuple[str, int]
 SESSION_PUBLIC_KEY: Final = 0
 SESSION_CLIENT_ID: Final = 1
 
-LowWater: TypeAlias = int | tuple[int, int]
+LowWater: TypeAlias = int | tuple[int | None, int]
 """A low-water mark, or the pair (low-water mark, the revision that the client has seen)."""
 
 Command: TypeAlias = tuple[str, SessionId, int, LowWater, *tuple[object, ...]]
@@ -80,15 +80,15 @@ def to_command(request: client.Request, feature_level: int = features.BASE) -> C
     if client_id is None or serial is None:
         return (name, NO_SESSION, 0, 0) + arguments  # noqa: RUF005 -- twice as fast as unpacking
     min_revision = request[client.MIN_REVISION]
-    if low_water is None or min_revision is None or feature_level < features.EXPIRED_SESSIONS:
+    if min_revision is None or feature_level < features.EXPIRED_SESSIONS:
         return (name, client_id, serial, serial if low_water is None else low_water) + arguments  # noqa: RUF005
     return (name, client_id, serial, (low_water, min_revision[client.MIN_REVISION_NUMBER])) + arguments  # noqa: RUF005
 
 
 def find_seen_revision(command: Command) -> int | None:
-    """Return the revision that the client of a command had seen, or None if the command does not carry it."""
+    """Return the revision that the client of a command had seen, or None if the horizon does not apply to it."""
     low_water = command[LOW_WATER]
-    return low_water[1] if isinstance(low_water, tuple) else None
+    return low_water[1] if isinstance(low_water, tuple) and low_water[0] is not None else None
 
 
 def build_command(
@@ -134,6 +134,8 @@ def _validate_command(command: Any) -> Command | None:
         low_water, seen_revision = low_water
         if type(seen_revision) is not int:
             return None
+        if low_water is None:
+            low_water = serial
     if not type(session) is type(serial) is type(low_water) is int:
         if not (_is_authenticated_session(session) and type(serial) is type(low_water) is int):
             return None

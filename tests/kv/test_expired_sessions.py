@@ -55,7 +55,39 @@ def test_resumed_session_still_recognizes_its_old_serials():
     _expire_sessions(store)
     assert _put(store, 1, serial=2) == STATUS_OK
     assert _put(store, 1, serial=1) == StaleSerial.code
-    assert len(store.machine.sessions.expired) == 0
+
+
+def test_retry_of_client_that_was_paused_twice_is_no_reused_id():
+    store = Driver()
+    _put(store, 1)
+    _expire_sessions(store)
+    assert _put(store, 1, serial=2, low_water=1) == STATUS_OK
+    _expire_sessions(store)
+    store.execute("put", "/other", b"")
+    assert _put(store, 1, serial=1, seen=store.machine.revision) == StaleSerial.code
+
+
+@pytest.mark.parametrize("has_low_water", [True, False])
+@pytest.mark.parametrize(
+    ("serial", "seen", "status"),
+    [
+        pytest.param(1, 4, STATUS_OK, id="restart"),
+        pytest.param(1, 3, StaleSerial.code, id="sent before the expiry"),
+        pytest.param(1, None, StaleSerial.code, id="no revision"),
+        pytest.param(2, 4, StaleSerial.code, id="retry of a paused client"),
+    ],
+)
+def test_reused_client_id_is_accepted_unless_it_may_be_a_duplicate(has_low_water, serial, seen, status):
+    store = Driver()
+    for old_serial in (1, 2):
+        _put(store, 1, old_serial, low_water=old_serial if has_low_water else None)
+    _expire_sessions(store)
+    store.execute("put", "/other", b"")
+    store.twin = restore(encode(store.twin))
+    assert store.machine.revision == 4
+    assert _put(store, 1, serial, seen, serial if has_low_water else None) == status
+    assert _put(store, 1, 2, seen, 2 if has_low_water else None) == status
+    store.check_equal()
 
 
 def test_duplicate_of_user_is_recognized_after_a_snapshot():

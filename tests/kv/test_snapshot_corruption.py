@@ -24,7 +24,7 @@ def full_snapshot():
     """A snapshot that has items in every section."""
     machine = populated_machine()
     machine.set_feature_level(FEATURE_LEVEL)
-    machine.sessions.expired = ExpiredSessions((client_id, 2, 1) for client_id in range(100, 103))
+    machine.sessions.expired = ExpiredSessions((client_id, 1, 2, 1) for client_id in range(100, 103))
     machine.alarms = Alarms((member, "nospace") for member in range(3))
     for name in "abc":
         machine.users.change_accounts(UserCreateOp(name, b"hash", b"s" * 32))
