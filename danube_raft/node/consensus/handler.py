@@ -157,7 +157,7 @@ class Consensus(Handler):
             member_changes,
             elections,
             RoundTrips(),
-            Succession(state, link_monitor, self._random, nodes.describe_node, elections.record_takeover),
+            Succession(state, link_monitor, self._random, nodes, elections.record_takeover),
             link_monitor,
             ChunkSupport(state),
             MemoryCapacities(state.identity.node_id),

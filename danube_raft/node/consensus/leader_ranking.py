@@ -23,12 +23,12 @@ from collections.abc import Mapping
 from itertools import combinations
 from typing import NamedTuple
 
+from danube_raft.config import NEVER
 from danube_raft.raft.quorum import quorum_latency
 from danube_raft.wire.entry import Configuration
 
 MIN_GAIN_MS = 100
 MIN_LATENCY_RATIO = 3
-NO_GAIN = (0, 0)
 
 
 class Latencies(NamedTuple):
@@ -39,6 +39,13 @@ class Latencies(NamedTuple):
     margin_ms: int = 0
     lasting_ms: Mapping[int, int] = {}
     worst_ms: Mapping[int, int] = {}
+
+
+class Gain(NamedTuple):
+    """How many more voters a rival serves than the leader: voters of healthy quorums, and all voters."""
+
+    healthy: int
+    total: int
 
 
 def is_clearly_slower(latency_ms: int, other_latency_ms: int, margin_ms: int) -> bool:
@@ -76,31 +83,54 @@ class LeaderRanking:
         self.leader_commit_ms = max(stall_ms, commit_latency_ms(configuration, leader_link_ms, self._disk_ms))
 
     def commit_ms(self, rival_id: int) -> int:
-        """A rival's commit latency. Its own figure may be older, but covers disks that this node has no report of."""
-        report = self._reports[rival_id]
-        return max(report.commit_ms, commit_latency_ms(self._configuration, report.worst_ms, self._disk_ms))
+        """A rival's commit latency. Its own figure may be older, but covers its hold-off and unreported disks."""
+        return max(self._reports[rival_id].commit_ms, self._measured_commit_ms(rival_id))
 
     def commits_faster(self, rival_id: int) -> bool:
         """Whether a voter outranks the leader in the first way."""
         return self._is_slower(self.leader_commit_ms, self.commit_ms(rival_id))
 
     def serves_more_voters(self, rival_id: int) -> bool:
-        """Whether a voter outranks the leader in the second way, and the leader reaches it to transfer leadership."""
-        slowest_ms = max(self.commit_ms(rival_id), self._leader_link_ms.get(rival_id, 0))
-        return not self._is_slower(slowest_ms, self.leader_commit_ms) and self.count_gain(rival_id) > NO_GAIN
+        """Whether a voter outranks the leader in the second way, and the leader reaches it to transfer leadership.
 
-    def count_gain(self, rival_id: int) -> tuple[int, int]:
-        """How many more voters a rival serves than the leader: those of healthy quorums, and all."""
+        The rival's own figure shows only whether it can lead, so that its hold-off leaves no voter unserved.
+        """
+        report = self._reports[rival_id]
+        slowest_ms = max(self._measured_commit_ms(rival_id), report.disk_ms, self._leader_link_ms.get(rival_id, 0))
+        return (
+            report.commit_ms < NEVER
+            and not self._is_slower(slowest_ms, self.leader_commit_ms)
+            and self.count_gain(rival_id) > Gain(0, 0)
+        )
+
+    def list_gains_ms(self, rival_id: int) -> dict[int, int]:
+        """By voter whose writes would clearly differ: the time that a rival's links would save, or cost if negative."""
         link_ms = self._reports[rival_id].worst_ms
-        commit_ms = commit_latency_ms(self._configuration, link_ms, self._disk_ms)
-        healthy_gain = total_gain = 0
+        commit_ms = max(self.leader_commit_ms, self._measured_commit_ms(rival_id))
+        gains_ms = {}
         for voter in self._configuration.voters if link_ms else ():
-            now_ms = max(self.leader_commit_ms, self._leader_link_ms.get(voter, 0))
-            then_ms = max(commit_ms, link_ms.get(voter, 0))
-            if gain := self._is_slower(now_ms, then_ms) - self._is_slower(then_ms, now_ms):
-                total_gain += gain
-                healthy_gain += gain * self._is_in_healthy_quorum(voter)
-        return healthy_gain, total_gain
+            leaders_ms = max(self.leader_commit_ms, self._leader_link_ms.get(voter, 0))
+            rivals_ms = max(commit_ms, link_ms.get(voter, 0))
+            if self._is_slower(max(leaders_ms, rivals_ms), min(leaders_ms, rivals_ms)):
+                gains_ms[voter] = leaders_ms - rivals_ms
+        return gains_ms
+
+    def count_gain(self, rival_id: int) -> Gain:
+        """Count the voters that a rival serves clearly faster, less those that it serves clearly slower."""
+        signs = {voter: 1 if gain_ms > 0 else -1 for voter, gain_ms in self.list_gains_ms(rival_id).items()}
+        return Gain(sum([signs[voter] for voter in filter(self._is_in_healthy_quorum, signs)]), sum(signs.values()))
+
+    def count_served_voters(self, rival_id: int) -> int:
+        """Count the other voters that a rival reaches about as fast as it commits."""
+        commit_ms = self.commit_ms(rival_id)
+        return sum([not self._is_slower(each, commit_ms) for each in self._reports[rival_id].worst_ms.values()])
+
+    def is_link_slow(self, rival_id: int, voter: int) -> bool:
+        """Whether a rival has recently needed clearly longer to reach a voter than the leader needs to commit."""
+        return self._is_slower(self._reports[rival_id].worst_ms.get(voter, 0), self.leader_commit_ms)
+
+    def _measured_commit_ms(self, rival_id: int) -> int:
+        return commit_latency_ms(self._configuration, self._reports[rival_id].worst_ms, self._disk_ms)
 
     def _is_in_healthy_quorum(self, voter: int) -> bool:
         voters = self._configuration.voters

@@ -5,27 +5,27 @@ is as large as a network packet can be, and whose echo has the same size. Pings 
 of entries does not delay them, and a ping that is stuck blocks nothing else.
 
 - A node that suspects a fault requests a measurement from all voters, and repeats the request while the suspicion
-  lasts. A cluster that makes progress sends nothing extra.
+  lasts. A cluster sends nothing extra while all voters respond promptly.
 - A measurement starts over in each term, so it holds nothing against a new leader from the time before its election.
-- The hold-off prevents flapping under a load that overwhelms any leader. If a link recovers as soon as this node has
-  been replaced, the node reports the earlier response time for a while, which doubles each time. That response time is
-  limited to an election timeout, so the node can still replace a leader that does not serve at all.
+- The hold-off prevents flapping under a load that overwhelms any leader. If this node becomes fast as soon as it has
+  been replaced, it reports its earlier commit latency for a while, which doubles each time. That latency is limited to
+  an election timeout, so the node can still replace a leader that does not serve at all.
 
 `succession.py` decides what is suspicious, and acts on the reports.
 """
 
 from __future__ import annotations
 
-from danube_raft.config import NEVER
+from danube_raft.config import NEVER, Config
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.leader_ranking import MIN_GAIN_MS, Latencies, commit_latency_ms, is_clearly_slower
-from danube_raft.node.consensus.response_times import ResponseTimes
+from danube_raft.node.consensus.response_times import ResponseTimes, window_ms
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, local, peer
 from danube_raft.wire.entry import Configuration
 
-MEASURE_HEARTBEATS = 20
-"""For how many heartbeat intervals a node measures after a request."""
+MEASURE_WINDOWS = 10
+"""For how many windows of `response_times.py` a node measures after a request, or longer if requests come rarely."""
 PADDING = bytes(9_216)
 """Larger than a jumbo frame. To save traffic, a link whose padded ping has recently returned gets small pings."""
 MIN_HOLD_OFF_MS = 30_000
@@ -35,35 +35,25 @@ HOLD_OFF_RESET_MS = 3_600_000
 
 
 class _HoldOff:
-    """The response times that this node expects on its links if it leads again."""
+    """The commit latency that this node expects if it leads again."""
 
-    def __init__(self, max_response_ms: int) -> None:
-        self._max_response_ms = max_response_ms
-        self._response_ms_as_leader: dict[int, int] = {}
-        self._recovery_deadline = 0
-        """A link that recovers later was slow for another reason than the leader's load."""
-        self._expected_ms: dict[int, int] = {}
-        self._duration_ms = self._ends_at = 0
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._commit_ms_as_leader = self._recovery_deadline = 0
+        """A node that recovers after that deadline was slow for another reason than the leader's load."""
+        self._expected_ms = self._duration_ms = self._ends_at = 0
 
-    def record_replacement(self, response_ms: dict[int, int], recovery_deadline: int) -> None:
-        self._response_ms_as_leader, self._recovery_deadline = response_ms, recovery_deadline
+    def record_replacement(self, commit_ms: int, now: int) -> None:
+        self._commit_ms_as_leader, self._recovery_deadline = commit_ms, now + 2 * self._config.election_max_ms
 
-    def adjust(self, response_ms: dict[int, int], now: int) -> dict[int, int]:
-        """Return the measured response times, raised to the expected times."""
-        if now < self._recovery_deadline and any(
-            is_clearly_slower(self._response_ms_as_leader.get(peer_id, 0), each, MIN_GAIN_MS)
-            for peer_id, each in response_ms.items()
-        ):
+    def adjust(self, commit_ms: int, now: int) -> int:
+        """Return the measured commit latency, raised to the expected one."""
+        if now < self._recovery_deadline and is_clearly_slower(self._commit_ms_as_leader, commit_ms, MIN_GAIN_MS):
             previous_ms = self._duration_ms if now < self._ends_at + HOLD_OFF_RESET_MS else 0
             self._duration_ms = min(max(MIN_HOLD_OFF_MS, 2 * previous_ms), MAX_HOLD_OFF_MS)
-            self._expected_ms, self._ends_at = self._response_ms_as_leader, now + self._duration_ms
-            self._recovery_deadline = 0
-        if now >= self._ends_at:
-            return response_ms
-        return {
-            peer_id: max(each, min(self._expected_ms.get(peer_id, 0), self._max_response_ms))
-            for peer_id, each in response_ms.items()
-        }
+            self._expected_ms = min(self._commit_ms_as_leader, self._config.election_min_ms)
+            self._ends_at, self._recovery_deadline = now + self._duration_ms, 0
+        return max(commit_ms, self._expected_ms) if now < self._ends_at else commit_ms
 
 
 class LinkMonitor(Collaborator):
@@ -85,7 +75,8 @@ class LinkMonitor(Collaborator):
         self._padded_echo_at: dict[int, int] = {}
         self._measure_until = 0
         self._is_request_due = False
-        self._hold_off = _HoldOff(state.config.election_min_ms)
+        self._measure_ms = max(MEASURE_WINDOWS * window_ms(state.config), 2 * state.config.propose_retry_ms)
+        self._hold_off = _HoldOff(state.config)
         self.next_round_at = NEVER
         """NEVER unless this node is measuring."""
 
@@ -94,12 +85,12 @@ class LinkMonitor(Collaborator):
         self._is_request_due = True
         self._measure(now)
 
-    def record_replacement(self, response_ms: dict[int, int], now: int) -> None:
-        """Record that this node has lost the leadership because of these response times."""
-        self._hold_off.record_replacement(response_ms, now + 2 * self._state.config.election_max_ms)
+    def record_replacement(self, commit_ms: int, now: int) -> None:
+        """Record that this node has lost the leadership, with the commit latency that its links caused."""
+        self._hold_off.record_replacement(commit_ms, now)
 
     def _measure(self, now: int) -> None:
-        self._measure_until = now + MEASURE_HEARTBEATS * self._state.config.heartbeat_ms
+        self._measure_until = now + self._measure_ms
         if self.next_round_at == NEVER:
             self.next_round_at = self._state.housekeeping_due_at = now
 
@@ -176,12 +167,13 @@ class LinkMonitor(Collaborator):
     def _build_report(
         self, core: Core, times: ResponseTimes, reports: dict[int, Latencies], margin_ms: int, now: int
     ) -> Latencies:
-        own_disk_ms, worst_ms = core.disk_latency_ms(now), self._hold_off.adjust(times.worst_ms(), now)
+        own_disk_ms, worst_ms = core.disk_latency_ms(now), times.worst_ms()
         commit_ms = NEVER
         if core.can_campaign and not core.low_space:
             disk_ms = {node_id: report.disk_ms for node_id, report in reports.items()}
             # The election needs this node's own disk, whichever quorum is the fastest.
             commit_ms = max(own_disk_ms, commit_latency_ms(core.configuration, worst_ms, disk_ms))
+            commit_ms = self._hold_off.adjust(commit_ms, now)
         return Latencies(commit_ms, own_disk_ms, margin_ms, times.lasting_ms(), worst_ms)
 
     def _send_round(self, report: Latencies, now: int) -> None:

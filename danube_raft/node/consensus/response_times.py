@@ -21,13 +21,18 @@ LASTING_WINDOWS = 3
 """A link is slow if it was slow in this many recent windows, and fast if it was fast in as many consecutive windows."""
 
 
+def window_ms(config: Config) -> int:
+    """The length of a window."""
+    return max(MIN_WINDOW_MS, config.heartbeat_ms)
+
+
 class ResponseTimes:
     """The recent response times of each peer, in ms. All times are on the clock of the echoed messages."""
 
     def __init__(self, peer_ids: list[int], config: Config, now: int) -> None:
         self.peer_ids = peer_ids
         self._interval_ms = config.heartbeat_ms
-        self._window_ms = max(MIN_WINDOW_MS, config.heartbeat_ms)
+        self._window_ms = window_ms(config)
         self._max_response_ms = 2 * max(config.election_max_ms, LASTING_WINDOWS * self._window_ms)
         self._window_ends_at = now + self._window_ms
         self._next_due_at = dict.fromkeys(peer_ids, now + self._interval_ms)
@@ -64,7 +69,7 @@ class ResponseTimes:
         return self._reached_in(1, of_last=2)
 
     def lasting_ms(self) -> dict[int, int]:
-        """By peer: the response time that it has reached repeatedly, and still does. One pause is not enough."""
+        """By peer: the response time that it has reached repeatedly, and still does."""
         repeated_ms = self._reached_in(LASTING_WINDOWS, of_last=MAX_WINDOWS)
         return {peer_id: min(each, repeated_ms[peer_id]) for peer_id, each in self.current_ms().items()}
 

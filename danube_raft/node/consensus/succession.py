@@ -10,9 +10,8 @@ Promise: if a quorum of voters is healthy and connected among itself, writes at 
 
 Safety does not depend on this module, because both ways lead to an ordinary election. These rules prevent flapping:
 
-- If only a minority would gain, the rival must outrank the leader for two election timeouts. After a partition, TCP's
-  backoff restores the links of a follower at different times. That time doubles whenever a leader is outranked from its
-  election on, because five voters with certain latencies outrank one another in a circle.
+- If only a minority would gain, the leader waits for seconds of evidence (`patience.py`).
+- A follower leaves a silent leader to the election timeout, which states how long a pause the operator tolerates.
 - The margin grows with the leader's traffic, which would follow the leadership.
 - If an operator chose the leader, the margin includes its distance from a quorum, which the operator has accepted.
 """
@@ -25,9 +24,11 @@ from collections.abc import Callable
 
 from danube_raft.config import NEVER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.known_nodes import KnownNodes
 from danube_raft.node.consensus.leader_ranking import MIN_GAIN_MS, Latencies, LeaderRanking, commit_latency_ms
 from danube_raft.node.consensus.link_monitor import LinkMonitor
-from danube_raft.node.consensus.response_times import LASTING_WINDOWS, MAX_WINDOWS, ResponseTimes
+from danube_raft.node.consensus.patience import Patience
+from danube_raft.node.consensus.response_times import LASTING_WINDOWS, MAX_WINDOWS, ResponseTimes, window_ms
 from danube_raft.node.handler import PEER_SENT_BYTES
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import RandomSource
@@ -45,8 +46,7 @@ log = logging.getLogger("danube_raft.consensus")
 class _Leadership:
     """What a leader has measured in its term, with the current voters."""
 
-    def __init__(self, heartbeat_times: ResponseTimes, sent_bytes: int, now: int) -> None:
-        self.started_at = now
+    def __init__(self, heartbeat_times: ResponseTimes, sent_bytes: int) -> None:
         self.heartbeat_times = heartbeat_times
         self.sent_bytes_at_window_starts = deque([sent_bytes], maxlen=MAX_WINDOWS)
         self.lowest_distance_ms = NEVER
@@ -55,13 +55,11 @@ class _Leadership:
         """The lasting response times in the last round, to heartbeats or pings."""
         self.was_paused = False
         """Whether a round of this measurement has run late."""
-        self.outranked_ms = 0
-        """For how long a rival has served more voters, less the time for which none has."""
 
 
-def _diagnose_slow_commits(leadership: _Leadership, ranking: LeaderRanking, own_report: Latencies) -> str:
-    if ranking.leader_commit_ms == own_report.disk_ms:
-        # A quorum needs this slow disk only because of a bad link.
+def _diagnose_slow_commits(leadership: _Leadership, configuration: Configuration) -> str:
+    if commit_latency_ms(configuration, leadership.link_ms, {}) <= MIN_GAIN_MS:
+        # The links to a quorum are fast, but that quorum has a slow disk, and the link to another voter is bad.
         return peer.UNREACHED_VOTER
     return peer.SLOW_CPU if leadership.was_paused else peer.SLOW_NETWORK
 
@@ -74,7 +72,7 @@ class Succession(Collaborator):
         state: ConsensusState,
         monitor: LinkMonitor,
         random: RandomSource,
-        describe_node: Callable[[int], str],
+        nodes: KnownNodes,
         on_takeover: Callable[[int, int], None],
     ) -> None:
         self.local_messages = {local.Propose: self._on_proposal}
@@ -86,20 +84,20 @@ class Succession(Collaborator):
         self._node_id = state.identity.node_id
         self._monitor = monitor
         self._random = random
-        self._describe_node = describe_node
+        self._nodes = nodes
         self._on_takeover = on_takeover
         self._leadership: _Leadership | None = None
         self._operator_chosen_term = 0
-        self._patience_ms = 0
-        """For how long a rival must serve more voters."""
+        self._patience = Patience(state.config)
         self._last_proposed_seq = 0
         self._awaited_index = self._awaited_since = 0
         """A commit index of the leader, and when this follower noticed it."""
         self._takeover_at = NEVER
+        self._leader_silent_at = -NEVER
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
         if self._leadership is not None and core.recent_transfer_cause in peer.FAULT_CAUSES:
-            self._monitor.record_replacement(self._leadership.link_ms, now)
+            self._monitor.record_replacement(commit_latency_ms(core.configuration, self._leadership.link_ms, {}), now)
         self.configuration_changed(core, core.configuration, now)
 
     def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:
@@ -107,7 +105,8 @@ class Succession(Collaborator):
         self._leadership, self._takeover_at, self._awaited_index = None, NEVER, 0
         if core.role == "leader" and len(peer_ids) > 1:
             heartbeat_times = ResponseTimes(peer_ids, state.config, core.cluster_time(now))
-            self._leadership = _Leadership(heartbeat_times, state.counters[PEER_SENT_BYTES], now)
+            self._leadership = _Leadership(heartbeat_times, state.counters[PEER_SENT_BYTES])
+            self._patience.start_over(now)
 
     def _on_timeout_now(self, core: Core, header: peer.Header, message: peer.TimeoutNow, now: int) -> None:  # noqa: ARG002
         if message.cause == peer.OPERATOR_REQUEST and header.term == core.term:
@@ -146,7 +145,7 @@ class Succession(Collaborator):
             distance_ms = commit_latency_ms(core.configuration, current_ms, {})
             leadership.lowest_distance_ms = min(leadership.lowest_distance_ms, distance_ms)
         if monitor.next_round_at == NEVER:
-            leadership.was_paused, leadership.outranked_ms = False, 0
+            leadership.was_paused = False
         if max(core.disk_stall_ms(now), *current_ms.values()) > MIN_GAIN_MS:
             monitor.request_measurement(now)
         if now < monitor.next_round_at:
@@ -155,7 +154,7 @@ class Succession(Collaborator):
         if reports := monitor.run_round(core, self._margin_ms(core, leadership), now):
             ping_ms = reports[self._node_id].lasting_ms
             leadership.link_ms = {key: max(each, ping_ms.get(key, 0)) for key, each in times.lasting_ms().items()}
-            if max(ping_ms.values(), default=0) > MIN_GAIN_MS:
+            if max(ping_ms.values(), default=0) > MIN_GAIN_MS or self._patience.has_evidence:
                 monitor.request_measurement(now)
             if not core.transfer_target:
                 self._transfer_if_outranked(core, leadership, reports, now)
@@ -170,22 +169,27 @@ class Succession(Collaborator):
     def _transfer_if_outranked(
         self, core: Core, leadership: _Leadership, reports: dict[int, Latencies], now: int
     ) -> None:
-        config, stall_ms = self._state.config, core.disk_stall_ms(now)
-        stall_ms = stall_ms if stall_ms > config.election_max_ms else 0
-        reports = reports | self._estimate_older_nodes(core, leadership, reports)
+        stall_ms = core.disk_stall_ms(now)
+        stall_ms = stall_ms if stall_ms > self._state.config.election_max_ms else 0
+        if stall_ms and self._state.feature_level < features.LATENCY_REPORTS:
+            # Nodes before 0.6.0 send no reports, so only the disks can be compared.
+            reports = dict.fromkeys(leadership.link_ms, Latencies(0)) | reports
+        # A report of 0.6.0 omits the disks, which the heartbeat replies show.
+        reports = reports | {
+            node_id: Latencies(reports[node_id].commit_ms + core.successor_disk_latency_ms(node_id))
+            for node_id in leadership.link_ms
+            if node_id in reports and not reports[node_id].worst_ms
+        }
         margin_ms = reports[self._node_id].margin_ms
         ranking = LeaderRanking(core.configuration, reports, leadership.link_ms, margin_ms, stall_ms)
         rival_ids = [voter for voter in core.configuration.voters if voter in reports and voter != self._node_id]
         successor_ids = list(filter(ranking.commits_faster, rival_ids))
-        cause = peer.STALLED_DISK if stall_ms else _diagnose_slow_commits(leadership, ranking, reports[self._node_id])
+        cause = peer.STALLED_DISK if stall_ms else _diagnose_slow_commits(leadership, core.configuration)
         if not successor_ids:
-            successor_ids, cause = list(filter(ranking.serves_more_voters, rival_ids)), peer.UNREACHED_VOTER
-            if not self._is_patience_exhausted(
-                leadership, bool(successor_ids) and not core.is_changing_membership, now
-            ):
-                return
+            rival_ids = [] if core.is_changing_membership else rival_ids
+            successor_ids, cause = self._patience.choose_successors(ranking, rival_ids, now), peer.UNREACHED_VOTER
         match_indexes = core.match_indexes
-        successor_ids.sort(key=lambda voter: (ranking.count_gain(voter), match_indexes[voter]), reverse=True)
+        successor_ids.sort(key=lambda voter: (ranking.count_served_voters(voter), match_indexes[voter]), reverse=True)
         # A transfer is impossible if its target needs anything from the stalled disk.
         has_failed = cause == core.recent_transfer_cause == peer.STALLED_DISK
         for successor_id in () if has_failed else successor_ids:
@@ -195,39 +199,14 @@ class Succession(Collaborator):
         if cause == peer.STALLED_DISK:
             core.step_down(now)
 
-    def _is_patience_exhausted(self, leadership: _Leadership, is_outranked: bool, now: int) -> bool:
-        """Count one round, and return whether a rival has served more voters for long enough."""
-        config = self._state.config
-        min_patience_ms = config.election_min_ms + config.election_max_ms
-        step_ms = config.heartbeat_ms if is_outranked else -config.heartbeat_ms
-        leadership.outranked_ms = max(0, leadership.outranked_ms + step_ms)
-        patience_ms = max(self._patience_ms, min_patience_ms)
-        is_new_leader = now - leadership.started_at < 2 * patience_ms
-        if leadership.outranked_ms < (patience_ms if is_new_leader else min_patience_ms):
-            return False
-        leadership.outranked_ms, self._patience_ms = 0, 2 * patience_ms if is_new_leader else 0
-        return True
-
-    def _estimate_older_nodes(
-        self, core: Core, leadership: _Leadership, reports: dict[int, Latencies]
-    ) -> dict[int, Latencies]:
-        """A report of 0.6.0 omits the disks, and earlier releases send none. Heartbeat replies show the disks."""
-        if self._state.feature_level < features.LATENCY_REPORTS:
-            reports = {peer_id: Latencies(link_ms) for peer_id, link_ms in leadership.link_ms.items()}
-        return {
-            node_id: Latencies(report.commit_ms + core.successor_disk_latency_ms(node_id))
-            for node_id, report in reports.items()
-            if not report.worst_ms and node_id in leadership.link_ms
-        }
-
     def _log_transfer(self, ranking: LeaderRanking, leadership: _Leadership, successor_id: int, cause: str) -> None:
-        successor = self._describe_node(successor_id)
+        successor = self._nodes.describe_node(successor_id)
         if cause == peer.UNREACHED_VOTER:
             peer_id = max(leadership.link_ms, key=leadership.link_ms.__getitem__)
             log.warning(
                 "transferring leadership: this node needs %d ms or more to reach %s, and %s has better links",
                 leadership.link_ms[peer_id],
-                self._describe_node(peer_id),
+                self._nodes.describe_node(peer_id),
                 successor,
             )
         else:
@@ -249,7 +228,11 @@ class Succession(Collaborator):
         if now < min(monitor.next_round_at, self._takeover_at):
             return
         ranking = self._rank_leader(core, monitor.run_round(core, 0, now), now)
-        if ranking is None or not ranking.commits_faster(self._node_id):
+        if (self._nodes.silent_ms(core.leader_id, now) or 0) > config.election_min_ms // 2:
+            self._leader_silent_at = now
+        # The response times of a pause remain current for two windows.
+        was_silent = now - self._leader_silent_at < LASTING_WINDOWS * window_ms(config)
+        if ranking is None or was_silent or not ranking.commits_faster(self._node_id):
             self._takeover_at = NEVER
         elif self._takeover_at == NEVER:
             # The other followers come to the same result at the same time.
@@ -258,7 +241,7 @@ class Succession(Collaborator):
             self._takeover_at = NEVER
             log.warning(
                 "taking over leadership: %s needs %d ms or more to reach a quorum, and this node needs %d ms",
-                self._describe_node(core.leader_id),
+                self._nodes.describe_node(core.leader_id),
                 ranking.leader_commit_ms,
                 ranking.commit_ms(self._node_id),
             )

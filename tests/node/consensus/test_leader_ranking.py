@@ -91,6 +91,12 @@ def test_follower_cannot_remove_a_healthy_leader_whatever_it_reports(seed):
             assert not followers_view.commits_faster(rival)
 
 
+def test_rival_in_its_hold_off_still_takes_over_for_an_unserved_voter():
+    reports = {1: Latencies(0), 2: Latencies(400, 0, 0, *[{1: 1, 3: 1}] * 2)}
+    assert LeaderRanking(voters((1, 2, 3)), reports, {2: 1, 3: UNREACHABLE_MS}, MIN_GAIN_MS).serves_more_voters(2)
+    assert not LeaderRanking(voters((1, 2, 3)), reports, {2: 400, 3: 400}, MIN_GAIN_MS).serves_more_voters(2)
+
+
 def test_distant_voter_does_not_move_the_leader():
     link_ms = dict(zip(list_pairs((1, 2, 3)), (80, 280, 150), strict=True))
     assert not find_successors(LEADER, link_ms, {1: 0, 2: 0, 3: 0})

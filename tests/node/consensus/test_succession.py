@@ -4,11 +4,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from danube_raft.config import NEVER
+from danube_raft.config import NEVER, Config
 from danube_raft.node.consensus.link_monitor import MIN_HOLD_OFF_MS
 from danube_raft.node.handler import KV, LINKS, LOG, PEER_SENT_BYTES, SendFailed, ToPeer
 from danube_raft.wire import features, local, peer
-from tests.support.stepped.stepped_consensus import SteppedConsensus
+from danube_raft.wire.entry import VOTER, Configuration, Member, pack_configuration
+from tests.support.stepped.stepped_consensus import FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 STEP_MS = 25
 UNREACHABLE_MS = 4_000
@@ -29,6 +30,7 @@ class Peers:
     """The nodes whose path drops large packets."""
     bytes_per_ms: int = 0
     is_release_0_6: bool = False
+    is_leader_paused: bool = False
     measurements: list = field(default_factory=list)
     _replies: list = field(default_factory=list)
 
@@ -36,7 +38,7 @@ class Peers:
         """Return the first TimeoutNow or RequestVote that node 2 sends, or None."""
         node = self.node
         for _ in range(duration_ms // STEP_MS):
-            if node.handler.report(node.now)["leader_id"] == 1:
+            if node.handler.report(node.now)["leader_id"] == 1 and not self.is_leader_paused:
                 node.receive_from_peer(1, peer.Heartbeat(0, 0, 0))
             node.advance(STEP_MS)
             node.handler._state.counters[PEER_SENT_BYTES] += self.bytes_per_ms * STEP_MS
@@ -70,8 +72,8 @@ class Peers:
         return [message for message in self.measurements if isinstance(message, peer.LatencyReport)][-1]
 
 
-def make_node(feature_level=features.LATENCY_REPORTS):
-    node = SteppedConsensus()
+def make_node(feature_level=features.LATENCY_REPORTS, config=None):
+    node = SteppedConsensus(config=config)
     node.receive(KV, local.Applied(0, feature_level=feature_level))
     return node
 
@@ -82,8 +84,8 @@ def lead(round_trip_ms=None, feature_level=features.LATENCY_REPORTS, **condition
     return Peers(node, round_trip_ms or {1: 0, 3: 0}, **conditions)
 
 
-def follow(**conditions):
-    node = make_node()
+def follow(config=None, **conditions):
+    node = make_node(config=config)
     node.follow(1)
     return Peers(node, **conditions)
 
@@ -139,17 +141,31 @@ def test_leader_with_one_cut_link_transfers_only_after_seconds():
     assert peers.run(2_000) == peer.TimeoutNow(peer.UNREACHED_VOTER)
 
 
-def test_leader_that_is_outranked_from_its_election_on_waits_longer_each_time():
-    peers = lead({3: 0})
-    for patience_ms in (3_000, 6_000):
-        assert peers.run(patience_ms) is None
-        assert peers.run(2_000)
-        peers.node.follow(1, peers.node.term + 1)
-        peers.node.win_election()
-    peers.round_trip_ms = {1: 0, 3: 0}
-    assert peers.run(24_000) is None
-    peers.round_trip_ms = {3: 0}
-    assert peers.run(5_000), "a new fault has inherited the longer wait"
+def test_leader_with_a_link_that_fails_again_and_again_transfers():
+    peers, transfers = lead(), []
+    for _ in range(6):
+        peers.round_trip_ms = {3: 0}
+        transfers.append(peers.run(1_800))
+        peers.round_trip_ms = {1: 0, 3: 0}
+        transfers.append(peers.run(3_000))
+    assert peer.TimeoutNow(peer.UNREACHED_VOTER) in transfers
+
+
+def test_distant_leader_stays_among_nodes_that_send_no_reports():
+    members = (*MEMBERS, Member(5, VOTER, "127.0.0.1:5", "127.0.0.1:15"))
+    recovered = FIRST_ENTRY_ONLY._replace(configurations=((1, pack_configuration(Configuration(members))),))
+    node = SteppedConsensus(members=members, recovered=recovered)
+    node.receive(KV, local.Applied(0, feature_level=5))
+    node.advance(2_000)
+    for reply, term in ((peer.PreVoteReply(2, True), 1), (peer.VoteReply(True), 2)):
+        node.term = term
+        for voter in (1, 3):
+            node.receive_from_peer(voter, reply)
+    for voter in (1, 3, 4, 5):
+        node.receive_from_peer(voter, peer.AppendReply(True, 2, 0, 0, True))
+    node.sent.clear()
+    assert Peers(node, {1: 0, 3: 200, 4: 200, 5: 200}).run(5_000) is None
+    assert node.handler.report(node.now)["role"] == "leader"
 
 
 def test_leader_stays_if_no_voter_reaches_the_silent_follower():
@@ -199,10 +215,18 @@ def test_stalled_leader_steps_down_if_its_transfer_fails():
 # ---------------------------------------------------------------- a follower takes over
 
 
-def test_follower_takes_over_if_large_packets_to_the_leader_are_lost():
-    peers = follow(mtu_ids=(1,), between_ms=UNREACHABLE_MS)
+@pytest.mark.parametrize("heartbeat_ms", [20, 150])
+def test_follower_takes_over_if_large_packets_to_the_leader_are_lost(heartbeat_ms):
+    peers = follow(Config(heartbeat_ms=heartbeat_ms), mtu_ids=(1,), between_ms=UNREACHABLE_MS)
     repeat_a_proposal(peers.node)
     assert peers.run(2_000) == peer.RequestVote(1, 1, transfer=True, is_takeover=True)
+
+
+def test_follower_tolerates_a_pause_below_the_election_timeout():
+    config = Config(election_min_ms=5_000, election_max_ms=10_000)
+    peers = follow(config, round_trip_ms={3: 0}, between_ms=2 * UNREACHABLE_MS, is_leader_paused=True)
+    peers.node.receive_from_peer(3, peer.MeasureLatency())
+    assert peers.run(4_800) is None
 
 
 def test_follower_stays_if_only_its_own_link_to_the_leader_fails():
