@@ -201,9 +201,7 @@ def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
         docs = Path(old_release.variables["PYTHONPATH"]) / "docs"
         # A snapshot file of a newer version is the only thing that old clients cannot use.
         rejection = f"error: ...{REMEDY}...\nexit code ..."
-        check_clients(
-            old_release, shell, rejection, docs / ("python.md" if old_release.feature_level < 3 else "guides/python.md")
-        )
+        check_clients(old_release, shell, rejection, next(docs.rglob("python.md")))
 
 
 @pytest.mark.parametrize("version", RELEASES)

@@ -66,7 +66,7 @@ def context():
     ("kind", "connect", "count"),
     [
         (ClientPort, connect_client, 2),
-        (PeerPort, connect_peer, 4),
+        (PeerPort, connect_peer, 6),
         (PeerPort, connect_probe, 2),
         (PeerPort, connect_seed, 2),
     ],
