@@ -173,9 +173,13 @@ impl Dispatcher {
     pub async fn execute(&self, mut request: Request) -> Result<Reply> {
         let started_at = Instant::now();
         let deadline = started_at + request.timeout;
+        let halfway_at = started_at + request.timeout / 2;
+        if self.endpoints.is_revision_old(started_at) && request.is_write() && self.endpoints.is_cluster_known() {
+            Box::pin(self.refresh_revision(halfway_at)).await;
+        }
         if self.endpoints.is_cluster_known() && self.endpoints.should_discover_members(started_at) {
             // Refresh the members first, because the current node may be partitioned from the others.
-            Box::pin(self.discover_members(request.timeout / 2)).await;
+            Box::pin(self.discover_members(time_left(halfway_at))).await;
         }
         loop {
             if !self.endpoints.is_cluster_known() {
@@ -193,6 +197,16 @@ impl Dispatcher {
                 return result;
             }
             sleep(CLUSTER_MISMATCH_RETRY_DELAY).await;
+        }
+    }
+
+    /// Tries to learn the current revision, with a read that fails over and that no lagging node can serve.
+    async fn refresh_revision(&self, deadline: Instant) {
+        let mut request = self.request("range", empty_range_arguments());
+        (request.timeout, request.consistency) = (time_left(deadline), Some("linearizable"));
+        let result = self.run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT).await;
+        if result.is_ok() {
+            self.endpoints.confirm_revision(Instant::now());
         }
     }
 
@@ -503,6 +517,33 @@ mod tests {
         assert_eq!(result.unwrap().cluster_id, CLUSTER_ID);
         assert_eq!(received.len(), 1);
         assert_eq!(received[0].0, "get");
+    }
+
+    #[tokio::test]
+    async fn only_first_write_after_idle_time_refreshes_the_revision() {
+        let (listener, endpoint) = listen().await;
+        let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+        dispatcher.endpoints.confirm_revision(Instant::now());
+        tokio::time::pause();
+        advance(Duration::from_secs(600)).await;
+        tokio::time::resume();
+        let node = async {
+            let (mut writer, mut reader) = accept(&listener).await;
+            let mut ops = Vec::new();
+            while ops.iter().filter(|op| *op == "put").count() < 2 {
+                let (op, id) = receive_requests(&mut reader).await.remove(0);
+                writer.send(&encode_response(id)).await.unwrap();
+                ops.push(op);
+            }
+            ops.retain(|op| op != "members");
+            (ops, writer, reader)
+        };
+        let writes = async {
+            dispatcher.execute(put(&dispatcher)).await.unwrap();
+            dispatcher.execute(put(&dispatcher)).await.unwrap();
+        };
+        let ((), (ops, ..)) = futures_util::future::join(writes, node).await;
+        assert_eq!(ops, ["range", "put", "put"]);
     }
 
     /// Starts 2,000 copies of a write, and counts those that get a serial while no response arrives.

@@ -26,6 +26,9 @@ const MAX_PROBE_BACKOFF: Duration = Duration::from_millis(200);
 const FIRST_DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between member discoveries while the client is in use.
 const MEMBER_DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
+/// A write first reads the current revision if no quorum has confirmed the client's revision for this long. Nodes may
+/// reject an older revision, and an attempt without a response would commit the write to it.
+const MAX_REVISION_AGE: Duration = Duration::from_secs(60);
 
 /// The endpoints in order of preference, shared by all requests of a client.
 ///
@@ -47,6 +50,8 @@ struct EndpointsState {
     /// For each endpoint index that is down: the time of the next probe, and the delay after that probe.
     down_endpoints: HashMap<usize, (Instant, Duration)>,
     next_discovery_at: Option<Instant>,
+    /// The time of the last write or refresh of the revision, or else of the first request.
+    revision_confirmed_at: Option<Instant>,
     hedging: Hedging,
     /// The index of the endpoint that completed the last write, and when that write started.
     last_write: Option<(usize, Instant)>,
@@ -82,6 +87,7 @@ impl Endpoints {
             is_cluster_known: names.len() == 1,
             down_endpoints: HashMap::new(),
             next_discovery_at: None,
+            revision_confirmed_at: None,
             hedging: Hedging::default(),
             last_write: None,
             names,
@@ -129,6 +135,17 @@ impl Endpoints {
             state.next_discovery_at = Some(now + FIRST_DISCOVERY_DELAY);
         }
         is_due
+    }
+
+    /// Whether a write must refresh the client's revision first. The first call only starts the timer.
+    pub fn is_revision_old(&self, now: Instant) -> bool {
+        let confirmed_at = *lock_mutex(&self.0).revision_confirmed_at.get_or_insert(now);
+        now.saturating_duration_since(confirmed_at) > MAX_REVISION_AGE
+    }
+
+    /// Records that a quorum has confirmed the client's revision.
+    pub fn confirm_revision(&self, now: Instant) {
+        lock_mutex(&self.0).revision_confirmed_at = Some(now);
     }
 
     /// Adds the members' endpoints after the configured endpoints. A new member reuses the slot of a former member.
@@ -204,7 +221,8 @@ impl Endpoints {
 
     /// Records that an endpoint completed a write, so that it had applied everything committed before `started_at`.
     pub fn record_write(&self, index: usize, started_at: Instant) {
-        lock_mutex(&self.0).last_write = Some((index, started_at));
+        let mut state = lock_mutex(&self.0);
+        (state.last_write, state.revision_confirmed_at) = (Some((index, started_at)), Some(started_at));
     }
 
     /// When the client's last write started, if this endpoint completed it.
