@@ -74,6 +74,13 @@ def _is_down(node: SurveyedNode) -> bool:
     return node.raft_port_probe == CONNECTION_REFUSED and node.client_port_probe in ("", CONNECTION_REFUSED)
 
 
+def _loses_large_packets(node: SurveyedNode, survey: Survey) -> bool:
+    """Whether a voter responds to the leader's heartbeats, but not to its larger pings. A read-only node never does."""
+    unresponsive_ids = survey.leader.diagnostics.get("unresponsive_voters", ()) if survey.leader else ()
+    is_reachable = bool(node.member.get("reachable")) and not node.status.get("read_only")
+    return is_reachable and node.member.get("node_id") in unresponsive_ids
+
+
 def _diagnose_member_without_client_port(node: SurveyedNode) -> Finding:
     if not node.raft_port_probe:
         level = WARNING if node.member.get("reachable") else PROBLEM
@@ -187,6 +194,12 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
             f"the leader receives no messages from {node.name}",
             "check the network from that node to the leader",
         )
+    elif _loses_large_packets(node, survey):
+        yield Finding(
+            PROBLEM,
+            f"{node.name} responds to the leader's heartbeats, but not to large messages",
+            "check the network between the two hosts for packet loss, and its MTU with `ping -M do -s 1472`",
+        )
     yield from (_reason_to_finding(node, reason) for reason in fault_reasons(status))
     if etcd_unready_reason := node.diagnostics.get("etcd_unready"):
         finding = _reason_to_finding(node, etcd_unready_reason)
@@ -228,7 +241,7 @@ def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
     if node.status.get("read_only") or node.diagnostics.get("sync_waits_ms", 0) > FSYNC_STUCK_MS:
         return False
     if survey.leader_name and node.member.get("reachable") is not None:
-        return bool(node.member["reachable"])
+        return bool(node.member["reachable"]) and not _loses_large_packets(node, survey)
     if node.status:
         return True
     return False if _is_down(node) or node.is_replaced_by_empty_node else None

@@ -387,6 +387,8 @@ class ConsensusDiagnostics(TypedDict, total=False):
     """Rows of age in ms, term, event and text."""
     round_trips: Sequence[tuple[int, int]]
     """The node ID and median round-trip time in ms of each peer."""
+    unresponsive_voters: Sequence[int]
+    """On a leader, the node IDs of the voters that do not respond to its pings, which are larger than a packet."""
     syncs: Sequence[Sequence[float]]
     """Rows of age in ms, and the count, sum and maximum in ms of the fsync durations."""
     sync_waits_ms: int

@@ -149,7 +149,7 @@ class Consensus(Handler):
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._boot_nonce, self._on_member_message, snapshots.on_leader_change)
         self._history_responder = HistoryResponder(state, self._data_losses)
-        link_monitor = LinkMonitor(state)
+        link_monitor = LinkMonitor(state, nodes.describe_node)
         # This order is also the order of the messages that the hooks send.
         self._collaborators: tuple[Collaborator, ...] = (
             self._forwarding,

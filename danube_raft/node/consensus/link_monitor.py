@@ -16,6 +16,9 @@ of entries does not delay them, and a ping that is stuck blocks nothing else.
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable, Mapping
+
 from danube_raft.config import NEVER, Config
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.leader_ranking import MIN_GAIN_MS, Latencies, commit_latency_ms, is_clearly_slower
@@ -23,6 +26,7 @@ from danube_raft.node.consensus.response_times import ResponseTimes, window_ms
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, local, peer
 from danube_raft.wire.entry import Configuration
+from danube_raft.wire.status import ConsensusDiagnostics
 
 MEASURE_WINDOWS = 10
 """For how many windows of `response_times.py` a node measures after a request, or longer if requests come rarely."""
@@ -32,6 +36,8 @@ MIN_HOLD_OFF_MS = 30_000
 MAX_HOLD_OFF_MS = 86_400_000
 HOLD_OFF_RESET_MS = 3_600_000
 """A hold-off that ended this long ago is forgotten."""
+
+log = logging.getLogger("danube_raft.consensus")
 
 
 class _HoldOff:
@@ -59,7 +65,7 @@ class _HoldOff:
 class LinkMonitor(Collaborator):
     """Pings the other voters and collects their reports. `Succession` calls `run_round` once per heartbeat interval."""
 
-    def __init__(self, state: ConsensusState) -> None:
+    def __init__(self, state: ConsensusState, describe_node: Callable[[int], str]) -> None:
         self.member_messages = {
             peer.MeasureLatency: self._on_request,
             peer.Ping: self._on_ping,
@@ -68,6 +74,9 @@ class LinkMonitor(Collaborator):
         }
         self._state = state
         self._node_id = state.identity.node_id
+        self._describe_node = describe_node
+        self._unresponsive_ids: set[int] = set()
+        """On a leader: the voters that have not responded to pings for an election timeout."""
         self._term = 0
         self._response_times: ResponseTimes | None = None
         self._reports: dict[int, tuple[int, Latencies]] = {}
@@ -98,6 +107,7 @@ class LinkMonitor(Collaborator):
         self._response_times = None
         self._reports.clear()
         self._padded_echo_at.clear()
+        self._unresponsive_ids.clear()
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
         if role.term != self._term:
@@ -162,6 +172,7 @@ class LinkMonitor(Collaborator):
         }
         own_report = self._build_report(core, self._response_times, reports, margin_ms, now)
         self._send_round(own_report, now)
+        self._track_unresponsive_voters(own_report.lasting_ms if core.role == "leader" else {})
         return {**reports, self._node_id: own_report}
 
     def _build_report(
@@ -187,3 +198,18 @@ class LinkMonitor(Collaborator):
             state.send(peer_id, peer.Ping(now, b"" if is_verified else PADDING))
             state.send(peer_id, message)
         self._is_request_due = False
+
+    def _track_unresponsive_voters(self, response_ms: Mapping[int, int]) -> None:
+        unresponsive_ids = {key for key, each in response_ms.items() if each > self._state.config.election_max_ms}
+        for node_id in sorted(unresponsive_ids - self._unresponsive_ids):
+            log.warning(
+                "%s does not respond to this leader's pings; unless it is stopped or its disk is full, check the "
+                "network in both directions, including the MTU",
+                self._describe_node(node_id),
+            )
+        for node_id in sorted(self._unresponsive_ids.intersection(response_ms) - unresponsive_ids):
+            log.info("%s responds to pings again", self._describe_node(node_id))
+        self._unresponsive_ids = unresponsive_ids
+
+    def diagnostics(self, now: int) -> ConsensusDiagnostics:  # noqa: ARG002
+        return {"unresponsive_voters": sorted(self._unresponsive_ids)}

@@ -211,7 +211,7 @@ class Succession(Collaborator):
             )
         else:
             log.warning(
-                "transferring leadership: this node needs %d ms to reach a quorum, and %s needs %d ms",
+                "transferring leadership: this node needs %d ms or more to commit a write, and %s needs %d ms",
                 ranking.leader_commit_ms,
                 successor,
                 ranking.commit_ms(successor_id),
@@ -240,7 +240,7 @@ class Succession(Collaborator):
         elif now >= self._takeover_at:
             self._takeover_at = NEVER
             log.warning(
-                "taking over leadership: %s needs %d ms or more to reach a quorum, and this node needs %d ms",
+                "taking over leadership: %s needs %d ms or more to commit a write, and this node needs %d ms",
                 self._nodes.describe_node(core.leader_id),
                 ranking.leader_commit_ms,
                 ranking.commit_ms(self._node_id),

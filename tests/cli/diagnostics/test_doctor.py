@@ -75,6 +75,13 @@ def test_data_on_a_container_layer_is_a_warning(healthy_survey):
     assert re.search("host2.*writable layer", finding.text)
 
 
+def test_voter_that_gets_only_small_packets_is_not_healthy(healthy_survey):
+    healthy_survey.nodes[0].diagnostics["unresponsive_voters"] = [3]
+    node, quorum = (finding.text for finding in problems_and_warnings(healthy_survey))
+    assert quorum.startswith("2 of 3 voters are healthy")
+    assert node == "host3:7750 responds to the leader's heartbeats, but not to large messages"
+
+
 def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
     assert not problems_and_warnings(healthy_survey)
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [

@@ -272,6 +272,18 @@ def test_measurement_ends_and_pads_few_pings_on_healthy_links():
     assert not peers.measurements
 
 
+def test_leader_names_a_voter_that_gets_only_small_packets(caplog):
+    caplog.set_level("INFO")
+    peers = lead(mtu_ids=(3,), between_ms=UNREACHABLE_MS)
+    peers.node.receive_from_peer(3, peer.MeasureLatency())
+    for mtu_ids in ((3,), ()):
+        peers.mtu_ids = mtu_ids
+        assert peers.run(4_000) is None
+        assert peers.node.handler._diagnostics(peers.node.now)["unresponsive_voters"] == list(mtu_ids)
+    assert caplog.text.count("(node 3) does not respond to this leader's pings") == 1
+    assert caplog.text.count("(node 3) responds to pings again") == 1
+
+
 def test_follower_that_is_low_on_space_offers_no_succession():
     peers = follow()
     peers.node.receive(LOG, local.FreeSpace(0))
