@@ -11,7 +11,7 @@ Promise: if a quorum of voters is healthy and connected among itself, writes at 
 Safety does not depend on this module, because both ways lead to an ordinary election. These rules prevent flapping:
 
 - If only a minority would gain, the leader waits for seconds of evidence (`patience.py`).
-- A follower leaves a silent leader to the election timeout, which states how long a pause the operator tolerates.
+- A follower leaves a single pause of the leader to the election timeout, which states what the operator tolerates.
 - The margin grows with the leader's traffic, which would follow the leadership.
 - If an operator chose the leader, the margin includes its distance from a quorum, which the operator has accepted.
 """
@@ -228,11 +228,7 @@ class Succession(Collaborator):
         if now < min(monitor.next_round_at, self._takeover_at):
             return
         ranking = self._rank_leader(core, monitor.run_round(core, 0, now), now)
-        if (self._nodes.silent_ms(core.leader_id, now) or 0) > config.election_min_ms // 2:
-            self._leader_silent_at = now
-        # The response times of a pause remain current for two windows.
-        was_silent = now - self._leader_silent_at < LASTING_WINDOWS * window_ms(config)
-        if ranking is None or was_silent or not ranking.commits_faster(self._node_id):
+        if self._is_single_pause(core, now) or ranking is None or not ranking.commits_faster(self._node_id):
             self._takeover_at = NEVER
         elif self._takeover_at == NEVER:
             # The other followers come to the same result at the same time.
@@ -247,6 +243,15 @@ class Succession(Collaborator):
             )
             self._on_takeover(self._node_id, now)
             core.take_over(now)
+
+    def _is_single_pause(self, core: Core, now: int) -> bool:
+        """Whether the leader is silent or just was, and no other silence came shortly before. Call it in each round."""
+        config, silent_ms = self._state.config, self._nodes.silent_ms(core.leader_id, now) or 0
+        is_repeated = 0 <= now - silent_ms - self._leader_silent_at < config.election_max_ms
+        if silent_ms > config.election_min_ms // 2 and not is_repeated:
+            self._leader_silent_at = now
+        # The response times of a pause remain current for two windows.
+        return now - self._leader_silent_at < LASTING_WINDOWS * window_ms(config)
 
     def _rank_leader(self, core: Core, reports: dict[int, Latencies], now: int) -> LeaderRanking | None:
         """Rank the leader by the reports of its followers. None: there is no other leader, or no measurement."""

@@ -229,6 +229,16 @@ def test_follower_tolerates_a_pause_below_the_election_timeout():
     assert peers.run(4_800) is None
 
 
+def test_follower_takes_over_from_a_leader_that_pauses_again_and_again():
+    peers = follow(round_trip_ms={3: 0}, between_ms=UNREACHABLE_MS, is_leader_paused=True)
+    peers.node.receive_from_peer(3, peer.MeasureLatency())
+    requests = []
+    for _ in range(3):
+        peers.node.receive_from_peer(1, peer.Heartbeat(0, 0, 0))
+        requests.append(peers.run(900))
+    assert peer.RequestVote(1, 1, transfer=True, is_takeover=True) in requests
+
+
 def test_follower_stays_if_only_its_own_link_to_the_leader_fails():
     peers = follow(mtu_ids=(1,))
     repeat_a_proposal(peers.node)
