@@ -3,6 +3,7 @@
 Every healthy voter receives puts at a fixed rate, without failover. The requirements of each episode:
 
 - From `RECOVERY_LIMIT_MS` after the last fault on, every put succeeds within `PUT_LIMIT_MS`, and there is no election.
+  The exception is one transfer for a marginal gain, whose evidence takes longer, in an episode with few elections.
 - By then, no voter reaches all that the leader reaches, and more.
 - The faults of followers and learners cause no election and delay no put, and neither does their healing. The exception
   is a follower whose link to the leader has become worse than its link to another voter. That cannot be told from a
@@ -28,6 +29,7 @@ RECOVERY_LIMIT_MS = 10_000
 PUT_LIMIT_MS = 1_000
 PUT_INTERVAL_MS = 400
 HEALING_OBSERVATION_MS = 5_000
+MAX_TERMS_WITH_LATE_TRANSFER = 2
 
 
 class Recovery(NamedTuple):
@@ -100,7 +102,9 @@ class PromiseSimulation(SteadyScenario):
         self.schedule.run_until(deadline)
         settled_term = self._term
         self._require_service(deadline, ends_at)
-        self._require(self._term == settled_term, "an election after the time for recovery")
+        is_late_transfer = self._term == settled_term + 1 <= first_term + MAX_TERMS_WITH_LATE_TRANSFER
+        self._require(self._term == settled_term or is_late_transfer, "an election after the time for recovery")
+        settled_term = self._term
         self._require_best_connected_leader(injector)
 
         is_leader_sick = nodes[LEADER] in sick_nodes
