@@ -9,6 +9,7 @@ from scripts.benchmarks.build import ROOT
 from scripts.benchmarks.charts import Chart, choose_ticks, draw
 from scripts.benchmarks.comparison import Step
 from scripts.benchmarks.results import Results, Run
+from scripts.benchmarks.sick_node.availability_report import format_summary
 from scripts.benchmarks.standalone_cases import STANDALONE_CASES
 from scripts.benchmarks.table import TargetRow, comparison_table, standalone_table
 
@@ -140,6 +141,7 @@ def test_performance_docs_match_recorded_benchmark_results():
     page = (ROOT / "docs/reference/performance.md").read_text()
     assert table.format_tables(results) in page
     assert performance_page.format_sick_node_table(Results.read(RECORDS / "sick-node.json")) in page
+    assert format_summary(run for path in RECORDS.glob("combined-*.json") for run in Results.read(path).runs) in page
 
 
 def test_committed_charts_match_recorded_benchmark_results():
