@@ -39,6 +39,7 @@ class Latencies(NamedTuple):
     margin_ms: int = 0
     lasting_ms: Mapping[int, int] = {}
     worst_ms: Mapping[int, int] = {}
+    best_ms: Mapping[int, int] = {}
 
 
 class Gain(NamedTuple):
@@ -125,9 +126,10 @@ class LeaderRanking:
         commit_ms = self.commit_ms(rival_id)
         return sum([not self._is_slower(each, commit_ms) for each in self._reports[rival_id].worst_ms.values()])
 
-    def is_link_slow(self, rival_id: int, voter: int) -> bool:
-        """Whether a rival has recently needed clearly longer to reach a voter than the leader needs to commit."""
-        return self._is_slower(self._reports[rival_id].worst_ms.get(voter, 0), self.leader_commit_ms)
+    def is_link_steady(self, rival_id: int, voter: int) -> bool:
+        """Whether a rival's link to a voter has recently had no retransmission or pause, however long it is."""
+        report = self._reports[rival_id]
+        return report.worst_ms.get(voter, 0) <= report.best_ms.get(voter, 0) + MIN_GAIN_MS
 
     def _measured_commit_ms(self, rival_id: int) -> int:
         return commit_latency_ms(self._configuration, self._reports[rival_id].worst_ms, self._disk_ms)

@@ -139,11 +139,12 @@ class LinkMonitor(Collaborator):
         return True
 
     def _on_report(self, core: Core, header: peer.Header, report: peer.LatencyReport, now: int) -> bool:
-        commit_ms, disk_ms, margin_ms, peer_ids, lasting_ms, worst_ms = report
-        if min(commit_ms, disk_ms, margin_ms) < 0 or not len(peer_ids) == len(lasting_ms) == len(worst_ms):
+        commit_ms, disk_ms, margin_ms = report.latency_ms, report.disk_latency_ms, report.margin_ms
+        rows = report.lasting_ms, report.worst_ms, report.best_ms
+        if min(commit_ms, disk_ms, margin_ms) < 0 or any(len(row) != len(report.peer_ids) for row in rows):
             return False
         if header.term >= core.term:
-            links = dict(zip(peer_ids, lasting_ms, strict=True)), dict(zip(peer_ids, worst_ms, strict=True))
+            links = [dict(zip(report.peer_ids, row, strict=True)) for row in rows]
             self._reports[header.sender] = now, Latencies(commit_ms, disk_ms, margin_ms, *links)
         return True
 
@@ -185,11 +186,11 @@ class LinkMonitor(Collaborator):
             # The election needs this node's own disk, whichever quorum is the fastest.
             commit_ms = max(own_disk_ms, commit_latency_ms(core.configuration, worst_ms, disk_ms))
             commit_ms = self._hold_off.adjust(commit_ms, now)
-        return Latencies(commit_ms, own_disk_ms, margin_ms, times.lasting_ms(), worst_ms)
+        return Latencies(commit_ms, own_disk_ms, margin_ms, times.lasting_ms(), worst_ms, times.best_ms())
 
     def _send_round(self, report: Latencies, now: int) -> None:
         state, peer_ids = self._state, tuple(report.worst_ms)
-        links = tuple(report.lasting_ms.values()), tuple(report.worst_ms.values())
+        links = [tuple(row.values()) for row in (report.lasting_ms, report.worst_ms, report.best_ms)]
         message = peer.LatencyReport(report.commit_ms, report.disk_ms, report.margin_ms, peer_ids, *links)
         for peer_id in peer_ids:
             if self._is_request_due:

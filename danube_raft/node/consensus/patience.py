@@ -4,7 +4,7 @@ A quorum is served in the meantime, so there is time to tell a bad link of the l
 
 - The evidence for a rival is the time for which it has served one voter clearly faster. A small gain counts less, and
   the evidence fades slowly, so that a link that fails again and again adds up.
-- The evidence is void whenever the rival is slow to reach that voter too. A follower that loses packets on all links
+- The evidence is void whenever the rival's link to that voter is unsteady. A follower that loses packets on all links
   therefore never moves the leadership, although one of its links is often better than another by chance.
 - The evidence must reach two election timeouts, because after a partition, TCP's backoff restores the links of a
   follower at different times.
@@ -67,11 +67,11 @@ class Patience:
         evidence_ms = {
             (rival, voter): each - max(1, self._round_ms // FADING_DIVISOR)
             for (rival, voter), each in self._evidence_ms.items()
-            if rival in rival_ids and not ranking.is_link_slow(rival, voter)
+            if rival in rival_ids and ranking.is_link_steady(rival, voter)
         }
         for rival in better_ids:
             for voter, gain_ms in ranking.list_gains_ms(rival).items():
-                if gain_ms > 0:
+                if gain_ms > 0 and ranking.is_link_steady(rival, voter):
                     step_ms = self._round_ms * min(gain_ms, self._full_gain_ms) // self._full_gain_ms
                     evidence_ms[rival, voter] = self._evidence_ms.get((rival, voter), 0) + step_ms
         self._evidence_ms = {pair: each for pair, each in evidence_ms.items() if each > 0}

@@ -78,6 +78,11 @@ class ResponseTimes:
         unknown_ids = self._silent_ids if self.complete_window_count >= LASTING_WINDOWS else self.peer_ids
         return self._reached_in(1, of_last=LASTING_WINDOWS + 1) | dict.fromkeys(unknown_ids, self._max_response_ms)
 
+    def best_ms(self) -> dict[int, int]:
+        """By peer: the response time of the best complete window, which is the peer's distance."""
+        windows = list(islice(self._windows, 1, None))
+        return {peer_id: min([each[peer_id] for each in windows], default=0) for peer_id in self.peer_ids}
+
     def _reached_in(self, window_count: int, *, of_last: int) -> dict[int, int]:
         """By peer: the highest response time that was reached in `window_count` of the last `of_last` windows."""
         windows = list(islice(self._windows, of_last))

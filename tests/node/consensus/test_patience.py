@@ -28,9 +28,9 @@ class Leader:
         self.now += after_ms
         self.patience.start_over(self.now)
 
-    def run_round(self, leader_link_ms, rival_link_ms=1):
+    def run_round(self, leader_link_ms, rival_link_ms=1, rival_distance_ms=1):
         self.now += CONFIG.heartbeat_ms
-        reports = {2: Latencies(1, 0, 0, {}, {1: 1, 3: rival_link_ms, 4: 1, 5: 1})}
+        reports = {2: Latencies(1, 0, 0, {}, {1: 1, 3: rival_link_ms, 4: 1, 5: 1}, {3: rival_distance_ms})}
         reports[1] = Latencies(1, 0, 0, {}, {2: 1, 3: leader_link_ms, 4: 1, 5: 1})
         ranking = LeaderRanking(self._configuration, reports, reports[1].worst_ms, MIN_GAIN_MS)
         return self.patience.choose_successors(ranking, [2], self.now)
@@ -58,6 +58,14 @@ def test_new_fault_is_repaired_at_once_only_for_a_healthy_quorum(voter_count, wa
         leader.elect()
         leader.now += 5_000
         assert leader.wait_for_transfer() == wait_s
+
+
+@pytest.mark.parametrize(("distance_ms", "is_transferred"), [(150, True), (1, False)], ids=["distant", "lossy"])
+def test_long_stall_of_a_link_counts_only_if_the_rivals_link_is_steady(distance_ms, is_transferred):
+    """TCP's backoff stalls a busy connection for seconds, while the next ping repairs the loss of a ping."""
+    leader = Leader()
+    leader.elect()
+    assert any(leader.run_round(CUT_MS, 150, distance_ms) for _ in range(100)) == is_transferred
 
 
 def run_with_loss(seed, leader_loss, rival_loss, duration_ms):

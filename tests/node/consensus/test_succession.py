@@ -65,7 +65,7 @@ class Peers:
             return peer.LatencyReport(self.between_ms)
         if isinstance(message, peer.LatencyReport):
             row = (UNREACHABLE_MS if node_id in self.mtu_ids else self.round_trip_ms[node_id], self.between_ms)
-            return peer.LatencyReport(min(row) + self.disk_ms, self.disk_ms, 0, (2, 4 - node_id), row, row)
+            return peer.LatencyReport(min(row) + self.disk_ms, self.disk_ms, 0, (2, 4 - node_id), row, row, row)
         return None
 
     def last_report(self):
