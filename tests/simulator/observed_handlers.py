@@ -43,7 +43,7 @@ class ObservedSessions(Sessions):
         super().__init__()
         self.duplicate_count = 0
 
-    def deduplicate(self, owner, serial, low_water, now_ms):
-        cached_result = super().deduplicate(owner, serial, low_water, now_ms)
+    def deduplicate(self, *arguments):
+        cached_result = super().deduplicate(*arguments)
         self.duplicate_count += cached_result is not None
         return cached_result
