@@ -108,6 +108,8 @@ def test_leader_behind_slow_link_transfers_and_logs_the_cause(caplog, is_release
 
 def test_leader_transfers_after_repeated_pauses_but_not_after_one():
     peers, transfers = lead(), []
+    # The rivals' reports are at hand from the first pause on.
+    peers.node.receive_from_peer(1, peer.MeasureLatency())
     peers.run(1_000)
     for _ in range(4):
         peers.node.now += 400
