@@ -58,6 +58,10 @@ COLD_START_TESTS = (
 REAL_NODE_NAMES = {"danube_node", "danube_cluster", "RealNode", "RealCluster"}
 
 
+def pytest_addoption(parser):
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="shuffle the files, and the tests within each file")
+
+
 def pytest_sessionstart(session):
     """Save a quarter of the CPU time of etcd and its tools. The long series measure etcd, so they keep the default."""
     if not session.config.getoption("seeds"):
@@ -132,7 +136,7 @@ def _starts_real_nodes(item):
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     """Mark the tests of real nodes, and order the files for pytest-xdist.
 
     Files with real nodes often wait, so they alternate with slow files that compute. The quick files come last, so that
@@ -149,4 +153,8 @@ def pytest_collection_modifyitems(items):
         # Within a group, the last files have the longest tests.
         paths = sorted((path for path in ranks if ranks[path] in group), reverse=True)
         positions |= {path: number / len(paths) for number, path in enumerate(paths)}
+    if (seed := config.getoption("shuffle")) is not None:
+        # A position depends only on the seed and the name, so any subset of the tests repeats its order.
+        items.sort(key=lambda item: random.Random(f"{seed} {item.nodeid}").random())
+        positions = {path: random.Random(f"{seed} {path.parts[-2:]}").random() for path in ranks}
     items.sort(key=lambda item: (positions[item.path], item.path))

@@ -18,6 +18,7 @@ from danube_raft.client.core import pipeline
 from danube_raft.client.value import JsonCodec
 from danube_raft.wire import client as wire
 from tests.support.client.fake_node import OK, FakeNode
+from tests.support.suite.paused_collector import paused_collector
 from tests.support.suite.seeds import series
 
 SEEDS = series(100, long=1_000)
@@ -176,11 +177,12 @@ def signal_in_bulk_code(scenario):
         if is_in_scope and event in ("call", "c_return") and frame.f_code.co_filename.endswith(BULK_MODULES):
             scenario.maybe_interrupt("signal")
 
-    sys.setprofile(profile)
-    try:
-        yield
-    finally:
-        sys.setprofile(None)
+    with paused_collector():
+        sys.setprofile(profile)
+        try:
+            yield
+        finally:
+            sys.setprofile(None)
 
 
 def generate_scenarios(node, monkeypatch, stop_causes):

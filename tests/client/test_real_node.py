@@ -1,6 +1,7 @@
 """The asynchronous store and the handles against a real node."""
 
 import asyncio
+import gc
 import time
 
 import psutil
@@ -56,10 +57,11 @@ def test_failed_node_start_leaks_no_descriptors(tmp_path):
     """An application that keeps retrying would run out of descriptors."""
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "format.json").write_text("{")
+    gc.collect()
     open_before = psutil.Process().num_fds()
     with pytest.raises(Corrupt):
         create_node(tmp_path).start()
-    assert psutil.Process().num_fds() == open_before
+    assert psutil.Process().num_fds() <= open_before
 
 
 async def test_async_store_writes_reads_and_watches_concurrently(tmp_path):

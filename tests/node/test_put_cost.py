@@ -18,6 +18,7 @@ from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_BATCH, Entry
 from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
 from tests.support.suite.line_counter import count_executed_lines
+from tests.support.suite.paused_collector import paused_collector
 
 PUTS = 50
 PAUSE_MS = 2
@@ -34,6 +35,7 @@ TOTALS = Counter()
 class CountingNode(ClusterNode):
     """Counts the iterations in which a process had work to do, and the calls to product functions in them."""
 
+    @paused_collector()
     def step(self, name):
         calls = 0
 

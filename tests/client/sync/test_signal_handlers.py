@@ -18,12 +18,14 @@ import pytest
 from danube_raft import MetadataStore, errors
 from danube_raft.wire import limits
 from tests.support.client.fake_node import FakeNode
+from tests.support.suite.paused_collector import paused_collector
 from tests.support.suite.seeds import is_long_run, sample
 
 LIMIT_S = 60
 LINE_STRIDE = 5 if is_long_run() else 29
 
 
+@paused_collector()
 def run_with_handler(work, handler, line_interval=1, path_filter=""):
     """Run `work` in a thread, call `handler` every `line_interval` lines, and return the number of lines.
 

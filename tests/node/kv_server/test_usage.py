@@ -14,6 +14,7 @@ from danube_raft.wire.client import pack_request
 from danube_raft.wire.limits import BACKUP_LEASE_ID
 from tests.support.stepped.authenticated_kv import ADMIN, AuthenticatedKv
 from tests.support.stepped.stepped_node import SteppedNode
+from tests.support.suite.paused_collector import paused_collector
 
 
 def etcd_envelope(name):
@@ -202,6 +203,7 @@ def test_usage_sampling_counts_every_error_and_large_message(node):
     assert clients["downloader"][2] == pytest.approx(4 * usage.LARGE_MESSAGE_BYTES, rel=0.01)
 
 
+@paused_collector()
 def count_calls_for_puts(node, count):
     """Count the node's function calls for `count` puts, sent in batches of 50 at 10,000 per second."""
     calls = 0

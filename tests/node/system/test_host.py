@@ -18,4 +18,5 @@ def test_looking_up_socket_peer_address_leaks_no_file_descriptor(tmp_path):
         assert host.peer_address(connection.fileno()) == client.getsockname()
         # The connection is closed, and its descriptor number has been reused.
         assert host.peer_address(file.fileno()) == host.peer_address(-1) == ("", 0)
-        assert psutil.Process().num_fds() == before
+        assert psutil.Process().num_fds() <= before
+        assert connection.getpeername() == client.getsockname(), "the descriptor stays open"

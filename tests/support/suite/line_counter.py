@@ -3,9 +3,12 @@
 import sys
 from pathlib import Path
 
+from tests.support.suite.paused_collector import paused_collector
+
 TESTS = str(Path(__file__).parents[2])
 
 
+@paused_collector()
 def count_executed_lines(action):
     """Call `action`, and return how many lines it has run outside of the tests.
 
