@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 from http.client import HTTPConnection
+from itertools import dropwhile
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -187,7 +188,8 @@ def test_json_log_format_survives_process_restart(tmp_path):
         assert node.stop()[0] == 0
     lines = [json.loads(line) for line in node.log_path.read_text().splitlines()]
     assert {line["process"] for line in lines} == {"supervisor", "consensus", "kv-server"}
-    assert len({line["node_id"] for line in lines}) == 1
+    # Warnings about the host, such as a container's writable layer, are logged before the node has an ID.
+    assert len(set(dropwhile(lambda node_id: node_id == 0, (line["node_id"] for line in lines)))) == 1
     assert all(set(line) >= {"time", "level", "process", "node_id", "message"} for line in lines)
     assert any(line.get("role") == "leader" and line["term"] > 0 for line in lines)
     (restart_line,) = [line for line in lines if "restarting the core processes" in line["message"]]
