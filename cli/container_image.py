@@ -4,6 +4,8 @@ The Containerfile writes `image.json`, which names the image's configuration fil
 Without that file, nothing here applies. The defaults depend on the other settings, so no file could hold them:
 
 - The ports stay on loopback until the node has a cluster key or `insecure`.
+- If the user restricts any port to an address, no other port opens on all interfaces, because `insecure` may be meant
+  for a private network. `_relies_on_wildcards` has the only exception.
 - No default contains the container's host name or IP address, because the next container has others.
 - Up to release 0.5.0, only the image's own configuration file had defaults. Any other command stored its data in
   `./danube-data` and listened on loopback. Such a container must find its store, and must still start.
@@ -13,8 +15,10 @@ Without that file, nothing here applies. The defaults depend on the other settin
 
 from __future__ import annotations
 
+import errno
 import json
 import os
+import socket
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
@@ -23,7 +27,8 @@ from pathlib import Path
 from typing import Any
 
 from danube_raft.config import WILDCARD_HOSTS, Config, is_address, load, parse_path, split_address
-from danube_raft.config.addresses import LOOPBACK_HOST, is_on_this_host
+from danube_raft.config.addresses import LOOPBACK_HOST, is_on_this_host, normalize_host
+from danube_raft.config.etcd_urls import LISTEN_SETTINGS
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.variables import setting_for_variable
 from danube_raft.errors import ConfigInvalid, Fatal
@@ -74,8 +79,13 @@ def _derive_defaults(volume: str, is_default_command: bool, specified: Mapping[s
     defaults = {
         name: getattr(_DECLARED, name).replace(LOOPBACK_HOST, WILDCARD_HOSTS[0])
         for name, is_reachable in is_reachable_by_setting.items()
-        if is_reachable
+        if is_reachable and name not in specified
     }
+    restricted_setting = _find_restricted_setting(specified)
+    if is_open and restricted_setting and not (is_default_command and _relies_on_wildcards(specified)):
+        defaults = {name: _choose_restricted_address(name, specified) for name in defaults}
+        for name, address in defaults.items():
+            warn(f"{name} defaults to {address}, because {restricted_setting} is not a wildcard: set it if necessary")
     # Validation reports a malformed address.
     with suppress(ConfigInvalid):
         host, port = split_address("", {**defaults, **specified}.get("client_listen", _DECLARED.client_listen))
@@ -83,6 +93,44 @@ def _derive_defaults(volume: str, is_default_command: bool, specified: Mapping[s
             raft_host = config.raft_advertise.rpartition(":")[0] if is_address(config.raft_advertise) else ""
             defaults["client_advertise"] = f"{raft_host or LOOPBACK_HOST}:{port}"
     return defaults | {"data_dir": data_dir}
+
+
+def _find_restricted_setting(specified: Mapping[str, Any]) -> str | None:
+    """Return a listen setting that was specified without a wildcard. A Unix socket counts, a disabled port does not."""
+    for name in ("raft_listen", "client_listen", "health_listen", *LISTEN_SETTINGS):
+        if addresses := specified.get(name):
+            hosts = (address.strip().split("://")[-1].rpartition(":")[0] for address in addresses.split(","))
+            if not any(normalize_host(host) in WILDCARD_HOSTS for host in hosts):
+                return name
+    return None
+
+
+def _relies_on_wildcards(specified: Mapping[str, Any]) -> bool:
+    """Whether the Raft port and the client port each have an address, as release 0.5.0's default command required.
+
+    Every release runs that command with its other ports on all interfaces, so peers and probes depend on them.
+    """
+    return all(specified.get(f"{port}_listen") or specified.get(f"{port}_advertise") for port in ("raft", "client"))
+
+
+def _choose_restricted_address(listen_setting: str, specified: Mapping[str, Any]) -> str:
+    """Return the default port on the host that is advertised for it, or else on loopback."""
+    loopback_address: str = getattr(_DECLARED, listen_setting)
+    advertised_address = specified.get(listen_setting.replace("_listen", "_advertise"), "")
+    host = advertised_address.rpartition(":")[0]
+    if is_on_this_host(advertised_address) or not is_address(advertised_address) or _is_other_host(host):
+        return loopback_address
+    return loopback_address.replace(LOOPBACK_HOST, host)
+
+
+def _is_other_host(host: str) -> bool:
+    """Whether no interface has this address, as with a proxy. False if the lookup fails, which the node reports."""
+    try:
+        with socket.socket(socket.AF_INET6 if host.startswith("[") else socket.AF_INET) as probe:
+            probe.bind((host.strip("[]"), 0))
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
 
 
 def _choose_data_dir(volume: str, is_default_command: bool) -> str:

@@ -1,5 +1,6 @@
 """The settings of the `node` commands in the container image."""
 
+import itertools
 import json
 import os
 from pathlib import Path
@@ -11,6 +12,7 @@ from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire.credentials import ClusterKey, encode_key_file
 from danube_raft_cli import container_image
 from danube_raft_cli.container_image import load_in_image
+from tests.support.suite.seeds import sample
 
 STOCK = "image.yaml"
 """The image's configuration file, which its default command names."""
@@ -19,6 +21,18 @@ LOOPBACK = ("127.0.0.1:7650", "127.0.0.1:7750", "127.0.0.1:7850")
 PUBLISHED = ("127.0.0.1:7650", "0.0.0.0:7750", "0.0.0.0:7850")
 WILDCARDS = ("0.0.0.0:7650", "0.0.0.0:7750", "0.0.0.0:7850")
 PEERS = {"seed_nodes": "a:7650,b:7650,c:7650", "raft_advertise": "a:7650"}
+OWN_HOST, PROXY_HOST = "192.0.2.1", "192.0.2.2"
+NATIVE_PORTS = ("raft", "client", "health")
+ADDRESS_CHOICES = {
+    "raft_listen": ("127.0.0.1:1", f"127.0.0.1:1, {OWN_HOST}:1", "0.0.0.0:1"),
+    "client_listen": ("local", f"{OWN_HOST}:2", "[::]:2"),
+    "health_listen": ("", "[::1]:3", "0.0.0.0:3"),
+    "etcd_listen": (f"{OWN_HOST}:4", "http://0.0.0.0:4"),
+    "etcd_http_listen": ("unix:///run/etcd.sock",),
+    "etcd_metrics_listen": ("http://localhost:5", "http://[::]:5"),
+    "raft_advertise": (f"{OWN_HOST}:7650",),
+    "client_advertise": (f"{OWN_HOST}:7750", f"{PROXY_HOST}:7750"),
+}
 
 
 @pytest.fixture(autouse=True)
@@ -60,6 +74,62 @@ def create_store(directory):
 def test_ports_open_only_with_key_or_insecure(file, flags, expected, client_address):
     config = load_in_image(file, flags)
     assert (listeners(config), config.client_address, config.data_dir) == (expected, client_address, "volume")
+
+
+def is_wildcard(address):
+    return "0.0.0.0" in address or "[::]" in address
+
+
+def generate_address_settings():
+    """Yield every valid combination of the choices, in which each setting may also be missing."""
+    for values in itertools.product(*((None, *choices) for choices in ADDRESS_CHOICES.values())):
+        settings = {name: value for name, value in zip(ADDRESS_CHOICES, values, strict=True) if value is not None}
+        if "etcd_listen" in settings:
+            settings |= {"etcd_advertise": f"{OWN_HOST}:4", "etcd_plaintext_passwords": True}
+        elif settings.keys() & {"etcd_http_listen", "etcd_metrics_listen"}:
+            continue
+        if is_wildcard(settings.get("raft_listen", "")) and "raft_advertise" not in settings:
+            continue
+        if settings.get("client_listen") != "local" or "client_advertise" not in settings:
+            yield settings
+
+
+def load_from(source, file, settings):
+    with pytest.MonkeyPatch.context() as patch:
+        if source == "variables":
+            for name, value in settings.items():
+                patch.setenv(f"DANUBE_RAFT_{name.upper()}", str(value))
+        if source == "file":
+            Path(file or STOCK).write_text(json.dumps(settings))
+        return load_in_image(file, settings if source == "flags" else {})
+
+
+@pytest.mark.parametrize("file", [STOCK, None, "own.yaml"])
+@pytest.mark.parametrize("source", ["flags", "variables", "file"])
+@pytest.mark.parametrize("access", [{"insecure": True}, {"cluster_key_file": "cluster.key"}])
+def test_no_port_opens_wider_than_a_specified_address(monkeypatch, file, source, access):
+    monkeypatch.setattr(container_image, "_is_other_host", lambda host: host != OWN_HOST)
+    for settings in sample(list(generate_address_settings()), 59):
+        config = load_from(source, file, settings | access)
+        named = {name: value for name, value in settings.items() if name.endswith("_listen")}
+        has_both_addresses = {"raft", "client"} <= {name.partition("_")[0] for name in settings}
+        is_open_in_every_release = file == STOCK and source != "file" and has_both_addresses
+        may_open = is_open_in_every_release or all(map(is_wildcard, filter(None, named.values())))
+        expected = dict.fromkeys(("etcd_listen", "etcd_http_listen", "etcd_metrics_listen"), "")
+        for port, loopback, wildcard in zip(NATIVE_PORTS, LOOPBACK, WILDCARDS, strict=True):
+            advertised = settings.get(f"{port}_advertise", "")
+            if may_open:
+                expected[f"{port}_listen"] = wildcard if advertised or port != "raft" else loopback
+            else:
+                expected[f"{port}_listen"] = advertised if OWN_HOST in advertised else loopback
+        assert {name: getattr(config, name) for name in expected} == expected | named, settings
+
+
+@pytest.mark.parametrize("file", [STOCK, None])
+def test_specific_raft_address_keeps_other_ports_on_loopback(capsys, file):
+    config = load_in_image(file, {"raft_listen": f"{OWN_HOST}:7650", "insecure": True})
+    assert listeners(config)[1:] == LOOPBACK[1:]
+    assert "client_listen defaults to 127.0.0.1:7750, because raft_listen" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

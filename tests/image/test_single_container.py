@@ -2,11 +2,12 @@
 
 import socket
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from tests.support.host.container_host import WAIT_S, ContainerHost, run_on_container_host
+from tests.support.host.container_host import SUBNET, WAIT_S, ContainerHost, run_on_container_host
 from tests.support.host.namespaces import needs_namespaces
 
 
@@ -16,6 +17,15 @@ from tests.support.host.namespaces import needs_namespaces
 @pytest.mark.timeout(900)
 def test_bare_node_is_private_and_own_flags_keep_its_volume(tmp_path):
     run_on_container_host(__file__, tmp_path)
+
+
+def list_open_ports(container):
+    """The node's ports that accept a connection from outside the container."""
+    ports = []
+    for port in (7650, 7750, 7850):
+        with suppress(ConnectionRefusedError), socket.create_connection((container.address, port), WAIT_S):
+            ports.append(port)
+    return ports
 
 
 def main(directory):
@@ -28,10 +38,16 @@ def main(directory):
     bare = host.start("bare", service)
     bare.await_ready()
     bare.execute("danube-raft", "put", "/key", "1")
-    for port in (7650, 7750, 7850):
-        with pytest.raises(ConnectionRefusedError):
-            socket.create_connection((bare.address, port))
+    assert list_open_ports(bare) == []
     bare.stop()
+
+    # The container's name resolves to its address on the bridge. The advertised address is not the container's.
+    flags = ["--raft-listen=restricted:7650", "--insecure", f"--client-advertise={SUBNET}.254:7750"]
+    restricted = host.start("restricted", service | {"command": ["node", "start", *flags]})
+    restricted.await_ready()
+    assert list_open_ports(restricted) == [7650]
+    assert restricted.execute("danube-raft", "get", "/key") == "1\n"
+    restricted.stop()
 
     options = {"user": "0:0", "command": ["node", "start", "--insecure"], "ports": ["127.0.0.1:17750:7750"]}
     host.start("recreated", service | options).await_ready()
