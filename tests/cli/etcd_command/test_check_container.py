@@ -15,10 +15,10 @@ from danube_raft.node.system.child_process import fork_child
 from danube_raft_cli.etcd_command import check as check_module
 from danube_raft_cli.etcd_command import running_etcd
 from danube_raft_cli.etcd_command.running_etcd import RunningEtcd
-from tests.cli.etcd_command.launchers.debian_host import in_cgroups, new_cgroup, own_cgroup
 from tests.cli.etcd_command.obstacles import assert_obstacles
 from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
+from tests.support.host.cgroups import in_cgroups, new_cgroup, own_cgroup
 from tests.support.host.namespaces import needs_namespaces
 from tests.support.host.other_user import USER, needs_root
 from tests.support.nodes.real_node import START_S

@@ -15,6 +15,7 @@ from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import START_S, until
+from tests.support.suite.skip_policy import NO_IPV6
 
 pytestmark = pytest.mark.process
 
@@ -149,7 +150,7 @@ def test_member_update_moves_a_node_in_any_order(tmp_path, scheme):
 )
 def test_swap_works_with_any_spelling(tmp_path, scheme, advertised_host, listen_host, zeros):
     if advertised_host.startswith("[") and not can_bind_ipv6("::1"):
-        pytest.skip("this host has no IPv6")
+        pytest.skip(NO_IPV6)
     with create_hosts(tmp_path, 2, scheme, advertised_host, listen_host, zeros) as hosts:
         hosts.run(etcd_program(ETCD_VERSIONS[-1]))
         assert_healthy(hosts)

@@ -8,7 +8,7 @@ import os
 
 import pytest
 
-NO_CGROUPS = "this user may not create memory cgroups"
+NO_CGROUPS = "this user may not create cgroups with limits"
 NO_IPV6 = "the host has no IPv6 loopback address"
 NO_MOUNT = "this user may not mount file systems"
 NO_NAMESPACES = "this user may not create namespaces"

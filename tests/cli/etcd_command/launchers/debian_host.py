@@ -7,11 +7,11 @@ changes are kept in memory.
 import os
 import subprocess
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 
 import psutil
 import pytest
 
+from tests.support.host.cgroups import in_cgroups, new_cgroup, own_cgroup
 from tests.support.nodes.real_node import until
 from tests.support.suite.optional_tools import CACHE_DIR, require_cached_tool, require_tool
 
@@ -52,41 +52,6 @@ class DebianHost:
     def await_state(self, unit, expected_state):
         until(lambda: self.show(unit, "ActiveState") in (expected_state, "failed"), f"{unit} is {expected_state}", 120)
         assert self.show(unit, "ActiveState") == expected_state, self.journal()
-
-
-@contextmanager
-def new_cgroup(parent, name):
-    """Create a cgroup, and finally remove it with its descendants."""
-    cgroup = parent / name
-    cgroup.mkdir()
-
-    def remove():
-        with suppress(OSError):
-            for directory, _, _ in os.walk(cgroup, topdown=False):
-                Path(directory).rmdir()
-        return not cgroup.exists()
-
-    try:
-        yield cgroup
-    finally:
-        until(remove, f"the processes in {cgroup} have exited")
-
-
-def own_cgroup(controller):
-    """This process's cgroup in the v1 hierarchy of `controller`, or with "" in the v2 hierarchy. None if unmounted."""
-    for line in Path("/proc/self/cgroup").read_text().splitlines():
-        _, controllers, path = line.split(":", 2)
-        if controller in controllers.split(","):
-            for mount_name in (controller.removeprefix("name="),) if controller else ("unified", ""):
-                if Path("/sys/fs/cgroup", mount_name, "cgroup.procs").exists():
-                    return Path("/sys/fs/cgroup", mount_name, path.lstrip("/"))
-    return None
-
-
-def in_cgroups(cgroups, command):
-    """The command line that runs `command` in these cgroups."""
-    moves = "".join(f"echo $$ >'{cgroup}/cgroup.procs'; " for cgroup in cgroups)
-    return ["sh", "-ec", moves + 'exec "$@"', "sh", *map(str, command)]
 
 
 @contextmanager

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.etcd_command.launchers.debian_host import in_cgroups, new_cgroup, own_cgroup
 from tests.etcd.api.gateway import post_json
+from tests.support.host.cgroups import cpu_cgroup, in_cgroups
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import until
 
@@ -20,14 +20,7 @@ START_S = 400
 
 @pytest.fixture
 def cgroup(millicores):
-    parent = own_cgroup("cpu") or own_cgroup("")
-    if parent is None or not os.access(parent, os.W_OK):
-        pytest.skip("this user may not create cgroups")
-    with new_cgroup(parent, f"danube-raft-{os.getpid()}") as cgroup:
-        limit_files = [path for name in ("cpu.cfs_quota_us", "cpu.max") if (path := cgroup / name).exists()]
-        if not limit_files:
-            pytest.skip("this user may not create cgroups")
-        limit_files[0].write_text(str(100 * millicores))
+    with cpu_cgroup(millicores) as cgroup:
         yield cgroup
 
 
