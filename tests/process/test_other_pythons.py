@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from tests.support.client.gunicorn_trial import check_django_under_gunicorn
+from tests.support.client.program_checks import check_callbacks
 from tests.support.nodes.real_node import RealNode
 from tests.support.suite.optional_tools import CACHE_DIR, require_tool
 
@@ -93,3 +94,9 @@ def test_node_serves_and_restarts_on_conda_forge_python(python, tmp_path):
 def test_django_works_under_gunicorn_on_conda_forge_python(python, danube_node, danube_store, tmp_path):
     """Python 3.14 records the running asyncio task per thread, which all greenlets share."""
     check_django_under_gunicorn(python, tmp_path, danube_store, danube_node.endpoint, "patched and preloaded")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("mode", ["threads", "gevent"])
+def test_callbacks_create_tasks_on_conda_forge_python(python, danube_node, mode):
+    check_callbacks(python, danube_node.endpoint, 0, mode)

@@ -65,9 +65,7 @@ class AsyncManagedResource(ABC):
         regular function that returns quickly, because it blocks all background work, including lease renewals.
         """
         if inspect.iscoroutinefunction(listener):
-            raise InvalidArgument(
-                "a listener must not be async: use a regular function (asyncio clients can create a task in it)"
-            )
+            raise InvalidArgument("a listener must not be async: use a regular function, which may create a task")
         if self._loop is None:
             self._listeners.append(listener)
             return

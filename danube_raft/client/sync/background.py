@@ -11,8 +11,8 @@ that client.
 Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself. They
 start, stop and wake the thread in shielded code (`core/shield.py`), because asyncio is not safe against interrupts.
 
-The application never sees the event loop, because libraries such as Django reject blocking calls wherever a loop runs.
-Callbacks run in this thread while the loop is hidden. Under gevent, see `native_thread.py` and `greenlet_callbacks.py`.
+Callbacks run in this thread while the loop is hidden, because libraries such as Django reject blocking calls wherever a
+loop runs. They can still create tasks (`loop_fallback.py`). Under gevent, see `native_thread.py`.
 
 The thread does not run in a forked process, or during interpreter shutdown, when Python stops threads before it
 collects the remaining objects. If one of those objects closes a lease, the lease is revoked without the thread.
@@ -46,6 +46,7 @@ from danube_raft.client.core.shield import (
     run_with_cleanup_on_error,
     wait_for_exit,
 )
+from danube_raft.client.sync.loop_fallback import call_with_loop_fallback
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.requests import StoreBase
 from danube_raft.errors import DanubeRaftError, Rejected, Timeout
@@ -149,7 +150,7 @@ class _HiddenLoopCallbacks(CallbackTimer):
             asyncio._leave_task(loop, task)
         asyncio._set_running_loop(None)
         try:
-            callback(argument)
+            call_with_loop_fallback(lambda: loop, callback, argument)
         finally:
             asyncio._set_running_loop(loop)
             if task is not None:

@@ -48,7 +48,8 @@ class _NativeThreadLoop(asyncio.SelectorEventLoop):
 
     def run_in_executor(self, executor: Any, func: Callable[[*Args], T], *args: *Args) -> asyncio.Future[T]:
         """Call a function in a greenlet of the loop's thread."""
-        assert executor is None
+        if executor is not None:
+            return super().run_in_executor(executor, func, *args)
         future: asyncio.Future[T] = self.create_future()
 
         def resolve(set_outcome: Callable[[Any], None], outcome: object) -> None:
@@ -65,6 +66,9 @@ class _NativeThreadLoop(asyncio.SelectorEventLoop):
 
         _thread.start_new_thread(call, ())
         return future
+
+    def _check_thread(self) -> None:
+        """Skip this check of the debug mode, because a callback may use the paused loop from another thread."""
 
 
 class NativeThread:

@@ -1,0 +1,100 @@
+"""Lets a synchronous callback create tasks on the background loop, although no loop seems to run in the callback.
+
+`asyncio.create_task` needs a running loop, while Django, `async_to_sync` and `asyncio.run` reject one. They all read
+the same variable of the thread, so no value of it serves both. The variable therefore stays empty, and asyncio's
+getters of the loop are wrapped for as long as a callback runs. A wrapper returns or raises whatever the getter does,
+unless the getter fails inside a callback:
+
+    called by `create_task` or `ensure_future`     returns the background loop
+    called outside any `try` and `with` block      returns the background loop, as the error would abort the callback
+    otherwise                                      raises, because that is how libraries detect a loop
+
+The call stack shows whether code is inside a callback. Unlike a thread-local or context variable, it is not shared with
+other greenlets or inherited by other threads.
+"""
+
+# ruff: noqa: SLF001 -- `sys._getframe` is a documented function
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import dis
+import os
+import sys
+from collections.abc import Callable
+from functools import lru_cache, wraps
+from types import CodeType, FrameType
+from typing import Any, TypeAlias
+
+LoopGetter: TypeAlias = Callable[..., asyncio.AbstractEventLoop]
+
+MAX_CACHED_CALL_SITES = 256
+_TASK_CREATORS = frozenset({"create_task", "ensure_future", "_ensure_future"})
+
+_fallbacks_by_frame: dict[FrameType, LoopGetter] = {}
+"""The calls of `call_with_loop_fallback` that are in progress."""
+_locks_by_pid: dict[int, _thread.RLock] = {}
+"""A forked child needs its own lock, because the holder of the parent's lock may not exist there."""
+
+
+def call_with_loop_fallback(get_loop: LoopGetter, callback: Callable[[Any], object], argument: Any) -> None:
+    """Call a callback. `get_loop` is called whenever the callback needs a loop and has none."""
+    try:
+        _fallbacks_by_frame[sys._getframe()] = get_loop
+        _update_getters()
+        callback(argument)
+    finally:
+        _fallbacks_by_frame.pop(sys._getframe(), None)
+        _update_getters()
+
+
+def _update_getters() -> None:
+    with _locks_by_pid.setdefault(os.getpid(), _thread.RLock()):
+        for namespace, name, getter, wrapper in _GETTERS:
+            # A replacement by another library stays in place.
+            if namespace[name] in (getter, wrapper):
+                namespace[name] = wrapper if _fallbacks_by_frame else getter
+
+
+def _wrap_getter(getter: LoopGetter) -> LoopGetter:
+    @wraps(getter)
+    def get_loop(*args: Any, **kwargs: Any) -> asyncio.AbstractEventLoop:
+        try:
+            return getter(*args, **kwargs)
+        except RuntimeError:
+            fallback = _find_fallback(sys._getframe().f_back)
+            if fallback is None:
+                raise
+        return fallback()
+
+    return get_loop
+
+
+def _find_fallback(frame: FrameType | None) -> LoopGetter | None:
+    """Return the fallback for the caller of a getter that has failed, or None if the caller gets the error."""
+    is_creating_task = (
+        frame is not None and frame.f_globals is vars(asyncio.tasks) and frame.f_code.co_name in _TASK_CREATORS
+    )
+    while frame is not None:
+        if frame in _fallbacks_by_frame:
+            return _fallbacks_by_frame[frame]
+        if not is_creating_task and _has_exception_handler(frame.f_code, frame.f_lasti):
+            break
+        frame = frame.f_back
+    return None
+
+
+@lru_cache(MAX_CACHED_CALL_SITES)
+def _has_exception_handler(code: CodeType, offset: int) -> bool:
+    entries = dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
+    return any(entry.start <= offset < entry.end for entry in entries)
+
+
+_GETTERS = [
+    (namespace, name, namespace[name], _wrap_getter(namespace[name]))
+    for namespace in (vars(asyncio), vars(asyncio.events))
+    # Only Python 3.11 has `_get_event_loop`.
+    for name in ("get_running_loop", "get_event_loop", "_get_event_loop")
+    if name in namespace
+]
