@@ -1,7 +1,7 @@
 """A semaphore for tasks, which limits the requests of a store that are in flight.
 
 Unlike `asyncio.Semaphore`, it has a non-blocking `try_acquire`, and a request can take several permits according to its
-size. Waiters are served in order, so small requests do not starve a large one.
+size. Tasks continue in the order of their arrival, so a small request neither starves nor overtakes a large one.
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ class AsyncPermits:
         self._available_count = count
         self._waiters: OrderedDict[asyncio.Future[bool], int] = OrderedDict()
         """The number of permits that each waiter needs."""
+        self._suspended_count = 0
+        """The tasks in `acquire`, including those that have their permits but have not run yet."""
 
     def try_acquire(self, count: int = 1) -> bool:
         """Take permits if they are free and no task is waiting."""
-        if self._available_count < count or self._waiters:
+        if self._available_count < count or self._suspended_count:
             return False
         self._available_count -= count
         return True
@@ -33,7 +35,12 @@ class AsyncPermits:
         waiter: asyncio.Future[bool] = loop.create_future()
         self._waiters[waiter] = count
         timer = loop.call_later(max(0.0, timeout_ms) / 1000, self._remove_waiter, waiter)
+        self._suspended_count += 1
         try:
+            self.release(0)
+            if waiter.done():
+                # The earlier tasks are ready to run.
+                await asyncio.sleep(0)
             return await waiter
         except asyncio.CancelledError:
             if waiter.done() and not waiter.cancelled() and waiter.result():
@@ -41,6 +48,7 @@ class AsyncPermits:
             self._remove_waiter(waiter)
             raise
         finally:
+            self._suspended_count -= 1
             timer.cancel()
 
     def release(self, count: int = 1) -> None:

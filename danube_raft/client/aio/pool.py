@@ -13,6 +13,7 @@ pool is therefore garbage-collected as soon as the application cannot send anoth
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import warnings
 from collections.abc import Awaitable, Callable
@@ -31,7 +32,7 @@ from danube_raft.client.core.multiplexer import PendingCall
 from danube_raft.client.core.operation import estimate_size
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.session import ClientSession
-from danube_raft.errors import Overloaded, Rejected
+from danube_raft.errors import NoConnection, Overloaded, Rejected
 from danube_raft.wire import limits
 from danube_raft.wire.client import needs_deduplication_serial
 from danube_raft.wire.codec import WireArray
@@ -80,6 +81,10 @@ class AsyncPool:
         self._in_flight_count = 0
         """The number of requests and pipelines in flight."""
         self._requests_drained_future: asyncio.Future[None] | None = None
+        self.preparing_write_count = 0
+        """The writes in `prepare_write`, which a new write must not overtake."""
+        self._preparation_permits = AsyncPermits(sys.maxsize)
+        """A write takes all of them while it prepares, and one to wait for the preparation of an earlier write."""
         self._write_permits = AsyncPermits(MAX_WRITE_PERMITS)
         self.serial_permits = AsyncPermits(limits.SESSION_SERIAL_WINDOW)
         self._permits_by_op = {
@@ -102,6 +107,24 @@ class AsyncPool:
         finally:
             self._discovery_lock.release()
         return True
+
+    async def prepare_write(self, prepare: Callable[[], Awaitable[None]], timeout_ms: float) -> None:
+        """Run `prepare`, or wait for an earlier write that is running it. Writes continue in the order of arrival."""
+        self.check_usable()
+        permits = self._preparation_permits
+        self.preparing_write_count += 1
+        try:
+            if permits.try_acquire(sys.maxsize):
+                try:
+                    await prepare()
+                finally:
+                    permits.release(sys.maxsize)
+            elif await permits.acquire(timeout_ms):
+                permits.release()
+            else:
+                raise NoConnection("timed out behind an earlier write's query of the cluster; the request was not sent")
+        finally:
+            self.preparing_write_count -= 1
 
     def reopen_after_fork(self) -> None:
         """See `ForkGuard`."""

@@ -122,7 +122,7 @@ class Call:
         "_has_side_effects",
         "_has_started",
         "_hedge_endpoint_index",
-        "_hedge_request_id",
+        "_hedge_request_ids",
         "_initial_endpoint_index",
         "_large_request",
         "_last_error",
@@ -210,7 +210,8 @@ class Call:
             None if single_attempt or len(endpoints.addresses) == 1 else endpoints.hedging.classify(op, consistency)
         )
         """None if the request is never hedged."""
-        self._hedge_request_id = self._hedge_endpoint_index = 0
+        self._hedge_request_ids: tuple[int, ...] = ()
+        self._hedge_endpoint_index = 0
         self._sent_at_by_request_id: dict[int, float] = {}
         self._endpoint_by_request_id: dict[int, int] = {}
         """The endpoint index of every attempt that was sent, by request ID."""
@@ -231,6 +232,17 @@ class Call:
     def close(self) -> int:
         """Release the call's serial, and return the number of freed write permits."""
         return 0 if self._serial is None else self._session.end_write(self._serial)
+
+    def follow_write(self, previous: Call, is_movable: bool, now: float) -> None:
+        """Start at the endpoint of the previous unfinished write, unless the writes should and can leave it.
+
+        At any other endpoint, this write would be preceded by hedges of all unfinished writes (`write_order.py`).
+        """
+        endpoints, index = self._endpoints, previous._endpoint_index
+        if index == self._endpoint_index or previous._endpoints is not endpoints:
+            return
+        if not is_movable or index == endpoints.select_initial_index(is_write=True, is_idle=True, now=now):
+            self._endpoint_index = self._initial_endpoint_index = index
 
     def next_attempt(self, now: float) -> Attempt | None:
         """Return the attempt to send now, or None to wait until `wait_until`. Raises the error of a failed request."""
@@ -288,29 +300,51 @@ class Call:
     def start_hedge(self, now: float) -> Attempt | None:
         """Return the hedge to send, if any. Requires `now` ≥ `hedge_at`, and moves `hedge_at` past `now`."""
         self.hedge_at = math.inf
-        is_abandoned = self._claim is not None and not self._claim.is_active
-        # Only the cluster ID in its attempts keeps a write from being applied in two clusters.
-        is_in_own_cluster = self.cluster_id != 0 and self.cluster_id == self._session.cluster_id
-        if now >= self.wait_until or is_abandoned or not is_in_own_cluster:
+        if now >= self.wait_until or not self._can_hedge():
             return None
         endpoint_index = self._endpoints.reserve_hedge(self._endpoint_index, now)
         if endpoint_index is None:
             # By the time the attempt is twice as old, another request's hedge may have found a faster node.
             self.hedge_at = 2 * now - self._sent_at_by_request_id[self._current_request_id]
             return None
-        self._hedge_endpoint_index, self._hedge_request_id = endpoint_index, self._session.next_request_id()
+        return self._build_hedge(endpoint_index, now)
+
+    def start_hedge_at(self, endpoint: str, now: float) -> Attempt | None:
+        """Return a hedge of this write to send ahead of a later write, if possible. It replaces an unsent hedge."""
+        addresses = self._endpoints.addresses
+        expires_at = min(self._deadline, self._last_progress_at + limits.WRITE_RETRY_WINDOW_MS)
+        if now >= expires_at or endpoint not in addresses or self._single_attempt or not self._can_hedge():
+            return None
+        try:
+            # Only its encoding shows whether a write that has had no attempt is a large request.
+            hedge = None if self._large_request else self._build_hedge(addresses.index(endpoint), now)
+        except errors.DanubeRaftError:
+            return None
+        return None if self._large_request else hedge
+
+    def _can_hedge(self) -> bool:
+        if self._claim is not None and not self._claim.is_active:
+            return False
+        if self.cluster_id:
+            return self.cluster_id == self._session.cluster_id
+        # Only the cluster ID in its attempts keeps a write from being applied in two clusters.
+        return not self._unsettled_request_ids and self._session.cluster_id != 0 and not self._current_request_id
+
+    def _build_hedge(self, endpoint_index: int, now: float) -> Attempt:
+        request_id = self._session.next_request_id()
         # A partitioned or lagging node may serve a session read sooner than any other, but must not win the client.
         needs_current_node = not self._has_side_effects and self._consistency != wire.STALE
-        body = self._encode_request(
-            self._hedge_request_id, now, wire.LINEARIZABLE if needs_current_node else self._consistency
-        )
-        return Attempt(self._endpoints.addresses[endpoint_index], body, self.wait_until, self._hedge_request_id)
+        body = self._encode_request(request_id, now, wire.LINEARIZABLE if needs_current_node else self._consistency)
+        self._hedge_endpoint_index = endpoint_index
+        self._hedge_request_ids += (request_id,)
+        return Attempt(self._endpoints.addresses[endpoint_index], body, self.wait_until, request_id)
 
     def on_hedge_sent(self, now: float) -> None:
-        """Record that the hedge was sent."""
-        self._endpoint_by_request_id[self._hedge_request_id] = self._hedge_endpoint_index
-        self._sent_at_by_request_id[self._hedge_request_id] = now
-        self._unsettled_request_ids += (self._hedge_request_id,)
+        """Record that the last hedge was sent."""
+        request_id = self._hedge_request_ids[-1]
+        self._endpoint_by_request_id[request_id] = self._hedge_endpoint_index
+        self._sent_at_by_request_id[request_id] = now
+        self._unsettled_request_ids += (request_id,)
 
     def _large_attempt_timeout_ms(self, now: float) -> float:
         """A large request can take seconds, and each retry would add as much work. Its node has just responded."""
@@ -368,7 +402,7 @@ class Call:
                     self._on_node_limits(self._large_request, reply, now)
                 return
             self._check_cluster_id(reply[wire.REPLY_CLUSTER_ID])
-            if self._hedge_request_id and self._should_await_full_result(reply):
+            if self._hedge_request_ids and self._should_await_full_result(reply):
                 return
             self.cluster_id = reply[wire.REPLY_CLUSTER_ID]
             self.result = reply[wire.REPLY_RESULT :]
@@ -393,7 +427,7 @@ class Call:
         """Whether a hedged write lacks records that its other attempt will return. A retry ends the wait."""
         return (
             self.is_write
-            and self._hedge_request_id == max(self._endpoint_by_request_id)
+            and max(self._endpoint_by_request_id) in self._hedge_request_ids
             and has_omitted_records(self._op, self._args, reply[wire.REPLY_RESULT :])
         )
 
@@ -443,7 +477,9 @@ class Call:
         if self._op == "delete_prefix":
             remaining_ms = min(remaining_ms / 2, DELETE_PROGRESS_INTERVAL_MS)
         session_token = self._session_token
-        if session_token is None or not (self.is_write and self._unsettled_request_ids):
+        # A hedge may precede the current attempt, which is already encoded.
+        has_other_attempt = self._unsettled_request_ids or self._current_request_id not in (0, request_id)
+        if session_token is None or not (self.is_write and has_other_attempt):
             session_token = None if self._op in _CLUSTER_AGNOSTIC_OPS else self._session.revisions.token
             self._session_token = session_token
         if session_token is not None:
@@ -484,7 +520,7 @@ class Call:
             self._backoff_ms = BACKOFF_MIN_MS
             # Wait for the next progress report instead of also sending the request to another node.
             self._attempt_timeout_ms = DELETE_PROGRESS_INTERVAL_MS + ATTEMPT_TIMEOUT_MS
-        if request_id == self._hedge_request_id:
+        if request_id in self._hedge_request_ids:
             return
         if self.is_write and isinstance(error, _DETERMINISTIC_ERRORS) and not self._is_node_specific_error(error):
             self._unsettled_request_ids = ()

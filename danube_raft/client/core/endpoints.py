@@ -74,6 +74,14 @@ class Endpoints:
         self.watch_groups: dict[str, WatchGroup] = {}
         """By address."""
 
+    def needs_preparation(self, is_write: bool, now: float) -> bool:
+        """Whether a request may have to update the client's revision, members or cluster first."""
+        return (
+            (self.is_revision_old(now) and is_write)
+            or now >= self._next_member_discovery_at
+            or not self.is_cluster_selected
+        )
+
     def is_discovery_due(self, now: float) -> bool:
         """Whether member discovery is due. A new client first waits for a full interval."""
         is_due = 0 < self._next_member_discovery_at <= now

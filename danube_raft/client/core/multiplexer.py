@@ -2,7 +2,7 @@
 
 Requests for one endpoint leave together in one frame. Replies arrive in any order and find their call by request id.
 One heap holds the timers of all calls, so a request costs no timer of the event loop. `Call` still makes every decision
-about retries and deadlines.
+about retries and deadlines, and `write_order.py` keeps a write from overtaking an earlier one.
 
 The owner opens the links and waits for them: the asynchronous store in its event loop (`aio/channel.py`), the
 synchronous store with a poller (`sync/channel.py`). The owner calls `flush` and `receive` before `expire`, so that a
@@ -19,6 +19,7 @@ from heapq import heappop, heappush
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import Link, now_ms
+from danube_raft.client.core.write_order import WriteOrder
 from danube_raft.errors import DanubeRaftError, Rejected
 from danube_raft.wire import codec
 from danube_raft.wire.client import REPLY_REQUEST_ID, unpack_replies
@@ -48,6 +49,7 @@ class PendingCall:
         "queue",
         "request_ids",
         "timer_at",
+        "write_number",
     )
 
     def __init__(self, call: Call, on_done: Callable[[PendingCall], object]) -> None:
@@ -55,6 +57,8 @@ class PendingCall:
         self.on_done = on_done
         self.error: DanubeRaftError | None = None
         self.call_id = 0
+        self.write_number = 0
+        """The call's number in the `WriteOrder`, or 0 if it is no write."""
         self.request_ids: list[int] = []
         """The request ids of all attempts."""
         self.endpoint = ""
@@ -87,17 +91,25 @@ class Multiplexer:
         self._timer_heap: list[tuple[float, int]] = []
         """A heap of (time, call ID). Obsolete entries stay until they reach the top."""
         self._call_id_counter = itertools.count(1)
+        self._write_order: WriteOrder[PendingCall] = WriteOrder()
 
     def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
         pending.call_id = next(self._call_id_counter)
         self.pending_calls[pending.call_id] = pending
+        call, write_order = pending.call, self._write_order
+        if call.is_write and (previous := write_order.newest) is not None:
+            call.follow_write(previous.call, write_order.is_movable, now)
         self._advance_call(pending, now)
+        if call.is_write and pending.error is None:
+            pending.write_number = write_order.add(pending, len(pending.queue[pending]) if pending.queue else 0)
 
     def cancel(self, pending: PendingCall) -> None:
         """Forget a call, unless it has completed. A queued request is not sent, and a late reply is dropped."""
         if self.pending_calls.pop(pending.call_id, None) is not None:
             self._dequeue(pending)
+            if pending.write_number:
+                self._write_order.remove(pending.write_number)
             for request_id in pending.request_ids:
                 del self._calls_by_request_id[request_id]
 
@@ -109,16 +121,24 @@ class Multiplexer:
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
         queue = self.queues.get(link.endpoint)
+        sent_numbers = self._write_order.sent_number_by_endpoint
         while queue and link.is_connected:
+            if not self._send_predecessors(link, next(iter(queue))):
+                return
             frame: dict[PendingCall, bytes] = {}
-            frame_bytes = 0
+            frame_bytes, sent_number = 0, sent_numbers.get(link.endpoint, 0)
             for pending, body in queue.items():
                 frame_bytes += len(body)
                 if frame and (frame_bytes > MAX_FRAME_BYTES or len(frame) == MAX_FRAME_REQUESTS):
                     break
+                if pending.write_number > sent_number:
+                    if frame and pending.write_number > sent_number + 1:
+                        break
+                    sent_number = pending.write_number
                 frame[pending] = body
             if not link.send(b"".join(frame.values())):
                 return
+            sent_numbers[link.endpoint] = sent_number
             now = now_ms()
             for pending in frame:
                 del queue[pending]
@@ -129,6 +149,23 @@ class Multiplexer:
                     call.on_hedge_sent(now)
                 pending.queue = pending.hedge_queue = None
                 self._schedule_timer(pending, min(call.wait_until, call.hedge_at))
+
+    def _send_predecessors(self, link: Link, pending: PendingCall) -> bool:
+        """Hedge the earlier writes that a write would overtake on this link. Returns False if the link is full."""
+        sent_numbers = self._write_order.sent_number_by_endpoint
+        if pending.write_number <= sent_numbers.get(link.endpoint, 0) + 1:
+            return True
+        now = now_ms()
+        for earlier in self._write_order.list_unsent_predecessors(link.endpoint, pending.write_number):
+            if (hedge := earlier.call.start_hedge_at(link.endpoint, now)) is not None:
+                if earlier.hedge_queue is not None:
+                    self._dequeue(earlier)
+                if not link.send(hedge.body):
+                    return False
+                earlier.call.on_hedge_sent(now)
+                self._register_attempt(earlier, hedge.request_id)
+            sent_numbers[link.endpoint] = earlier.write_number
+        return True
 
     def receive(self, link: Link) -> bool:
         """Process the replies that have arrived on a link. Returns whether none is left."""
@@ -145,6 +182,7 @@ class Multiplexer:
 
     def park(self, endpoint: str) -> list[PendingCall]:
         """Suspend the calls at an endpoint whose connection was refused or lost. Pass them to `resume`."""
+        self._write_order.sent_number_by_endpoint.pop(endpoint, None)
         parked_calls = [
             pending for pending in self.pending_calls.values() if pending.endpoint == endpoint and not pending.is_parked
         ]
@@ -227,13 +265,19 @@ class Multiplexer:
             self._complete_call(pending, call.classify_local_error(error))
             return
         pending.endpoint = endpoint
-        self._calls_by_request_id[request_id] = pending
-        pending.request_ids.append(request_id)
+        self._register_attempt(pending, request_id)
         pending.queue = self.queues.setdefault(endpoint, {})
         pending.queue[pending] = body
         self._schedule_timer(pending, connect_deadline)
 
+    def _register_attempt(self, pending: PendingCall, request_id: int) -> None:
+        self._calls_by_request_id[request_id] = pending
+        pending.request_ids.append(request_id)
+
     def _queue_hedge(self, pending: PendingCall, now: float) -> None:
+        if pending.write_number and not self._write_order.is_movable:
+            pending.call.hedge_at = math.inf
+            return
         hedge = pending.call.start_hedge(now)
         if hedge is None:
             return
@@ -241,8 +285,7 @@ class Multiplexer:
             self._ensure_link(hedge.endpoint)
         except Rejected:
             return
-        self._calls_by_request_id[hedge.request_id] = pending
-        pending.request_ids.append(hedge.request_id)
+        self._register_attempt(pending, hedge.request_id)
         pending.hedge_queue = self.queues.setdefault(hedge.endpoint, {})
         pending.hedge_queue[pending] = hedge.body
 

@@ -55,6 +55,9 @@ class Closeable(Protocol):
 class Pool:
     """The channels and the session of one store."""
 
+    preparing_write_count = 0
+    """See `prepare_write`."""
+
     def __init__(self, keyring: Keyring) -> None:
         self.keyring = keyring
         self.context = open_context()
@@ -85,6 +88,10 @@ class Pool:
     def run_discovery(self, discover: Callable[[], None], timeout_ms: float) -> bool:
         """Run `discover` while no other thread does. Returns False if the wait for another thread times out."""
         return self._discovery_lock.try_run(discover, timeout_ms)
+
+    def prepare_write(self, prepare: Callable[[], None], _timeout_ms: float) -> None:
+        """Run `prepare`. No other write waits for it, because threads, unlike tasks, start in no defined order."""
+        prepare()
 
     def check_usable(self) -> None:
         """Raise Rejected if the store is closed, or belongs to the parent process."""

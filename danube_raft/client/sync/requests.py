@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -33,6 +34,7 @@ from danube_raft.errors import (
     InvalidArgument,
     NoConnection,
 )
+from danube_raft.net import describe_dns_failures
 from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE, needs_deduplication_serial, validate_before_sending
 from danube_raft.wire.cluster_operations import LeadershipPollOp, MembersOp
 from danube_raft.wire.key_operations import RangeOp
@@ -95,17 +97,19 @@ class StoreBase:
         consistency = self._consistency if consistency is None else consistency
         started_at = now_ms()
         deadline = started_at + timeout_ms
-        halfway_at = started_at + timeout_ms / 2
-        if endpoints.is_revision_old(started_at) and needs_deduplication_serial(request.op):
-            self._refresh_revision(halfway_at - started_at)
-            timeout_ms = max(1, round(deadline - now_ms()))
-        if endpoints is self._endpoints and endpoints.is_cluster_selected and endpoints.is_discovery_due(started_at):
-            # Refresh before the request, because the node that would serve it may be partitioned.
-            self._discover_members(halfway_at - now_ms())
+        is_write = needs_deduplication_serial(request.op)
+        if endpoint is None and (
+            endpoints.needs_preparation(is_write, started_at) or (is_write and self._pool.preparing_write_count)
+        ):
+            prepare = partial(self._prepare_request, is_write, started_at, deadline)
+            if is_write:
+                self._pool.prepare_write(prepare, timeout_ms)
+            else:
+                prepare()
             timeout_ms = max(1, round(deadline - now_ms()))
         while True:
             if not endpoints.is_cluster_selected:
-                self._discover_cluster(deadline - now_ms())
+                self._discover_cluster(started_at, deadline)
                 timeout_ms = max(1, round(deadline - now_ms()))
             try:
                 call = self._pool.run(
@@ -119,7 +123,19 @@ class StoreBase:
                 if has_switched_cluster or endpoint is not None or now_ms() + 2 * cluster.RETRY_DELAY_MS >= deadline:
                     raise
             sleep_ms(cluster.RETRY_DELAY_MS)
+            started_at = now_ms()
         return call
+
+    def _prepare_request(self, is_write: bool, started_at: float, deadline: float) -> None:
+        """Update the client's revision, members and cluster, as far as they are unknown or old."""
+        endpoints, halfway_at = self._endpoints, (started_at + deadline) / 2
+        if is_write and endpoints.is_revision_old(started_at):
+            self._refresh_revision(halfway_at - started_at)
+        if endpoints.is_cluster_selected and endpoints.is_discovery_due(started_at):
+            # Refresh before the request, because the node that would serve it may be partitioned.
+            self._discover_members(halfway_at - now_ms())
+        if not endpoints.is_cluster_selected:
+            self._discover_cluster(started_at, deadline)
 
     def _refresh_revision(self, remaining_ms: float) -> None:
         """Try to learn the current revision, with a read that fails over and that no lagging node can serve."""
@@ -148,25 +164,28 @@ class StoreBase:
             if not result.is_leader_view:
                 self._endpoints.deprioritize(self._endpoints.preferred_index)
 
-    def _discover_cluster(self, remaining_ms: float) -> None:
+    def _discover_cluster(self, requested_at: float, deadline: float) -> None:
         """Determine which cluster to use. Raises ClusterIdMismatch if two clusters have a leader."""
         self._pool.check_usable()
-        requested_at = now_ms()
+
+        def is_due() -> bool:
+            # All waiting requests share one discovery, because consecutive discoveries would take too long.
+            return not self._endpoints.is_cluster_selected and self._cluster_discovered_at < requested_at
 
         def discover() -> None:
-            # All waiting requests share one discovery, because consecutive discoveries would take too long.
-            if not self._endpoints.is_cluster_selected and self._cluster_discovered_at < requested_at:
-                self._cluster_conflict_message = None
+            if is_due():
+                conflict_message = None
                 try:
-                    self._poll_and_select_cluster(requested_at + remaining_ms)
+                    self._poll_and_select_cluster(deadline)
                 except ClusterIdMismatch as error:
-                    self._cluster_conflict_message = error.message
-                self._cluster_discovered_at = now_ms()
-            if not self._endpoints.is_cluster_selected and self._cluster_conflict_message is not None:
-                raise ClusterIdMismatch(self._cluster_conflict_message)
+                    conflict_message = error.message
+                self._cluster_conflict_message, self._cluster_discovered_at = conflict_message, now_ms()
 
-        if not self._pool.run_discovery(discover, remaining_ms):
-            raise NoConnection("timed out fetching the cluster ID; the request was not sent")
+        if is_due() and not self._pool.run_discovery(discover, deadline - now_ms()):
+            cause = describe_dns_failures(self._endpoints.addresses)
+            raise NoConnection(f"timed out fetching the cluster ID; the request was not sent{cause and ': '}{cause}")
+        if not self._endpoints.is_cluster_selected and (message := self._cluster_conflict_message) is not None:
+            raise ClusterIdMismatch(message)
 
     def _poll_and_select_cluster(self, deadline: float) -> None:
         poll_deadline = (now_ms() + deadline) / 2
@@ -291,7 +310,7 @@ class StoreBase:
                 call = self._call(operation.empty_read(), options.consistency)
                 start_revision, watch_cluster_id = call.revision + 1, call.cluster_id
             elif not self._endpoints.is_cluster_selected:
-                self._discover_cluster(self._timeout_ms)
+                self._discover_cluster(now_ms(), now_ms() + self._timeout_ms)
             session = self._pool.session
             endpoint_count = len(self._endpoints.addresses)
             protocol = WatchProtocol(

@@ -278,3 +278,63 @@ def test_hedged_writes_apply_once_and_rejected_writes_never(world, monkeypatch, 
             assert f"/{number}" not in applied_keys
     assert world.hedge_count > 100
     assert not any(world.multiplexer.queues.values())
+
+
+@pytest.mark.parametrize("seed", series(12, long=1_000))
+def test_concurrent_writes_are_applied_in_starting_order(world, seed):
+    """Nodes become slow or pause, connections are lost or full, and hedged reads move the client."""
+    rng, applied_numbers = random.Random(seed), {}
+    delay_ms, last_arrival_at, connection_ids = (dict.fromkeys(ADDRESSES, 2) for _ in range(3))
+    world.endpoints.leader_index = rng.choice((None, 0, 1))
+
+    def serve(endpoint, request):
+        last_arrival_at[endpoint] = max(last_arrival_at[endpoint] + 0.001, world.now + delay_ms[endpoint])
+        world.after(last_arrival_at[endpoint] - world.now, execute, endpoint, connection_ids[endpoint], request)
+
+    def execute(endpoint, connection_id, request):
+        if connection_id == connection_ids[endpoint]:
+            if request[wire.OP] == "put":
+                applied_numbers.setdefault(int(request[wire.ARGS]))
+            world.reply(rng.choice((2, delay_ms[endpoint])), endpoint, request, 0, 1, 1, None)
+
+    def block(link, is_lost):
+        link.is_connected = False
+        if is_lost:
+            connection_ids[link.endpoint] += 1
+            world.multiplexer.resume(world.multiplexer.park(link.endpoint))
+        world.after(rng.choice((1, 50, 400)), setattr, link, "is_connected", True)
+
+    world.serve, start_at = serve, 0
+    for number in range(200):
+        start_at += rng.choice((0, 0, 1, 10, 100))
+        world.after(start_at, world.start, "put", (str(number), bytes(rng.choice([1] * 20 + [70_000]))), 30_000)
+    for _ in range(20):
+        world.after(rng.uniform(0, start_at), world.start, "get", ("/k",), 30_000)
+        world.after(rng.uniform(0, start_at), delay_ms.update, {rng.choice(ADDRESSES): rng.choice((2, 2, 300, 2_000))})
+        world.after(rng.uniform(0, start_at), block, world.links[rng.choice(ADDRESSES)], rng.random() < 0.7)
+    world.run()
+    assert not any(pending.error for pending in world.calls)
+    assert list(applied_numbers) == list(range(200))
+
+
+def test_many_concurrent_writes_leave_paused_node_together(world):
+    world.latency_ms = lambda endpoint: math.inf if endpoint == A and world.now > 100 else 5
+    world.run(400, interval_ms=1)
+    assert world.max_latency_ms() < 70
+    assert len(world.sent_to) < 480
+
+
+def test_overlapping_writes_at_healthy_nodes_are_sent_once(world):
+    world.endpoints.leader_index = 1
+    world.latency_ms = lambda _: 5
+    world.run(100, interval_ms=2)
+    assert len(world.sent_to) == 100
+
+
+def test_small_write_does_not_take_large_writes_to_another_node(world):
+    world.latency_ms = {A: 900, B: 5}.get
+    for _ in range(9):
+        world.start("put", ("/k", bytes(1 << 20)))
+    world.start("get", ("/k",))
+    world.run(2, interval_ms=400)
+    assert (world.endpoints.preferred_index, world.sent_to.count(B)) == (1, 1)
