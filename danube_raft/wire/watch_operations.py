@@ -120,8 +120,26 @@ class WatchProgressOp(_WatchControlOp[EmptyResult], name="watch_progress"):
     watch: NonNegativeArg
 
 
+HEARTBEAT_INTERVAL_MS = 400
+HEARTBEAT_STREAM_MS = 30_000
+
+
+class WatchHeartbeatResult(NamedTuple):
+    """The node has applied everything that was committed `elapsed_ms` after the request arrived."""
+
+    elapsed_ms: int
+
+
+class WatchHeartbeatOp(_WatchControlOp[WatchHeartbeatResult], name="watch_heartbeat"):
+    """Request periodic evidence that the node does not lag.
+
+    Result: stream of elapsed_ms, which means that the node was up to date this long after the request arrived.
+    """
+
+
 STREAM_OPERATIONS = frozenset(
-    operation.declaration.name for operation in (WatchOp, WatchKeyOp, WatchRangeOp, WatchCreditOp, WatchProgressOp)
+    operation.declaration.name
+    for operation in (WatchOp, WatchKeyOp, WatchRangeOp, WatchCreditOp, WatchProgressOp, WatchHeartbeatOp)
 )
 """The operations that do not have exactly one response, which a REQ socket needs."""
 

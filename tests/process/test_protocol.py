@@ -32,7 +32,7 @@ pytestmark = pytest.mark.process
 
 PROTOCOL_DOC = Path(__file__).parents[2] / "docs/reference/protocol.md"
 RESPONSE_TIMEOUT_MS = 20_000
-STREAMS = ("watch", "watch_key", "watch_range", "watch_credit", "watch_cancel", "watch_progress")
+STREAMS = ("watch", "watch_key", "watch_range", "watch_credit", "watch_cancel", "watch_progress", "watch_heartbeat")
 """Operations that need a DEALER socket."""
 NON_IDEMPOTENT = ("user_create", "role_add", "user_revoke_role", "role_revoke", "role_remove")
 """Operations that are rejected the second time."""

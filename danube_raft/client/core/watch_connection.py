@@ -115,7 +115,7 @@ class WatchConnection:
 
     def release(self) -> None:
         """Cancel the watch at its node and close the sockets. No steps may run any more."""
-        self._check.abandon()
+        self._check.stop()
         if self._link is not None:
             is_cancel_sent = False
             # The client may be closing while another thread garbage-collects the watch.
@@ -123,6 +123,10 @@ class WatchConnection:
                 is_cancel_sent = self._protocol.connected and self._link.send(self._protocol.cancel())
             self._link.close(CANCEL_LINGER_MS if is_cancel_sent else 0)
             self._link = None
+
+    def stop_checks(self) -> None:
+        """Leave the checks to the other watches. Unlike `release`, this is safe after an interrupt."""
+        self._check.stop()
 
     def rewind(self, revision: int) -> None:
         """Resume after `revision` on a new link, because an interrupt has stopped the steps between two yields.
@@ -186,10 +190,8 @@ class WatchConnection:
         If the steps are abandoned while connecting, the next steps reuse the link. Otherwise a caller with a short
         timeout could never connect to a distant node.
         """
-        self._check.abandon()
-        if self._link is not None and not self._connect_deadline:
-            self._link.close()
-            self._link = None
+        if not self._connect_deadline:
+            self._close_link()
         if self._link is None:
             if now_ms() < self._protocol.retry_at:
                 yield Wait(_cap_at_deadline(self._protocol.retry_at, deadline))
@@ -213,6 +215,14 @@ class WatchConnection:
             diagnose_handshake = link.prepare_diagnosis()
             auth_failure = (yield diagnose_handshake).auth_failure if diagnose_handshake else ""
             self._protocol.on_disconnect(now_ms(), auth_failure)
+            self._close_link()
+
+    def _close_link(self) -> None:
+        """Call this before the backoff, because ZeroMQ releases the link's descriptors asynchronously."""
+        self._check.stop()
+        if self._link is not None:
+            self._link.close()
+            self._link = None
 
     def _poll_link(self, link: Link, deadline: float | None) -> Steps[None]:
         try:
@@ -226,9 +236,19 @@ class WatchConnection:
         if self._protocol.connected and (is_lost or self._protocol.has_timed_out(now) or not self.send_due_requests()):
             self._protocol.on_disconnect(now)
         if self._check.is_due(now) and self._protocol.connected and not link.is_ready(zmq.POLLIN):
-            faster_link = self._check.advance(link, now)
-            if faster_link is not None:
+            if (faster_address := self._check.try_follow(now)) is not None:
+                self._follow(faster_address, now)
+            elif (faster_link := self._check.advance(link, now)) is not None:
                 self._move(link, faster_link, now)
+        if not self._protocol.connected:
+            self._close_link()
+
+    def _follow(self, faster_address: str, now: float) -> None:
+        """Make the watch reconnect to a node that has just responded, and that many watches now connect to."""
+        addresses = self._endpoints.addresses
+        if faster_address in addresses:
+            self._endpoint_index, self._connect_timeout_ms = addresses.index(faster_address), ATTEMPT_TIMEOUT_MS
+            self._protocol.begin_move(now)
 
     def _move(self, slow_link: Link, faster_link: Link, now: float) -> None:
         """Resume on another link. Requests leave the slow node too, because a session read there may be outdated."""
@@ -254,6 +274,8 @@ class WatchConnection:
                 for reply in unpack_replies(body):
                     if reply[REPLY_REQUEST_ID] == self._check.request_id:
                         self._check.on_reply(reply, now_ms())
+                    elif reply[REPLY_REQUEST_ID] == self._check.heartbeat_request_id:
+                        self._check.on_heartbeat(reply, now_ms())
                     unaccounted_frame_bytes = protocol.receive(reply, unaccounted_frame_bytes, now_ms())
             except codec.Malformed:
                 protocol.on_disconnect(now_ms())

@@ -6,6 +6,7 @@ Each watch has its own connection, and does I/O only while its consumer waits. T
 - At most MAX_TIMEKEEPERS waiting watches set a timer for that moment, and the others sleep. While any watch waits,
   there is a timekeeper: if the last one stops waiting, it wakes a successor.
 - A watch that finds a faster node wakes all others, which follow it.
+- One watch at a time receives the node's heartbeats. If its consumer stops reading, the checks resume.
 
 Threads share a group without a lock. Each step is one dict operation, and a race costs a wake-up or a second check.
 """
@@ -15,10 +16,20 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from typing import NamedTuple
 
 CHECK_INTERVAL_MS = 500
 MAX_TIMEKEEPERS = 2
 """With two, a watch can return an event to its consumer without waking another watch."""
+
+
+class FasterNode(NamedTuple):
+    """A node that has completed a hedge before the group's node completed the check."""
+
+    address: str
+    compaction_revision: int
+    expires_at: float
+    """A watch that runs only after this time does not follow, because the node may have failed or compacted."""
 
 
 class WatchGroup:
@@ -26,13 +37,14 @@ class WatchGroup:
 
     def __init__(self, now: float) -> None:
         self.next_check_at = now + CHECK_INTERVAL_MS
+        self.next_heartbeat_request_at = now
         self.latency_ms = 0.0
         """How long the last successful check took."""
         self.hedge_count = 0
-        self.move_count = 0
-        """How often a check has found a faster node."""
-        self.faster_address = ""
-        """The node that the last such check has found."""
+        self.hedging_watches: set[object] = set()
+        """The watches that have a second link open."""
+        self.faster_node: FasterNode | None = None
+        """The destination of the last move."""
         self._wake_by_waiter: dict[object, Callable[[], None]] = {}
         self._timekeepers: dict[object, None] = {}
 
@@ -66,10 +78,9 @@ class WatchGroup:
                 _, wake = self._wake_by_waiter.popitem()
                 wake()
 
-    def announce_move(self, faster_address: str) -> None:
+    def announce_move(self, faster_node: FasterNode) -> None:
         """Make all watches of the group try another node."""
-        self.faster_address = faster_address
-        self.move_count += 1
+        self.faster_node = faster_node
         for waiter in self._wake_by_waiter.copy():
             if (wake := self._wake_by_waiter.pop(waiter, None)) is not None:
                 wake()

@@ -31,7 +31,14 @@ from danube_raft.wire.declarations import EmptyResult, Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, WireEvent
-from danube_raft.wire.watch_operations import WatchCancelOp, WatchCreditOp, WatchKeyOp, WatchOp, WatchProgressOp
+from danube_raft.wire.watch_operations import (
+    WatchCancelOp,
+    WatchCreditOp,
+    WatchHeartbeatOp,
+    WatchKeyOp,
+    WatchOp,
+    WatchProgressOp,
+)
 
 PROBE_INTERVAL_MS = 5_000
 """Interval of the requests for a progress mark."""
@@ -44,7 +51,8 @@ MAX_TRANSFER_TIMEOUT_MS = 60_000
 timeout doubles up to this limit whenever it passes although the node has announced more revisions."""
 RESUME_BACKOFF_MIN_MS = 20
 MAX_RESUME_BACKOFF_MS = 1_000
-"""Bounds of the exponential backoff before the watch tries the next endpoint."""
+"""Bounds of the exponential backoff before the watch tries the next endpoint. The minimum also gives
+ZeroMQ's threads time to release the descriptors of the previous link."""
 
 
 class WatchedRevision(NamedTuple):
@@ -205,12 +213,14 @@ class WatchProtocol:
         request_id = self._session.next_request_id()
         return request_id, wire.pack_operation(EMPTY_RANGE_READ, request_id, ATTEMPT_TIMEOUT_MS, wire.LINEARIZABLE)
 
+    def build_heartbeat_request(self) -> tuple[int, bytes]:
+        """Return the ID and the body of a request for heartbeats."""
+        request_id = self._session.next_request_id()
+        return request_id, wire.pack_operation(WatchHeartbeatOp(), request_id)
+
     def build_hedged_check(self) -> bytes:
-        """Return a check for another node, which also fails if that node has compacted the watch's position."""
-        token = self._session.token
-        # A watch may start at a future revision.
-        revision = max(1, min(self.next_revision - 1, 0 if token is None else token.revision))
-        op = EMPTY_RANGE_READ._replace(revision=revision)
+        """Return a check for another node. If that node has compacted, the error has its compaction revision."""
+        op = EMPTY_RANGE_READ._replace(revision=1)
         return wire.pack_operation(op, self._session.next_request_id(), ATTEMPT_TIMEOUT_MS, wire.LINEARIZABLE)
 
     def cancel(self) -> bytes:
@@ -232,6 +242,10 @@ class WatchProtocol:
             self.error = errors.Unauthenticated(auth_failure)
         self.retry_at = now + self._backoff_ms
         self._backoff_ms = min(2 * self._backoff_ms, MAX_RESUME_BACKOFF_MS)
+
+    def begin_move(self, now: float) -> None:
+        """Drop a subscription that has not failed. Subscribe again at `retry_at`."""
+        self.connected, self.retry_at = False, now + RESUME_BACKOFF_MIN_MS
 
     def rewind(self, revision: int) -> None:
         """Drop the subscription and all buffered events. The next subscription starts after `revision`."""

@@ -212,6 +212,7 @@ class _WatchEventReceiver:
             self._needs_resubscribe = True
             self._connection.release()
         self._connector.close_links()
+        self._connection.stop_checks()
         self._wake_pipe.close()
         self._lock.release(claim)
         self._pool.unregister(self)

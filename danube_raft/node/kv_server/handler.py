@@ -229,6 +229,7 @@ class KvServer(Handler):
             elif isinstance(message, ClientDisconnected):
                 self.watches.connection_closed(message.identity)
                 self._read_queue.connection_closed(message.identity)
+                self.reads.heartbeats.connection_closed(message.identity)
             elif isinstance(message, ClientQueueFull):
                 self.watches.connection_full(message.identity, now)
         elif edge == CONSENSUS:

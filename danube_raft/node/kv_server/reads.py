@@ -31,6 +31,7 @@ from danube_raft.kv import reads as pages
 from danube_raft.node.kv_server.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_READ_INDEX, STAGE_WAITING_FOR_REVISION, ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.watch_heartbeats import WatchHeartbeats
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import READ
@@ -40,6 +41,7 @@ from danube_raft.wire.local import ReadIndex, ReadReady
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.peer import UNKNOWN_TIME
 from danube_raft.wire.status import KvStatus
+from danube_raft.wire.watch_operations import WatchHeartbeatOp
 
 READ_INDEX_RETRY_MS = 200
 
@@ -171,6 +173,8 @@ class ReadService(Service):
         self.operations = {op: self.read for op, operation in OPERATIONS.items() if operation.kind == READ}
         self.messages = {ReadReady: self._on_read_ready}
         self.operations[LeaseConfirmOp.declaration.name] = self._confirm_lease
+        self.operations[WatchHeartbeatOp.declaration.name] = self._open_heartbeat_stream
+        self.heartbeats = WatchHeartbeats(replica)
         self.leader_time_ms = UNKNOWN_TIME
         """The leader's cluster time in the latest confirmed round. It is newer than every read of a confirmed round."""
         self._replica = replica
@@ -207,6 +211,10 @@ class ReadService(Service):
 
     def _confirm_lease(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         self._join_next_round(request, skips_offers=True)
+
+    def _open_heartbeat_stream(self, request: ClientRequest, now: int) -> None:
+        self.heartbeats.open_stream(request, now)
+        self.wake(self.heartbeats.next_round_at)
 
     # ---------------------------------------------------------------- rounds
 
@@ -259,17 +267,22 @@ class ReadService(Service):
                 self._fail_timed_out_read(barrier, request, now)
             self._drop_rounds_without_reads()
         self._serve_ready_reads(now)
+        heartbeats = self.heartbeats
+        if now >= heartbeats.next_round_at:
+            self._is_next_round_needed |= heartbeats.try_start_round(self._next_read_index_id, now)
+            self._drop_rounds_without_reads()
         if self._is_next_round_needed or (now >= self._retry_at and self._has_unconfirmed_reads()):
             self._send_read_index(now)
         elif now >= self._retry_at:
             self._retry_at = NEVER
-        self.subscribe_to_applied_entries(len(self._pending_reads) > 0)
-        self.wake(min(self._pending_reads.deadline, self._retry_at))
+        self.subscribe_to_applied_entries(len(self._pending_reads) > 0 or heartbeats.round_id > 0)
+        self.wake(min(self._pending_reads.deadline, self._retry_at, heartbeats.next_round_at))
 
     def _drop_rounds_without_reads(self) -> None:
         """Bound the confirmed rounds while apply is stalled."""
         barriers = self._pending_reads.keys()
         oldest_round_id = min((round_id for _, round_id, _ in barriers if round_id), default=self._next_read_index_id)
+        oldest_round_id = min(oldest_round_id, self.heartbeats.round_id or oldest_round_id)
         self._confirmed_rounds = [each for each in self._confirmed_rounds if each.round_id >= oldest_round_id]
 
     def _serve_ready_reads(self, now: int) -> None:
@@ -291,6 +304,8 @@ class ReadService(Service):
             if now - request.arrived_at >= slow_log.threshold_ms:
                 slow_log.record(request.fields[OP], request.arrived_at, now, self._list_stages(round_id, now))
             self._read_queue.resume(request, self._serve_read, now)
+        if 0 < self.heartbeats.round_id <= applied_round_id:
+            self.heartbeats.complete_round(now)
         if applied_round_id:
             self._confirmed_rounds = [each for each in confirmed_rounds if each.round_id > applied_round_id]
         if committed_round_id > applied_round_id:

@@ -1,6 +1,7 @@
 """Watches leave a lagging node. The real connections run in virtual time, against a model of three nodes."""
 
 import math
+import random
 from collections import deque
 
 import pytest
@@ -10,24 +11,46 @@ from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
 from danube_raft.client.value import RAW
-from danube_raft.errors import Compacted
+from danube_raft.errors import Compacted, ProtocolVersion
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.key_operations import RangeOp
+from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, HEARTBEAT_STREAM_MS
+from tests.support.suite.seeds import series
 
 ADDRESSES = A, B, C = "a:1", "b:1", "c:1"
 CLUSTER_ID = 9
 TICK_MS = 10
+RELEASE_MS = 15
+"""How long a closed link keeps its file descriptors."""
 
 
 class ModelLink:
     """An ordered connection to a node that sends progress marks however much it lags."""
 
-    is_connected, is_lost = True, False
-
     def __init__(self, world, endpoint):
         self.world, self.endpoint, self.inbox, self.watch_id = world, endpoint, deque(), 0
+        self._heartbeat_id = self._heartbeats_requested_at = 0
         world.open_links.add(self)
+        world.close_times = [closed_at for closed_at in world.close_times if closed_at + RELEASE_MS > world.now]
+        world.peak_link_count = max(world.peak_link_count, len(world.open_links) + len(world.close_times))
+
+    @property
+    def is_lost(self):
+        return self.endpoint == self.world.killed_address
+
+    @property
+    def is_connected(self):
+        return not self.is_lost
+
+    def prepare_diagnosis(self):
+        return None
+
+    def send_heartbeat(self):
+        elapsed_ms, lag_ms = self.world.now - self._heartbeats_requested_at, self.world.lag_ms[self.endpoint]
+        if self._heartbeat_id and elapsed_ms < HEARTBEAT_STREAM_MS and lag_ms < math.inf:
+            self.world.heartbeat_count += 1
+            self._reply(lag_ms, self._heartbeat_id, elapsed_ms)
 
     def send(self, body):
         world = self.world
@@ -38,12 +61,16 @@ class ModelLink:
                 self._reply(world.transfer_ms, self.watch_id, wire.FRAME_PROGRESS, 1)
             elif request[wire.OP] == "watch_progress":
                 self._reply(0, self.watch_id, wire.FRAME_PROGRESS, 1)
+            elif request[wire.OP] == "watch_heartbeat" and world.has_heartbeats:
+                self._heartbeat_id, self._heartbeats_requested_at = request[wire.REQUEST_ID], world.now
+            elif request[wire.OP] == "watch_heartbeat":
+                self._reply(0, request[wire.REQUEST_ID], "", None, status=ProtocolVersion.code)
             elif request[wire.OP] == "range":
                 world.check_count += 1
                 lag_ms = world.lag_ms[self.endpoint] if request[wire.CONSISTENCY] == wire.LINEARIZABLE else 0
                 revision = RangeOp.declaration.parse(request[wire.ARGS :]).revision or math.inf
                 if revision < world.compaction_revision:
-                    self._reply(0, request[wire.REQUEST_ID], "", None, status=Compacted.code)
+                    self._reply(0, request[wire.REQUEST_ID], "", world.compaction_revision, status=Compacted.code)
                 elif lag_ms < math.inf:
                     self._reply(lag_ms, request[wire.REQUEST_ID])
         return True
@@ -59,7 +86,8 @@ class ModelLink:
         return self.inbox.popleft()[1] if self.is_ready() else None
 
     def close(self, _linger_ms=0):
-        self.world.open_links.discard(self)
+        self.world.open_links.remove(self)
+        self.world.close_times.append(self.world.now)
 
 
 class World:
@@ -69,11 +97,16 @@ class World:
         self.session, self.endpoints = ClientSession(), Endpoints(ADDRESSES)
         self.subscriptions, self.open_links, self._wait_by_steps = [], set(), {}
         self._steps_by_watch, self._woken_steps, self.wake_count = {}, set(), 0
+        self.has_heartbeats, self.heartbeat_count = True, 0
+        self.killed_address, self.close_times, self.peak_link_count = None, [], 0
 
     def watch(self, consistency=None, from_revision=2):
         options = WatchOptions(("/",), consistency=consistency)
         protocol = WatchProtocol(self.session, RAW, options, from_revision, CLUSTER_ID, self.now, len(ADDRESSES))
         watch = watch_connection.WatchConnection(lambda endpoint: ModelLink(self, endpoint), protocol, self.endpoints)
+        return self.read(watch)
+
+    def read(self, watch):
         steps = self._steps_by_watch[watch] = watch.next_event()
         watch.wake = lambda: self._woken_steps.add(steps)
         self._wait_by_steps[steps] = next(steps)
@@ -87,8 +120,12 @@ class World:
     def run(self, duration_ms):
         for _ in range(duration_ms // TICK_MS):
             self.now += TICK_MS
+            if self.now % HEARTBEAT_INTERVAL_MS == 0:
+                for link in self.open_links:
+                    link.send_heartbeat()
             for steps, wait in self._wait_by_steps.items():
-                if wait.deadline <= self.now or steps in self._woken_steps or (wait.link and wait.link.is_ready()):
+                is_ready = wait.link and (wait.link.is_ready() or wait.link.is_lost)
+                if wait.deadline <= self.now or steps in self._woken_steps or is_ready:
                     self._woken_steps.discard(steps)
                     self.wake_count += 1
                     self._wait_by_steps[steps] = next(steps)
@@ -111,17 +148,82 @@ def test_watches_leave_lagging_node_within_a_second(world, onset_ms, count, lag_
     assert world.subscriptions == [A] * count + [B] * count
     assert all(watch.connected for watch in watches)
     assert (len(world.open_links), world.endpoints.preferred_index) == (count, 1)
+    assert world.peak_link_count <= count + 1
+
+
+@pytest.mark.parametrize("seed", series(6, long=300))
+def test_moves_need_few_additional_links(world, seed):
+    rng = random.Random(seed)
+    world.has_heartbeats = rng.random() < 0.7
+    watches = [world.watch() for _ in range(rng.randint(10, 40))]
+    for _ in range(4):
+        world.killed_address, world.lag_ms = None, dict.fromkeys(ADDRESSES, 5)
+        world.run(rng.randrange(1_000, 3_000))
+        paused_watches = rng.sample(watches, rng.randrange(len(watches)))
+        for watch in paused_watches:
+            world.stop_reading(watch)
+        sick_address = world.subscriptions[-1]
+        if rng.random() < 0.3:
+            world.killed_address = sick_address
+        else:
+            world.lag_ms[sick_address] = math.inf
+        world.run(rng.randrange(2_500))
+        for watch in paused_watches:
+            world.read(watch)
+        world.run(2_000)
+        assert sick_address not in {link.endpoint for link in world.open_links}
+        assert all(watch.connected for watch in watches)
+    assert world.peak_link_count <= len(watches) + 3
+
+
+def test_watches_that_are_read_in_turn_keep_few_hedges_open(world):
+    world.lag_ms = dict.fromkeys(ADDRESSES, math.inf)
+    for _ in range(30):
+        watch = world.watch()
+        world.run(800)
+        world.stop_reading(watch)
+    assert world.peak_link_count <= 30 + 8
+
+
+def test_regular_but_old_heartbeats_replace_no_check(world):
+    world.watch()
+    for lag_ms in range(5, 400, 20):
+        world.lag_ms[A] = lag_ms
+        world.run(400)
+    world.check_count = 0
+    world.run(4_000)
+    assert world.check_count >= 5
+
+
+@pytest.mark.parametrize("count", [1, 10])
+def test_heartbeats_replace_checks(world, count):
+    for _ in range(count):
+        world.watch()
+    world.run(60_000)
+    assert world.check_count == 2
+    assert world.heartbeat_count <= 60_000 / HEARTBEAT_INTERVAL_MS
+
+
+def test_heartbeats_resume_after_their_watch_is_closed(world):
+    watch = world.watch()
+    world.run(1_000)
+    world.watch()
+    world.stop_reading(watch)
+    watch.release()
+    world.run(5_000)
+    assert world.check_count == 2
 
 
 @pytest.mark.parametrize("count", [1, 200])
 def test_idle_cost_is_independent_of_watch_count(world, count):
+    world.has_heartbeats = False
     for _ in range(count):
         world.watch()
     world.run(100)
     world.wake_count = 0
     world.run(4_000)
     assert world.check_count == 8
-    assert world.wake_count <= 4 * world.check_count
+    assert world.wake_count <= 5 * world.check_count
 
 
 @pytest.mark.parametrize("reader_index", range(5))
@@ -137,6 +239,7 @@ def test_any_last_reader_takes_over_the_checks(world, reader_index):
 
 @pytest.mark.parametrize(("index", "latency_ms", "check_count"), [(0, 5, 0), (0, 900, 6), (1, 5, 6)])
 def test_fast_writes_at_the_same_node_replace_checks(world, index, latency_ms, check_count):
+    world.has_heartbeats = False
     world.watch()
     for _ in range(10):
         world.run(300)

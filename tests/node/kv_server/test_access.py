@@ -56,7 +56,8 @@ REQUIRED_LEVEL = {
         READER,
     ),
     **dict.fromkeys(
-        ("watch_credit", "watch_cancel", "watch_progress", "watch_positions", "leadership_poll", "members",
+        ("watch_credit", "watch_cancel", "watch_progress", "watch_positions", "watch_heartbeat",
+         "leadership_poll", "members",
          "member_history", "status", "whoami"),
         NO_PERMISSIONS,
     ),

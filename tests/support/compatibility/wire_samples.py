@@ -111,6 +111,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "watch_range": (("/a", "/c", 2), ("/a", "/c", 2, 1_048_576, False, False, True, True, False)),
     "watch_credit": ((5, 100), (5, 100)),
     "watch_cancel": ((5,), (5,)),
+    "watch_heartbeat": ((), ()),
     "watch_positions": (((5, 6),), ((5, 6),)),
     "watch_progress": ((5,), (5,)),
     "watch_poll": (("/a", 1), ("/a", 1, 0, False, False, True, True, False)),
