@@ -13,6 +13,7 @@ A command decorated with `with_node_settings` has `--config`, `--set` and flags 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
@@ -36,6 +37,8 @@ CLIENT_PORT = 7750
 """The default client port of a node, which the first node of `cluster start` also uses."""
 DEFAULT_ENDPOINTS = f"127.0.0.1:{CLIENT_PORT}"
 DEFAULT_TIMEOUT = "5s"
+MAX_DNS_WAIT_S = 15
+"""The default timeout starts after DNS has responded, because each dead name server delays a lookup by about 5 s."""
 MIN_TYPO_SIMILARITY = 0.8
 """Minimum similarity (0 to 1) to a known name at which an unrecognized environment variable counts as a typo."""
 
@@ -327,7 +330,10 @@ def with_settings(
             if ctx.invoked_subcommand is None:
                 if "data_dir" not in option_names:
                     _reject_global_data_dir(ctx)
-                command(_resolve_settings(root_context.obj, timeout), **options)
+                settings = _resolve_settings(root_context.obj, timeout)
+                if "endpoints" in option_names and not root_context.obj.timeout:
+                    _wait_for_endpoint_names(settings.endpoints)
+                command(settings, **options)
 
         return _with_options(run, command, {name: shared_options[name] for name in option_names})
 
@@ -387,6 +393,16 @@ def _with_options(
     # Typer reads `__annotations__` first. String annotations would be compiled twice more at every start.
     wrapper.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     return wrapper
+
+
+def _wait_for_endpoint_names(endpoints: str) -> None:
+    from danube_raft.client.core.endpoints import Endpoints
+    from danube_raft.errors import InvalidArgument
+    from danube_raft.net import wait_for_dns
+
+    # A command reports invalid endpoints when it uses them.
+    with contextlib.suppress(InvalidArgument):
+        wait_for_dns(Endpoints.parse(endpoints).addresses, MAX_DNS_WAIT_S)
 
 
 def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:

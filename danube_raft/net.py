@@ -6,6 +6,8 @@ try only the first address. It is therefore given only literal addresses, which 
 - Each lookup runs in its own thread, because a DNS lookup can take half a minute.
 - If a name has several addresses, the first to respond is used, so dead addresses of either family add no delay.
 - Every lookup resolves the name again, because a node may come back with a different address.
+- A lookup may take longer than any client waits for a connection. The result of a slow lookup therefore serves the
+  clients' next connections for `MAX_SLOW_RESULT_AGE_S`, while their own lookups renew it.
 """
 
 from __future__ import annotations
@@ -14,15 +16,16 @@ import errno
 import ipaddress
 import itertools
 import os
+import queue
 import re
 import selectors
 import socket
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, TypeAlias
 
 import zmq
 
@@ -31,6 +34,7 @@ PROBE_TIMEOUT_S = 2.0
 
 SLOW_LOOKUP_S = 0.5
 """A DNS lookup that takes longer than this is reported as the reason why there is no connection."""
+MAX_SLOW_RESULT_AGE_S = 30.0
 
 SOCKET_RETRY_S = 0.1
 """Delay before a thread retries opening a socket."""
@@ -47,16 +51,19 @@ _descriptor_by_directory: dict[tuple[int, int], int] = {}
 _HOST_NAME = re.compile(r"[a-z0-9][a-z0-9._-]*", re.IGNORECASE | re.ASCII)
 
 
-class _DnsFailure(NamedTuple):
-    """Why a host name did not resolve, and the monotonic time from which to report it."""
+Candidates: TypeAlias = Mapping[str, tuple[int, Any]]
+"""The literal addresses of a name, each with its address family and socket address."""
 
-    report_at: float
-    reason: str
-
-
-_dns_failures: dict[str, _DnsFailure] = {}
-"""Resolution failures by host name. Shared by the whole process."""
+# The whole process shares these tables.
+_dns_failures: dict[str, str] = {}
+"""By host name: why its last lookup failed."""
+_running_lookups: dict[object, tuple[str, float]] = {}
+"""The `host:port` and monotonic start time of each lookup in progress."""
+_slow_results: dict[str, tuple[Candidates, float]] = {}
+"""By `host:port`: the result of its last lookup if that was slow, and the monotonic time at which it expires."""
 _is_ipv6_only_by_host: dict[str, bool] = {}
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_running_lookups.clear)
 
 
 def enable_keepalive(zmq_socket: zmq.Socket[Any], timeout_ms: int) -> None:
@@ -113,12 +120,13 @@ def has_valid_host(address: str) -> bool:
 
 def describe_dns_failures(addresses: Iterable[str]) -> str:
     """Describe the host names in `addresses` that failed to resolve, with a remedy. Empty if there are none."""
-    failures = {host: _dns_failures.get(host) for host in map(parse_host, addresses)}
-    descriptions = [
-        f"{host!r} ({failure.reason})"
-        for host, failure in failures.items()
-        if failure and failure.report_at <= time.monotonic()
-    ]
+    reasons = {
+        parse_host(address): "the DNS server is not responding"
+        for address, started_at in _running_lookups.copy().values()
+        if time.monotonic() - started_at >= SLOW_LOOKUP_S
+    } | _dns_failures
+    hosts = dict.fromkeys(parse_host(address) for address in addresses if not _get_slow_result(address))
+    descriptions = [f"{host!r} ({reasons[host]})" for host in hosts if host in reasons]
     if not descriptions:
         return ""
     return f"cannot resolve {', '.join(descriptions)}: check the spelling and this host's DNS settings"
@@ -130,6 +138,7 @@ def resolve_in_background(
     receiver: zmq.Socket[bytes],
     delay_s: float = 0.0,
     preferred_address: str = "",
+    reuses_slow_result: bool = False,
 ) -> None:
     """Resolve `host:port` in a thread after `delay_s`, and send [address, literal address] to `receiver`.
 
@@ -144,7 +153,7 @@ def resolve_in_background(
     receiver.connect(result_socket_address)
     thread = threading.Thread(
         target=_run_resolver,
-        args=(context, address, result_socket_address, delay_s, preferred_address),
+        args=(context, address, result_socket_address, delay_s, preferred_address, reuses_slow_result),
         name=f"resolve {address}",
         daemon=True,
     )
@@ -157,12 +166,42 @@ def resolve_in_background(
 
 
 def _run_resolver(
-    context: zmq.Context[Any], address: str, result_address: str, delay_s: float, preferred_address: str
+    context: zmq.Context[Any],
+    address: str,
+    result_address: str,
+    delay_s: float,
+    preferred_address: str,
+    reuses_slow_result: bool,
 ) -> None:
     time.sleep(delay_s)
-    ip_address = resolve(address, preferred_address)
+    slow_result = _get_slow_result(address) if reuses_slow_result else None
+    ip_address = _select_address(slow_result or lookup(address), preferred_address)
     while not _send_result(context, result_address, [address.encode(), ip_address.encode()]):
         time.sleep(SOCKET_RETRY_S)
+    if slow_result and not any(running == address for running, _ in _running_lookups.copy().values()):
+        lookup(address)
+
+
+def _get_slow_result(address: str) -> Candidates | None:
+    candidates, expires_at = _slow_results.get(address, ({}, 0.0))
+    return candidates if time.monotonic() < expires_at else None
+
+
+def wait_for_dns(endpoints: Sequence[str], timeout_s: float) -> None:
+    """Wait until an endpoint resolves or all have failed, so that a client can then connect without a slow lookup."""
+    if any(
+        is_ip_address(endpoint) or not has_valid_host(endpoint) or is_unix_endpoint(endpoint) for endpoint in endpoints
+    ):
+        return
+    deadline = time.monotonic() + timeout_s
+    results: queue.SimpleQueue[Candidates] = queue.SimpleQueue()
+    # If no thread can start, the client reports that.
+    with suppress(queue.Empty, RuntimeError):
+        for endpoint in endpoints:
+            threading.Thread(target=lambda name: results.put(lookup(name)), args=(endpoint,), daemon=True).start()
+        for _ in endpoints:
+            if results.get(timeout=max(0.0, deadline - time.monotonic())):
+                return
 
 
 def _send_result(context: zmq.Context[Any], result_address: str, result: list[bytes]) -> bool:
@@ -187,7 +226,10 @@ def resolve(address: str, preferred_address: str = "") -> str:
 
     Empty if none.
     """
-    candidates = lookup(address)
+    return _select_address(lookup(address), preferred_address)
+
+
+def _select_address(candidates: Candidates, preferred_address: str) -> str:
     if preferred_address in candidates:
         return preferred_address
     if len(candidates) <= 1:
@@ -199,14 +241,27 @@ def resolve(address: str, preferred_address: str = "") -> str:
         return ""
 
 
-def lookup(address: str) -> Mapping[str, tuple[int, Any]]:
-    """Map each literal address of `host:port` to its address family and socket address."""
+def lookup(address: str) -> Candidates:
+    """Return the literal addresses of `host:port`. Empty if the lookup fails."""
+    lookup_id, started_at = object(), time.monotonic()
+    try:
+        _running_lookups[lookup_id] = address, started_at
+        candidates = _query_resolver(address)
+        if candidates and time.monotonic() - started_at >= SLOW_LOOKUP_S:
+            _slow_results[address] = candidates, time.monotonic() + MAX_SLOW_RESULT_AGE_S
+        else:
+            _slow_results.pop(address, None)
+        return candidates
+    finally:
+        _running_lookups.pop(lookup_id, None)
+
+
+def _query_resolver(address: str) -> Candidates:
     host, port = parse_host(address), address.rpartition(":")[2]
-    _dns_failures.setdefault(host, _DnsFailure(time.monotonic() + SLOW_LOOKUP_S, "the DNS server is not responding"))
     try:
         address_infos = socket.getaddrinfo(resolvable_host(host), port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError, OverflowError) as error:
-        _dns_failures[host] = _DnsFailure(0.0, getattr(error, "strerror", None) or str(error))
+        _dns_failures[host] = getattr(error, "strerror", None) or str(error)
         return {}
     _dns_failures.pop(host, None)
     _is_ipv6_only_by_host[host] = all(family == socket.AF_INET6 for family, *_ in address_infos)
@@ -272,7 +327,7 @@ def _format_ip(family: int, sockaddr: Any) -> str:
     return f"[{ip}%{scope_id}]" if scope_id else f"[{ip}]"
 
 
-def _find_first_responder(candidates: Mapping[str, tuple[int, Any]]) -> str:
+def _find_first_responder(candidates: Candidates) -> str:
     """Connect to all addresses concurrently. A ZeroMQ port greets every connection unless its process is stopped."""
     deadline = time.monotonic() + PROBE_TIMEOUT_S
     with selectors.DefaultSelector() as selector, ExitStack() as exit_stack:

@@ -11,7 +11,7 @@ import psutil
 import pytest
 import zmq
 
-from danube_raft import errors
+from danube_raft import errors, net
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
 from danube_raft.net import resolve
@@ -112,6 +112,56 @@ def test_client_discovers_cluster_and_reuses_connections_despite_slow_dns(node, 
         for _ in range(5):
             store.put("/a", 3)
         assert len(fake_dns.lookups) == baseline
+
+
+def block_lookups(fake_dns, node):
+    """Return three names of the node, whose lookups wait for the returned event."""
+    names, dns_reply = ("slow1", "slow2", "slow3"), threading.Event()
+    fake_dns.addresses |= {name: ["127.0.0.1"] for name in names}
+    fake_dns.blocked |= dict.fromkeys(names, dns_reply)
+    return [f"{name}:{node_port(node)}" for name in names], dns_reply
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_result_recent", [True, False])
+def test_lookup_that_outlasts_a_call_serves_later_calls(node, open_store, fake_dns, monkeypatch, is_result_recent):
+    monkeypatch.setattr(net, "SLOW_LOOKUP_S", 0)
+    monkeypatch.setattr(net, "MAX_SLOW_RESULT_AGE_S", 600 * is_result_recent)
+    endpoints, first_reply = block_lookups(fake_dns, node)
+    with open_store(endpoints, timeout_ms=500) as store:
+        with pytest.raises(errors.NoConnection, match=r"'slow1' \(the DNS server is not responding\)"):
+            store.put("/a", 1)
+        assert len(set(fake_dns.lookups)) == len(fake_dns.lookups)
+        _, second_reply = block_lookups(fake_dns, node)
+        first_reply.set()
+        until(lambda: not net._running_lookups, "the lookups")
+        getattr(store, "_inner", store)._timeout_ms = LIMIT_MS
+        assert store.put("/a", 1).version == 1
+        if is_result_recent:
+            with store.watch("/a", from_revision=1) as watch:
+                until(lambda: watch.changes(20) or node.requests_for("watch"), "the watch's own connection")
+    second_reply.set()
+
+
+def test_reused_result_of_slow_lookup_follows_changed_address(node, open_store, fake_dns, monkeypatch):
+    monkeypatch.setattr(net, "SLOW_LOOKUP_S", 0)
+    fake_dns.addresses["db"] = [DEAD_HOST]
+    net.lookup(f"db:{node_port(node)}")
+    fake_dns.addresses["db"] = ["127.0.0.1"]
+    with open_store(f"db:{node_port(node)}", timeout_ms=LIMIT_MS) as store:
+        assert store.put("/a", 1).version == 1
+
+
+def test_client_needs_no_lookup_after_the_wait_for_dns(node, open_store, fake_dns, monkeypatch):
+    """A command sends only one request, so it waits for DNS first."""
+    monkeypatch.setattr(net, "SLOW_LOOKUP_S", 0)
+    (slow_endpoint, hung_endpoint, _), dns_reply = block_lookups(fake_dns, node)
+    del fake_dns.blocked["slow1"]
+    net.wait_for_dns(["no-such-host:1", hung_endpoint, slow_endpoint], LIMIT_MS / 1000)
+    fake_dns.blocked["slow1"] = dns_reply
+    with open_store(slow_endpoint, timeout_ms=LIMIT_MS) as store:
+        assert store.put("/a", 1).version == 1
+    dns_reply.set()
 
 
 def test_late_dns_result_is_not_mistaken_for_handshake_failure(fake_dns):

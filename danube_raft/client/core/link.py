@@ -230,6 +230,8 @@ class Link:
         self._keyring = keyring
         self._curve_key = keyring.key_for_endpoint(endpoint)
         self._is_resolving = not (is_ip_address(endpoint) or is_unix_endpoint(endpoint))
+        self.has_slow_lookup = False
+        """Whether name resolution has outlasted a wait for the connection."""
         self._address = endpoint
         """The literal address, or an empty string if name resolution failed or a socket's directory is inaccessible."""
         self.socket = _Socket()
@@ -262,7 +264,7 @@ class Link:
 
     def _start_resolving(self, context: zmq.Context[Any]) -> None:
         try:
-            resolve_in_background(context, self.endpoint, self.monitor)
+            resolve_in_background(context, self.endpoint, self.monitor, reuses_slow_result=True)
         except (zmq.ZMQError, RuntimeError) as error:
             raise _socket_limit_error(error) from None
         except ValueError as error:
@@ -316,6 +318,7 @@ class Link:
         poller.register(self.monitor, zmq.POLLIN)
         while not (self.is_connected or self.is_lost) and now_ms() < deadline:
             poller.poll(poll_timeout_ms(deadline - now_ms()))
+        self.has_slow_lookup |= self._is_resolving
         return self.is_connected
 
     def is_ready(self, poll_flags: int) -> bool:

@@ -101,10 +101,12 @@ class Channel:
     def _mark_idle_and_trim_links(self, max_links: int) -> None:
         """Keep the connections that were opened or returned a result most recently.
 
-        With a connection to every node, a hundred threads would exhaust the process's file descriptors.
+        With a connection to every node, a hundred threads would exhaust the process's file descriptors. A link with
+        a slow lookup stays too, because its replacement might never be ready within a call.
         """
-        while len(self._links) > max_links:
-            self._close_link(next(iter(self._links)))
+        if len(self._links) > max_links:
+            for link in [link for link in self._links.values() if not link.has_slow_lookup][:-max_links]:
+                self._close_link(link.endpoint)
         self._needs_reset = False
 
     def ensure_link(self, endpoint: str) -> None:

@@ -2,6 +2,8 @@
 
 import socket
 
+from danube_raft import net
+
 
 class FakeResolver:
     """The addresses of each name. Other names do not resolve, and literal addresses work as usual."""
@@ -14,6 +16,8 @@ class FakeResolver:
         self.lookups = []
         self._real_getaddrinfo = socket.getaddrinfo
         monkeypatch.setattr(socket, "getaddrinfo", self._lookup)
+        for table in ("_dns_failures", "_running_lookups", "_slow_results"):
+            monkeypatch.setattr(net, table, {})
 
     def _lookup(self, host, port, family=0, type=0, **_):  # noqa: A002
         self.lookups.append(host)
