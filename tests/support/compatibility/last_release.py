@@ -1,0 +1,104 @@
+"""Runs the last release's client tests and documented examples against the package and the crate of this checkout.
+
+    python -m tests.support.compatibility.last_release python|rust [OPTION OF THE TEST RUNNER]...
+
+They run in a temporary tree, which takes only `RELEASED_PATHS` from the release and the rest from this checkout.
+
+A failure means that a program of that release may break, so fix the product. Add an exception only if the test depends
+on internals, or requires behavior that is unsafe or that breaks the programs of another release.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.support.compatibility.release import RELEASES, ROOT
+
+CRATE = "clients/rust"
+RELEASED_PATHS = ("README.md", "docs", "examples", "tests", f"{CRATE}/README.md", f"{CRATE}/examples", f"{CRATE}/tests")
+PYTHON_TESTS = (
+    "tests/client",
+    "tests/process/test_req_client.py",
+    "tests/test_pytest_plugin.py",
+    "tests/test_readme.py::test_guide_examples_run_and_print_documented_output",
+    "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster",
+)
+EXCEPTIONS = {
+    ("0.6.0", "python"): {},
+    ("0.6.0", "rust"): {},
+}
+"""The tests that do not run, each with its reason. A name is a prefix of test names, or the path of a Python file."""
+
+
+def build_tree(commit, tree):
+    archive = subprocess.check_output(["git", "archive", commit, *RELEASED_PATHS], cwd=ROOT)
+    # All files of the crate get new timestamps, because Cargo would otherwise reuse the build of an earlier run.
+    subprocess.run(["tar", "-x", "--touch", "-C", tree], input=archive, check=True)
+    shutil.copytree(ROOT / CRATE / "src", tree / CRATE / "src", copy_function=shutil.copy)
+    for path in (*ROOT.iterdir(), *(ROOT / CRATE).glob("Cargo.*")):
+        link = tree / path.relative_to(ROOT)
+        if not link.exists():
+            link.symlink_to(path)
+
+
+def check_imports(tree):
+    """Exit unless Python imports this checkout, both in the tree and, with `-P`, in any other directory."""
+    program = "import danube_raft, danube_raft_cli; print(*danube_raft.__path__, *danube_raft_cli.__path__, sep='\\n')"
+    for option in ("-c", "-Pc"):
+        paths = subprocess.check_output([sys.executable, option, program], cwd=tree, text=True).splitlines()
+        if {Path(path).resolve().parent for path in paths} != {ROOT.resolve()}:
+            sys.exit(f"error: Python imports {' and '.join(paths)} instead of the packages in {ROOT}")
+
+
+def check_exceptions(exceptions, list_command, directory):
+    """Exit unless every exception is a file in `directory`, or matches a test that `list_command` prints."""
+    listing = subprocess.run(list_command, cwd=directory, stdout=subprocess.PIPE, text=True, check=False)
+    if listing.returncode:
+        sys.exit(f"{listing.stdout}error: cannot load the tests of the release")
+    for name, reason in exceptions.items():
+        if f"\n{name}" not in f"\n{listing.stdout}" and not (directory / name).is_file():
+            sys.exit(f"error: the exception {name} matches no test of the release")
+        print(f"not run: {name}, because {reason}", flush=True)
+
+
+def run_python_tests(tree, exceptions, options):
+    # The tests in core/ call internal classes, which no program uses.
+    ignored = [f"--ignore={path}" for path in ("tests/client/core", *exceptions)]
+    pytest = [sys.executable, "-m", "pytest", *PYTHON_TESTS, *ignored]
+    check_exceptions(exceptions, [*pytest, "--collect-only"], tree)
+    return subprocess.call([*pytest, *(f"--deselect={name}" for name in exceptions), *options], cwd=tree)
+
+
+def run_rust_tests(tree, exceptions, options):
+    target = ROOT / CRATE / os.environ.get("CARGO_TARGET_DIR", "target")
+    os.environ.update(CARGO_TARGET_DIR=str(target), REPOSITORY_ROOT=str(tree))
+    # A different profile keeps these artifacts apart from those of this checkout's tests, but shares the dependencies.
+    profile = "profile.dev.package.danube-raft-client.codegen-units=15"
+    build_options = ["--quiet", "--locked", "--features", "migrate", "--config", profile]
+    tests = ["cargo", "test", *build_options, "--test", "integration", "--"]
+    check_exceptions(exceptions, [*tests, "--list"], tree / CRATE)
+    commands = (
+        ["cargo", "build", *build_options, "--examples"],
+        [*tests, *(f"--skip={name}" for name in exceptions), *options],
+        ["cargo", "test", *build_options, "--doc"],
+    )
+    exit_codes = [subprocess.call(command, cwd=tree / CRATE) for command in commands]
+    return int(any(exit_codes))
+
+
+def main(language, *options):
+    run_tests = {"python": run_python_tests, "rust": run_rust_tests}[language]
+    version = list(RELEASES)[-1]
+    print(f"running the {language.title()} tests of release {version} against {ROOT}", flush=True)
+    with tempfile.TemporaryDirectory(prefix="danube-raft-last-release-") as directory:
+        tree = Path(directory)
+        build_tree(RELEASES[version].commit, tree)
+        check_imports(tree)
+        return run_tests(tree, EXCEPTIONS.get((version, language), {}), options)
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
