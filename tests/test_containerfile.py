@@ -206,7 +206,7 @@ class Container(ClusterNode):
 
 @pytest.mark.process
 @pytest.mark.timeout(1_200)
-def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path):
+def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path, monkeypatch):
     image = Image(tmp_path)
     packages = next(image.root.glob("opt/danube-raft/lib/python*/site-packages"))
     copy_bytecode(packages)
@@ -223,6 +223,8 @@ def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path):
         stack.callback(guard.close)
         node = Container(image, tmp_path, guard)
         stack.callback(node.__exit__, None, None, None)
+        # This is the image's working directory. The checkout may be on a mount, where the node would keep its data.
+        monkeypatch.chdir("/")
         node.spawn()
         assert not node.is_healthy()
         node.await_ready()

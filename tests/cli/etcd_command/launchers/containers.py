@@ -13,7 +13,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import uuid
 from pathlib import Path
@@ -65,6 +64,8 @@ class Images:
         text = (ROOT / "Containerfile").read_text()
         self._python_bases = re.findall(r"^FROM (\S+/python:\S+)", text, re.MULTILINE)
         (self.etcd_base,) = re.findall(r"^FROM (\S+/etcd:\S+)", text, re.MULTILINE)
+        # In a container, the temporary directory is on an overlay, which cannot hold the upper layer of another.
+        run("mount", "-t", "tmpfs", "-o", "mode=0700", "tmpfs", directory)
 
     def buildah(self, *arguments):
         return run(*self._buildah, *arguments).strip()
@@ -98,11 +99,7 @@ class Images:
         return json.loads(self.buildah("inspect", "--type=image", image))["Docker"]["config"]
 
     def close(self):
-        self.buildah("rm", "--all")
-        # The overlay driver mounts its directory onto itself.
-        if (overlay := f"{self._directory}/storage/overlay") in Path("/proc/self/mounts").read_text().split():
-            run("umount", overlay)
-        shutil.rmtree(self._directory)
+        run("umount", "--lazy", self._directory)
 
 
 class Container:

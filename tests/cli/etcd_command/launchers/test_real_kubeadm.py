@@ -43,12 +43,14 @@ class ControlPlane:
             self.run_init_phase(phase)
 
     def _prepare_host(self):
-        upper, work, config, data = map(self.path, ("/upper", "/work", "/etc/kubernetes", "/var/lib/etcd"))
-        for path in (upper, work, config, data):
+        config, data = map(self.path, ("/etc/kubernetes", "/var/lib/etcd"))
+        for path in (config, data):
             path.mkdir(mode=0o700, parents=True)
         for command in (
-            ("mount", "-t", "overlay", "overlay", "-o", f"lowerdir=/etc,upperdir={upper},workdir={work}", "/etc"),
             *(("mount", "-t", "tmpfs", "tmpfs", path) for path in ("/run", "/var/lib")),
+            # The temporary directory may be on an overlay, which cannot hold an upper layer.
+            ("mkdir", "/run/upper", "/run/work"),
+            ("mount", "-t", "overlay", "overlay", "-o", "lowerdir=/etc,upperdir=/run/upper,workdir=/run/work", "/etc"),
             ("mount", "--bind", "--mkdir", config, "/etc/kubernetes"),
             ("mount", "--bind", "--mkdir", data, "/var/lib/etcd"),
             ("ip", "address", "add", ADDRESS, "dev", "lo"),
