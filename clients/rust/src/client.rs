@@ -1,5 +1,6 @@
 //! The [`Client`], its [`Builder`], and the request builders for reads and writes.
 
+use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -13,7 +14,7 @@ use crate::dispatcher::{empty_range_arguments, Dispatcher};
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
 use crate::key::{KeySource, Keyring, Secret};
-use crate::record::{LeaseInfo, Listing, PutResult, Record, SwapResult};
+use crate::record::{BinaryKeys, LeaseInfo, Listing, PutResult, Record, SwapResult};
 use crate::transaction::{Outcome, Transaction};
 use crate::wire::{nil_or, Arguments};
 
@@ -93,12 +94,8 @@ impl Builder {
         }
         let keyring = Keyring::new(self.key_source)?;
         let endpoints = Endpoints::parse(&self.endpoints)?;
-        Ok(Client(Arc::new(Dispatcher::new(
-            endpoints,
-            keyring,
-            self.timeout,
-            self.consistency.name(),
-        ))))
+        let dispatcher = Dispatcher::new(endpoints, keyring, self.timeout, self.consistency.name());
+        Ok(Client(Arc::new(dispatcher), BinaryKeys::Fail))
     }
 }
 
@@ -113,8 +110,14 @@ impl Builder {
 /// # Cancellation
 /// A request starts when its future is first polled, and continues whether or not the future is polled again. Dropping
 /// the future stops the retries. A write that was already sent may still be applied.
-#[derive(Clone, Debug)]
-pub struct Client(pub(crate) Arc<Dispatcher>);
+#[derive(Clone)]
+pub struct Client(pub(crate) Arc<Dispatcher>, pub(crate) BinaryKeys);
+
+impl fmt::Debug for Client {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_tuple("Client").field(&self.0).finish()
+    }
+}
 
 /// The future that a request builder turns into when it is awaited.
 type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
@@ -143,6 +146,15 @@ impl Client {
             consistency: Consistency::default(),
             key_source: KeySource::default(),
         }
+    }
+
+    /// Returns a clone whose listings, transactions, watches and mirrors omit keys that are not valid UTF-8.
+    ///
+    /// etcd clients can write such keys. By default they cause [`Error::Fatal`], so that an incomplete listing is not
+    /// mistaken for a complete one. [`Client::count`] and [`Client::delete_prefix`] always include them.
+    #[must_use]
+    pub fn skip_non_utf8_keys(&self) -> Client {
+        Client(self.0.clone(), BinaryKeys::Skip)
     }
 
     pub(crate) async fn send_request(&self, op: &'static str, arguments: Arguments) -> Result<Reply> {
@@ -176,10 +188,8 @@ impl Client {
 
     /// Lists all records whose keys start with `prefix`, in key order and at a single revision.
     ///
-    /// Keys that are not valid UTF-8 are skipped.
-    ///
     /// # Errors
-    /// The request returns an [`Error`] if it fails. See also [`Range::at`].
+    /// The request returns an [`Error`] if it fails. See also [`Range::at`] and [`Client::skip_non_utf8_keys`].
     pub fn range<'a>(&'a self, prefix: &'a str) -> Range<'a> {
         Range {
             client: self,
@@ -310,7 +320,7 @@ impl Client {
     /// A failed condition is not an error: check [`Outcome::held`].
     pub async fn transact(&self, transaction: &Transaction) -> Result<Outcome> {
         let reply = self.send_request("txn", transaction.arguments()).await?;
-        transaction.read_outcome(reply.result, reply.revision)
+        transaction.read_outcome(reply.result, reply.revision, self.1)
     }
 
     /// Discards the history before `revision`.
@@ -652,7 +662,7 @@ impl Pages<'_> {
             return Ok(None);
         };
         let mut reply = self.client.0.call(request.clone()).await?;
-        let mut records = Record::read_all(&mut reply.result)?;
+        let mut records = Record::read_all(&mut reply.result, self.client.1)?;
         let (page_token, revision) = (reply.result.next(), reply.result.read_u64()?);
         (self.revision, self.cluster_id) = (revision, reply.cluster_id);
         if let Some(remaining_records) = &mut self.remaining_records {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use rmpv::Value;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::wire::{unexpected_response, Fields};
 
 /// A key with its value and metadata, as of some revision.
@@ -39,16 +39,30 @@ impl Record {
         })
     }
 
-    /// Reads an array of records, without those whose keys are not valid UTF-8.
-    pub(crate) fn read_all(fields: &mut Fields) -> Result<Vec<Record>> {
-        let read = |row: Fields| (!has_binary_key(&row)).then(|| Record::read(row)).transpose();
-        Ok(fields.read_rows(read)?.into_iter().flatten().collect())
+    /// Reads an array of records.
+    pub(crate) fn read_all(fields: &mut Fields, binary_keys: BinaryKeys) -> Result<Vec<Record>> {
+        let records = fields.read_rows(|row| Record::read_unless_skipped(row, binary_keys))?;
+        Ok(records.into_iter().flatten().collect())
+    }
+
+    fn read_unless_skipped(fields: Fields, binary_keys: BinaryKeys) -> Result<Option<Record>> {
+        match (fields.peek(0), binary_keys) {
+            (Value::Binary(_), BinaryKeys::Skip) => Ok(None),
+            // This is no rejection, because a transaction that lists the key has been applied.
+            (Value::Binary(key), BinaryKeys::Fail) => Err(Error::Fatal(format!(
+                "cannot return the key \"{}\": it is not valid UTF-8. Delete it, or use `Client::skip_non_utf8_keys`",
+                key.escape_ascii()
+            ))),
+            _ => Record::read(fields).map(Some),
+        }
     }
 }
 
-/// Whether the key of a record is not valid UTF-8. etcd clients can write such keys, and this client cannot name them.
-fn has_binary_key(record: &Fields) -> bool {
-    matches!(record.peek(0), Value::Binary(_))
+/// How to handle keys that are not valid UTF-8. etcd clients can write such keys, and this client cannot name them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum BinaryKeys {
+    Fail,
+    Skip,
 }
 
 impl fmt::Debug for Record {
@@ -93,20 +107,20 @@ pub struct Event {
 }
 
 impl Event {
-    /// Returns `None` if the key is not valid UTF-8.
-    pub(crate) fn read(mut fields: Fields) -> Result<Option<Event>> {
+    /// Returns `None` if the key is skipped.
+    pub(crate) fn read(mut fields: Fields, binary_keys: BinaryKeys) -> Result<Option<Event>> {
         let kind = if fields.read_u64()? == 0 {
             Kind::Put
         } else {
             Kind::Delete
         };
         let record = fields.read_array()?.ok_or_else(unexpected_response)?;
-        if has_binary_key(&record) {
+        let Some(record) = Record::read_unless_skipped(record, binary_keys)? else {
             return Ok(None);
-        }
+        };
         Ok(Some(Event {
             kind,
-            record: Record::read(record)?,
+            record,
             previous: fields.read_array()?.map(Record::read).transpose()?,
         }))
     }

@@ -3,7 +3,7 @@
 use rmpv::Value;
 
 use crate::error::{Error, Result};
-use crate::record::{PutResult, Record};
+use crate::record::{BinaryKeys, PutResult, Record};
 use crate::wire::{nil_or, unexpected_response, Arguments, Fields};
 
 /// A condition of a [`Transaction`]. The `then` branch runs only if all conditions hold.
@@ -142,14 +142,14 @@ impl Step {
         Value::Array([&[self.name.into()], &*self.arguments].concat())
     }
 
-    fn read_output(&self, mut fields: Fields) -> Result<Output> {
+    fn read_output(&self, mut fields: Fields, binary_keys: BinaryKeys) -> Result<Output> {
         Ok(match self.name {
             "put" => Output::Written(PutResult::read(&mut fields)?),
             "delete" | "delete_prefix" => Output::Removed(fields.read_u64()?),
             "allocate_id" => Output::Allocated(fields.read_u64()?),
             "get" => Output::Read(fields.read_array()?.map(Record::read).transpose()?),
             _ => Output::Listed {
-                records: Record::read_all(&mut fields)?,
+                records: Record::read_all(&mut fields, binary_keys)?,
                 more: fields.read_bool()?,
             },
         })
@@ -226,7 +226,7 @@ impl Transaction {
         ]
     }
 
-    pub(crate) fn read_outcome(&self, mut result: Fields, revision: u64) -> Result<Outcome> {
+    pub(crate) fn read_outcome(&self, mut result: Fields, revision: u64, binary_keys: BinaryKeys) -> Result<Outcome> {
         let held = result.read_bool()?;
         let branch = if held { &self.steps } else { &self.else_steps };
         let Some(mut outputs) = result.read_array()? else {
@@ -238,7 +238,7 @@ impl Transaction {
         };
         let outputs = branch
             .iter()
-            .map(|step| step.read_output(outputs.read_array()?.ok_or_else(unexpected_response)?))
+            .map(|step| step.read_output(outputs.read_array()?.ok_or_else(unexpected_response)?, binary_keys))
             .collect::<Result<_>>()?;
         Ok(Outcome {
             held,

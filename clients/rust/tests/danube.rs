@@ -8,7 +8,7 @@ use base64::prelude::{Engine as _, BASE64_STANDARD};
 use danube_core::admin_proto::{AddNodeRequest, PromoteNodeRequest, RemoveNodeRequest};
 use danube_core::metadata::{MetaOptions, MetadataError, MetadataStore, WatchEvent};
 use danube_raft_client::danube::{join, Identity, Leadership, Nodes, Store};
-use danube_raft_client::Client;
+use danube_raft_client::{Client, Error, Reason, Step, Transaction};
 use futures_util::StreamExt as _;
 use serde_json::json;
 use tokio::time::timeout;
@@ -308,12 +308,13 @@ fn put_binary_keys(cluster: &Cluster, prefixes: &[&str]) {
 }
 
 #[tokio::test]
-async fn store_skips_keys_that_are_not_utf8() {
+async fn non_utf8_keys_are_skipped_only_by_the_store_or_on_request() {
     let cluster = start_node_above_level_1().await;
     let (client, prefixes) = (cluster.client(), ["/topics/", "danube/"]);
     let running_store = Store::open(&client).await.unwrap();
     running_store.get_childrens("danube/").await.unwrap();
     let mut events = running_store.watch("").await.unwrap();
+    let (skipping_client, start_revision) = (client.skip_non_utf8_keys(), client.revision().await.unwrap() + 1);
     put_binary_keys(&cluster, &prefixes);
 
     let new_store = timeout(WAIT_LIMIT, Store::open(&client)).await.unwrap().unwrap();
@@ -332,7 +333,23 @@ async fn store_skips_keys_that_are_not_utf8() {
         }
         assert_eq!(client.count(prefix).await.unwrap(), 2);
         // The first page holds only the binary key.
-        let listing = client.range(prefix).reverse().limit(1).await.unwrap();
+        let listing = skipping_client.range(prefix).reverse().limit(1).await.unwrap();
         assert_eq!(listing.records[0].key, key);
+        assert_eq!(client.holder(prefix.trim_end_matches('/')).await.err(), None);
+
+        let transaction = Transaction::default().then([Step::range(prefix, None)]);
+        for (client, should_fail) in [(&client, true), (new_store.client(), true), (&skipping_client, false)] {
+            let mut watch = client.watch(prefix).from(start_revision).await.unwrap();
+            for error in [
+                client.range(prefix).await.err(),
+                client.range(prefix).keys_only().pages().next().await.err(),
+                client.transact(&transaction).await.err(),
+                client.mirror(prefix).await.err(),
+                timeout(WAIT_LIMIT, watch.next()).await.unwrap().unwrap().err(),
+            ] {
+                let names_key = |error| matches!(error, Error::Fatal(text) if text.contains(&format!("{prefix}\\xff")));
+                assert_eq!(error.map(names_key), should_fail.then_some(true));
+            }
+        }
     }
 }

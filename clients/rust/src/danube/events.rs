@@ -41,7 +41,7 @@ impl EventStream {
     }
 
     async fn try_open(store: &Store, prefix: &str) -> Result<EventStream> {
-        let (client, mut assignments) = (store.client(), BTreeMap::new());
+        let (client, mut assignments) = (store.client().skip_non_utf8_keys(), BTreeMap::new());
         let watch = if is_broker_prefix(prefix) {
             let watch = client.watch(prefix).and(RECEIPTS_PREFIX).await?;
             let records = client.range(prefix).at(watch.revision()).await?.records.into_iter();

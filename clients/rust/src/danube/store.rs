@@ -79,7 +79,9 @@ impl Store {
         };
         retry("load the metadata", should_retry, || client.revision()).await?;
         client.0.session.pin_cluster();
-        let mirror = retry("load the metadata", should_retry, || client.mirror(ROOT_PREFIX)).await?;
+        // A key of another application must not keep the brokers from starting.
+        let mirror_client = client.skip_non_utf8_keys();
+        let mirror = retry("load the metadata", should_retry, || mirror_client.mirror(ROOT_PREFIX)).await?;
         let history = Arc::new(History::new(client.clone(), Box::new(on_stop)));
         let registration = Arc::new(Registration::new(mirror.clone()));
         Ok(Store {
@@ -99,7 +101,7 @@ impl Store {
         &self.client
     }
 
-    /// Returns the mirror that serves the store's reads.
+    /// Returns the mirror that serves the store's reads. It omits keys that are not valid UTF-8.
     #[must_use]
     pub fn mirror(&self) -> &Mirror {
         &self.mirror

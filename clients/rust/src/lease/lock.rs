@@ -53,6 +53,7 @@ impl Client {
     /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn holder(&self, name: &str) -> Result<Option<Record>> {
         let waiters = self
+            .skip_non_utf8_keys()
             .range(&format!("{name}/"))
             .consistency(crate::Consistency::Linearizable)
             .await?;
@@ -238,6 +239,7 @@ async fn watch_lock_key(shared: Arc<SharedLease>, key: String, fencing_token: u6
 
 /// Waits until the key is deleted or modified. Returns false if the watch closes first.
 async fn wait_for_key_change(client: &Client, key: &str, fencing_token: u64) -> Result<bool> {
+    let client = client.skip_non_utf8_keys();
     let listing = client.range(key).for_watch().keys_only().await?;
     let is_lock_key = |record: &Record| record.key == key && record.create_revision == fencing_token;
     if !listing.records.iter().any(is_lock_key) {

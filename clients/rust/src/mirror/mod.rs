@@ -442,6 +442,7 @@ impl Updater {
         let prefixes = self.view.borrow().prefixes.clone();
         loop {
             match self.load(prefixes.clone()).await {
+                Err(error @ Error::Fatal(_)) => tracing::warn!("the mirror of {prefixes:?} is suspended: {error}"),
                 Err(error) if error.is_transient() => {
                     tracing::debug!("failed to reload the mirror of {prefixes:?}, retrying: {error}");
                 }

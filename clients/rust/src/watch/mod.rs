@@ -29,7 +29,7 @@ use crate::dispatcher::{empty_range_arguments, Dispatcher};
 use crate::error::{Error, ErrorResponse, Reason, Result};
 use crate::inbox::{Inbox, Sender};
 use crate::io_thread::{receive_until, task_panic_error};
-use crate::record::Event;
+use crate::record::{BinaryKeys, Event};
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, unexpected_response, Arguments, Fields, Header, Response};
 
@@ -76,8 +76,7 @@ pub struct WatchRequest<'a> {
 impl Client {
     /// Watches all changes under `prefix`, starting at the next revision.
     ///
-    /// To watch a single key, pass it as the prefix and filter the events, because longer keys match too. Keys
-    /// that are not valid UTF-8 are skipped.
+    /// To watch a single key, pass it as the prefix and filter the events, because longer keys match too.
     ///
     /// ```no_run
     /// # async fn example(store: danube_raft_client::Client) -> danube_raft_client::Result<()> {
@@ -182,7 +181,7 @@ impl<'a> IntoFuture for WatchRequest<'a> {
             }
             let arguments = self.arguments();
             self.client
-                .run_on_io_thread(move |client| start_watch(client.0, arguments, self.start_revision, self.cluster_id))
+                .run_on_io_thread(move |client| start_watch(client, arguments, self.start_revision, self.cluster_id))
                 .await
         })
     }
@@ -190,7 +189,7 @@ impl<'a> IntoFuture for WatchRequest<'a> {
 
 /// Determines the start revision and the cluster, and spawns the watch's task.
 async fn start_watch(
-    dispatcher: Arc<Dispatcher>,
+    Client(dispatcher, binary_keys): Client,
     arguments: Arguments,
     start_revision: Option<u64>,
     cluster_id: u64,
@@ -218,6 +217,7 @@ async fn start_watch(
     let shared = Arc::new(SharedWatchState::default());
     let task = WatchTask {
         arguments,
+        binary_keys,
         position: WatchPosition {
             next_revision: start_revision,
             partial_revision_events: Vec::new(),
@@ -426,6 +426,7 @@ impl WatchPosition {
 struct WatchTask {
     dispatcher: Arc<Dispatcher>,
     arguments: Arguments,
+    binary_keys: BinaryKeys,
     position: WatchPosition,
     cluster_id: u64,
     shared: Arc<SharedWatchState>,
@@ -724,7 +725,7 @@ impl WatchTask {
         let (mut rows, mut events) = (frame.read_array()?.ok_or_else(unexpected_response)?, Vec::new());
         let mut row_count = 0;
         while let Some(row) = rows.read_array()? {
-            events.extend(Event::read(row)?);
+            events.extend(Event::read(row, self.binary_keys)?);
             row_count += 1;
             if row_count % EVENTS_PER_YIELD == 0 {
                 tokio::task::yield_now().await;

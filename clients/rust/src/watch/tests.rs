@@ -147,6 +147,7 @@ fn watch_task(store: &Client) -> WatchTask {
     WatchTask {
         dispatcher: store.0.clone(),
         arguments: Vec::new(),
+        binary_keys: BinaryKeys::Fail,
         position: WatchPosition {
             next_revision: 5,
             partial_revision_events: Vec::new(),
@@ -477,8 +478,9 @@ impl FakeNode {
 async fn start_watches(dispatcher: &Arc<Dispatcher>, node: &mut FakeNode, count: usize) -> Vec<Watch> {
     let mut watches = Vec::new();
     for _ in 0..count {
-        let arguments = Client(dispatcher.clone()).watch("/a").arguments();
-        let mut watch = start_watch(dispatcher.clone(), arguments, Some(5), 0).await.unwrap();
+        let client = Client(dispatcher.clone(), BinaryKeys::Fail);
+        let arguments = client.watch("/a").arguments();
+        let mut watch = start_watch(client, arguments, Some(5), 0).await.unwrap();
         let id = node.expect_request("watch").await.id;
         node.send_progress(id, 4).await;
         watch.changes().await.unwrap().unwrap();

@@ -133,7 +133,7 @@ impl Destination {
         let mut existing_values = BTreeMap::new();
         for prefix in prefixes {
             for prefix in [prefix, &format!("{COUNTER_PREFIX}{prefix}")] {
-                let records = self.client.range(prefix).await?.records;
+                let records = self.client.skip_non_utf8_keys().range(prefix).await?.records;
                 existing_values.extend(records.into_iter().map(|record| (record.key, record.value)));
             }
         }
