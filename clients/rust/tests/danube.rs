@@ -240,7 +240,7 @@ async fn start_with_separate_calls(
 }
 
 #[tokio::test]
-async fn admin_commands_act_on_brokers_and_never_on_nodes() {
+async fn admin_commands_change_a_node_only_if_they_name_it() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client();
     let mut brokers = Vec::new();
@@ -249,7 +249,11 @@ async fn admin_commands_act_on_brokers_and_never_on_nodes() {
         brokers.push(start_with_separate_calls(&data_dir, &client).await.unwrap());
         wait_until(WAIT_LIMIT, || brokers[0].2.is_leader()).await;
     }
-    let learner_id = client.add_learner(&cluster.add(), WAIT_LIMIT).await.unwrap();
+    let joined_broker = join(cluster.directory.path().join("c"), &[cluster.endpoints()])
+        .await
+        .unwrap();
+    let (nodes, addr) = (&brokers[1].3, cluster.add());
+    let learner_id = nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap().node_id;
     let members = async || {
         let members = client.members().await.unwrap().into_iter();
         let members = members.map(|member| (member.node_id, (member.is_voter, member.raft_address)));
@@ -259,7 +263,6 @@ async fn admin_commands_act_on_brokers_and_never_on_nodes() {
     assert!(!initial_members[&learner_id].0);
 
     // Danube's procedures for scaling up and down take each broker's ID and address from its own status.
-    let nodes = &brokers[1].3;
     for (broker_id, _, _, own_nodes) in &brokers {
         let status = async || own_nodes.status().await.unwrap();
         let status = eventually(status, |status| status.leader_id != 0 && status.voters.len() >= 2).await;
@@ -270,13 +273,15 @@ async fn admin_commands_act_on_brokers_and_never_on_nodes() {
         let (node_id, addr) = (status.self_node_id, status.raft_addr);
         assert!(nodes.add(&AddNodeRequest { node_id, addr }).await.unwrap().success);
         assert!(nodes.promote(&PromoteNodeRequest { node_id }).await.unwrap().success);
-        assert!(nodes.remove(&RemoveNodeRequest { node_id }).await.unwrap().success);
+        for nodes in [nodes, &joined_broker.nodes] {
+            assert!(nodes.remove(&RemoveNodeRequest { node_id }).await.unwrap().success);
+        }
     }
     // A broker that has already expired.
     assert!(nodes.remove(&RemoveNodeRequest { node_id: 1 }).await.unwrap().success);
 
     for (&node_id, (_, addr)) in &initial_members {
-        let addr = addr.clone();
+        let (nodes, addr) = (&joined_broker.nodes, addr.clone());
         for error in [
             nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap_err(),
             nodes.promote(&PromoteNodeRequest { node_id }).await.unwrap_err(),
@@ -293,6 +298,23 @@ async fn admin_commands_act_on_brokers_and_never_on_nodes() {
         (status.code(), status.message()),
         (tonic::Code::NotFound, not_found_error.message())
     );
+
+    // An administration tool is no broker, so its status shows the nodes.
+    let tool = Nodes::of(&Store::open(&client).await.unwrap());
+    let (status, node_id) = (async || tool.status().await.unwrap(), learner_id);
+    let initial = eventually(status, |status| status.learners == [node_id]).await;
+    let addr = initial_members[&initial.voters[0]].1.clone();
+    let error = tool.add(&AddNodeRequest { node_id, addr }).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::MemberExists));
+    let error = tool.remove(&RemoveNodeRequest { node_id: 1 }).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::MemberNotFound));
+    nodes.promote(&PromoteNodeRequest { node_id }).await.unwrap();
+    eventually(status, |status| status.voters.contains(&node_id)).await;
+    nodes.remove(&RemoveNodeRequest { node_id }).await.unwrap();
+    eventually(status, |status| {
+        status.voters == initial.voters && status.learners.is_empty()
+    })
+    .await;
 }
 
 /// Writes a key that is not valid UTF-8 under each prefix, as an etcd client can.

@@ -18,7 +18,7 @@ pub struct Broker {
     pub store: Store,
     /// The broker's candidacy in the leader election. Dropping it ends the candidacy.
     pub leadership: Leadership,
-    /// The handlers of `danube-admin cluster`.
+    /// The handlers of `danube-admin cluster`. They never change the danube-raft nodes.
     pub nodes: Nodes,
 }
 
@@ -44,7 +44,7 @@ pub async fn join(data_dir: impl AsRef<Path>, endpoints: &[String]) -> Result<Br
         id: identity.broker_id,
         was_restart: identity.was_there,
         leadership: Leadership::join(&store, identity.broker_id),
-        nodes: Nodes::of(&store),
+        nodes: Nodes::of_brokers(&store),
         store,
     })
 }

@@ -62,6 +62,12 @@ impl Registration {
         lock_mutex(&self.state).broker_id
     }
 
+    /// Whether the store has joined the election or registered a broker, which an administration tool does not.
+    pub fn is_broker(&self) -> bool {
+        let state = lock_mutex(&self.state);
+        state.broker_id.is_some() || state.renewed_at.is_some()
+    }
+
     pub fn set_broker_id(&self, broker_id: u64) {
         lock_mutex(&self.state).broker_id = Some(broker_id);
     }
