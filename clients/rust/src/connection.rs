@@ -26,6 +26,8 @@ use crate::wire::{Response, MAX_FRAME_BYTES, MAX_FRAME_REQUESTS};
 
 /// The timeout for the TCP connect and the handshake.
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Errors name a DNS lookup that has been running for this long. A lookup has no timeout, and outlives its request.
+const SLOW_LOOKUP_DURATION: Duration = Duration::from_millis(100);
 /// A connection is considered lost when the peer has been unreachable for this long.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -71,7 +73,14 @@ pub(crate) struct Message {
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     queue: UnboundedSender<Message>,
-    has_connected: Arc<AtomicBool>,
+    opened_at: Instant,
+    progress: Arc<ConnectProgress>,
+}
+
+#[derive(Debug, Default)]
+struct ConnectProgress {
+    has_resolved: AtomicBool,
+    has_connected: AtomicBool,
 }
 
 impl Connection {
@@ -80,11 +89,12 @@ impl Connection {
         let (queue, messages) = unbounded_channel();
         let connection = Connection {
             queue,
-            has_connected: Arc::default(),
+            opened_at: Instant::now(),
+            progress: Arc::default(),
         };
-        let has_connected = connection.has_connected.clone();
+        let progress = connection.progress.clone();
         tokio::spawn(async move {
-            run_connection(endpoint, keyring, &batching, messages, &has_connected).await;
+            run_connection(endpoint, keyring, &batching, messages, &progress).await;
             drop(io_thread);
         });
         connection
@@ -100,7 +110,13 @@ impl Connection {
     }
 
     pub fn is_connected(&self) -> bool {
-        self.has_connected.load(Ordering::Relaxed) && !self.is_closed()
+        self.progress.has_connected.load(Ordering::Relaxed) && !self.is_closed()
+    }
+
+    /// Whether the connection is still waiting for a slow DNS lookup.
+    pub fn is_delayed_by_dns(&self) -> bool {
+        let is_resolving = !self.progress.has_resolved.load(Ordering::Relaxed) && !self.is_closed();
+        is_resolving && self.opened_at.elapsed() >= SLOW_LOOKUP_DURATION
     }
 
     /// The number of handles. The client and each watch hold one while they use the connection, a request only briefly.
@@ -114,14 +130,14 @@ async fn run_connection(
     keyring: Arc<Keyring>,
     batching: &Batching,
     mut messages: UnboundedReceiver<Message>,
-    has_connected: &AtomicBool,
+    progress: &ConnectProgress,
 ) {
     let pending_requests = PendingRequests::default();
     // The first message of the next frame.
     let mut deferred_message = None;
-    let failure = match connect(&endpoint, &keyring).await {
+    let failure = match connect(&endpoint, &keyring, progress).await {
         Ok((writer, reader)) => {
-            has_connected.store(true, Ordering::Relaxed);
+            progress.has_connected.store(true, Ordering::Relaxed);
             tokio::select! {
                 failure = send_all(writer, batching, &mut messages, &mut deferred_message, &pending_requests) => {
                     failure
@@ -146,13 +162,18 @@ async fn run_connection(
 }
 
 /// Connects to all addresses of the endpoint concurrently, and keeps the first that completes the handshake.
-async fn connect(endpoint: &Arc<str>, keyring: &Keyring) -> Result<(Writer, Reader), Failure> {
+async fn connect(
+    endpoint: &Arc<str>,
+    keyring: &Keyring,
+    progress: &ConnectProgress,
+) -> Result<(Writer, Reader), Failure> {
     let addresses = lookup_host(&**endpoint).await.map_err(|error| {
         let host = endpoint.rsplit_once(':').map_or("", |(host, _)| host);
         Failure::Lost(format!(
             "cannot resolve {host:?} ({error}); check the host name and the DNS settings"
         ))
     })?;
+    progress.has_resolved.store(true, Ordering::Relaxed);
     let (key, key_source) = keyring.key_for_endpoint(endpoint);
     let connect_attempts: Vec<_> = addresses
         .map(|address| {

@@ -156,6 +156,21 @@ impl Dispatcher {
             .is_some_and(|connections| connections.iter().any(Connection::is_connected))
     }
 
+    /// Adds the pending DNS lookups to the error of a request that found no connection.
+    fn explain_slow_dns(&self, error: Error) -> Error {
+        let Error::Rejected(Reason::NoConnection, message) = &error else {
+            return error;
+        };
+        let (mut names, pool) = (self.endpoints.names(), lock_mutex(&self.connections));
+        names.retain(|name| pool.get(name).into_iter().flatten().any(Connection::is_delayed_by_dns));
+        if names.is_empty() {
+            return error;
+        }
+        let names = names.join(", ");
+        let message = format!("{message}; the DNS lookup of {names} is still running: retry, or check the nameservers");
+        Error::Rejected(Reason::NoConnection, message)
+    }
+
     /// Submits a request to the I/O thread and waits for its outcome.
     pub async fn call(self: &Arc<Self>, request: Request) -> Result<Reply> {
         let dispatcher = self.clone();
@@ -188,7 +203,7 @@ impl Dispatcher {
             request.timeout = time_left(deadline);
             let result = self.run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT).await;
             let Err(Error::Rejected(Reason::ClusterIdMismatch, _)) = result else {
-                return result;
+                return result.map_err(|error| self.explain_slow_dns(error));
             };
             // The request had no effect. A retry may go to another endpoint, or to another cluster.
             let has_switched_cluster = ![0, self.session.cluster_id()].contains(&request.cluster_id);
@@ -238,7 +253,7 @@ impl Dispatcher {
         let requested_at = Instant::now();
         let Ok(mut last_discovery) = timeout_at(deadline, self.last_discovery.lock()).await else {
             let message = "timed out fetching the cluster ID; the request was not sent".to_owned();
-            return Err(Error::Rejected(Reason::NoConnection, message));
+            return Err(self.explain_slow_dns(Error::Rejected(Reason::NoConnection, message)));
         };
         match &*last_discovery {
             // Reuse the result of a concurrent discovery, even a failure. Repeating it for each waiter is too slow.
@@ -629,6 +644,36 @@ mod tests {
             "{:?}",
             started_at.elapsed()
         );
+    }
+
+    #[test]
+    fn slow_dns_lookup_is_reported_and_outlives_its_request() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().max_blocking_threads(1).build().unwrap();
+        runtime.block_on(async {
+            // Lookups wait for the only blocking thread.
+            let (lookup_guard, release_signal) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || release_signal.recv());
+            let (listener, endpoint) = listen().await;
+            let name = endpoint.replace("127.0.0.1", "localhost");
+            let dispatcher = dispatcher(&[&name], WAIT_LIMIT);
+            let mut request = put(&dispatcher);
+            request.timeout = Duration::from_secs(1);
+            let error = dispatcher.execute(request).await.unwrap_err();
+            assert_eq!(error.reason(), Some(Reason::NoConnection));
+            assert!(error.message().contains(&format!("DNS lookup of {name}")), "{error}");
+
+            drop(lookup_guard);
+            let (mut writer, mut reader) = timeout(WAIT_LIMIT, accept(&listener)).await.unwrap();
+            tokio::spawn(async move {
+                loop {
+                    for (_, id) in receive_requests(&mut reader).await {
+                        writer.send(&encode_response(id)).await.unwrap();
+                    }
+                }
+            });
+            dispatcher.execute(put(&dispatcher)).await.unwrap();
+        });
     }
 
     /// The delay of a client's first hedge, and the resolution of Tokio's timers.
