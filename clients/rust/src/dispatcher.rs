@@ -25,6 +25,7 @@ use crate::state;
 use crate::watch::WatchChecks;
 use crate::wire::zmtp::Failure;
 use crate::wire::{payload_bytes, Arguments};
+use crate::write_order::{QueuePosition, WriteOrder};
 
 /// The total weight of the writes in flight. A node appends the writes that arrive together as one entry, so a wide
 /// window saves CPU time.
@@ -79,6 +80,7 @@ pub(crate) struct Dispatcher {
     connections: Mutex<HashMap<Arc<str>, Vec<Connection>>>,
     /// Held during cluster discovery. Contains the time and the result of the last attempt.
     last_discovery: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
+    write_order: WriteOrder,
     write_permits: Semaphore,
     lock_permits: Semaphore,
     lease_renewal_permits: Semaphore,
@@ -106,6 +108,7 @@ impl Dispatcher {
             batching: Arc::default(),
             connections: Mutex::default(),
             last_discovery: tokio::sync::Mutex::default(),
+            write_order: WriteOrder::default(),
             write_permits: Semaphore::new(MAX_IN_FLIGHT_WRITE_WEIGHT),
             lock_permits: Semaphore::new(MAX_IN_FLIGHT_LOCKS),
             lease_renewal_permits: Semaphore::new(MAX_IN_FLIGHT_RENEWALS),
@@ -189,6 +192,7 @@ impl Dispatcher {
         let started_at = Instant::now();
         let deadline = started_at + request.timeout;
         let halfway_at = started_at + request.timeout / 2;
+        let mut queue_position = request.is_write().then(|| self.write_order.enqueue());
         if self.endpoints.is_revision_old(started_at) && request.is_write() && self.endpoints.is_cluster_known() {
             Box::pin(self.refresh_revision(halfway_at)).await;
         }
@@ -201,7 +205,9 @@ impl Dispatcher {
                 Box::pin(self.discover_cluster(deadline)).await?;
             }
             request.timeout = time_left(deadline);
-            let result = self.run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT).await;
+            let result = self
+                .run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT, queue_position.take())
+                .await;
             let Err(Error::Rejected(Reason::ClusterIdMismatch, _)) = result else {
                 return result.map_err(|error| self.explain_slow_dns(error));
             };
@@ -219,7 +225,9 @@ impl Dispatcher {
     async fn refresh_revision(&self, deadline: Instant) {
         let mut request = self.request("range", empty_range_arguments());
         (request.timeout, request.consistency) = (time_left(deadline), Some("linearizable"));
-        let result = self.run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT).await;
+        let result = self
+            .run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT, None)
+            .await;
         if result.is_ok() {
             self.endpoints.confirm_revision(Instant::now());
         }
@@ -230,7 +238,10 @@ impl Dispatcher {
     pub async fn discover_members(&self, time_limit: Duration) {
         let mut request = self.request("members", Vec::new());
         request.timeout = DISCOVERY_TIMEOUT.min(time_limit).max(Duration::from_millis(1));
-        let Ok(mut reply) = self.run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT).await else {
+        let Ok(mut reply) = self
+            .run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT, None)
+            .await
+        else {
             return;
         };
         let (Value::Array(members), is_from_leader) = (reply.result.next(), reply.result.next()) else {
@@ -307,7 +318,10 @@ impl Dispatcher {
         let mut request = self.request("leadership_poll", Vec::new());
         (request.timeout, request.is_single_attempt) = (DISCOVERY_TIMEOUT.min(time_limit), true);
         let endpoint = Endpoints::new(vec![name.clone()]);
-        let mut reply = self.run_attempts(&endpoint, &request, connect_timeout).await.ok()?;
+        let mut reply = self
+            .run_attempts(&endpoint, &request, connect_timeout, None)
+            .await
+            .ok()?;
         Some(EndpointStatus {
             index,
             cluster_id: reply.cluster_id,
@@ -334,14 +348,31 @@ impl Dispatcher {
     }
 
     /// Runs a request against these endpoints. If the future is dropped, attempts already sent may still take effect.
-    async fn run_attempts(&self, endpoints: &Endpoints, request: &Request, connect_timeout: Duration) -> Result<Reply> {
+    async fn run_attempts(
+        &self,
+        endpoints: &Endpoints,
+        request: &Request,
+        connect_timeout: Duration,
+        queue_position: Option<QueuePosition<'_>>,
+    ) -> Result<Reply> {
         let (started_at, start_uptime) = (Instant::now(), state::uptime());
-        let Ok((_permits, write)) = timeout_at(started_at + request.timeout, self.acquire_permits(request)).await
-        else {
+        let admission = async {
+            // A write must not take the permits that an earlier write still needs.
+            if let Some(position) = &queue_position {
+                position.wait_until_next().await;
+            }
+            let permits = self.acquire_permits(request).await;
+            if let Some(position) = &queue_position {
+                position.admit(endpoints).await;
+            }
+            permits
+        };
+        let Ok((_permits, write)) = timeout_at(started_at + request.timeout, admission).await else {
             let message = "the request was not sent: this client has too many requests in flight".to_owned();
             return Err(Error::Rejected(Reason::Overloaded, message));
         };
         let mut call = Call::new(&self.session, endpoints, request, write, connect_timeout, started_at);
+        call.queue_position = queue_position;
         let mut inbox = Inbox::new();
         let mut queued_attempt: Option<QueuedAttempt> = None;
         let mut queued_hedge: Option<QueuedAttempt> = None;
@@ -365,7 +396,17 @@ impl Dispatcher {
                     .as_ref()
                     .map_or(call.wait_until, |queued_attempt| queued_attempt.next_check_at);
                 let wake_at = call.hedge_at.map_or(wake_at, |hedge_at| hedge_at.min(wake_at));
-                match receive_until(wake_at, inbox.receive()).await {
+                let next_notification = async {
+                    let Some(position) = call.deferred_hedge_position() else {
+                        return Some(inbox.receive().await);
+                    };
+                    tokio::select! {
+                        biased;
+                        notification = inbox.receive() => Some(notification),
+                        () = position.wait_until_first() => None,
+                    }
+                };
+                match receive_until(wake_at, next_notification).await.flatten() {
                     Some(Notification::Sent(id, sent_at)) => {
                         if queued_attempt.take_if(|attempt| attempt.id == id).is_some() {
                             call.on_sent(sent_at);
@@ -572,6 +613,7 @@ mod tests {
                     &dispatcher.endpoints,
                     &request,
                     WAIT_LIMIT,
+                    None,
                 )))
             })
             .collect();

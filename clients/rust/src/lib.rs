@@ -55,6 +55,7 @@ mod state;
 mod transaction;
 mod watch;
 mod wire;
+mod write_order;
 
 pub use client::{Builder, Client, Consistency, Expected, Get, Pages, Put, Range};
 pub use error::{Error, Reason, Result};

@@ -8,6 +8,7 @@
 //! - A slow first attempt is hedged (see `hedging`). The caller sends what `next_hedge` returns at `hedge_at`.
 //!   A hedge may complete the request, but its failure causes no retry and no error. It counts as sent until the caller
 //!   reports `on_hedge_withdrawn`, because the rejection of the first attempt can overtake the report of the send.
+//! - The hedge of a write is deferred while an earlier write waits for its first response (see `write_order`).
 //! - All attempts of a write have the same serial, so the nodes deduplicate them. While an attempt is unsettled, the
 //!   later ones repeat its `min_revision`, which identifies them as duplicates after any pause.
 //! - Each attempt has its own ID, which identifies late responses. A late success completes the request. A late
@@ -31,6 +32,7 @@ use crate::session::{random_below, InFlightWrite, Session};
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response};
 use crate::wire::{DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_OPS, MAX_REQUEST_BYTES};
+use crate::write_order::QueuePosition;
 
 /// A request fails over if an endpoint has not responded after this time or half the timeout, whichever is shorter.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -173,6 +175,8 @@ pub(crate) struct Call<'a> {
     pub hedge_at: Option<Instant>,
     /// How long the machine was suspended during the call. The local clock stops then, but the nodes' clocks do not.
     pub suspended_time: Duration,
+    /// The position of a write among the client's writes, until its first attempt is over.
+    pub queue_position: Option<QueuePosition<'a>>,
     session: &'a Session,
     endpoints: &'a Endpoints,
     request: &'a Request,
@@ -197,6 +201,8 @@ pub(crate) struct Call<'a> {
     latency_class: Option<LatencyClass>,
     /// The ID of the hedge, or 0 if there is none.
     hedge_id: u64,
+    /// Whether the hedge is due, but would overtake an earlier write.
+    is_hedge_deferred: bool,
     attempts: Vec<SentAttempt>,
     /// The IDs of the attempts that may have taken effect.
     unsettled_attempt_ids: Vec<u64>,
@@ -252,6 +258,7 @@ impl<'a> Call<'a> {
             wait_until: now,
             hedge_at: None,
             suspended_time: Duration::ZERO,
+            queue_position: None,
             session,
             endpoints,
             write,
@@ -266,6 +273,7 @@ impl<'a> Call<'a> {
             initial_endpoint_index: endpoint_index,
             latency_class: LatencyClass::of(request.op, request.consistency).filter(|_| !request.is_single_attempt),
             hedge_id: 0,
+            is_hedge_deferred: false,
             attempts: Vec::new(),
             unsettled_attempt_ids: Vec::new(),
             current_attempt_id: 0,
@@ -316,7 +324,7 @@ impl<'a> Call<'a> {
                 name
             }
             Err(retry_at) => {
-                self.wait_until = retry_at.min(self.deadline);
+                self.schedule_retry(retry_at);
                 return Ok(None);
             }
         };
@@ -349,7 +357,14 @@ impl<'a> Call<'a> {
 
     /// Returns the hedge to send now, if any. Afterwards, `hedge_at` is later than `now` or `None`.
     pub fn next_hedge(&mut self, now: Instant) -> Result<Option<Attempt>> {
-        if self.hedge_at.take_if(|hedge_at| *hedge_at <= now).is_none() {
+        if self.hedge_at.take_if(|hedge_at| *hedge_at <= now).is_none() && !self.is_hedge_deferred {
+            return Ok(None);
+        }
+        self.is_hedge_deferred = self
+            .queue_position
+            .as_ref()
+            .is_some_and(|position| !position.is_first());
+        if self.is_hedge_deferred {
             return Ok(None);
         }
         let send_deadline = self
@@ -360,7 +375,9 @@ impl<'a> Call<'a> {
         if now >= send_deadline || !is_in_own_cluster || self.is_past_retry_window(now) {
             return Ok(None);
         }
-        let Some((endpoint_index, endpoint)) = self.endpoints.reserve_hedge(self.endpoint_index, now) else {
+        let is_first_write = self.queue_position.is_some();
+        let Some((endpoint_index, endpoint)) = self.endpoints.reserve_hedge(self.endpoint_index, is_first_write, now)
+        else {
             // By the time the attempt is twice as old, another request's hedge may have found a faster node.
             self.hedge_at = Some(now + (now - self.current_attempt_started_at));
             return Ok(None);
@@ -386,6 +403,11 @@ impl<'a> Call<'a> {
             connect_deadline: send_deadline,
             send_deadline,
         }))
+    }
+
+    /// Returns the write's position if its hedge is deferred. Call `next_hedge` when that position is the first.
+    pub fn deferred_hedge_position(&self) -> Option<&QueuePosition<'a>> {
+        self.queue_position.as_ref().filter(|_| self.is_hedge_deferred)
     }
 
     /// Records that the hedge was never sent, and never will be.
@@ -709,6 +731,7 @@ impl<'a> Call<'a> {
 
     fn schedule_retry(&mut self, retry_at: Instant) {
         (self.current_attempt_id, self.hedge_at) = (0, None);
+        (self.queue_position, self.is_hedge_deferred) = (None, false);
         self.wait_until = retry_at.min(self.deadline);
     }
 

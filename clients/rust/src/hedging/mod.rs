@@ -9,6 +9,9 @@
 //! - hedges ≤ `MAX_BUDGET` + responses / `RESPONSES_PER_HEDGE` + time / `BUDGET_INTERVAL`.
 //! - A mean would also adapt to a slow node. The delay is therefore *held* for some seconds after a hedge, and an
 //!   occasional *comparison* hedges a request after the minimum delay.
+//!
+//! The writes at a node that the client has left need no budget, because they are hedged one at a time and delay all
+//! new writes (see `write_order`).
 
 use std::time::Duration;
 

@@ -448,7 +448,13 @@ pub async fn start_two_nodes() -> (Arc<Dispatcher>, FakeNode, FakeNode) {
 impl FakeNode {
     /// Returns the operations that the client has sent here and that the test has not read.
     pub async fn drain(&mut self, dispatcher: &Dispatcher) -> Vec<String> {
-        let (mut ops, mut inbox) = (Vec::new(), Inbox::new());
+        let requests = self.drain_requests(dispatcher).await;
+        requests.into_iter().map(|request| request.op).collect()
+    }
+
+    /// Like `drain`, but returns the whole requests.
+    pub async fn drain_requests(&mut self, dispatcher: &Dispatcher) -> Vec<ReceivedRequest> {
+        let (mut requests, mut inbox) = (Vec::new(), Inbox::new());
         // After the first round trip, the client has received all earlier responses. The second collects its reactions.
         for _ in 0..2 {
             for _ in 0..100 {
@@ -462,15 +468,15 @@ impl FakeNode {
                 notifier: inbox.sender(),
             });
             loop {
-                match timeout(WAIT_LIMIT, self.next()).await.unwrap().op {
-                    op if op == "end" => break,
-                    op => ops.push(op),
+                match timeout(WAIT_LIMIT, self.next()).await.unwrap() {
+                    request if request.op == "end" => break,
+                    request => requests.push(request),
                 }
             }
             self.respond(0, Vec::new()).await;
             while let Notification::Sent(..) = timeout(WAIT_LIMIT, inbox.receive()).await.unwrap() {}
         }
-        ops
+        requests
     }
 }
 
