@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from danube_raft.client.sync.mirror import Connection, Mirror
     from danube_raft.client.sync.store import MetadataStore
     from danube_raft.client.sync.watch import Watch
-    from danube_raft.client.transaction import Counter, Key, Keys, Outcome, Prefix, when
+    from danube_raft.client.transaction import Condition, Counter, Key, Keys, Outcome, Prefix, Step, Txn, when
     from danube_raft.errors import DanubeRaftError, Fatal, Rejected, Uncertain
     from danube_raft.launch.embed.node import Node
     from danube_raft.version import __version__
@@ -53,11 +53,11 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
-    "AsyncMirror", "AsyncWatch", "Connection", "Counter", "DanubeRaftError", "Election", "Event", "Fatal", "Key",
-    "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock", "LockInfo", "MetaOptions",
+    "AsyncMirror", "AsyncWatch", "Condition", "Connection", "Counter", "DanubeRaftError", "Election", "Event", "Fatal",
+    "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock", "LockInfo", "MetaOptions",
     "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult", "QueuePosition", "Record", "Rejected",
-    "Revision", "State", "SwapResult", "Swapped", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written",
-    "__version__", "errors", "when",
+    "Revision", "State", "Step", "SwapResult", "Swapped", "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch",
+    "Written", "__version__", "errors", "when",
 ]  # fmt: skip
 
 _MODULES = (

@@ -23,7 +23,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from operator import index
-from typing import Any, Generic, NamedTuple, Self, SupportsIndex, TypedDict, TypeVar, Unpack, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    NamedTuple,
+    Self,
+    SupportsIndex,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
 from danube_raft.client.record import PutResult, Record, decode_record, lease_id
 from danube_raft.client.value import Codec
@@ -50,6 +62,15 @@ from danube_raft.wire.transactions import (
 
 T = TypeVar("T")
 
+# Covariance gives steps with different results a common type, and the default allows `list[Step]`. `typing` has
+# defaults only from Python 3.13, but every type checker includes `typing_extensions`.
+if TYPE_CHECKING:
+    import typing_extensions
+
+    ResultT_co = typing_extensions.TypeVar("ResultT_co", covariant=True, default=Any)
+else:
+    ResultT_co = TypeVar("ResultT_co", covariant=True)
+
 
 class UnencodedValue(NamedTuple):
     """A value that the client's codec has not encoded yet."""
@@ -63,14 +84,20 @@ def _defer_encoding(value: Any) -> bytes:
 
 
 class Condition(NamedTuple):
-    """A transaction condition on one field of a key, or with `end`, of every key in the range `[key, end)`."""
+    """A transaction condition on one field of a key, or of every key in a range.
 
-    field: str
-    key: str | bytes
+    `Key`, `Keys` and `Prefix` create conditions. `Key.has` and `Lock.fence` return sequences of conditions, so add them
+    to a `list[Condition]` with `*` or `extend`.
+    """
+
+    # mypy infers the type of `[key.exists(), lock.fence]` from the items of both tuples. With any field type but `Any`,
+    # it would reject that list as the arguments of `when`.
+    field: Any
+    key: Any
     expected: Any
-    relation: str = EQUAL
-    end: str | bytes | None = None
-    """End of the range. None means a single key, and an empty end means no upper bound."""
+    relation: Any = EQUAL
+    end: Any = None
+    """End of the range `[key, end)`. None means a single key, and an empty end means no upper bound."""
 
     def to_wire(self, codec: Codec) -> WireCondition:
         """Return the wire representation of the condition. For internal use."""
@@ -87,12 +114,16 @@ class Condition(NamedTuple):
         return self.relation == EQUAL and self.end is None
 
 
-class Step(Generic[T]):
-    """One operation of a transaction. Index the `Outcome` with the step to get its result."""
+class Step(Generic[ResultT_co]):
+    """One operation of a transaction. Index the `Outcome` with the step to get its result.
+
+    `Key`, `Keys`, `Prefix` and `Counter` create steps. In annotations, `Step[int]` is a step whose result is an `int`,
+    and `Step` is any step.
+    """
 
     __slots__ = ("arguments", "name", "read")
 
-    def __init__(self, name: str, arguments: WireArray, read: Callable[[WireArray, Codec], T]) -> None:
+    def __init__(self, name: str, arguments: WireArray, read: Callable[[WireArray, Codec], ResultT_co]) -> None:
         self.name = name
         self.arguments = arguments
         self.read = read

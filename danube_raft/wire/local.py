@@ -571,7 +571,8 @@ Message = (
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 
-KINDS: tuple[type[Message], ...] = get_args(Message)
+KINDS: tuple[type, ...] = get_args(Message)
+"""Not `type[Message]`: a loop over so large a union stalls mypy 2.5, in every application that imports the package."""
 
 _TYPE_CODE_BY_CLASS: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
 

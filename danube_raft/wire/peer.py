@@ -480,7 +480,8 @@ Message = (
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire, so add new classes only at the end."""
 
-KINDS: tuple[type[Message], ...] = get_args(Message)
+KINDS: tuple[type, ...] = get_args(Message)
+"""Not `type[Message]`, because a loop over so large a union stalls mypy 2.5."""
 
 CONNECTIONS = CONTROL, BULK, PING = range(3)
 """The connections from one node to another (`node/transport/peers.py`)."""

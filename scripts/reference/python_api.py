@@ -20,7 +20,7 @@ import danube_raft
 from danube_raft import errors, pytest_plugin
 from danube_raft.client.core import operation
 from danube_raft.client.core.operation import NodeDigest, SnapshotInfo
-from danube_raft.client.transaction import RangeResult, Txn
+from danube_raft.client.transaction import RangeResult
 from danube_raft.client.value import JSON, Codec
 from danube_raft.wire import entry, status
 from danube_raft.wire.entry import MemberChangeRecord
@@ -40,7 +40,7 @@ SECTIONS = {
         "Record", "Event", "PutResult", "SwapResult", "Listing", "VersionedValue", "Revision", "LeaseInfo",
         "LockInfo", "QueuePosition", "MetaOptions", "SnapshotInfo", "NodeDigest",
     ),
-    "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Outcome", "RangeResult"),
+    "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Condition", "Step", "Outcome", "RangeResult"),
     "Watches and mirrors": ("Watch", "Mirror", "Connection", "State"),
     "Leases, locks and elections": ("Lease", "Lock", "Election", "LeadershipHandle", "Leadership"),
     "Status reports": (
@@ -62,7 +62,6 @@ UNEXPORTED_TYPES = (
     QuotaStatus,
     RangeResult,
     SnapshotInfo,
-    Txn,
 )
 """Types of arguments and results that applications do not import."""
 CONSTRUCTIBLE_CLASSES = {
@@ -76,11 +75,13 @@ CONSTRUCTIBLE_CLASSES = {
     "Counter",
 }
 """Classes that applications instantiate. A store creates the others."""
+OPAQUE_CLASSES = {"Condition", "Step"}
+"""Classes that applications name only in annotations. All their members are internal."""
 INTERNAL_MEMBERS = {"of", "to_wire", "outcome", "conditions", "steps", "else_steps", "contents"}
 """Members without a leading underscore that only the client itself uses."""
 INTRODUCTION = """\
 Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is
-the installed version. Other modules are internal. Some types on this page, such as `Txn` and `NodeStatus`, are not
+the installed version. Other modules are internal. Some types on this page, such as `Codec` and `NodeStatus`, are not
 exported and only describe arguments or results. The [Python guide](../build/python.md) has examples."""
 ALIASES_INTRODUCTION = """\
 These names from earlier releases remain valid, without warnings. Each is the same object as its class, and is
@@ -139,7 +140,7 @@ def _render_item(name: str, value: Any) -> Iterator[str]:
     if not inspect.isclass(value) or name in CONSTRUCTIBLE_CLASSES:
         yield render_code(_format_signature(name, value))
     yield from _render_docstring(_require_docstring(value))
-    if not inspect.isclass(value):
+    if not inspect.isclass(value) or name in OPAQUE_CLASSES:
         return
     members = list(_public_members(value))
     if name.startswith("Async"):

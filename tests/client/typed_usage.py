@@ -3,7 +3,22 @@
 from contextlib import aclosing, closing
 from typing import assert_type
 
-from danube_raft import AsyncMetadataStore, Leadership, MetadataStore, Record
+from danube_raft import (
+    AsyncMetadataStore,
+    Condition,
+    Counter,
+    Key,
+    Leadership,
+    Lock,
+    MetadataStore,
+    Prefix,
+    PutResult,
+    Record,
+    Step,
+    Txn,
+    when,
+)
+from danube_raft.wire import local, peer
 
 
 def close_generators(store: MetadataStore) -> None:
@@ -20,3 +35,31 @@ async def close_async_generators(store: AsyncMetadataStore) -> None:
         assert_type(await anext(pages), list[Record])
     async with aclosing(store.leadership().changes()) as changes, aclosing(store.watch("/")):
         assert_type(await anext(changes), Leadership)
+
+
+def run_inferred_lists(store: MetadataStore, lock: Lock, key: Key) -> None:
+    steps = [key.put(1), key.delete(), key.get(), Prefix("/a/").get(), Counter("ids").allocate()]
+    steps_with_tuple_results = [key.put(1), Prefix("/a/").get()]
+    conditions = [key.exists(), key.version > 1, *key.has(value=1), *lock.fence]
+    conditions_and_tuples = [key.exists(), key.has(value=1)]
+    conditions_and_sequences = [lock.fence, key.exists(), key.has(value=1)]
+    store.txn(when(conditions).then(*steps).otherwise(*steps_with_tuple_results))
+    store.txn(when(*conditions, *conditions_and_tuples, *conditions_and_sequences))
+
+
+def run_annotated_lists(store: MetadataStore, lock: Lock, key: Key) -> None:
+    put = key.put(1)
+    delete: Step[int] = key.delete()
+    steps: list[Step] = [put]
+    steps.append(delete)
+    nested_steps: list[Step | Txn] = [key.get(), when(key.exists()).then(*steps)]
+    conditions: list[Condition] = [key.exists(), *lock.fence]
+    outcome = store.txn(when(*conditions).then(*steps).otherwise(*nested_steps))
+    assert_type(outcome[put], PutResult)
+    assert_type(outcome[delete], int)
+
+
+def keep_message_unions_out_of_loops() -> None:
+    """An application's mypy also checks these modules, and a loop over `type[Message]` stalls mypy 2.5."""
+    assert_type(local.KINDS, tuple[type, ...])
+    assert_type(peer.KINDS, tuple[type, ...])

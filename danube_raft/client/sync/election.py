@@ -28,7 +28,9 @@ class Election:
         Args:
             value: Identifies this candidate to other clients, which read it with `leader`. It is encoded immediately.
             ttl_ms: TTL of the candidate's lease in milliseconds.
-            wait_ms: How long to wait to win, in milliseconds, before raising `Timeout`. None waits indefinitely.
+            wait_ms: How long to wait to win, in milliseconds, before raising `Timeout`. None sets no limit.
+                Before the wait, the client requests a lease. In an outage, that request fails like any other, after
+                the client's `timeout_ms`.
         """
         return Lock(self._store, self.name, ttl_ms, wait_ms, value)
 

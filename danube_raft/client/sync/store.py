@@ -719,7 +719,9 @@ class MetadataStore(StoreBase):
         Args:
             name: Name of the lock, which is the prefix of its keys.
             ttl_ms: TTL of the lock's lease in milliseconds. If the holder crashes, other clients wait up to this long.
-            wait_ms: How long to wait for the lock, in milliseconds, before raising `Timeout`. None waits indefinitely.
+            wait_ms: How long to wait for the lock, in milliseconds, before raising `Timeout`. None sets no limit.
+                Before the wait, the client requests a lease. In an outage, that request fails like any other, after
+                the client's `timeout_ms`.
             value: The value of the lock's key, which other clients can read. It is encoded immediately.
         """
         return Lock(self, name, ttl_ms, wait_ms, value)
