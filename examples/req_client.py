@@ -8,6 +8,7 @@ As a program, it prints the changes under a prefix, in a cluster without authent
 
 from __future__ import annotations
 
+import os
 import random
 import secrets
 import sys
@@ -45,7 +46,7 @@ class Uncertain(Exception):
 
 
 class Client:
-    """Sends one request at a time, so give each thread its own client.
+    """Sends one request at a time, so give each thread its own client. A forked process can keep using it.
 
     `endpoints` are the client addresses of the nodes. With authentication enabled, `curve` is the output of
     `danube-raft key show --zmq --output json`.
@@ -53,11 +54,9 @@ class Client:
 
     def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None = None) -> None:
         self._endpoints, self._curve = list(endpoints), curve
-        self._client_id = 1 + secrets.randbelow(2**53)
-        self._serial = 0
         self._seen: list[int] | None = None
         """The cluster ID and the highest revision so far. No node responds from an older state."""
-        self._socket = self._connect()
+        self._start_session()
 
     def close(self) -> None:
         """Close the socket."""
@@ -68,6 +67,8 @@ class Client:
 
         `wait_ms` repeats the argument of an operation that makes the node wait.
         """
+        if self._pid != os.getpid():
+            self._start_session()
         # Every attempt has the same client ID and serial, so the cluster applies a write once.
         self._serial += 1
         header = [PROTOCOL_VERSION, op, self._serial, ATTEMPT_MS + wait_ms, consistency]
@@ -110,6 +111,14 @@ class Client:
                 self.call("range", prefix, 1, consistency="linearizable")
             for kind, (key, value, *_), *_ in events:
                 yield kind, key, value
+
+    def _start_session(self) -> None:
+        # Each process needs its own session. A ZeroMQ socket does not survive a fork, and with its parent's client ID,
+        # the writes of a child would be discarded as duplicates.
+        self._client_id = 1 + secrets.randbelow(2**53)
+        self._serial = 0
+        self._socket = self._connect()
+        self._pid = os.getpid()
 
     def _attempt(self, request: bytes, timeout_ms: int) -> tuple[int, Sequence[Any]]:
         # ZeroMQ does not reconnect after some failed handshakes. A blocking send would then never return.

@@ -63,6 +63,15 @@ _USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _PUBLIC_KEY_PATTERN = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
 
 
+def explain_float(value: Any) -> str:
+    """Return the end of the message that rejects `value` as an integer. It is empty unless `value` is a float."""
+    if type(value) is not float:
+        return ""
+    if value.is_integer() and value >= 2**32:
+        return ", not a float: encode it as a 64-bit integer (in JavaScript, pass a BigInt)"
+    return ", not a float"
+
+
 def check_key(arg_name: str, value: Any) -> AnyKey | None:
     """A key."""
     # Fast paths for common keys, because every replica validates the key of every write.
@@ -125,6 +134,7 @@ def check_quota(arg_name: str, value: Any) -> None:
     if type(value) is not int or not MIN_QUOTA_BYTES <= value <= MAX_QUOTA_BYTES:
         raise InvalidArgument(
             f"{arg_name} must be a number of bytes from {MIN_QUOTA_BYTES >> 20} MiB to {MAX_QUOTA_BYTES >> 30} GiB"
+            f"{explain_float(value)}"
         )
 
 
@@ -170,7 +180,7 @@ def check_bool(arg_name: str, value: Any) -> None:
 def check_non_negative(arg_name: str, value: Any) -> None:
     """An integer from 0 to 2^53."""
     if type(value) is not int or not 0 <= value <= MAX_INTEGER:
-        raise InvalidArgument(f"{arg_name} must be an integer from 0 to 2^53")
+        raise InvalidArgument(f"{arg_name} must be an integer from 0 to 2^53{explain_float(value)}")
 
 
 def check_watch_ids(arg_name: str, value: Any) -> None:
@@ -184,19 +194,19 @@ def check_watch_ids(arg_name: str, value: Any) -> None:
 def check_positive(arg_name: str, value: Any) -> None:
     """An integer from 1 to 2^53."""
     if type(value) is not int or not 1 <= value <= MAX_INTEGER:
-        raise InvalidArgument(f"{arg_name} must be an integer from 1 to 2^53")
+        raise InvalidArgument(f"{arg_name} must be an integer from 1 to 2^53{explain_float(value)}")
 
 
 def check_lease_id(arg_name: str, value: Any) -> None:
     """A lease ID from 1 to 2^64 - 1."""
     if type(value) is not int or not 1 <= value <= MAX_LEASE_ID:
-        raise InvalidArgument(f"{arg_name} must be an integer from 1 to 2^64 - 1")
+        raise InvalidArgument(f"{arg_name} must be an integer from 1 to 2^64 - 1{explain_float(value)}")
 
 
 def check_member_id(arg_name: str, value: Any) -> None:
     """Validate an etcd member ID. The member does not have to exist."""
     if type(value) is not int or not 0 <= value < 2**64:
-        raise InvalidArgument(f"{arg_name} must be an integer from 0 to 2^64 - 1")
+        raise InvalidArgument(f"{arg_name} must be an integer from 0 to 2^64 - 1{explain_float(value)}")
 
 
 def check_peer_urls(arg_name: str, value: Any) -> None:
@@ -218,13 +228,13 @@ def check_lease_id_or_zero(arg_name: str, value: Any) -> None:
 def check_id_count(arg_name: str, value: Any) -> None:
     """The number of IDs to allocate at once."""
     if type(value) is not int or not 1 <= value <= MAX_IDS_PER_ALLOCATION:
-        raise InvalidArgument(f"{arg_name} must be an integer from 1 to {MAX_IDS_PER_ALLOCATION}")
+        raise InvalidArgument(f"{arg_name} must be an integer from 1 to {MAX_IDS_PER_ALLOCATION}{explain_float(value)}")
 
 
 def check_advanced_id(arg_name: str, value: Any) -> None:
     """The ID to which a counter advances."""
     if type(value) is not int or not 1 <= value <= MAX_ADVANCED_ID:
-        raise InvalidArgument(f"{arg_name} must be an integer from 1 to {MAX_ADVANCED_ID}")
+        raise InvalidArgument(f"{arg_name} must be an integer from 1 to {MAX_ADVANCED_ID}{explain_float(value)}")
 
 
 def check_lease_ids(arg_name: str, value: Any) -> None:

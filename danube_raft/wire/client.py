@@ -144,7 +144,10 @@ def check(request: Any) -> Request:
         raise InvalidArgument("a request must be an array that starts with version, op and request ID")
     # An error names the type of a wrong value, not the value: the repr of a deeply nested one raises RecursionError.
     if type(request[0]) is not int or request[0] != VERSION:
-        raise ProtocolVersion(f"unsupported protocol version: this node supports only version {VERSION}")
+        raise ProtocolVersion(
+            f"unsupported protocol version: this node supports only version {VERSION}"
+            f"{arguments.explain_float(request[0])}"
+        )
     op = request[OP]
     declaration = OPERATIONS.get(op) if type(op) is str else None
     if declaration is None:
@@ -178,7 +181,7 @@ def check(request: Any) -> Request:
 def _check_header(request: WireArray) -> None:
     _, _, request_id, timeout_ms, consistency, min_revision, client_id, serial, low_water = request[:ARGS]
     if type(request_id) is not int or not 0 <= request_id <= MAX_INTEGER:
-        raise InvalidArgument("request ID must be an integer from 0 to 2^53")
+        raise InvalidArgument(f"request ID must be an integer from 0 to 2^53{arguments.explain_float(request_id)}")
     if timeout_ms is not None:
         arguments.check_positive("timeout_ms", timeout_ms)
     if consistency is not None and consistency not in (SESSION, LINEARIZABLE, STALE):
@@ -196,6 +199,9 @@ def _check_header(request: WireArray) -> None:
             and 1 <= serial <= MAX_INTEGER
             and 0 <= low_water_or_zero <= MAX_INTEGER
         ):
+            for name, value in ("client ID", client_id), ("serial", serial), ("low_water", low_water):
+                if explanation := arguments.explain_float(value):
+                    raise InvalidArgument(f"{name} must be an integer{explanation}")
             raise InvalidArgument(
                 "client ID and serial must be integers from 1 to 2^53, and low_water must be nil or an integer "
                 "from 0 to 2^53"

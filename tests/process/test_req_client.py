@@ -19,7 +19,7 @@ from examples import req_client
 from examples.req_client import DELETE, PUT, Client, Rejected, Uncertain
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
-from tests.support.nodes.real_node import until
+from tests.support.nodes.real_node import run_command, until
 
 pytestmark = pytest.mark.process
 
@@ -125,6 +125,40 @@ def test_rejection_has_status_and_cause(cluster):
     with connect(cluster, cluster.await_leader()) as client, pytest.raises(Rejected, match="must be bytes") as raised:
         client.call("put", "/a", {"partitions": 3})
     assert raised.value.status == errors.InvalidArgument.code
+
+
+def test_float_client_id_is_rejected_with_remedy(cluster):
+    with connect(cluster, cluster.await_leader()) as client:
+        client._client_id = 2.0**40
+        with pytest.raises(Rejected, match=r"client ID must be an integer, not a float: .*BigInt"):
+            client.call("put", "/a", b"1")
+
+
+def test_float_request_id_is_rejected_with_remedy(cluster):
+    with connect(cluster, cluster.await_leader()) as client:
+        client._serial = 2.0**40
+        with pytest.raises(Rejected, match=r"as its request ID, not a float: .*BigInt"):
+            client.call("put", "/a", b"1")
+
+
+FORKING_PROGRAM = """
+import os, runpy, signal, sys
+client = runpy.run_path(sys.argv[1])["Client"]([sys.argv[2]])
+for child_calls in (1, 2, 0):
+    if os.fork() == 0:
+        signal.alarm(40)
+        for _ in range(child_calls):
+            print(client.call("allocate_id", "fork")[0], flush=True)
+        client.close()
+        sys.exit()
+    assert os.wait()[1] == 0
+    print(client.call("allocate_id", "fork")[0], flush=True)
+"""
+
+
+def test_writes_of_parent_and_forked_children_are_all_applied(cluster):
+    completed = run_command(sys.executable, "-c", FORKING_PROGRAM, req_client.__file__, cluster.await_leader().endpoint)
+    assert completed.stdout.split() == list("123456"), completed.stderr
 
 
 def test_request_without_response_is_uncertain(monkeypatch):

@@ -120,6 +120,27 @@ def test_invalid_header_field_is_rejected(position, value):
         client.check(tuple(fields))
 
 
+def _with_one_float(value, number):
+    """Yield copies of `value`, in each of which `number` replaces another integer."""
+    if type(value) is int:
+        yield number
+    elif type(value) is tuple:
+        for position, item in enumerate(value):
+            for changed_item in _with_one_float(item, number):
+                yield (*value[:position], changed_item, *value[position + 1 :])
+
+
+@pytest.mark.parametrize(
+    ("number", "message"),
+    [(2.0**32, "not a float: .*BigInt"), (1.0, "not a float$"), (float("inf"), "not a float$")],
+)
+def test_float_in_any_integer_field_is_named_as_the_cause(number, message):
+    for op, (_, arguments) in REQUESTS.items():
+        for request in _with_one_float((1, op, 1, 5, None, (9, 8), 7, 6, 4, *arguments), number):
+            with pytest.raises((InvalidArgument, ProtocolVersion), match=message):
+                client.check(request)
+
+
 @pytest.mark.parametrize("version", [0, 2, None, "1", 1.0, True, (1,)])
 def test_unsupported_protocol_version_is_rejected(version):
     with pytest.raises(ProtocolVersion):

@@ -15,6 +15,7 @@ import msgpack
 
 from danube_raft.config import Config
 from danube_raft.wire import codec
+from danube_raft.wire.arguments import explain_float
 from danube_raft.wire.client import REQUEST_ID, is_request
 from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_COMMAND_BYTES, MAX_TXN_STEPS
 
@@ -26,7 +27,6 @@ MAX_HEADER_BYTES = 256
 """More than the version, operation and ID of any valid request."""
 
 _DECODE_ERRORS = (ValueError, msgpack.UnpackException, msgpack.BufferFull)
-_NOT_A_REQUEST = "is not an array that starts with version, op and request ID"
 
 SizedRequest: TypeAlias = tuple[Any, int]
 """An unvalidated request, and its size in bytes."""
@@ -92,7 +92,7 @@ class BodySplitter:
                 item = body[item_start : scanner.tell()]
                 request = _decode_request(item)
                 if request is None:
-                    undecodable.append(Undecodable(0, _NOT_A_REQUEST))
+                    undecodable.append(Undecodable(0, _describe_invalid_header(_decode_header(item))))
                     break
                 if isinstance(request, Undecodable):
                     undecodable.append(request)
@@ -133,6 +133,12 @@ def _decode_header(item: codec.Buffer) -> codec.WireArray:
         return tuple(unpacker.unpack() for _ in range(min(unpacker.read_array_header(), REQUEST_ID + 1)))
     except _DECODE_ERRORS:
         return ()
+
+
+def _describe_invalid_header(header: codec.WireArray) -> str:
+    if len(header) > REQUEST_ID and (explanation := explain_float(header[REQUEST_ID])):
+        return f"must have an integer as its request ID{explanation}"
+    return "is not an array that starts with version, op and request ID"
 
 
 def _describe(error: Exception) -> str:
