@@ -19,6 +19,7 @@ load is reported eight times as fast.
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 import sys
 import time
@@ -28,6 +29,7 @@ from itertools import count
 from danube_raft import AsyncLock, AsyncMetadataStore, AsyncMirror, Key, errors, when
 
 LEASE_S, REPORT_S, CURSOR_S = 32.0, 30.0, 10.0
+TIMEOUT_MS = 30_000
 REPORT_BYTES = 200_000
 CURSOR_GROUPS = 100
 """Cursors are saved in this many staggered groups, rather than all at once."""
@@ -43,16 +45,18 @@ class Broker:
         self.ttl_ms = round(LEASE_S / speed * 1_000)
 
     async def run(self) -> None:
-        """Serve until the registration is lost, then raise LeaseNotFound."""
+        """Serve until the registration is lost or a request fails. Errors of tasks are raised as a group."""
         async with AsyncExitStack() as stack:
             lease = await stack.enter_async_context(self.store.lease(self.ttl_ms))
             await self.store.put(f"/brokers/{self.name}", "serving", lease=lease)
             prefixes = ("/brokers/", "/topics/", "/load/", "/policies/")
             brokers, topics, *_ = [await stack.enter_async_context(self.store.mirror(prefix)) for prefix in prefixes]
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self.report_load())
                 tasks.create_task(self.save_cursors(topics))
                 tasks.create_task(self.lead(brokers, topics))
+                # Not a third task: if a task fails after this block has ended, Python 3.11 leaves the current task
+                # marked as cancelled, and a lost lease then raises CancelledError instead of LeaseNotFound.
+                await self.report_load()
 
     async def report_load(self) -> None:
         """Publish this broker's load periodically."""
@@ -79,6 +83,8 @@ class Broker:
 
     async def move_topics(self, leadership: AsyncLock, live_brokers: list[str], topics: AsyncMirror) -> None:
         """Reassign the topics of dead brokers. The fence prevents a deposed leader from writing."""
+        if not live_brokers:
+            return
         orphans = [key for key in topics if key.split("/")[2] not in live_brokers]
         for start in range(0, len(orphans), TOPICS_PER_MOVE):
             new_owner = random.choice(live_brokers)
@@ -94,11 +100,16 @@ class Broker:
 
 
 async def main(name: str, endpoints: str, speed: str = "1") -> None:
-    """Run one broker, and register it again if its registration is lost."""
-    async with AsyncMetadataStore(endpoints, timeout_ms=30_000) as store:
+    """Run one broker, and register it again after a lost lease or an outage of any length."""
+    async with AsyncMetadataStore(endpoints, timeout_ms=TIMEOUT_MS) as store:
         while True:
-            with suppress(errors.LeaseNotFound):
+            try:
                 await Broker(name, store, float(speed)).run()
+            except* (errors.Unauthenticated, errors.PermissionDenied, errors.InvalidArgument):
+                raise  # a retry cannot fix the configuration
+            except* errors.DanubeRaftError as failures:
+                logging.warning("broker %s registers again after %r", name, failures.exceptions[0])
+            await asyncio.sleep(1 / float(speed))
 
 
 if __name__ == "__main__":
