@@ -52,13 +52,15 @@ pub(super) fn to_danube_key<'a>(stored_key: &'a str, prefix: &str) -> Option<&'a
     (key.starts_with(prefix) && to_stored_key(key) == stored_key).then_some(key)
 }
 
+/// Whether a key that starts with `prefix` can have a reserved name.
+pub(super) fn has_reserved_names(prefix: &str) -> bool {
+    let overlaps = |reserved: &&str| reserved.starts_with(prefix) || prefix.starts_with(reserved);
+    RESERVED_PREFIXES.iter().any(overlaps)
+}
+
 /// Returns where else Danube's keys that start with `prefix` are stored, if not all of them are below `prefix`.
 pub(super) fn escaped_prefix(prefix: &str) -> Option<String> {
-    let overlaps = |reserved: &&str| reserved.starts_with(prefix) || prefix.starts_with(reserved);
-    let escaped_prefix = RESERVED_PREFIXES
-        .iter()
-        .any(overlaps)
-        .then(|| format!("{ESCAPE_PREFIX}{prefix}"));
+    let escaped_prefix = has_reserved_names(prefix).then(|| format!("{ESCAPE_PREFIX}{prefix}"));
     escaped_prefix.filter(|escaped_prefix| !escaped_prefix.starts_with(prefix))
 }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::conversion::{to_i64, to_metadata_error};
 use super::events::EventStream;
-use super::key_space::{escaped_prefix, to_danube_key, to_stored_key};
+use super::key_space::{escaped_prefix, has_reserved_names, to_danube_key, to_stored_key};
 use super::keys::{registered_broker, LEADER_KEY, LOAD_REPORTS_PREFIX, UNASSIGNED_PREFIX};
 use super::outage::{is_outage, retry, RETRY_DELAY};
 use super::store::Store;
@@ -87,6 +87,10 @@ fn decode_json(record: &Arc<Record>) -> Result<Value> {
 impl MetadataStore for Store {
     async fn get(&self, key: &str, options: MetaOptions) -> Result<Option<Value>> {
         let record = match options {
+            MetaOptions::WithPrefix if !has_reserved_names(key) => {
+                let mirror = self.mirror_for(key).await.map_err(to_metadata_error)?;
+                mirror.first(key).map_err(to_metadata_error)?
+            }
             MetaOptions::WithPrefix => self.list(key).await?.into_iter().next().map(|(_, record)| record),
             MetaOptions::None | MetaOptions::WithPrevKey => {
                 let key = &*to_stored_key(key);
