@@ -7,6 +7,8 @@
 //! - One task checks a node for all watches there. They do no work unless the node lags.
 //! - A successful write at the node counts as a check. So does the arrival of a watch from a lagging node, because the
 //!   load of many arriving watches could make a check late, and move them all again.
+//! - So does a *heartbeat*, for which the node checks itself on behalf of all its clients. It counts from the time at
+//!   which the node was up to date, so a delayed heartbeat hides no lag.
 //! - A late check is hedged at another node. The watches move only if that node responds first, so they stay in place
 //!   while the cluster has no quorum.
 //! - Before it moves, each watch reads its own position at the faster node, which may have compacted that revision.
@@ -15,10 +17,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tokio::sync::watch;
-use tokio::time::{sleep, sleep_until, Instant};
+use tokio::sync::{watch, Notify};
+use tokio::time::{sleep, sleep_until, timeout, Instant};
 
-use super::MAX_TRANSFER_TIMEOUT;
+use super::{encode_request, MAX_TRANSFER_TIMEOUT};
 use crate::connection::{ExpectedResponses, Message, Notification, SendToken};
 use crate::dispatcher::{empty_range_arguments, Dispatcher};
 use crate::inbox::{Inbox, Sender};
@@ -33,6 +35,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(CHECK_TIMEOUT_MS);
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(150);
 /// Each move multiplies the hedge delay, because a check may be late behind a large event that must arrive somewhere.
 const MOVE_BACKOFF_FACTOR: u32 = 4;
+/// A node sends heartbeats for this long after a request.
+const HEARTBEAT_STREAM_DURATION: Duration = Duration::from_secs(30);
 /// The index of the revision in the arguments of `range`.
 const REVISION_ARGUMENT_INDEX: usize = 3;
 
@@ -130,6 +134,14 @@ pub(super) fn is_success(response: &Response, cluster_id: u64) -> bool {
 
 impl NodeCheck {
     async fn run(self: Arc<Self>) {
+        let check_signal = Notify::new();
+        let request_heartbeats = async {
+            loop {
+                // A client whose writes replace its checks needs no heartbeats.
+                check_signal.notified().await;
+                let _ = timeout(HEARTBEAT_STREAM_DURATION, self.receive_heartbeats()).await;
+            }
+        };
         let check_periodically = async {
             let mut hedge_count = 0;
             loop {
@@ -138,6 +150,7 @@ impl NodeCheck {
                 }
                 lock_mutex(&self.schedule).last_check_at = Instant::now();
                 if self.dispatcher.endpoints.count() > 1 {
+                    check_signal.notify_waiters();
                     self.check(&mut hedge_count).await;
                 }
             }
@@ -145,6 +158,31 @@ impl NodeCheck {
         tokio::select! {
             () = self.faster_node.closed() => {}
             () = check_periodically => {}
+            () = request_heartbeats => {}
+        }
+    }
+
+    /// Postpones the checks until the connection is lost. If an older node rejects the request, they continue.
+    async fn receive_heartbeats(&self) {
+        let (mut inbox, id, requested_at) = (Inbox::new(), self.dispatcher.session.request_id(), Instant::now());
+        self.dispatcher.connection(&self.endpoint).send(Message {
+            id,
+            body: encode_request("watch_heartbeat", id, &[]),
+            expected_responses: ExpectedResponses::Stream,
+            send_token: SendToken::default(),
+            notifier: inbox.sender(),
+        });
+        loop {
+            match inbox.receive().await {
+                Notification::Response(response) if is_success(&response, self.dispatcher.session.cluster_id()) => {
+                    let elapsed_ms = response.result.ok().and_then(|result| result.peek(0).as_u64());
+                    let elapsed = Duration::from_millis(elapsed_ms.unwrap_or(0)).min(requested_at.elapsed());
+                    let mut schedule = lock_mutex(&self.schedule);
+                    schedule.last_check_at = schedule.last_check_at.max(requested_at + elapsed);
+                }
+                Notification::Lost(..) => return,
+                _ => {}
+            }
         }
     }
 

@@ -511,8 +511,13 @@ async fn watches_on_a_healthy_node_share_one_check_until_they_are_dropped() {
     let _clock_guard = hold_clock();
     let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
     let watches = start_watches(&dispatcher, &mut node, 20).await;
-    for _ in 0..3 {
+    for round in 0..3 {
         let check = await_check(&mut node, &dispatcher, 500).await;
+        if round == 0 {
+            // An older node rejects this request.
+            let id = node.expect_request("watch_heartbeat").await.id;
+            node.send(id, 1, Vec::new()).await;
+        }
         node.respond(check.id, Vec::new()).await;
         assert_eq!(node.drain(&dispatcher).await, [""; 0]);
     }
@@ -522,6 +527,24 @@ async fn watches_on_a_healthy_node_share_one_check_until_they_are_dropped() {
     assert_eq!(node.drain(&dispatcher).await, [""; 0]);
     assert_eq!(other_node.drain(&dispatcher).await, [""; 0]);
     assert_eq!(Arc::strong_count(&dispatcher), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeat_postpones_the_check_from_when_the_node_was_current() {
+    let _clock_guard = hold_clock();
+    let (dispatcher, mut node, _other_node) = start_two_nodes().await;
+    let _watches = start_watches(&dispatcher, &mut node, 1).await;
+    let check = await_check(&mut node, &dispatcher, 500).await;
+    let stream_id = node.expect_request("watch_heartbeat").await.id;
+    node.respond(check.id, Vec::new()).await;
+    node.drain(&dispatcher).await;
+    // The last heartbeat is 300 ms old when it arrives.
+    for elapsed_ms in [400, 800, 1_200, 1_300] {
+        advance(Duration::from_millis(400)).await;
+        node.respond(stream_id, vec![elapsed_ms.into()]).await;
+        assert_eq!(node.drain(&dispatcher).await, [""; 0]);
+    }
+    await_check(&mut node, &dispatcher, 200).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -553,6 +576,7 @@ async fn watch_leaves_a_lagging_node_unless_the_faster_node_has_compacted() {
     // The second round has four times the delay.
     for (hedge_delay_ms, status) in [(150, 7), (600, 0)] {
         await_check(&mut node, &dispatcher, 500).await;
+        node.drain(&dispatcher).await;
         let hedge = await_check(&mut other_node, &dispatcher, hedge_delay_ms).await;
         other_node.respond(hedge.id, Vec::new()).await;
         let position_check = other_node.expect_request("range").await;
