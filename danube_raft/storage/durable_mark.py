@@ -19,10 +19,10 @@ directory fsync. A crash therefore cannot leave it unreadable, and an unreadable
 from __future__ import annotations
 
 import struct
+from _queue import SimpleQueue  # gevent's replacement in `queue` fails between threads
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from queue import SimpleQueue
 from threading import Thread
 from typing import NamedTuple
 from zlib import crc32

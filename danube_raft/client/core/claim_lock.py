@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import math
 import queue
+import sys
 import threading
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -18,7 +20,7 @@ from typing import TypeVar
 
 from danube_raft.client.core.claim import Claim, list_first_claims, new_atomic_section, run_claimed
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.poller import Inbox, new_inbox
+from danube_raft.client.core.poller import Inbox, new_inbox, should_yield
 
 T = TypeVar("T")
 
@@ -38,7 +40,7 @@ class WaitQueue:
         deadline = now_ms() + timeout_ms
         try:
             while True:
-                inbox: Inbox[None] = new_inbox()
+                inbox: Inbox[None] = new_inbox(is_open_ended=True)
                 self._inboxes_by_claim[claim] = inbox
                 if condition():
                     return True
@@ -81,6 +83,15 @@ class ClaimLock:
         """Whether the calling thread holds the lock, as it does in a signal handler that has interrupted the holder."""
         holder = self._holder
         return holder is not None and holder.thread_id == threading.get_ident() and holder.is_active
+
+    @property
+    def would_deadlock(self) -> bool:
+        """Whether the holder could not continue while the caller waits. Another greenlet of the thread could."""
+        holder = self._holder
+        if holder is None or not self.is_held_by_caller:
+            return False
+        stack = traceback.walk_stack(sys._getframe())  # noqa: SLF001 -- a documented function
+        return not should_yield(is_open_ended=True) or any(frame is holder.generator.gi_frame for frame, _ in stack)
 
     def try_acquire(self, claim: Claim) -> bool:
         """Acquire the lock if no active claim holds it."""

@@ -11,17 +11,21 @@ import _thread
 import math
 import os
 import queue
+import sys
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 import gevent
 import gevent.event
 import gevent.select
 import zmq
+from gevent import monkey
 
 T = TypeVar("T")
 
+_native_poll = None if sys.platform == "win32" else monkey.get_original("select", "poll")
 _parked_greenlets: list[object] = []
 """Keeps the greenlets of the parent process alive, because garbage collection would run their `finally` blocks."""
 
@@ -35,8 +39,9 @@ def _park_if_forked(pid: int) -> None:
 class GreenletPoller(zmq.Poller):
     """A ZeroMQ poller. Plain descriptors may be registered only for POLLIN."""
 
-    def __init__(self) -> None:
+    def __init__(self, should_yield: Callable[[], bool]) -> None:
         super().__init__()
+        self._should_yield = should_yield
         self._pid = os.getpid()
 
     def poll(self, timeout: int | None = None) -> list[tuple[Any, int]]:
@@ -46,7 +51,7 @@ class GreenletPoller(zmq.Poller):
         # A ZeroMQ descriptor becomes readable on any change of its socket, and ZeroMQ's own poll re-arms it.
         while not (ready_sockets := super().poll(0)) and (remaining_s := deadline - time.monotonic()) > 0:
             # Unlike `select`, `poll` accepts descriptors above 1,023, which a busy server has.
-            descriptors = gevent.select.poll()
+            descriptors = gevent.select.poll() if _native_poll is None or self._should_yield() else _native_poll()
             for socket, _ in self.sockets:
                 descriptor = socket if isinstance(socket, int) else socket.getsockopt(zmq.FD)
                 descriptors.register(descriptor, gevent.select.POLLIN)

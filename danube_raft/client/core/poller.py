@@ -4,19 +4,27 @@ After `gevent.monkey.patch_all()`, an application's threads are greenlets. geven
 poll would block all of them. Its queues cannot be written to by the background thread, which is no greenlet.
 `greenlet_wait.py` has the replacements.
 
-A server may import the application before it applies the patches (`gunicorn --preload`). The client therefore looks up
-patched names at the time of use: `queue.SimpleQueue`, not `from queue import SimpleQueue`.
+A wait lets other greenlets run:
+
+- always, if `threading` or `select` is patched.
+- otherwise only if it is *open-ended*, such as the wait for an event or a lock, which another greenlet may have to end.
+  A request blocks the thread, because the caller may hold a native lock that the next greenlet would deadlock on.
+
+A server may import the application before it applies the patches (`gunicorn --preload`), so each wait checks them anew.
 """
 
 from __future__ import annotations
 
-import queue
 import sys
+from _queue import Empty, SimpleQueue
+from contextlib import suppress
+from functools import partial
 from typing import Protocol, TypeVar
 
 import zmq
 
 from danube_raft.eintr import SignalSafePoller
+from danube_raft.greenlets import find_hub, is_in_hub, is_patched
 
 T = TypeVar("T")
 
@@ -31,25 +39,40 @@ class Inbox(Protocol[T]):
         """Remove and return the oldest item. Raises `queue.Empty` after `timeout` seconds."""
 
 
-def has_greenlets(module_name: str = "select") -> bool:
-    """Whether gevent has patched a module of the standard library."""
-    gevent_monkey = sys.modules.get("gevent.monkey")
-    return gevent_monkey is not None and bool(gevent_monkey.is_module_patched(module_name))
+def has_greenlets() -> bool:
+    """Whether a request may yield to other greenlets."""
+    return is_patched("select", "_thread")
 
 
-def new_poller() -> zmq.Poller:
+def should_yield(is_open_ended: bool) -> bool:
+    """Whether a wait of the caller must let other greenlets run."""
+    if is_patched("_thread"):
+        return True
+    return (is_open_ended or is_patched("select")) and find_hub() is not None and not is_in_hub()
+
+
+def new_poller(is_open_ended: bool = False) -> zmq.Poller:
     """Create a poller that blocks only the calling thread or greenlet."""
-    if not has_greenlets():
+    if not has_greenlets() and not (is_open_ended and "gevent" in sys.modules):
         return SignalSafePoller()
     from danube_raft.client.core.greenlet_wait import GreenletPoller  # noqa: PLC0415 -- it needs gevent
 
-    return GreenletPoller()
+    return GreenletPoller(partial(should_yield, is_open_ended))
 
 
-def new_inbox() -> Inbox[T]:
+def new_native_inbox() -> Inbox[T]:
+    """Create an inbox that blocks the whole thread. gevent replaces the class only in `queue`, not in `_queue`."""
+    inbox: SimpleQueue[T] = SimpleQueue()
+    # In Python 3.11, the first `get` waits forever if its timeout expires before it starts to wait.
+    with suppress(Empty):
+        inbox.get_nowait()
+    return inbox
+
+
+def new_inbox(is_open_ended: bool = False) -> Inbox[T]:
     """Create an inbox that blocks only the calling thread or greenlet."""
-    if not has_greenlets():
-        return queue.SimpleQueue()
+    if not should_yield(is_open_ended):
+        return new_native_inbox()
     from danube_raft.client.core.greenlet_wait import GreenletInbox  # noqa: PLC0415 -- it needs gevent
 
     return GreenletInbox()

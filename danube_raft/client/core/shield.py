@@ -13,16 +13,18 @@ from __future__ import annotations
 import _thread
 import atexit
 import contextvars
+import queue
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import starmap
 from typing import Any, TypeVar
 
 from danube_raft.client.core.poller import Inbox, has_greenlets, new_inbox
+from danube_raft.greenlets import destroy_hub, is_in_hub, is_patched
 
 T = TypeVar("T")
 
@@ -40,10 +42,7 @@ def can_wait_for_thread() -> bool:
 
     Other threads stop during interpreter shutdown. gevent's hub runs signal handlers and finalizers, and cannot block.
     """
-    gevent_hub = sys.modules.get("gevent.hub") if has_greenlets() else None
-    return not sys.is_finalizing() and not (
-        gevent_hub is not None and isinstance(gevent_hub.getcurrent(), gevent_hub.Hub)
-    )
+    return not sys.is_finalizing() and not (has_greenlets() and is_in_hub())
 
 
 def run_shielded(function: Callable[..., T], *args: Any) -> T:
@@ -82,6 +81,8 @@ def _run_in_shielded_thread(function: Callable[..., object], args: tuple[object,
         function(*args)
     finally:
         _shielded_thread_ids.discard(threading.get_ident())
+        if not is_patched("_thread"):
+            destroy_hub()
 
 
 def _run_and_queue_outcome(
@@ -167,5 +168,7 @@ def wait_for_exit(is_alive: Callable[[], bool]) -> None:
 def _poll_until_exit(is_alive: Callable[[], bool]) -> None:
     delay_s = JOIN_POLL_MIN_S
     while is_alive():
-        time.sleep(delay_s)
+        # gevent may have patched `time.sleep` without `threading`, or the reverse.
+        with suppress(queue.Empty):
+            new_inbox().get(timeout=delay_s)
         delay_s = min(1.5 * delay_s, MAX_JOIN_POLL_S)

@@ -37,7 +37,7 @@ from danube_raft.client.core.call import MAX_TIMEOUT_MS
 from danube_raft.client.core.callback import CallbackTimer, get_callback_timer, set_callback_timer
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import lease_revoke
-from danube_raft.client.core.poller import Inbox, has_greenlets, new_inbox
+from danube_raft.client.core.poller import Inbox, new_inbox
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.shield import (
     ThreadFinalizer,
@@ -50,6 +50,7 @@ from danube_raft.client.sync.loop_fallback import call_with_loop_fallback
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.requests import StoreBase
 from danube_raft.errors import DanubeRaftError, Rejected, Timeout
+from danube_raft.greenlets import has_any_patch, is_patched
 
 T = TypeVar("T")
 CoroutineFactory: TypeAlias = Callable[[], Coroutine[Any, Any, T]]
@@ -64,8 +65,10 @@ SHUTDOWN_REVOKE_TIMEOUT_MS = 500
 class _BackgroundJob(Generic[T]):
     """A job for the background thread. `concurrent.futures.Future` is unsuitable, because it takes a lock."""
 
-    def __init__(self, make_coroutine: CoroutineFactory[T], pending_jobs: set[_BackgroundJob[Any]]) -> None:
-        self.outcome: Inbox[tuple[Any, BaseException | None]] = new_inbox()
+    def __init__(
+        self, make_coroutine: CoroutineFactory[T], pending_jobs: set[_BackgroundJob[Any]], is_open_ended: bool = False
+    ) -> None:
+        self.outcome: Inbox[tuple[Any, BaseException | None]] = new_inbox(is_open_ended)
         """Receives the result and the error. The task stays in the background thread, because it has a finalizer."""
         self._make_coroutine = make_coroutine
         self._task: asyncio.Task[T] | None = None
@@ -121,7 +124,7 @@ class LoopThread(Protocol):
 
 
 class _StandardThread:
-    """The `LoopThread` of an application whose threads are not greenlets."""
+    """The `LoopThread` of an application that gevent has not patched."""
 
     def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> None:
         # The default loop of Windows cannot wait for the sockets of ZeroMQ.
@@ -139,7 +142,8 @@ class _StandardThread:
 
     @property
     def is_current(self) -> bool:
-        return threading.get_ident() == self._thread.ident and not self.loop.is_closed()
+        # gevent may patch `get_ident` while the thread runs.
+        return threading.get_native_id() == self._thread.native_id and not self.loop.is_closed()
 
 
 class _HiddenLoopCallbacks(CallbackTimer):
@@ -158,11 +162,11 @@ class _HiddenLoopCallbacks(CallbackTimer):
 
 
 def _start_loop_thread(run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> LoopThread:
-    if not has_greenlets("threading"):
+    if not has_any_patch():
         return _StandardThread(run_loop)
     from danube_raft.client.sync.native_thread import NativeThread  # noqa: PLC0415 -- it needs gevent
 
-    return NativeThread(run_loop)
+    return NativeThread(run_loop, None if is_patched("_thread") else _HiddenLoopCallbacks())
 
 
 class BackgroundThread:
@@ -233,18 +237,18 @@ class BackgroundThread:
         if sys.is_finalizing():
             raise Rejected("the Python interpreter is shutting down")
 
-    def run(self, make_coroutine: CoroutineFactory[T], timeout_ms: int | None = None) -> T:
+    def run(self, make_coroutine: CoroutineFactory[T], timeout_ms: int | None = None, is_open_ended: bool = False) -> T:
         """Run a coroutine in the thread, and return its result. Interrupting the caller cancels it.
 
         `timeout_ms` is the coroutine's own timeout. If a callback still blocks the thread after it, this raises
-        Timeout.
+        Timeout. For `is_open_ended`, see `core/poller.py`.
         """
         if self._thread.is_current:
             raise Rejected(
                 "this call would deadlock, because listeners run in the background thread: make it from another thread"
             )
         self.check_usable()
-        job, started_at = _BackgroundJob(make_coroutine, self._pending_jobs), now_ms()
+        job, started_at = _BackgroundJob(make_coroutine, self._pending_jobs, is_open_ended), now_ms()
         timeout_s = None if timeout_ms is None else (min(timeout_ms, MAX_TIMEOUT_MS) + BUSY_THREAD_GRACE_MS) / 1_000
 
         def submit_and_wait() -> tuple[T, BaseException | None]:

@@ -25,10 +25,10 @@ from functools import partial
 from typing import Any
 
 import gevent
-from gevent import monkey
 
 from danube_raft.client.core.callback import CallbackTimer
 from danube_raft.client.core.greenlet_wait import GreenletInbox
+from danube_raft.client.core.poller import Inbox, new_native_inbox
 from danube_raft.client.sync.loop_fallback import call_with_loop_fallback
 from danube_raft.errors import Rejected
 
@@ -36,9 +36,6 @@ MAX_PENDING_CALLBACKS = 1_024
 CALLS_PER_HUB_YIELD = 64
 """A steady stream of changes must not starve the other greenlets."""
 PAUSE_POLL_S = 0.005
-
-NativeQueue: type[queue.SimpleQueue[Any]] = monkey.get_original("queue", "SimpleQueue")
-"""A queue that blocks the whole thread."""
 
 
 class GreenletCallbacks(CallbackTimer):
@@ -52,7 +49,7 @@ class GreenletCallbacks(CallbackTimer):
         self._finished_count = 0
         self._drain_count = 0
         """The loop is blocked until this many calls have finished."""
-        self._resume_queue: queue.SimpleQueue[None] | None = None
+        self._resume_queue: Inbox[None] | None = None
         """Resumes the loop, if the running callback has paused it."""
         self.greenlet = gevent.spawn(self._run_calls, os.getpid())
 
@@ -103,7 +100,8 @@ class GreenletCallbacks(CallbackTimer):
             partial(contextvars.copy_context().run, self._call, asyncio.get_running_loop(), callback, argument)
         )
         if self._scheduled_count - self._finished_count >= MAX_PENDING_CALLBACKS:
-            drained, self._drain_count = NativeQueue(), self._scheduled_count
+            drained: Inbox[None] = new_native_inbox()
+            self._drain_count = self._scheduled_count
             self._enqueue(partial(drained.put, None))
             drained.get()
 
@@ -119,8 +117,9 @@ class GreenletCallbacks(CallbackTimer):
         """Return the loop once its thread is blocked, because a loop is not thread-safe."""
         if self._resume_queue is not None:
             return loop
-        self._resume_queue = resume_queue = NativeQueue()
-        paused = NativeQueue()
+        paused: Inbox[None] = new_native_inbox()
+        resume_queue: Inbox[None] = new_native_inbox()
+        self._resume_queue = resume_queue
 
         def pause() -> None:
             paused.put(None)

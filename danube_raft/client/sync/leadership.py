@@ -5,7 +5,7 @@ finalizer then stops the thread, as `close` does. The caller never waits for a l
 interrupted the thread that holds it.
 
 The handle does not use the event loop of `background.py`, because that loop runs the application's callbacks. A slow
-callback would hide a failover, and a callback could not call `wait`. Under gevent, a second event loop cannot run.
+callback would hide a failover, and a callback could not call `wait`.
 """
 
 # ruff: noqa: SLF001 -- the polling thread is part of the handle
@@ -27,7 +27,7 @@ from danube_raft.client.core.call import Call
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.leader_view import RETRY_DELAY_MS, STATE_VALIDITY_MS, Leadership, LeaderView
 from danube_raft.client.core.link import Connector, ForkGuard, now_ms, open_context
-from danube_raft.client.core.poller import new_poller
+from danube_raft.client.core.poller import Inbox, new_inbox, new_poller
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.shield import ThreadFinalizer, join_thread, run_shielded, run_with_cleanup_on_error
 from danube_raft.client.sync.channel import Channel
@@ -35,6 +35,7 @@ from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.wake_pipe import WakePipe
 from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import DanubeRaftError
+from danube_raft.greenlets import destroy_hub, is_patched
 
 
 class LeadershipHandle(LeaderView):
@@ -63,7 +64,7 @@ class LeadershipHandle(LeaderView):
         keyring = Keyring(key, key_file) if pool is None else pool.keyring
         if pool is not None:
             pool.owner.check_usable()
-        self._waiters: set[queue.SimpleQueue[None]] = set()
+        self._waiters: set[Inbox[None]] = set()
         """One queue for each thread that is waiting for a change."""
         self._polling_thread = _PollingThread(ref(self), self._owner_process, keyring, pool)
         self._finalizer = ThreadFinalizer(self, self._polling_thread.close)
@@ -82,7 +83,7 @@ class LeadershipHandle(LeaderView):
         self._owner_process.check_process()
         known = known or self.state
         deadline = None if timeout_ms is None else now_ms() + timeout_ms
-        wakeup_queue: queue.SimpleQueue[None] = queue.SimpleQueue()
+        wakeup_queue: Inbox[None] = new_inbox(is_open_ended=True)
         self._waiters.add(wakeup_queue)
         try:
             while not self._is_stopped and self.state == known:
@@ -183,6 +184,8 @@ class _PollingThread:
             channel.close()
             context.term()
             self._wake_pipe.close()
+            if not is_patched("_thread"):
+                destroy_hub()
 
 
 def _poll_forever(handle_ref: ref[LeadershipHandle], channel: Channel, wake_fd: int) -> None:

@@ -100,6 +100,7 @@ class Lock(Lease):
     """
 
     _async_resource: AsyncLock
+    _is_contended = True
 
     def __init__(self, store: StoreBase, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:
         ManagedResource.__init__(

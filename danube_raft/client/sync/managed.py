@@ -33,6 +33,9 @@ class ManagedResource:
     callbacks (`keep_open`). Other objects are closed when they are garbage-collected.
     """
 
+    _is_contended = False
+    """Whether `open` may have to wait for another holder."""
+
     def __init__(
         self,
         store: StoreBase,
@@ -78,7 +81,7 @@ class ManagedResource:
         with_block = enter_block(self, abandon)
         start_cleanup = prepare_cleanup(abandon)
         try:
-            self._background_thread.run(attempt.open)
+            self._background_thread.run(attempt.open, is_open_ended=self._is_contended)
             return self  # noqa: TRY300 -- a debugger may still interrupt this line
         except DanubeRaftError:
             if with_block is not None:

@@ -1,4 +1,4 @@
-"""The background thread under gevent: a thread of the operating system, although `threading` creates greenlets.
+"""The background thread under gevent: a thread of the operating system, even if `threading` creates greenlets.
 
 asyncio records the running loop per thread, and since Python 3.14 also the running task. If the loop ran in a greenlet,
 it would seem to run in all of them: Django would reject every query, and no second loop could start. A fork would also
@@ -9,6 +9,8 @@ copy it into the child.
     greenlets ◄─── results, through an inbox ──── event loop
     callback greenlet ◄─── through an inbox ───── event loop
 
+If `threading` is not patched, callbacks run in the native thread, as they do without gevent.
+
 Before Python 3.14, an exiting interpreter ends the remaining threads by unwinding their stacks. If a thread is in its
 hub, greenlet's destructors then run without the GIL and crash the process. The thread is therefore parked before that.
 
@@ -18,20 +20,23 @@ The threads share no queue, event or socket of gevent, because each belongs to o
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import atexit
 import os
 import queue
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, TypeVar, TypeVarTuple
 
 import gevent
 from gevent import monkey
+from gevent.selectors import GeventSelector
 
-from danube_raft.client.sync.greenlet_callbacks import GreenletCallbacks, NativeQueue
+from danube_raft.client.aio.executor import run_blocking
+from danube_raft.client.core.callback import CallbackTimer
+from danube_raft.client.core.poller import Inbox, new_native_inbox
+from danube_raft.client.sync.greenlet_callbacks import GreenletCallbacks
+from danube_raft.greenlets import destroy_hub
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -47,46 +52,31 @@ class _NativeThreadLoop(asyncio.SelectorEventLoop):
     """An event loop without a thread pool, whose workers the main thread could not join at exit from another hub."""
 
     def run_in_executor(self, executor: Any, func: Callable[[*Args], T], *args: *Args) -> asyncio.Future[T]:
-        """Call a function in a greenlet of the loop's thread."""
+        """Call a function in `executor`, or by default in a worker of its own."""
         if executor is not None:
             return super().run_in_executor(executor, func, *args)
-        future: asyncio.Future[T] = self.create_future()
-
-        def resolve(set_outcome: Callable[[Any], None], outcome: object) -> None:
-            if not future.cancelled():
-                set_outcome(outcome)
-
-        def call() -> None:
-            try:
-                report = partial(resolve, future.set_result, func(*args))
-            except Exception as error:  # noqa: BLE001 -- the future raises it
-                report = partial(resolve, future.set_exception, error)
-            if not self.is_closed():
-                self.call_soon_threadsafe(report)
-
-        _thread.start_new_thread(call, ())
-        return future
+        return run_blocking(self, func, *args)
 
     def _check_thread(self) -> None:
         """Skip this check of the debug mode, because a callback may use the paused loop from another thread."""
 
 
 class NativeThread:
-    """See `background.LoopThread`."""
+    """See `background.LoopThread`. Without `callbacks`, they run in a greenlet of the calling thread."""
 
-    def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> None:
+    def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None], callbacks: CallbackTimer | None) -> None:
         self._thread_id: int | None = None
         """The ID of the thread, while it runs."""
         self._pid = os.getpid()
-        self._left_hub = NativeQueue()
+        self._left_hub: Inbox[None] = new_native_inbox()
         """Receives an item once the thread will not enter its hub again."""
-        startup_outcome = NativeQueue()
+        startup_outcome: Inbox[Any] = new_native_inbox()
         _start_native_thread(self._run, (run_loop, startup_outcome))
         outcome = startup_outcome.get()
         if isinstance(outcome, Exception):
             raise outcome
         self.loop: asyncio.AbstractEventLoop = outcome
-        self.callbacks = GreenletCallbacks()
+        self.callbacks = callbacks or GreenletCallbacks()
 
     def is_alive(self) -> bool:
         """Whether the thread runs, or has left callbacks to run."""
@@ -95,7 +85,9 @@ class NativeThread:
     @property
     def is_current(self) -> bool:
         """Whether the caller is the thread or one of its callbacks."""
-        return _get_native_thread_id() == self._thread_id or gevent.getcurrent() is self.callbacks.greenlet
+        return _get_native_thread_id() == self._thread_id or (
+            isinstance(self.callbacks, GreenletCallbacks) and gevent.getcurrent() is self.callbacks.greenlet
+        )
 
     def park(self) -> None:
         """Stop the thread outside its hub, without releasing anything."""
@@ -108,12 +100,12 @@ class NativeThread:
 
     def _block_forever(self) -> None:
         self._left_hub.put(None)
-        NativeQueue().get()
+        new_native_inbox().get()
 
-    def _run(self, run_loop: Callable[[asyncio.AbstractEventLoop], None], outcome: queue.SimpleQueue[Any]) -> None:
+    def _run(self, run_loop: Callable[[asyncio.AbstractEventLoop], None], outcome: Inbox[Any]) -> None:
         try:
             # The loop's selector and sockets belong to the hub of the thread that creates them.
-            hub, loop = gevent.get_hub(), _NativeThreadLoop()
+            loop = _NativeThreadLoop(GeventSelector())
         except Exception as error:  # noqa: BLE001 -- the constructor raises it
             outcome.put(error)
             return
@@ -123,10 +115,9 @@ class NativeThread:
         try:
             run_loop(loop)
         finally:
-            self.callbacks.stop()
-            # Let the hub finish its deferred work, which includes closing the loop's sockets.
-            gevent.idle()
-            hub.destroy(destroy_loop=True)
+            if isinstance(self.callbacks, GreenletCallbacks):
+                self.callbacks.stop()
+            destroy_hub()
             self._thread_id = None
             _running_threads.discard(self)
             self._left_hub.put(None)

@@ -15,6 +15,7 @@ from typing import IO
 
 from danube_raft import errors
 from danube_raft.config import Config
+from danube_raft.greenlets import find_hub, is_patched
 from danube_raft.node.system.child_process import RESULT, parse_message, send_request, start_child
 
 STOP_GRACE_MS = 1_000
@@ -25,6 +26,9 @@ class SupervisorProcess:
     """One running supervisor. It logs to `stderr`, or to this process's standard error if that is None."""
 
     def __init__(self, config: Config, stderr: IO[bytes] | None = None) -> None:
+        # gevent defers `os.close` to its hub, so the standard `Popen` would wait forever for its own pipe to close.
+        if find_hub() is not None and os.close.__module__ == "gevent.os" and not is_patched("subprocess"):
+            raise errors.Fatal("cannot start the node, because gevent has patched os but not subprocess: patch both")
         self._config = config
         self._process = start_child("danube_raft.launch.start", responds=True, stderr=stderr)
         assert self._process.stdin is not None, "the settings go through standard input"

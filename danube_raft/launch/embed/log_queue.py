@@ -8,9 +8,9 @@ configuration and the records of its own threads are not affected.
 from __future__ import annotations
 
 import logging
-import queue
 import threading
 import time
+from _queue import SimpleQueue  # gevent's replacement in `queue` fails between threads
 from contextlib import suppress
 
 from danube_raft.wire.status import DroppedLogLines
@@ -38,7 +38,7 @@ class LogQueue:
     def __init__(self) -> None:
         self.drops: DroppedLogLines = {"log_lines_dropped": 0, "log_dropped_at_ms": 0}
         self._drops_lock = threading.Lock()
-        self._records: queue.SimpleQueue[logging.LogRecord | None] = queue.SimpleQueue()
+        self._records: SimpleQueue[logging.LogRecord | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._deliver_records, name="danube-raft-log", daemon=True)
         self._thread.start()
 

@@ -11,6 +11,7 @@ application.
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
 import sys
 import threading
@@ -24,6 +25,7 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.eintr import SignalSafeContext
 from danube_raft.errors import DanubeRaftError, DataDirCopied, Fatal, RaftStateLost, Timeout
+from danube_raft.greenlets import is_patched
 from danube_raft.launch.embed.log_queue import LogQueue
 from danube_raft.launch.start import ensure_cluster, locked_data_dir, provide_cluster_keys
 from danube_raft.launch.wiring import build_handler
@@ -61,6 +63,10 @@ class ThreadedNode:
 
         Raises the node's error, or Timeout after `timeout_s` without progress.
         """
+        if is_patched("_thread") or (is_patched("select") and not hasattr(select, "epoll")):
+            raise Fatal(
+                "cannot run a node in threads, because gevent has patched threading or select: remove threads=True"
+            )
         self._record_progress()
         self._supervisor_thread = threading.Thread(target=self._run, name="danube-raft-supervisor", daemon=True)
         self._supervisor_thread.start()

@@ -24,6 +24,7 @@
 from __future__ import annotations
 
 import logging
+from _queue import SimpleQueue
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from danube_raft.config import NEVER
@@ -331,6 +332,8 @@ class AuthGuard:
         self._is_auth_marked_on_disk = auth_marker.read()
         self._is_reachable_without_key = replica.config.is_exposed
         self._marker_writer = ThreadPoolExecutor(1, "auth-marker")
+        # An embedding application may have patched `queue` with gevent, whose queues fail between threads.
+        self._marker_writer._work_queue = SimpleQueue()  # noqa: SLF001 -- the executor has no such parameter
 
     def can_respond(self) -> bool:
         """Whether the responses of this iteration may be sent. Raises ConfigInvalid if the node must exit."""

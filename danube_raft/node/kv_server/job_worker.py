@@ -8,8 +8,8 @@ time has no threads. The generator never touches the state machine.
 from __future__ import annotations
 
 import threading
+from _queue import SimpleQueue  # gevent's replacement in `queue` fails between threads
 from collections.abc import Generator
-from queue import SimpleQueue
 from typing import Final, NamedTuple, TypeAlias
 
 from danube_raft.errors import DiskFailed
