@@ -234,12 +234,12 @@ class Call:
         return 0 if self._serial is None else self._session.end_write(self._serial)
 
     def follow_write(self, previous: Call, is_movable: bool, now: float) -> None:
-        """Start at the endpoint of the previous unfinished write, unless the writes should and can leave it.
+        """Send the next attempt where an earlier write waits, unless the writes should and can leave that endpoint.
 
         At any other endpoint, this write would be preceded by hedges of all unfinished writes (`write_order.py`).
         """
         endpoints, index = self._endpoints, previous._endpoint_index
-        if index == self._endpoint_index or previous._endpoints is not endpoints:
+        if index == self._endpoint_index or previous._endpoints is not endpoints or self._current_request_id:
             return
         if not is_movable or index == endpoints.select_initial_index(is_write=True, is_idle=True, now=now):
             self._endpoint_index = self._initial_endpoint_index = index

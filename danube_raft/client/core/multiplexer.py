@@ -20,9 +20,9 @@ from danube_raft.client.core.call import Call
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import Link, now_ms
 from danube_raft.client.core.write_order import WriteOrder
-from danube_raft.errors import DanubeRaftError, Rejected
+from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
 from danube_raft.wire import codec
-from danube_raft.wire.client import REPLY_REQUEST_ID, unpack_replies
+from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_STATUS, unpack_replies
 
 MAX_FRAME_BYTES = 1 << 20
 MAX_FRAME_REQUESTS = 1_000
@@ -242,6 +242,9 @@ class Multiplexer:
             if pending.call.result is not None:
                 self._complete_call(pending, None)
             elif pending.queue is None and not pending.is_parked:
+                if pending.write_number and reply[REPLY_STATUS] == Overloaded.code:
+                    # A retry at another node would add all earlier writes to the load.
+                    pending.call.follow_write(self._write_order.oldest.call, is_movable=False, now=now)
                 self._advance_call(pending, now)
 
     def _advance_call(self, pending: PendingCall, now: float) -> None:

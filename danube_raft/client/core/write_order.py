@@ -19,7 +19,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 MAX_MOVABLE_BYTES = 8 << 20
-"""While the unfinished writes are larger, they leave their node only when they time out or the node fails."""
+"""While the unfinished writes are larger, they leave their node only when an attempt fails or times out."""
 
 
 class WriteOrder(Generic[T]):
@@ -37,6 +37,11 @@ class WriteOrder(Generic[T]):
     def is_movable(self) -> bool:
         """Whether the unfinished writes are small enough to send them to another node because it may be faster."""
         return self._total_bytes <= MAX_MOVABLE_BYTES
+
+    @property
+    def oldest(self) -> T:
+        """The unfinished write that started first, which must exist."""
+        return next(iter(self._writes.values()))[0]
 
     @property
     def newest(self) -> T | None:

@@ -75,7 +75,7 @@ class Channel:
         try:
             self._run_call_to_completion(call)
         except DanubeRaftError:
-            self._mark_idle_and_trim_links(max_links)
+            self._mark_idle_and_trim_links(max_links, has_failed=True)
             raise
         self._mark_idle_and_trim_links(max_links)
 
@@ -98,14 +98,15 @@ class Channel:
             self.close()
         self._needs_reset = True
 
-    def _mark_idle_and_trim_links(self, max_links: int) -> None:
+    def _mark_idle_and_trim_links(self, max_links: int, has_failed: bool = False) -> None:
         """Keep the connections that were opened or returned a result most recently.
 
-        With a connection to every node, a hundred threads would exhaust the process's file descriptors. A link with
-        a slow lookup stays too, because its replacement might never be ready within a call.
+        With a connection to every node, a hundred threads would exhaust the process's file descriptors. After a
+        failure, a link with a slow lookup stays too, because its replacement might never be ready within a call.
         """
         if len(self._links) > max_links:
-            for link in [link for link in self._links.values() if not link.has_slow_lookup][:-max_links]:
+            closable_links = [link for link in self._links.values() if not (has_failed and link.has_slow_lookup)]
+            for link in closable_links[:-max_links]:
                 self._close_link(link.endpoint)
         self._needs_reset = False
 

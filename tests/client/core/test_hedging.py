@@ -338,3 +338,13 @@ def test_small_write_does_not_take_large_writes_to_another_node(world):
     world.start("get", ("/k",))
     world.run(2, interval_ms=400)
     assert (world.endpoints.preferred_index, world.sent_to.count(B)) == (1, 1)
+
+
+def test_overloaded_write_does_not_take_earlier_writes_to_other_nodes(world):
+    world.serve = lambda endpoint, request: (
+        world.reply(1, endpoint, request, errors.Overloaded.code, "", None)
+        if len(world.sent_to) in (50, 51)
+        else world.reply(100, endpoint, request, 0, 1, 1, None)
+    )
+    world.run(50, interval_ms=0)
+    assert world.sent_to == [A] * 52
