@@ -25,8 +25,10 @@ import atexit
 import os
 import queue
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, TypeVar, TypeVarTuple
+from weakref import WeakKeyDictionary
 
 import gevent
 from gevent import monkey
@@ -51,11 +53,22 @@ _get_native_thread_id = monkey.get_original("_thread", "get_ident")
 class _NativeThreadLoop(asyncio.SelectorEventLoop):
     """An event loop without a thread pool, whose workers the main thread could not join at exit from another hub."""
 
+    def __init__(self) -> None:
+        super().__init__(GeventSelector())
+        self._permits_by_pool: WeakKeyDictionary[ThreadPoolExecutor, asyncio.Semaphore] = WeakKeyDictionary()
+
     def run_in_executor(self, executor: Any, func: Callable[[*Args], T], *args: *Args) -> asyncio.Future[T]:
-        """Call a function in `executor`, or by default in a worker of its own."""
+        """Call a function in a worker of its own. Of an application's thread pool, only the size applies."""
+        if isinstance(executor, ThreadPoolExecutor):
+            return self.create_task(self._run_within_limit(executor, func, *args))
         if executor is not None:
             return super().run_in_executor(executor, func, *args)
         return run_blocking(self, func, *args)
+
+    async def _run_within_limit(self, pool: ThreadPoolExecutor, function: Callable[[*Args], T], *args: *Args) -> T:
+        worker_count = pool._max_workers  # noqa: SLF001 -- the size is not public
+        async with self._permits_by_pool.setdefault(pool, asyncio.Semaphore(worker_count)):
+            return await run_blocking(self, function, *args)
 
     def _check_thread(self) -> None:
         """Skip this check of the debug mode, because a callback may use the paused loop from another thread."""
@@ -105,7 +118,7 @@ class NativeThread:
     def _run(self, run_loop: Callable[[asyncio.AbstractEventLoop], None], outcome: Inbox[Any]) -> None:
         try:
             # The loop's selector and sockets belong to the hub of the thread that creates them.
-            loop = _NativeThreadLoop(GeventSelector())
+            loop = _NativeThreadLoop()
         except Exception as error:  # noqa: BLE001 -- the constructor raises it
             outcome.put(error)
             return

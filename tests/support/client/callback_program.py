@@ -38,6 +38,7 @@ GETTERS = asyncio.get_running_loop, asyncio.events.get_running_loop
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
 django.setup()
 records, failures = [], []
+shared_executor = ThreadPoolExecutor(1)
 
 
 async def record(name):
@@ -58,6 +59,7 @@ async def query_in_task(name):
 
 
 async def use_executor(name):
+    await asyncio.get_running_loop().run_in_executor(shared_executor, int)
     with ThreadPoolExecutor(1) as executor:
         await asyncio.get_running_loop().run_in_executor(executor, records.append, name)
 
