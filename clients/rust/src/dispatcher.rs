@@ -357,15 +357,10 @@ impl Dispatcher {
     ) -> Result<Reply> {
         let (started_at, start_uptime) = (Instant::now(), state::uptime());
         let admission = async {
-            // A write must not take the permits that an earlier write still needs.
-            if let Some(position) = &queue_position {
-                position.wait_until_next().await;
+            match &queue_position {
+                Some(position) => position.admit(self.acquire_permits(request), endpoints).await,
+                None => self.acquire_permits(request).await,
             }
-            let permits = self.acquire_permits(request).await;
-            if let Some(position) = &queue_position {
-                position.admit(endpoints).await;
-            }
-            permits
         };
         let Ok((_permits, write)) = timeout_at(started_at + request.timeout, admission).await else {
             let message = "the request was not sent: this client has too many requests in flight".to_owned();

@@ -10,7 +10,7 @@
 //! Retries have no order. Otherwise one write that keeps failing would block all others until its deadline.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
+use std::future::{poll_fn, Future};
 use std::sync::Mutex;
 use std::task::{Poll, Waker};
 
@@ -25,6 +25,8 @@ struct Queue {
     /// The writes by sequence number, each with the waker of its task while it waits for an earlier write.
     writes: BTreeMap<u64, Option<Waker>>,
     next_number: u64,
+    /// The writes below this number have requested their permits.
+    permit_number: u64,
     /// The writes below this number have been admitted for sending.
     admission_number: u64,
     /// The endpoint of the admitted writes.
@@ -75,19 +77,26 @@ impl QueuePosition<'_> {
         self.wait_until_first_from(|_| 0).await;
     }
 
-    /// Waits until all earlier writes have been admitted.
-    pub async fn wait_until_next(&self) {
+    /// Waits until the write has its permits and may go to the preferred endpoint. The caller must then send it
+    /// without yielding. The permits must be granted in the order of their requests.
+    pub async fn admit<T>(&self, acquire_permits: impl Future<Output = T>, endpoints: &Endpoints) -> T {
+        // A write must not take the permits that an earlier write still needs.
+        self.wait_until_first_from(|queue| queue.permit_number).await;
+        {
+            // The writes wait for their permits together, so that they also wake together and share a frame.
+            let mut queue = lock_mutex(self.queue);
+            queue.permit_number = self.number + 1;
+            queue.wake_first_from(self.number + 1);
+        }
+        let permits = acquire_permits.await;
         self.wait_until_first_from(|queue| queue.admission_number).await;
-    }
-
-    /// Waits until the next write may go to the preferred endpoint. The caller must then send it without yielding.
-    pub async fn admit(&self, endpoints: &Endpoints) {
         if endpoints.preferred_index() != lock_mutex(self.queue).endpoint_index {
             self.wait_until_first().await;
         }
         let (endpoint_index, mut queue) = (endpoints.preferred_index(), lock_mutex(self.queue));
         (queue.admission_number, queue.endpoint_index) = (self.number + 1, endpoint_index);
         queue.wake_first_from(self.number + 1);
+        permits
     }
 
     async fn wait_until_first_from(&self, start_number: fn(&Queue) -> u64) {

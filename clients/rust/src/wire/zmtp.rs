@@ -247,6 +247,7 @@ pub(crate) mod tests {
     /// Accepts a connection as a node with authentication disabled does.
     pub async fn accept(listener: &TcpListener) -> (Writer, Reader) {
         let (stream, _) = listener.accept().await.unwrap();
+        stream.set_nodelay(true).unwrap();
         let (read_half, mut stream) = stream.into_split();
         let mut read_half = BufReader::new(read_half);
         stream.write_all(&greeting(b"NULL")).await.unwrap();
