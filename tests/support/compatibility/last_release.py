@@ -5,7 +5,8 @@
 They run in a temporary tree, which takes only `RELEASED_PATHS` from the release and the rest from this checkout.
 
 A failure means that a program of that release may break, so fix the product. Add an exception only if the test is
-flaky, depends on internals, or requires behavior that is unsafe or that breaks the programs of another release.
+flaky, depends on internals, forbids an addition, or requires behavior that is unsafe or that breaks the programs of
+another release.
 """
 
 import os
@@ -30,6 +31,9 @@ EXCEPTIONS = {
     ("0.6.0", "python"): {
         "tests/client/sync/test_signal_handlers.py::test_store_stays_usable_after_ctrl_c_in_request": (
             "its interrupt can hit the finalizer of another test's client"
+        ),
+        "tests/client/test_public_names.py::test_package_exports_expected_names": (
+            "it forbids new names, and tests/test_compatibility.py checks that the released names remain"
         ),
     },
     ("0.6.0", "rust"): {},
