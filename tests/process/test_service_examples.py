@@ -120,18 +120,13 @@ def test_election_loop_leads_again_after_outage(faults, threads):
     namespace = load_from_guide("lead", faults.endpoint)
     stopped = threading.Event()
 
-    def do_one_step(fence):
-        if stopped.wait(0.01):
-            raise SystemExit
-
     with MetadataStore(faults.endpoint, timeout_ms=TIMEOUT_MS) as store:
-        program = threads.submit(namespace["lead"], store, "b1", do_one_step)
+        program = threads.submit(namespace["lead"], store, "b1", lambda _fence: stopped.wait(0.01), stopped.is_set)
         try:
             faults.check_recovery("/app/leader/")
-            stopped.set()
-            assert isinstance(program.exception(WAIT_S), SystemExit)
         finally:
-            namespace.clear()  # after a failure, the loop exits with a NameError instead of running forever
+            stopped.set()
+        program.result(WAIT_S)
 
 
 @asynccontextmanager
