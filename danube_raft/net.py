@@ -24,10 +24,13 @@ import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import zmq
+
+from danube_raft.greenlets import start_worker
 
 PROBE_TIMEOUT_S = 2.0
 """How long to wait for any of a name's addresses to respond."""
@@ -151,14 +154,11 @@ def resolve_in_background(
     # A socket that has connected to an inproc address is not released until the address is bound, so the thread binds.
     result_socket_address = f"inproc://resolver-{next(_resolver_ids)}"
     receiver.connect(result_socket_address)
-    thread = threading.Thread(
-        target=_run_resolver,
-        args=(context, address, result_socket_address, delay_s, preferred_address, reuses_slow_result),
-        name=f"resolve {address}",
-        daemon=True,
+    resolver = partial(
+        _run_resolver, context, address, result_socket_address, delay_s, preferred_address, reuses_slow_result
     )
     try:
-        thread.start()
+        start_worker(resolver, f"resolve {address}")
     except RuntimeError:
         with suppress(zmq.ZMQError), zmq.Socket(context, zmq.DEALER) as placeholder_socket:
             placeholder_socket.bind(result_socket_address)

@@ -22,6 +22,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
+from danube_raft.client.aio.executor import run_blocking
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure, Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
 from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
@@ -35,7 +36,7 @@ EARLY_FLUSH_QUEUE_LENGTH = 128
 
 async def run_in_thread(function: Callable[..., T], *args: Any) -> T:
     """Call a function that needs much CPU time, without blocking the event loop."""
-    return await asyncio.to_thread(function, *args)
+    return await run_blocking(asyncio.get_running_loop(), function, *args)
 
 
 async def sleep_ms(ms: float) -> None:
@@ -181,7 +182,7 @@ class AsyncChannel:
         if diagnose_handshake is None or not parked_calls:
             self.multiplexer.resume(parked_calls)
         else:
-            self.loop.run_in_executor(None, diagnose_handshake).add_done_callback(
+            run_blocking(self.loop, diagnose_handshake).add_done_callback(
                 partial(self._on_handshake_diagnosed, parked_calls)
             )
 
@@ -211,7 +212,7 @@ class AsyncChannel:
         assert self.loop is not None
         try:
             # This blocks until the last messages of the watches are sent.
-            return self.loop.run_in_executor(None, self.context.term)
+            return run_blocking(self.loop, self.context.term)
         except RuntimeError:
             # The main thread has exited, so executors are no longer available.
             self.context.term()

@@ -235,9 +235,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
 
     def __init__(self, store: AsyncStoreBase, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
         if inspect.iscoroutinefunction(on_change):
-            raise InvalidArgument(
-                "on_change must not be async: use a regular function (asyncio clients can create a task in it)"
-            )
+            raise InvalidArgument("on_change must not be async: use a regular function, which may create a task")
         self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None)
         AsyncConnection.__init__(self, store)
         MirrorMapping.__init__(self, self.contents)

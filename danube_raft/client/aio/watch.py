@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Self, TypeVar
 from weakref import ReferenceType, finalize, ref
 
-from danube_raft.client.aio.channel import resolve_future
+from danube_raft.client.aio.channel import resolve_future, run_in_thread
 from danube_raft.client.aio.pool import AsyncPool
 from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, ForkGuard, Steps, Wait, now_ms, yield_control
 from danube_raft.client.core.watch_connection import WatchConnection
@@ -193,7 +193,7 @@ class _StepRunner:
                     await self._wait(io_request)
                     io_request = next(steps)
                 else:
-                    io_request = steps.send(await asyncio.to_thread(io_request))
+                    io_request = steps.send(await run_in_thread(io_request))
         except StopIteration as stop:
             result: T = stop.value
             return result

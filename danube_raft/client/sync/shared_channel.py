@@ -19,6 +19,7 @@ from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.claim_lock import RECHECK_INTERVAL_MS
 from danube_raft.client.core.link import Connector, now_ms
 from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
+from danube_raft.client.core.poller import Inbox, new_inbox
 from danube_raft.client.sync.channel import Channel
 from danube_raft.client.sync.wake_pipe import WakePipe
 from danube_raft.errors import Uncertain
@@ -48,7 +49,7 @@ class SharedChannel:
         self._is_polling = False
         self._unstarted_calls: deque[PendingCall] = deque()
         """The calls that the I/O thread has yet to start."""
-        self._waiters: dict[PendingCall, queue.SimpleQueue[None]] = {}
+        self._waiters: dict[PendingCall, Inbox[None]] = {}
         """How to wake the thread of each call that has not completed."""
 
     @property
@@ -59,7 +60,7 @@ class SharedChannel:
     def run(self, claim: Claim, call: Call) -> None:
         """Wait until the call has a result, or raise its error."""
         pending_call, io_thread_lock = PendingCall(call, self._on_call_done), self._channel.lock
-        wakeup_queue: queue.SimpleQueue[None] = queue.SimpleQueue()
+        wakeup_queue: Inbox[None] = new_inbox()
         try:
             self._waiters[pending_call] = wakeup_queue
             self._unstarted_calls.append(pending_call)

@@ -190,7 +190,7 @@ class _WatchEventReceiver:
         """Return the unread events of the next revision, or None if the wait ends without events."""
         # After a fork, the lock may be held by a thread that does not exist in the child.
         self._pool.owner.check_process()
-        if self._lock.is_held_by_caller:
+        if self._lock.would_deadlock:
             raise Rejected("a signal handler cannot read the watch that it has interrupted")
         if self._connection.closed:
             return None
@@ -274,7 +274,7 @@ class _WatchEventReceiver:
             or cached_poller.link is not wait_request.link
             or cached_poller.flags != wait_request.flags
         ):
-            poller = new_poller()
+            poller = new_poller(is_open_ended=True)
             poller.register(self._wake_pipe.read_end, zmq.POLLIN)
             if wait_request.link is not None:
                 poller.register(wait_request.link.monitor, zmq.POLLIN)

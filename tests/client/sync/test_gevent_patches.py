@@ -16,7 +16,7 @@ WAIT_FLAGS = ("thread", "select", "queue", "socket", "time")
 OTHER_FLAGS = ("dns", "os", "ssl", "subprocess", "aggressive", "Event", "signal")
 CLIENT_PARTS = (
     "requests", "requests_under_lock", "bulk", "watch", "mirror", "lease", "lock", "election", "leadership",
-    "host_name",
+    "many_threads", "waiting_watch", "asyncio_client", "host_name", "descriptors",
 )  # fmt: skip
 THREADED_NODE_ERROR = (
     "threaded_node: cannot run a node in threads, because gevent has patched threading or select: remove threads=True"
