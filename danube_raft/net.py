@@ -194,7 +194,7 @@ def wait_for_dns(endpoints: Sequence[str], timeout_s: float) -> None:
     ):
         return
     deadline = time.monotonic() + timeout_s
-    results: queue.SimpleQueue[Candidates] = queue.SimpleQueue()
+    results: queue.Queue[Candidates] = queue.Queue()
     # If no thread can start, the client reports that.
     with suppress(queue.Empty, RuntimeError):
         for endpoint in endpoints:

@@ -7,15 +7,15 @@ poll would block all of them. Its queues cannot be written to by the background 
 A wait lets other greenlets run:
 
 - always, if `threading` or `select` is patched.
-- otherwise only if it is *open-ended*, such as the wait for an event or a lock, which another greenlet may have to end.
-  A request blocks the thread, because the caller may hold a native lock that the next greenlet would deadlock on.
+- with other patches, only if it is *open-ended*, such as the wait for an event or a lock, which another greenlet may
+  have to end. A request blocks, because the caller may hold a native lock that the next greenlet would deadlock on.
+- never without patches, like the waits of the standard library.
 
 A server may import the application before it applies the patches (`gunicorn --preload`), so each wait checks them anew.
 """
 
 from __future__ import annotations
 
-import sys
 from _queue import Empty, SimpleQueue
 from contextlib import suppress
 from functools import partial
@@ -24,7 +24,7 @@ from typing import Protocol, TypeVar
 import zmq
 
 from danube_raft.eintr import SignalSafePoller
-from danube_raft.greenlets import find_hub, is_in_hub, is_patched
+from danube_raft.greenlets import find_hub, has_any_patch, is_in_hub, is_patched
 
 T = TypeVar("T")
 
@@ -48,12 +48,13 @@ def should_yield(is_open_ended: bool) -> bool:
     """Whether a wait of the caller must let other greenlets run."""
     if is_patched("_thread"):
         return True
-    return (is_open_ended or is_patched("select")) and find_hub() is not None and not is_in_hub()
+    may_yield = has_any_patch() if is_open_ended else is_patched("select")
+    return may_yield and find_hub() is not None and not is_in_hub()
 
 
 def new_poller(is_open_ended: bool = False) -> zmq.Poller:
     """Create a poller that blocks only the calling thread or greenlet."""
-    if not has_greenlets() and not (is_open_ended and "gevent" in sys.modules):
+    if not has_greenlets() and not (is_open_ended and has_any_patch()):
         return SignalSafePoller()
     from danube_raft.client.core.greenlet_wait import GreenletPoller  # noqa: PLC0415 -- it needs gevent
 

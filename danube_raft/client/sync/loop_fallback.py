@@ -6,8 +6,8 @@ getters of the loop are wrapped for as long as a callback runs. A wrapper return
 unless the getter fails inside a callback:
 
     called by `create_task` or `ensure_future`     returns the background loop
-    called outside any `try` and `with` block      returns the background loop, as the error would abort the callback
-    otherwise                                      raises, because that is how libraries detect a loop
+    called by code that expects a RuntimeError     raises, because that is how libraries detect a loop
+    otherwise                                      returns the background loop
 
 The call stack shows whether code is inside a callback. Unlike a thread-local or context variable, it is not shared with
 other greenlets or inherited by other threads.
@@ -79,16 +79,17 @@ def _find_fallback(frame: FrameType | None) -> LoopGetter | None:
     while frame is not None:
         if frame in _fallbacks_by_frame:
             return _fallbacks_by_frame[frame]
-        if not is_creating_task and _has_exception_handler(frame.f_code, frame.f_lasti):
+        if not is_creating_task and _expects_runtime_error(frame.f_code, frame.f_lasti):
             break
         frame = frame.f_back
     return None
 
 
 @lru_cache(MAX_CACHED_CALL_SITES)
-def _has_exception_handler(code: CodeType, offset: int) -> bool:
+def _expects_runtime_error(code: CodeType, offset: int) -> bool:
+    """Whether a call is in a `try` or `with` block of a function that mentions RuntimeError."""
     entries = dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
-    return any(entry.start <= offset < entry.end for entry in entries)
+    return "RuntimeError" in code.co_names and any(entry.start <= offset < entry.end for entry in entries)
 
 
 _GETTERS = [

@@ -69,6 +69,14 @@ def create_task_in_block(name):
         return create_task(record(name))
 
 
+def get_loop_in_block(name):
+    try:
+        with nullcontext():
+            return asyncio.get_running_loop().create_task(record(name))
+    except Exception as error:  # noqa: BLE001 -- as an application logs any error
+        failures.append(error)
+
+
 def get_or_create_loop(name):
     try:
         loop = asyncio.get_event_loop()
@@ -104,6 +112,7 @@ ACTIONS = {
     "ensure_future": lambda name: asyncio.ensure_future(record(name)),
     "gather": lambda name: asyncio.gather(asyncio.sleep(0)).add_done_callback(lambda _: records.append(name)),
     "get_running_loop": lambda name: asyncio.get_running_loop().create_task(record(name)),
+    "get_running_loop in a block": get_loop_in_block,
     "get_event_loop": lambda name: asyncio.get_event_loop().call_later(0.001, records.append, name),
     "run_coroutine_threadsafe": lambda name: asyncio.run_coroutine_threadsafe(record(name), asyncio.get_event_loop()),
     "to_thread": lambda name: create_task(asyncio.to_thread(records.append, name)),

@@ -67,6 +67,16 @@ def requests_under_lock():
         assert all(run_greenlets(request, 2))
 
 
+def waits_under_lock():
+    mutex = threading.Lock()
+
+    def wait():
+        with mutex, store.lock(PREFIX + "lock"), store.watch(PREFIX + "quiet") as events:
+            return events.changes(10)
+
+    assert run_greenlets(wait, 2) == [[], []]
+
+
 def many_threads():
     ids = []
     threads = [
