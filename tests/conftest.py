@@ -62,6 +62,10 @@ def pytest_addoption(parser):
     parser.addoption("--shuffle", type=int, metavar="SEED", help="shuffle the files, and the tests within each file")
 
 
+def pytest_configure(config):
+    config.addinivalue_line("markers", "first: needs its file's shared nodes unused, so --shuffle leaves it in front")
+
+
 def pytest_sessionstart(session):
     """Save a quarter of the CPU time of etcd and its tools. The long series measure etcd, so they keep the default."""
     if not session.config.getoption("seeds"):
@@ -155,6 +159,8 @@ def pytest_collection_modifyitems(config, items):
         positions |= {path: number / len(paths) for number, path in enumerate(paths)}
     if (seed := config.getoption("shuffle")) is not None:
         # A position depends only on the seed and the name, so any subset of the tests repeats its order.
-        items.sort(key=lambda item: random.Random(f"{seed} {item.nodeid}").random())
+        items.sort(
+            key=lambda item: 0 if item.get_closest_marker("first") else random.Random(f"{seed} {item.nodeid}").random()
+        )
         positions = {path: random.Random(f"{seed} {path.parts[-2:]}").random() for path in ranks}
     items.sort(key=lambda item: (positions[item.path], item.path))

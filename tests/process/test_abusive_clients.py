@@ -24,6 +24,7 @@ def node(tmp_path_factory):
         yield node
 
 
+@pytest.mark.first
 def test_flood_of_large_bodies_keeps_memory_bounded(node):
     """Peak memory is 1,280 MiB without the limits, and 70 MiB with them."""
     with attack(node, pack_requests("get", "/t/000001" + "x" * 180, count=9_000)) as (attacker,):

@@ -93,6 +93,7 @@ def without_ids(response):
     return None if isinstance(response, int) and response > 10**9 else response
 
 
+@pytest.mark.first
 def test_new_node_returns_the_documented_responses(node):
     pattern = r"^> (.*)\n  (\w+)\n< (.*)\n  (\w+)$"
     exchanges = re.findall(pattern, PROTOCOL_DOC.read_text(), re.MULTILINE)

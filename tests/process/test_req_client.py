@@ -1,6 +1,7 @@
 """Runs examples/req_client.py against real nodes."""
 
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -26,6 +27,7 @@ pytestmark = pytest.mark.process
 WRITES = 20
 """Before the leader is killed, and again afterwards."""
 TIMEOUT_S = 120
+GREETING_WITHOUT_CURVE = (b"\xff" + bytes(8) + b"\x7f\x03\x01NULL").ljust(64, b"\0")
 
 
 @pytest.fixture(scope="module")
@@ -170,12 +172,18 @@ def test_request_without_response_is_uncertain(monkeypatch):
                 client.call("put", "/a", b"1")
 
 
-def test_request_after_failed_handshake_does_not_block(cluster, monkeypatch):
+def test_request_after_failed_handshake_does_not_block(monkeypatch):
+    """A real node may disconnect before the client has read its greeting, and ZeroMQ then keeps reconnecting."""
     monkeypatch.setattr(req_client, "RETRY_S", 0)
     monkeypatch.setattr(req_client, "ATTEMPT_MS", 10)
     public, secret = (key.decode() for key in zmq.curve_keypair())
     curve = {"ZMQ_CURVE_SERVERKEY": public, "ZMQ_CURVE_PUBLICKEY": public, "ZMQ_CURVE_SECRETKEY": secret}
-    with closing(Client([cluster.await_leader().endpoint], curve)) as client:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        closing(Client([f"127.0.0.1:{listener.getsockname()[1]}"], curve)) as client,
+        listener.accept()[0] as connection,
+    ):
+        connection.sendall(GREETING_WITHOUT_CURVE)
         client._socket.sndtimeo = 1_000  # a blocking send fails the test instead of hanging it
         until(lambda: not client._socket.poll(0, zmq.POLLOUT), "ZeroMQ to stop reconnecting")
         with pytest.raises(Uncertain, match="check the endpoints and the access key"):

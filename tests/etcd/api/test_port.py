@@ -24,11 +24,13 @@ CHANGE_COUNT = 400
 """With this test's values, four times the data that a watch may receive without returning credit."""
 
 
-def count_keys(address):
-    return int(post_json(address, "kv/range", key="AA==", range_end="AA==", count_only=True).get("count", 0))
+def count_keys(address, start, end):
+    key, range_end = (base64.b64encode(bound).decode() for bound in (start, end))
+    return int(post_json(address, "kv/range", key=key, range_end=range_end, count_only=True).get("count", 0))
 
 
 @pytest.mark.process
+@pytest.mark.first
 def test_hashkv_and_defragment_responses_have_expected_fields(address):
     assert "hash" in post_json(address, "maintenance/hashkv", revision=1)
     connection = http.client.HTTPConnection(address)
@@ -43,11 +45,11 @@ def test_disconnected_lock_waiter_leaves_queue(address):
     first_response = post_json(address, "lock/lock", name="Tg==")
     waiter_connection = http.client.HTTPConnection(address)
     waiter_connection.request("POST", "/v3/lock/lock", json.dumps({"name": "Tg=="}))
-    until(lambda: count_keys(address) == 2, "the second call to join the queue")
+    until(lambda: count_keys(address, b"N", b"O") == 2, "the second call to join the queue")
     waiter_connection.close()
-    until(lambda: count_keys(address) == 1, "the second call to leave the queue")
+    until(lambda: count_keys(address, b"N", b"O") == 1, "the second call to leave the queue")
     post_json(address, "lock/unlock", key=first_response["key"])
-    assert count_keys(address) == 0
+    assert count_keys(address, b"N", b"O") == 0
 
 
 @pytest.mark.process
@@ -56,7 +58,7 @@ def test_unary_call_processes_only_first_message(address):
     connection.request("POST", "/v3/kv/put", '{"key": "MQ=="} {"key": "Mg=="}')
     assert json.load(connection.getresponse())["header"]["revision"]
     connection.close()
-    assert count_keys(address) == 1
+    assert count_keys(address, b"1", b"3") == 1
 
 
 @pytest.mark.process

@@ -285,11 +285,13 @@ def live_addresses(cluster, etcd):
     return [find_address(each.addresses) for each in (cluster, etcd)]
 
 
+@pytest.mark.first
 def test_json_responses_match_etcd(cluster, etcd):
     for ours, theirs in zip(send_all_requests(cluster), send_all_requests(etcd), strict=True):
         assert ours == theirs
 
 
+@pytest.mark.first
 def test_etcdctl_output_matches_etcd(find_executable, cluster, etcd, tmp_path):
     with ThreadPoolExecutor() as pool:
         ours, theirs = pool.map(partial(run_all_commands, find_executable("bin/etcdctl"), tmp_path), (cluster, etcd))
