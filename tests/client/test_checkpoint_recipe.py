@@ -1,9 +1,11 @@
 """The checkpoint recipe of the documentation, run from its own text."""
 
 import time
+from unittest.mock import Mock
 
 import pytest
 
+from danube_raft.errors import Uncertain
 from tests.support.suite.doc_pages import ROOT, code_blocks
 
 CHECKPOINT = "/checkpoints/payments"
@@ -37,3 +39,10 @@ def test_consumer_does_not_write_to_idle_store(danube_store, consume):
     revision, stops = danube_store.revision(), iter([False, True])
     consume(lambda _: next(stops))
     assert danube_store.revision() == revision
+
+
+def test_consumer_of_quiet_prefix_retries_failed_save(danube_store, consume, monkeypatch):
+    danube_store.put("/busy", 1)
+    monkeypatch.setattr(danube_store, "put", put := Mock(side_effect=Uncertain("an outage")))
+    consume(lambda _: put.call_count == 2)
+    assert put.call_count == 2
