@@ -4,7 +4,7 @@
 //! requests are notified, and the next user of the endpoint opens a new connection. No request is left waiting for a
 //! response that was lost.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -149,7 +149,9 @@ async fn run_connection(
     };
     tracing::debug!("{endpoint}: {failure:?}");
     messages.close();
-    for (id, (notifier, _)) in lock_mutex(&pending_requests.0).requests.drain() {
+    // The IDs grow in sending order, which the retries should keep.
+    let lost_requests: BTreeMap<_, _> = lock_mutex(&pending_requests.0).requests.drain().collect();
+    for (id, (notifier, _)) in lost_requests {
         notifier.send(Notification::Lost(id, failure.clone()));
     }
     let report_loss = |message: Message| {

@@ -192,7 +192,9 @@ impl Dispatcher {
         let started_at = Instant::now();
         let deadline = started_at + request.timeout;
         let halfway_at = started_at + request.timeout / 2;
-        let mut queue_position = request.is_write().then(|| self.write_order.enqueue());
+        let mut queue_position = request
+            .is_write()
+            .then(|| self.write_order.enqueue(payload_bytes(&request.arguments)));
         if self.endpoints.is_revision_old(started_at) && request.is_write() && self.endpoints.is_cluster_known() {
             Box::pin(self.refresh_revision(halfway_at)).await;
         }
@@ -370,21 +372,23 @@ impl Dispatcher {
         call.queue_position = queue_position;
         let mut inbox = Inbox::new();
         let mut queued_attempt: Option<QueuedAttempt> = None;
-        let mut queued_hedge: Option<QueuedAttempt> = None;
+        let mut queued_hedges: Vec<QueuedAttempt> = Vec::new();
         loop {
             let now = Instant::now();
             call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - started_at));
             // The call times out only here, after everything that has arrived was processed below.
             if queued_attempt.is_none() {
-                if now >= call.wait_until && queued_hedge.take().is_some_and(|hedge| hedge.send_token.claim()) {
-                    call.on_hedge_withdrawn();
+                if now >= call.wait_until {
+                    for hedge in queued_hedges.drain(..).filter(|hedge| hedge.send_token.claim()) {
+                        call.on_hedge_withdrawn(hedge.id);
+                    }
                 }
                 queued_attempt = call
                     .next_attempt(now)?
                     .map(|attempt| self.enqueue_attempt(attempt, &inbox));
             }
             if let Some(hedge) = call.next_hedge(now)? {
-                queued_hedge = Some(self.enqueue_attempt(hedge, &inbox));
+                queued_hedges.push(self.enqueue_attempt(hedge, &inbox));
             }
             loop {
                 let wake_at = queued_attempt
@@ -392,13 +396,13 @@ impl Dispatcher {
                     .map_or(call.wait_until, |queued_attempt| queued_attempt.next_check_at);
                 let wake_at = call.hedge_at.map_or(wake_at, |hedge_at| hedge_at.min(wake_at));
                 let next_notification = async {
-                    let Some(position) = call.deferred_hedge_position() else {
+                    let Some(position) = call.hedgeable_position() else {
                         return Some(inbox.receive().await);
                     };
                     tokio::select! {
                         biased;
                         notification = inbox.receive() => Some(notification),
-                        () = position.wait_until_first() => None,
+                        () = position.wait_until_hedge_is_due() => None,
                     }
                 };
                 match receive_until(wake_at, next_notification).await.flatten() {

@@ -243,9 +243,9 @@ impl Endpoints {
         lock_mutex(&self.0).hedging.record_latency(class, latency);
     }
 
-    /// Returns the index and address of the endpoint for the hedge of a request that waits at `slow_index`, or `None`
-    /// if the hedge must not be sent now. `is_first_write` is set for the write that all later writes wait for.
-    pub fn reserve_hedge(&self, slow_index: usize, is_first_write: bool, now: Instant) -> Option<(usize, Arc<str>)> {
+    /// Returns the index of the endpoint for the hedge of a request that waits at `slow_index`, or `None`
+    /// if the hedge must not be sent now. `is_ordered_write` is set for a write that has a queue position.
+    pub fn reserve_hedge(&self, slow_index: usize, is_ordered_write: bool, now: Instant) -> Option<usize> {
         let mut state = lock_mutex(&self.0);
         let (count, is_in_use) = (state.names.len(), slow_index == state.preferred_index);
         // An endpoint that is marked down takes its turn too, because nothing else would notice its recovery.
@@ -254,8 +254,8 @@ impl Endpoints {
         } else {
             state.preferred_index
         };
-        let is_allowed = (is_first_write && !is_in_use) || state.hedging.try_spend(is_in_use, now);
-        is_allowed.then(|| (index, state.names[index].clone()))
+        let is_allowed = (is_ordered_write && !is_in_use) || state.hedging.try_spend(is_in_use, now);
+        is_allowed.then_some(index)
     }
 }
 

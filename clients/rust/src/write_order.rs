@@ -1,13 +1,12 @@
 //! Keeps a client's writes in the order in which they started, while the client moves between nodes.
 //!
-//! A node applies the writes of one connection in order, so only a second node can reorder them. Each write therefore
-//! has a position in one queue, from its start until its first attempt completes, fails or times out:
+//! A node applies the writes of one connection in order, and the cluster applies only the first attempt of each write.
+//! Each write has a position in one queue until its first attempt completes, fails or times out, and one rule suffices:
 //!
-//! - A write is sent after all writes ahead of it, whatever they must do first, such as refreshing the revision.
-//! - All sent writes in the queue are at one node. A write for another node waits until it is the first in the queue.
-//! - Only the first write in the queue is hedged.
+//! *Before a write is sent to a node, every write ahead of it has been sent to that node, as a hedge if necessary.*
 //!
-//! Retries have no order. Otherwise one write that keeps failing would block all others until its deadline.
+//! Retries have no order. Otherwise one write that keeps failing would block all others until its deadline. The rule
+//! also does not order a write that a node rejects or loses, or that exceeds the default limits.
 
 use std::collections::BTreeMap;
 use std::future::{poll_fn, Future};
@@ -15,25 +14,61 @@ use std::sync::Mutex;
 use std::task::{Poll, Waker};
 
 use crate::endpoints::Endpoints;
+use crate::hedging::MAX_HEDGED_REQUEST_BYTES;
 use crate::session::lock_mutex;
+
+/// While the bulk writes in the queue are larger, a write waits for those ahead of it instead of having them hedged.
+const MAX_MOVABLE_BYTES: usize = 8 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteOrder(Mutex<Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// The writes by sequence number, each with the waker of its task while it waits for an earlier write.
+    /// The writes by sequence number, each with the waker of its task while it waits for its turn.
     writes: BTreeMap<u64, Option<Waker>>,
     next_number: u64,
     /// The writes below this number have requested their permits.
     permit_number: u64,
-    /// The writes below this number have been admitted for sending.
-    admission_number: u64,
-    /// The endpoint of the admitted writes.
-    endpoint_index: usize,
+    /// The total size of the writes that are too large to be hedged for their own sake.
+    bulk_bytes: usize,
+    progress_by_endpoint: BTreeMap<usize, Progress>,
+}
+
+/// How far an endpoint has got in the queue.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The writes below this number have been sent to the endpoint.
+    sent_number: u64,
+    /// The writes below this number must be sent to the endpoint.
+    requested_number: u64,
 }
 
 impl Queue {
+    fn progress(&mut self, endpoint_index: usize) -> &mut Progress {
+        self.progress_by_endpoint.entry(endpoint_index).or_default()
+    }
+
+    /// Asks all writes below `end_number` to go to the endpoint. They wake together, so that they share a frame.
+    fn request_writes(&mut self, endpoint_index: usize, end_number: u64) {
+        let is_movable = self.bulk_bytes <= MAX_MOVABLE_BYTES;
+        let progress = self.progress(endpoint_index);
+        let start_number = progress.sent_number.max(progress.requested_number);
+        if is_movable && start_number < end_number {
+            progress.requested_number = end_number;
+            let writes = self.writes.range_mut(start_number..end_number);
+            writes.filter_map(|(_, waker)| waker.take()).for_each(Waker::wake);
+        }
+    }
+
+    /// Returns an endpoint that needs this write next.
+    fn find_due_endpoint(&self, number: u64) -> Option<usize> {
+        self.progress_by_endpoint.iter().find_map(|(index, progress)| {
+            (number < progress.requested_number && self.first_from(progress.sent_number) == Some(number))
+                .then_some(*index)
+        })
+    }
+
     fn first_from(&self, number: u64) -> Option<u64> {
         self.writes.range(number..).next().map(|(number, _)| *number)
     }
@@ -52,12 +87,22 @@ impl Queue {
 
 impl WriteOrder {
     /// Appends a write to the queue.
-    pub fn enqueue(&self) -> QueuePosition<'_> {
+    pub fn enqueue(&self, size_bytes: usize) -> QueuePosition<'_> {
         let mut queue = lock_mutex(&self.0);
         let number = queue.next_number;
         queue.next_number += 1;
         queue.writes.insert(number, None);
-        QueuePosition { queue: &self.0, number }
+        let bulk_bytes = if size_bytes > MAX_HEDGED_REQUEST_BYTES {
+            size_bytes
+        } else {
+            0
+        };
+        queue.bulk_bytes += bulk_bytes;
+        QueuePosition {
+            queue: &self.0,
+            number,
+            bulk_bytes,
+        }
     }
 }
 
@@ -66,22 +111,37 @@ impl WriteOrder {
 pub(crate) struct QueuePosition<'a> {
     queue: &'a Mutex<Queue>,
     number: u64,
+    bulk_bytes: usize,
 }
 
 impl QueuePosition<'_> {
-    pub fn is_first(&self) -> bool {
-        lock_mutex(self.queue).first_from(0) == Some(self.number)
+    /// Asks for hedges of this write and of all writes ahead of it.
+    pub fn request_hedge(&self, endpoint_index: usize) {
+        lock_mutex(self.queue).request_writes(endpoint_index, self.number + 1);
     }
 
-    pub async fn wait_until_first(&self) {
-        self.wait_until_first_from(|_| 0).await;
+    /// Returns the endpoint to which this write must be hedged now, if any.
+    pub fn due_endpoint(&self) -> Option<usize> {
+        lock_mutex(self.queue).find_due_endpoint(self.number)
+    }
+
+    pub async fn wait_until_hedge_is_due(&self) {
+        self.wait_for(|queue| queue.find_due_endpoint(self.number)).await;
+    }
+
+    /// Lets the next write go to the endpoint. The caller must send this write there without yielding.
+    pub fn mark_sent(&self, endpoint_index: usize) {
+        let mut queue = lock_mutex(self.queue);
+        queue.progress(endpoint_index).sent_number = self.number + 1;
+        queue.wake_first_from(self.number + 1);
     }
 
     /// Waits until the write has its permits and may go to the preferred endpoint. The caller must then send it
     /// without yielding. The permits must be granted in the order of their requests.
     pub async fn admit<T>(&self, acquire_permits: impl Future<Output = T>, endpoints: &Endpoints) -> T {
         // A write must not take the permits that an earlier write still needs.
-        self.wait_until_first_from(|queue| queue.permit_number).await;
+        self.wait_for(|queue| (queue.first_from(queue.permit_number) == Some(self.number)).then_some(()))
+            .await;
         {
             // The writes wait for their permits together, so that they also wake together and share a frame.
             let mut queue = lock_mutex(self.queue);
@@ -89,26 +149,26 @@ impl QueuePosition<'_> {
             queue.wake_first_from(self.number + 1);
         }
         let permits = acquire_permits.await;
-        self.wait_until_first_from(|queue| queue.admission_number).await;
-        if endpoints.preferred_index() != lock_mutex(self.queue).endpoint_index {
-            self.wait_until_first().await;
-        }
-        let (endpoint_index, mut queue) = (endpoints.preferred_index(), lock_mutex(self.queue));
-        (queue.admission_number, queue.endpoint_index) = (self.number + 1, endpoint_index);
-        queue.wake_first_from(self.number + 1);
+        let turn = self.wait_for(|queue| {
+            let endpoint_index = endpoints.preferred_index();
+            queue.request_writes(endpoint_index, self.number);
+            let sent_number = queue.progress(endpoint_index).sent_number;
+            (queue.first_from(sent_number) == Some(self.number)).then_some(endpoint_index)
+        });
+        self.mark_sent(turn.await);
         permits
     }
 
-    async fn wait_until_first_from(&self, start_number: fn(&Queue) -> u64) {
+    async fn wait_for<T>(&self, check: impl Fn(&mut Queue) -> Option<T>) -> T {
         poll_fn(|context| {
             let mut queue = lock_mutex(self.queue);
-            if queue.first_from(start_number(&queue)) == Some(self.number) {
-                return Poll::Ready(());
+            if let Some(result) = check(&mut queue) {
+                return Poll::Ready(result);
             }
             queue.writes.insert(self.number, Some(context.waker().clone()));
             Poll::Pending
         })
-        .await;
+        .await
     }
 }
 
@@ -116,6 +176,7 @@ impl Drop for QueuePosition<'_> {
     fn drop(&mut self) {
         let mut queue = lock_mutex(self.queue);
         queue.writes.remove(&self.number);
+        queue.bulk_bytes -= self.bulk_bytes;
         queue.wake_first_from(self.number);
     }
 }
@@ -131,11 +192,22 @@ mod tests {
     use tokio::time::{advance, Instant};
 
     use crate::dispatcher::Dispatcher;
-    use crate::watch::tests::{hold_clock, start_two_nodes};
+    use crate::watch::tests::{hold_clock, start_two_nodes, FakeNode};
 
-    fn start_put(dispatcher: &Arc<Dispatcher>, value: usize) -> JoinHandle<()> {
+    /// Only the last of these is hedged for its own sake.
+    const OPS: [&str; 3] = ["delete_prefix", "lease_revoke", "put"];
+
+    async fn drain_values(node: &mut FakeNode, dispatcher: &Dispatcher) -> Vec<u64> {
+        let requests = node.drain_requests(dispatcher).await;
+        requests
+            .iter()
+            .map(|request| request.arguments[0].as_u64().unwrap())
+            .collect()
+    }
+
+    fn start_write(dispatcher: &Arc<Dispatcher>, value: usize) -> JoinHandle<()> {
         let dispatcher = dispatcher.clone();
-        let request = dispatcher.request("put", vec![value.into()]);
+        let request = dispatcher.request(OPS[value % OPS.len()], vec![value.into()]);
         tokio::spawn(async move { drop(dispatcher.execute(request).await.unwrap()) })
     }
 
@@ -159,7 +231,7 @@ mod tests {
                 assert!(step < 500, "seed {seed}: a write hangs");
                 if step < WRITE_COUNT {
                     advance(Duration::from_millis(random.u64(..45))).await;
-                    writes.push(start_put(&dispatcher, step));
+                    writes.push(start_write(&dispatcher, step));
                 } else if writes.iter().all(JoinHandle::is_finished) {
                     break;
                 }
@@ -169,7 +241,7 @@ mod tests {
                 for (node, backlog, max_batch) in &mut nodes {
                     backlog.extend(node.drain_requests(&dispatcher).await);
                     for request in backlog.drain(..backlog.len().min(random.usize(..=*max_batch))) {
-                        if request.op == "put" {
+                        if OPS.contains(&request.op.as_str()) {
                             let value = request.arguments[0].as_u64().unwrap();
                             assert!(value <= applied_count, "seed {seed}: {value} overtook {applied_count}");
                             duplicate_count += u64::from(value < applied_count);
@@ -185,22 +257,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writes_leave_a_frozen_node_one_by_one_without_a_timeout() {
+    async fn writes_leave_a_frozen_node_without_waiting_for_responses() {
         let _clock_guard = hold_clock();
         let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
-        let mut writes: Vec<_> = (0..30).map(|value| start_put(&dispatcher, value)).collect();
+        let writes: Vec<_> = (0..30).map(|value| start_write(&dispatcher, value)).collect();
         assert_eq!(node.drain(&dispatcher).await.len(), 30);
         advance(Duration::from_millis(300)).await;
-        for value in (0..30).chain([31]) {
-            let requests = other_node.drain_requests(&dispatcher).await;
-            assert_eq!((requests.len(), &requests[0].arguments[0]), (1, &value.into()));
-            match value {
-                1 => writes.extend([30, 31].map(|value| start_put(&dispatcher, value))),
-                2 => writes.remove(30).abort(),
-                _ => {}
-            }
-            other_node.respond(requests[0].id, Vec::new()).await;
-        }
-        futures_util::future::try_join_all(writes).await.unwrap();
+        let mut values = drain_values(&mut other_node, &dispatcher).await;
+        assert!(values.starts_with(&[0, 1, 2]), "{values:?}");
+        writes[0].abort();
+        dispatcher.endpoints.prefer(1);
+        start_write(&dispatcher, 30);
+        values.extend(drain_values(&mut other_node, &dispatcher).await);
+        assert_eq!(values, (0..=30).collect::<Vec<_>>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_of_a_lost_connection_are_retried_in_order() {
+        let _clock_guard = hold_clock();
+        let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+        let _writes: Vec<_> = (0..30).map(|value| start_write(&dispatcher, value)).collect();
+        assert_eq!(node.drain(&dispatcher).await.len(), 30);
+        drop(node);
+        assert_eq!(
+            drain_values(&mut other_node, &dispatcher).await,
+            (0..30).collect::<Vec<_>>()
+        );
     }
 }

@@ -8,7 +8,7 @@
 //! - A slow first attempt is hedged (see `hedging`). The caller sends what `next_hedge` returns at `hedge_at`.
 //!   A hedge may complete the request, but its failure causes no retry and no error. It counts as sent until the caller
 //!   reports `on_hedge_withdrawn`, because the rejection of the first attempt can overtake the report of the send.
-//! - The hedge of a write is deferred while an earlier write waits for its first response (see `write_order`).
+//! - A write is also hedged to each node that a later write is about to go to (see `write_order`).
 //! - All attempts of a write have the same serial, so the nodes deduplicate them. While an attempt is unsettled, the
 //!   later ones repeat its `min_revision`, which identifies them as duplicates after any pause.
 //! - Each attempt has its own ID, which identifies late responses. A late success completes the request. A late
@@ -199,10 +199,9 @@ pub(crate) struct Call<'a> {
     initial_endpoint_index: usize,
     /// `None` if the request is never hedged.
     latency_class: Option<LatencyClass>,
-    /// The ID of the hedge, or 0 if there is none.
-    hedge_id: u64,
-    /// Whether the hedge is due, but would overtake an earlier write.
-    is_hedge_deferred: bool,
+    hedge_ids: Vec<u64>,
+    /// Whether a hedge was due but not possible. Later writes then wait for this one.
+    has_refused_hedge: bool,
     attempts: Vec<SentAttempt>,
     /// The IDs of the attempts that may have taken effect.
     unsettled_attempt_ids: Vec<u64>,
@@ -272,8 +271,8 @@ impl<'a> Call<'a> {
             endpoint_index,
             initial_endpoint_index: endpoint_index,
             latency_class: LatencyClass::of(request.op, request.consistency).filter(|_| !request.is_single_attempt),
-            hedge_id: 0,
-            is_hedge_deferred: false,
+            hedge_ids: Vec::new(),
+            has_refused_hedge: false,
             attempts: Vec::new(),
             unsettled_attempt_ids: Vec::new(),
             current_attempt_id: 0,
@@ -338,6 +337,7 @@ impl<'a> Call<'a> {
             .filter(|_| self.attempts.is_empty())
             .and_then(|class| Some(now + self.endpoints.select_hedge_delay(class, now)?));
         if self.is_large() && self.admitting_endpoint_index.take() != Some(self.endpoint_index) {
+            self.queue_position = None;
             self.limit_query_ids.push(self.current_attempt_id);
             let header = Header {
                 id: self.current_attempt_id,
@@ -357,14 +357,13 @@ impl<'a> Call<'a> {
 
     /// Returns the hedge to send now, if any. Afterwards, `hedge_at` is later than `now` or `None`.
     pub fn next_hedge(&mut self, now: Instant) -> Result<Option<Attempt>> {
-        if self.hedge_at.take_if(|hedge_at| *hedge_at <= now).is_none() && !self.is_hedge_deferred {
-            return Ok(None);
-        }
-        self.is_hedge_deferred = self
-            .queue_position
-            .as_ref()
-            .is_some_and(|position| !position.is_first());
-        if self.is_hedge_deferred {
+        let is_slow = self.hedge_at.take_if(|hedge_at| *hedge_at <= now).is_some();
+        if !is_slow
+            && self
+                .hedgeable_position()
+                .and_then(QueuePosition::due_endpoint)
+                .is_none()
+        {
             return Ok(None);
         }
         let send_deadline = self
@@ -373,15 +372,13 @@ impl<'a> Call<'a> {
         // Only the cluster ID in its attempts keeps a write from being applied in two clusters.
         let is_in_own_cluster = self.cluster_id != 0 && self.cluster_id == self.session.cluster_id();
         if now >= send_deadline || !is_in_own_cluster || self.is_past_retry_window(now) {
+            self.has_refused_hedge = true;
             return Ok(None);
         }
-        let is_first_write = self.queue_position.is_some();
-        let Some((endpoint_index, endpoint)) = self.endpoints.reserve_hedge(self.endpoint_index, is_first_write, now)
-        else {
-            // By the time the attempt is twice as old, another request's hedge may have found a faster node.
-            self.hedge_at = Some(now + (now - self.current_attempt_started_at));
+        let Some(endpoint_index) = self.select_hedge_endpoint(is_slow, now) else {
             return Ok(None);
         };
+        let endpoint = self.endpoints.names().swap_remove(endpoint_index);
         let id = self.session.request_id();
         // A partitioned or lagging node may serve a session read sooner than any other, but must not win the client.
         let consistency = match self.request.consistency {
@@ -389,7 +386,7 @@ impl<'a> Call<'a> {
             consistency => consistency,
         };
         let body = self.encode_attempt(id, consistency, now)?;
-        self.hedge_id = id;
+        self.hedge_ids.push(id);
         self.unsettled_attempt_ids.push(id);
         self.attempts.push(SentAttempt {
             id,
@@ -405,14 +402,33 @@ impl<'a> Call<'a> {
         }))
     }
 
-    /// Returns the write's position if its hedge is deferred. Call `next_hedge` when that position is the first.
-    pub fn deferred_hedge_position(&self) -> Option<&QueuePosition<'a>> {
-        self.queue_position.as_ref().filter(|_| self.is_hedge_deferred)
+    /// Reserves a hedge if the attempt is slow, and returns the endpoint whose hedge may be sent now.
+    fn select_hedge_endpoint(&mut self, is_slow: bool, now: Instant) -> Option<usize> {
+        if is_slow {
+            let position = self.queue_position.as_ref();
+            match (
+                self.endpoints
+                    .reserve_hedge(self.endpoint_index, position.is_some(), now),
+                position,
+            ) {
+                (Some(endpoint_index), None) => return Some(endpoint_index),
+                (Some(endpoint_index), Some(position)) => position.request_hedge(endpoint_index),
+                // By the time the attempt is twice as old, another request's hedge may have found a faster node.
+                (None, _) => self.hedge_at = Some(now + (now - self.current_attempt_started_at)),
+            }
+        }
+        let position = self.queue_position.as_ref()?;
+        position.due_endpoint().inspect(|index| position.mark_sent(*index))
     }
 
-    /// Records that the hedge was never sent, and never will be.
-    pub fn on_hedge_withdrawn(&mut self) {
-        let hedge_id = std::mem::take(&mut self.hedge_id);
+    /// Returns the write's position if it can be hedged. Call `next_hedge` when a hedge of that position is due.
+    pub fn hedgeable_position(&self) -> Option<&QueuePosition<'a>> {
+        self.queue_position.as_ref().filter(|_| !self.has_refused_hedge)
+    }
+
+    /// Records that a hedge was never sent, and never will be.
+    pub fn on_hedge_withdrawn(&mut self, hedge_id: u64) {
+        self.hedge_ids.retain(|id| *id != hedge_id);
         self.attempts.retain(|attempt| attempt.id != hedge_id);
         self.unsettled_attempt_ids.retain(|id| *id != hedge_id);
     }
@@ -566,7 +582,9 @@ impl<'a> Call<'a> {
 
     /// Whether a hedged write lacks records that its other attempt will return. A retry ends the wait.
     fn should_await_full_result(&self, result: &Fields) -> bool {
-        (1..self.hedge_id).contains(&self.current_attempt_id)
+        self.hedge_ids
+            .last()
+            .is_some_and(|id| (1..*id).contains(&self.current_attempt_id))
             && self.unsettled_attempt_ids.len() > 1
             && self.request.has_omitted_records(result)
     }
@@ -684,7 +702,7 @@ impl<'a> Call<'a> {
                 self.attempt_timeout = DELETE_PROGRESS_INTERVAL + ATTEMPT_TIMEOUT;
             }
         }
-        if id == self.hedge_id {
+        if self.hedge_ids.contains(&id) {
             return Ok(());
         }
         let status = error_response.status;
@@ -731,7 +749,7 @@ impl<'a> Call<'a> {
 
     fn schedule_retry(&mut self, retry_at: Instant) {
         (self.current_attempt_id, self.hedge_at) = (0, None);
-        (self.queue_position, self.is_hedge_deferred) = (None, false);
+        self.queue_position = None;
         self.wait_until = retry_at.min(self.deadline);
     }
 

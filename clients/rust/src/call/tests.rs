@@ -767,7 +767,7 @@ fn write_is_rejected_only_if_its_hedge_was_withdrawn() {
         let (mut harness, first_id) = start_slow_call(request("put", 1_000));
         harness.hedge().unwrap();
         if is_withdrawn {
-            harness.call.on_hedge_withdrawn();
+            harness.call.on_hedge_withdrawn(harness.call.hedge_ids[0]);
         }
         assert_eq!(harness.reject(first_id, 1).is_err(), is_withdrawn);
         assert_eq!(is_uncertain(&harness.error_at_deadline()), !is_withdrawn);

@@ -10,8 +10,8 @@
 //! - A mean would also adapt to a slow node. The delay is therefore *held* for some seconds after a hedge, and an
 //!   occasional *comparison* hedges a request after the minimum delay.
 //!
-//! The writes at a node that the client has left need no budget, because they are hedged one at a time and delay all
-//! new writes (see `write_order`).
+//! The writes at a node that the client has left need no budget, because the next write would have them
+//! hedged anyway (see `write_order`).
 
 use std::time::Duration;
 
