@@ -36,7 +36,14 @@ EXCEPTIONS = {
             "it forbids new names, and tests/test_compatibility.py checks that the released names remain"
         ),
     },
-    ("0.6.0", "rust"): {},
+    ("0.6.0", "rust"): {
+        "danube::admin_commands_act_on_brokers_and_never_on_nodes": (
+            "programs of 0.5.0 add, promote and remove the store's nodes through `Nodes::of`"
+        ),
+        "danube::store_skips_keys_that_are_not_utf8": (
+            "a program that copies and then deletes a prefix would lose the keys that a listing skips"
+        ),
+    },
 }
 """The tests that do not run, each with its reason. A name is a prefix of test names, or the path of a Python file."""
 
