@@ -57,12 +57,12 @@ def test_txn_runs_one_branch_and_prints_every_result(txn):
 
 def test_txn_compares_json_values_and_preserves_digits(txn, live_node):
     with MetadataStore(live_node.endpoint, raw=True) as store:
-        store.put("/txn/json", b'{ "n": 1.0 }')
-        swap = """{"compare": [{"key": "/txn/json", "value": {"n": 1}}],
-                   "then": [{"put": "/txn/json", "value": 1.10}, {"get": "/txn/json"}],
-                   "else": [{"put": "/txn/else", "value": 1}]}"""
-        assert txn(swap).out.splitlines()[2] == "get\t/txn/json\t1.10"
-        assert store.get("/txn/else") is None
+        store.put("/txn-json/json", b'{ "n": 1.0 }')
+        swap = """{"compare": [{"key": "/txn-json/json", "value": {"n": 1}}],
+                   "then": [{"put": "/txn-json/json", "value": 1.10}, {"get": "/txn-json/json"}],
+                   "else": [{"put": "/txn-json/else", "value": 1}]}"""
+        assert txn(swap).out.splitlines()[2] == "get\t/txn-json/json\t1.10"
+        assert store.get("/txn-json/else") is None
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,7 @@ if patch_time == "first":
 import asyncio
 import atexit
 import gc
+import logging
 import socket
 import threading
 from pathlib import Path
@@ -182,6 +183,8 @@ def asyncio_client():
 
 
 def node(threads=False):
+    # A node warns about its environment, such as a data directory on a container's writable layer.
+    logging.getLogger("danube_raft").setLevel(logging.ERROR)
     with socket.create_server(("127.0.0.1", 0)) as placeholder:
         settings = {"raft_listen": f"127.0.0.1:{placeholder.getsockname()[1]}", "client_listen": "local"}
     with (
