@@ -39,6 +39,8 @@ TABLE_PATH = os.environ.get("DANUBE_RAFT_TEST_TABLE")
 WAIT_S = 60
 LIMIT_S = 300
 """The time limit in addition to the rounds. A hung client is awaited twice: in `finish` and in `close`."""
+MAX_UNNOTICED_FAILOVER_S = 1.0
+"""A shorter failover can fall between the requests that need a leader. `run_round` checks the term in any case."""
 WARM_WRITES = 50
 SMOKE_CASES = (
     "leader-log-writer",
@@ -131,9 +133,10 @@ def run_case(name, case, cluster):
     append_table_row(name, recovery_times, history, cluster.manual_restarts - manual_starts)
     check_history(history, faults)
     assert history.errors() == []
-    assert history.timed_out_operations() or not case.new_term, "no client noticed the election"
+    slowest_s = max(item.next_write for item in recovery_times)
+    if case.new_term and slowest_s > MAX_UNNOTICED_FAILOVER_S:
+        assert history.timed_out_operations(), f"no client noticed an election of {slowest_s:.2f} s"
     if case.next_write_max_s is not None:
-        slowest_s = max(item.next_write for item in recovery_times)
         # The smoke cases share the machine with other tests. Requested rounds must meet the exact limit.
         is_excused = not is_long_run() and is_within_limit(slowest_s, case.next_write_max_s)
         assert slowest_s <= case.next_write_max_s or is_excused, recovery_times
