@@ -10,6 +10,7 @@
     scripts/bench idle-memory              the memory of an empty, idle member of danube-raft and of etcd
     scripts/bench memory-limit             a store that fills a memory cgroup survives snapshots, digests and installs
     scripts/bench mirror                   a mirror of 100,000 keys, compared with `get`
+    scripts/bench neighbors                latency and leases of light clients beside a heavy one, and on etcd
     scripts/bench peak-memory              peak memory and stalls of a large store during snapshots, digests and more
     scripts/bench put-rate [--release R]   one client's puts on this checkout and on a release, in alternating runs
     scripts/bench sick-node                what clients see while a disk, link or CPU is slow; has its own --help
@@ -49,6 +50,7 @@ from scripts.benchmarks.guarantees import GuaranteeViolation
 from scripts.benchmarks.idle_memory import idle_memory
 from scripts.benchmarks.large_store import SHAPES
 from scripts.benchmarks.mirror import mirror
+from scripts.benchmarks.neighbors import MIXES, neighbors
 from scripts.benchmarks.node_memory import CgroupUnavailable
 from scripts.benchmarks.peak_memory import MEMORY_ROWS, memory_limit, peak_memory
 from scripts.benchmarks.results import Results, Run
@@ -66,7 +68,12 @@ from tests.support.compatibility.release import RELEASES
 DEFAULT_ROUNDS = 3
 SECONDS_MIN = 0.5
 COMPARISON_CASES = (*comparison.CASES, *STANDALONE_CASES)
-TABLE_SCENARIOS = {"cpu-cost": cpu_cost, "memory-limit": memory_limit, "peak-memory": peak_memory}
+TABLE_SCENARIOS = {
+    "cpu-cost": cpu_cost,
+    "memory-limit": memory_limit,
+    "neighbors": neighbors,
+    "peak-memory": peak_memory,
+}
 """Scenarios that also take a `Selection`."""
 NAMED_SCENARIOS: dict[str, Callable[..., Iterator[Measurement | str]]] = {
     **TABLE_SCENARIOS,
@@ -112,8 +119,13 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--record", type=Path, metavar="FILE", help="with --compare: save all results to FILE")
     _add_comparison_options(parser)
     table_group = parser.add_argument_group(f"with {', '.join(TABLE_SCENARIOS)}, which also take --tree")
-    table_group.add_argument("--rows", nargs="+", choices=(*CPU_ROWS, *MEMORY_ROWS), help="the rows (default: all)")
+    table_group.add_argument(
+        "--rows", nargs="+", choices=(*CPU_ROWS, *MEMORY_ROWS, *MIXES), help="the rows (default: all)"
+    )
     table_group.add_argument("--shapes", nargs="+", choices=SHAPES, help="the sizes of the values (default: both)")
+    parser.add_argument(
+        "--baseline", type=Path, metavar="DIR", help="with neighbors: measure another checkout as a third store"
+    )
     parser.add_argument("--alone", action="store_true", help="with --compare or --curves: skip etcd")
     parser.add_argument(
         "--rounds", type=int, default=DEFAULT_ROUNDS, metavar="N", help="number of runs per case (default: 3)"
@@ -167,8 +179,11 @@ def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespa
             parser.error(f"--{option} works only with {', '.join(TABLE_SCENARIOS)}")
     if options.tree and not (options.compare or has_only_tables):
         parser.error(f"--tree works only with --compare, {', '.join(TABLE_SCENARIOS)}")
-    if options.tree and not (options.tree / "danube_raft").is_dir():
-        parser.error(f"--tree {options.tree}: not a checkout of danube-raft")
+    if options.baseline and options.names != ["neighbors"]:
+        parser.error("--baseline works only with neighbors")
+    for tree in filter(None, (options.tree, options.baseline)):
+        if not (tree / "danube_raft").is_dir():
+            parser.error(f"{tree} is not a checkout of danube-raft")
     for option in ("record", "clients", "networks"):
         if getattr(options, option) and not options.compare:
             parser.error(f"--{option} works only with --compare")
@@ -204,7 +219,13 @@ def main() -> int:
         return _write_charts(Results.read(source), directory)
     try:
         if not options.compare and not options.curves:
-            selection = Selection((options.tree or build.ROOT).resolve(), options.rounds, options.rows, options.shapes)
+            selection = Selection(
+                (options.tree or build.ROOT).resolve(),
+                options.rounds,
+                options.rows,
+                options.shapes,
+                options.baseline and options.baseline.resolve(),
+            )
             return _run_scenarios(names, scale, selection, options.release)
         return _measure(parser, options, names, scale)
     except build.BuildError as error:

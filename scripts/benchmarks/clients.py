@@ -42,13 +42,14 @@ class Load(NamedTuple):
     """The parameters of one run.
 
     `mode` is put or get (linearizable); with Go also mixed (half of the clients each), watch (puts beside watchers),
-    next-write, or one of update, list and renew (`etcd/load/kubernetes.go`).
+    next-write, or one of update, list and renew (`etcd/load/kubernetes.go`). The modes range, range-keys, light-get
+    and light-put count requests differently (`etcd/load/neighbors.go`). danube-raft's Python client has range too.
     """
 
     mode: str
     clients: int = 1
     instances: int = 1
-    """With Go: the number of client objects, each with its own connections. Python and Rust use one."""
+    """The number of client objects, each with its own connections. Rust always uses one."""
     keys: int = 1_000
     value_bytes: int = 256
     watchers: int = 100
@@ -65,37 +66,43 @@ def load_command(client: str, store: str, tree: Path) -> list[str | Path]:
     if client == GENERATOR:
         return [build.python_for_checkout(tree), "-P", "-m", "danube_raft_cli", "bench"]
     python = build.python_with_etcd_client() if store == ETCD else build.python_for_checkout(tree)
+    if not python.exists():
+        python = build.python_for_checkout(build.ROOT)
     return [python, build.BENCH_DIR / "python" / "load.py"]
 
 
 def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
     """Measure a load for `seconds`, after a warm-up."""
-    # Some clients prefer the first endpoint. It is always a follower, so the result does not depend on who won the
-    # election.
     leader = nodes.await_leader()
-    endpoints = nodes.etcd_endpoints if client == GO else nodes.native_endpoints
-    endpoint_list = ",".join((endpoints[leader + 1 :] + endpoints[: leader + 1])[: load.endpoint_count])
-    base_command = load_command(client, nodes.name, nodes.tree)
     if client == GENERATOR:
-        return _measure_capacity(base_command, endpoint_list, load, seconds)
+        command = load_command(client, nodes.name, nodes.tree)
+        return _measure_capacity(command, _list_endpoints(nodes, leader, client, load), load, seconds)
     if load.mode == "next-write":
         seconds = WARM_UP_S
-    parameters = {"store": nodes.name, "endpoints": endpoint_list, "warm_up_s": WARM_UP_S, "seconds": seconds}
     snapshots_before = nodes.count_snapshots()
-    with _run_with_time_limit(
-        [*base_command, json.dumps(load._asdict() | parameters)], seconds + OVERTIME_S, nodes.release_variables
-    ) as process:
+    with _start_load(nodes, leader, client, load, seconds) as process:
         _read_line(process)
         started_at, cpu_before_s = time.monotonic(), nodes.cpu_s()
         _read_line(process)
         cores = (nodes.cpu_s() - cpu_before_s) / (time.monotonic() - started_at)
         if load.mode == "next-write":
             return _measure_failover(nodes, leader, process)
-        figures = json.loads(_read_line(process))
+        figures = _read_figures(process)
     assert figures["p50_ms"] >= nodes.delay_ms or load.mode == "get", "the nodes bypass the delaying proxy"
     if snapshots_before is not None:
         figures["snapshots"] = nodes.count_snapshots() - snapshots_before
     return figures | nodes.network | {"nodes_cpu_us_per_op": cores / figures["ops_per_s"] * 1e6}
+
+
+def run_together(nodes: System, client: str, heavy: Load, light: Load, seconds: float) -> tuple[Figures, Figures]:
+    """Measure a heavy load through `client` and a light load through Go at the same time."""
+    leader = nodes.await_leader()
+    with _start_load(nodes, leader, GO, light, seconds) as light_process:
+        _read_line(light_process)
+        with _start_load(nodes, leader, client, heavy, seconds) as heavy_process:
+            _read_line(heavy_process)
+            print("begin", file=light_process.stdin, flush=True)
+            return _read_figures(heavy_process), _read_figures(light_process)
 
 
 def fill(nodes: System, keys: int) -> None:
@@ -108,7 +115,7 @@ def _measure_failover(nodes: System, leader: int, process: subprocess.Popen[str]
     _read_line(process)
     nodes.kill(leader)
     print("killed", file=process.stdin, flush=True)
-    figures = json.loads(_read_line(process))
+    figures = _read_figures(process)
     nodes.restart(leader)
     return figures
 
@@ -130,19 +137,33 @@ def _measure_capacity(base_command: list[str | Path], endpoints: str, load: Load
     return {name: figures[name] for name in ("ops_per_s", "p50_ms", "p99_ms", "nodes_cpu_us_per_op")}
 
 
+def _list_endpoints(nodes: System, leader: int, client: str, load: Load) -> str:
+    # Some clients prefer the first endpoint. It is always a follower, so the result does not depend on who won the
+    # election.
+    endpoints = nodes.etcd_endpoints if client == GO else nodes.native_endpoints
+    return ",".join((endpoints[leader + 1 :] + endpoints[: leader + 1])[: load.endpoint_count])
+
+
 @contextmanager
-def _run_with_time_limit(
-    arguments: list[str | Path], limit_s: float, variables: dict[str, str]
-) -> Iterator[subprocess.Popen[str]]:
-    pipe = subprocess.PIPE
-    with subprocess.Popen(arguments, stdin=pipe, stdout=pipe, text=True, env=os.environ | variables) as process:
-        kill_timer = threading.Timer(limit_s, process.kill)
+def _start_load(nodes: System, leader: int, client: str, load: Load, seconds: float) -> Iterator[subprocess.Popen[str]]:
+    endpoints = _list_endpoints(nodes, leader, client, load)
+    parameters = {"store": nodes.name, "endpoints": endpoints, "warm_up_s": WARM_UP_S, "seconds": seconds}
+    command = [*load_command(client, nodes.name, nodes.tree), json.dumps(load._asdict() | parameters)]
+    pipe, environment = subprocess.PIPE, os.environ | nodes.release_variables
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment) as process:
+        kill_timer = threading.Timer(seconds + OVERTIME_S, process.kill)
         kill_timer.start()
         try:
             yield process
         finally:
             kill_timer.cancel()
             process.kill()
+
+
+def _read_figures(process: subprocess.Popen[str]) -> Figures:
+    while (line := _read_line(process)) in ("begin\n", "end\n"):
+        pass
+    return json.loads(line)
 
 
 def _read_line(process: subprocess.Popen[str]) -> str:

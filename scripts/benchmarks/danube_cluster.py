@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 
 from scripts.benchmarks.build import python_for_checkout
-from scripts.benchmarks.systems import DANUBE, System
+from scripts.benchmarks.systems import BASELINE, DANUBE, System
 from tests.support.nodes.real_cluster import ClusterNode, RealCluster
 from tests.support.nodes.real_node import until
 
@@ -67,3 +67,9 @@ class DanubeCluster(System):
         self.cluster.nodes[node].kill_all()
         self.cluster.restart(self.cluster.nodes[node])
         self.cluster.await_converged()
+
+
+class BaselineCluster(DanubeCluster):
+    """The nodes of the checkout that `--baseline` names."""
+
+    name = BASELINE

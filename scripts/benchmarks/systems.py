@@ -17,7 +17,7 @@ from scripts.benchmarks.build import ROOT, build_go_program
 Figures = dict[str, float]
 """What a run measured. Each name ends with its unit."""
 
-DANUBE, ETCD = "danube-raft", "etcd"
+DANUBE, ETCD, BASELINE = "danube-raft", "etcd", "baseline"
 
 
 class Scale(NamedTuple):
@@ -31,12 +31,13 @@ class Scale(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """What a scenario with several rows measures, as set by `--tree`, `--rounds`, `--rows` and `--shapes`."""
+    """What a scenario with several rows measures, as set by the options of the same names."""
 
     tree: Path
     rounds: int
     rows: Sequence[str] | None
     shapes: Sequence[str] | None
+    baseline: Path | None = None
 
     def has_row(self, name: str) -> bool:
         """Whether the row is measured."""

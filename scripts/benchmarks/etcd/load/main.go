@@ -89,6 +89,15 @@ func fill() {
 	workers.Wait()
 }
 
+func percentiles(latencies []time.Duration) figures {
+	if len(latencies) == 0 {
+		log.Fatal("no response arrived during the measurement")
+	}
+	slices.Sort(latencies)
+	ms := func(percent int) float64 { return latencies[len(latencies)*percent/100].Seconds() * 1e3 }
+	return figures{"p50_ms": ms(50), "p99_ms": ms(99)}
+}
+
 // run lets every client send one request at a time. Responses and events count between "begin" and "end".
 func run(request func(client, number int)) figures {
 	begin := time.Now().Add(time.Duration(load.WarmUp * float64(time.Second)))
@@ -118,13 +127,7 @@ func run(request func(client, number int)) figures {
 	fmt.Println("end")
 	workers.Wait()
 
-	all := slices.Concat(latencies...)
-	if len(all) == 0 {
-		log.Fatal("no response arrived during the measurement")
-	}
-	slices.Sort(all)
-	ms := func(percent int) float64 { return all[len(all)*percent/100].Seconds() * 1e3 }
-	result := figures{"p50_ms": ms(50), "p99_ms": ms(99)}
+	result := percentiles(slices.Concat(latencies...))
 	for _, count := range requests {
 		result["ops_per_s"] += count / load.Seconds
 	}
@@ -221,6 +224,14 @@ func main() {
 		result = renew()
 	case "overwrite":
 		result = overwrite()
+	case "range":
+		result = readRanges()
+	case "range-keys":
+		result = readRanges(clientv3.WithKeysOnly())
+	case "light-get":
+		result = runLight(clientv3.OpGet(key(0)))
+	case "light-put":
+		result = runLight(clientv3.OpPut("/light", value))
 	case "next-write":
 		result = nextWrite()
 	default:
