@@ -30,6 +30,8 @@ from scripts.benchmarks import build
 from scripts.benchmarks.systems import ETCD, Figures, System
 
 GO, PYTHON, RUST, GENERATOR = "go", "python", "rust", "generator"
+NATIVE = "native"
+"""The page readers of `python/pages.py`."""
 DEFAULT_DURATION_S = 3.0
 WARM_UP_S = 0.75
 OVERTIME_S = 300.0
@@ -43,13 +45,13 @@ class Load(NamedTuple):
 
     `mode` is put or get (linearizable); with Go also mixed (half of the clients each), watch (puts beside watchers),
     next-write, or one of update, list and renew (`etcd/load/kubernetes.go`). The modes range, range-keys, light-get
-    and light-put count requests differently (`etcd/load/neighbors.go`). danube-raft's Python client has range too.
+    and light-put count requests differently (`etcd/load/neighbors.go`).
     """
 
     mode: str
     clients: int = 1
     instances: int = 1
-    """The number of client objects, each with its own connections. Rust always uses one."""
+    """With Go: the number of client objects, each with its own connections. Python and Rust use one."""
     keys: int = 1_000
     value_bytes: int = 256
     watchers: int = 100
@@ -61,13 +63,13 @@ def load_command(client: str, store: str, tree: Path) -> list[str | Path]:
     """The command of a load program, which is built first if necessary. Raises BuildError."""
     if client == GO:
         return [build.build_go_program("load")]
+    if client == NATIVE:
+        return [build.python_for_checkout(build.ROOT), build.BENCH_DIR / "python" / "pages.py"]
     if client == RUST:
         return [build.build_rust_program(tree)]
     if client == GENERATOR:
         return [build.python_for_checkout(tree), "-P", "-m", "danube_raft_cli", "bench"]
     python = build.python_with_etcd_client() if store == ETCD else build.python_for_checkout(tree)
-    if not python.exists():
-        python = build.python_for_checkout(build.ROOT)
     return [python, build.BENCH_DIR / "python" / "load.py"]
 
 
@@ -88,7 +90,7 @@ def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
         if load.mode == "next-write":
             return _measure_failover(nodes, leader, process)
         figures = _read_figures(process)
-    assert figures["p50_ms"] >= nodes.delay_ms or load.mode == "get", "the nodes bypass the delaying proxy"
+    assert figures.get("p50_ms", 0) >= nodes.delay_ms or load.mode == "get", "the nodes bypass the delaying proxy"
     if snapshots_before is not None:
         figures["snapshots"] = nodes.count_snapshots() - snapshots_before
     return figures | nodes.network | {"nodes_cpu_us_per_op": cores / figures["ops_per_s"] * 1e6}

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from scripts.benchmarks import clients
-from scripts.benchmarks.clients import GO, PYTHON, Load
+from scripts.benchmarks.clients import GO, NATIVE, Load
 from scripts.benchmarks.danube_cluster import BaselineCluster, DanubeCluster
 from scripts.benchmarks.etcd_cluster import EtcdCluster
 from scripts.benchmarks.scenarios import Measurement
@@ -45,14 +45,15 @@ class Mix(NamedTuple):
 
 MIXES = {
     "pages": Mix(
-        Load("range", clients=24, instances=24, keys=KEYS, endpoint_count=1),
-        (GO, PYTHON),
+        Load("range", clients=48, instances=24, keys=KEYS, endpoint_count=1),
+        (GO, NATIVE),
         Load("light-get", clients=100, instances=100, endpoint_count=1),
     ),
     "keys-only": Mix(
         Load("range-keys", clients=300, keys=KEYS, endpoint_count=1), (GO,), Load("light-put", endpoint_count=1)
     ),
 }
+"""Each page reader has two requests in flight. With one, a node's queue often runs empty."""
 Runs = dict[tuple[str, str, str], list[Figures]]
 """The figures of each round, by mix, system and heavy client."""
 

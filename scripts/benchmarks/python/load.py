@@ -1,14 +1,13 @@
 """Load through the asyncio client of danube-raft or through aetcd.
 
-`../clients.py` describes the argument and the output. Each client library is installed in its own environment, so this
-program imports only the library that it measures.
+`../clients.py` describes the argument and the output. All tasks share one client. Each client library is installed in
+its own environment, so this program imports only the library that it measures.
 """
 
 import asyncio
 import json
 import sys
 import time
-from contextlib import AsyncExitStack
 
 
 def connect(store, endpoints):
@@ -23,26 +22,23 @@ def connect(store, endpoints):
     return danube_raft.AsyncMetadataStore(endpoints, raw=True, consistency="linearizable")
 
 
-async def measure(stores, load):
+async def measure(store, load):
     """Run the load, and return the latencies and the number of requests between "begin" and "end"."""
     keys = [f"/bench/{number}" for number in range(load["keys"])]
     if load["store"] == "etcd":
         keys = [key.encode() for key in keys]
     value, is_read = b"v" * load["value_bytes"], load["mode"] == "get"
-    await asyncio.gather(*(stores[0].put(key, value) for key in (keys if is_read else keys[:1])))
+    await asyncio.gather(*(store.put(key, value) for key in (keys if is_read else keys[:1])))
     start_time = time.monotonic() + load["warm_up_s"]
     end = start_time + load["seconds"]
     latencies, requests = [], 0.0
 
     async def run_client(number):
         nonlocal requests
-        store, sent_at = stores[number % len(stores)], time.monotonic()
+        sent_at = time.monotonic()
         while sent_at < end:
             key = keys[number % len(keys)]
-            if load["mode"] == "range":
-                records = await store.range("/bench/", "/bench0")
-                assert len(records) == len(keys)
-            elif not is_read:
+            if not is_read:
                 await store.put(key, value)
             elif await store.get(key) is None:
                 raise KeyError(key)
@@ -67,10 +63,8 @@ async def measure(stores, load):
 
 
 async def main(load):
-    async with AsyncExitStack() as stack:
-        endpoints = load["endpoints"].split(",")
-        stores = [await stack.enter_async_context(connect(load["store"], endpoints)) for _ in range(load["instances"])]
-        latencies, requests = await measure(stores, load)
+    async with connect(load["store"], load["endpoints"].split(",")) as store:
+        latencies, requests = await measure(store, load)
     if not latencies:
         sys.exit("no response arrived during the measurement")
     figures = {f"p{percent}_ms": latencies[len(latencies) * percent // 100] * 1e3 for percent in (50, 99)}
