@@ -18,6 +18,7 @@
     scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
     scripts/bench upgrade [--release R]    rolling upgrades and downgrades while clients of both versions work
     scripts/bench --compare                danube-raft and etcd through real clients, for the performance page
+    scripts/bench --compare --warm         their throughput in seven alternating pairs of runs, for the README
     scripts/bench --curves FILE            performance by number of clients, keys and watchers, and by value size
     scripts/bench --draw FILE DIR          draw the charts of recorded curves, comparisons or sick-node runs
 
@@ -107,7 +108,7 @@ def _build_parser() -> argparse.ArgumentParser:
     mode_group.add_argument(
         "--compare",
         action="store_true",
-        help="benchmark danube-raft and etcd alternately, and print tables (22 minutes)",
+        help="benchmark danube-raft and etcd alternately, and print tables",
     )
     mode_group.add_argument(
         "--show", type=Path, metavar="FILE", help="print the Markdown tables of a comparison or sick-node record"
@@ -124,11 +125,17 @@ def _build_parser() -> argparse.ArgumentParser:
     )
     table_group.add_argument("--shapes", nargs="+", choices=SHAPES, help="the sizes of the values (default: both)")
     parser.add_argument(
-        "--baseline", type=Path, metavar="DIR", help="with neighbors: measure another checkout as a third store"
+        "--baseline",
+        type=lambda text: Path(text).resolve(),
+        metavar="DIR",
+        help="with neighbors, or with --warm for the Go client on loopback: measure another checkout as a third store",
     )
     parser.add_argument("--alone", action="store_true", help="with --compare or --curves: skip etcd")
     parser.add_argument(
-        "--rounds", type=int, default=DEFAULT_ROUNDS, metavar="N", help="number of runs per case (default: 3)"
+        "--rounds",
+        type=int,
+        metavar="N",
+        help=f"number of runs per case (default: {DEFAULT_ROUNDS}, and {comparison.WARM_ROUNDS} with --warm)",
     )
     parser.add_argument(
         "--share",
@@ -145,6 +152,11 @@ def _build_parser() -> argparse.ArgumentParser:
 
 def _add_comparison_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("with --compare")
+    group.add_argument(
+        "--warm",
+        action="store_true",
+        help=f"measure throughput in runs of {comparison.WARM_DURATION_S:g} s, on clusters that stay up",
+    )
     group.add_argument("--clients", nargs="+", choices=table.TITLES, help="the clients (default: all)")
     group.add_argument(
         "--networks",
@@ -179,12 +191,12 @@ def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespa
             parser.error(f"--{option} works only with {', '.join(TABLE_SCENARIOS)}")
     if options.tree and not (options.compare or has_only_tables):
         parser.error(f"--tree works only with --compare, {', '.join(TABLE_SCENARIOS)}")
-    if options.baseline and options.names != ["neighbors"]:
-        parser.error("--baseline works only with neighbors")
+    if options.baseline and not options.warm and options.names != ["neighbors"]:
+        parser.error("--baseline works only with neighbors and --warm")
     for tree in filter(None, (options.tree, options.baseline)):
         if not (tree / "danube_raft").is_dir():
             parser.error(f"{tree} is not a checkout of danube-raft")
-    for option in ("record", "clients", "networks"):
+    for option in ("record", "clients", "networks", "warm"):
         if getattr(options, option) and not options.compare:
             parser.error(f"--{option} works only with --compare")
     if options.release and not {"upgrade", "put-rate"} & set(options.names):
@@ -201,6 +213,8 @@ def main() -> int:
         return sick_node.main(sys.argv[2:])
     parser = _build_parser()
     options = parser.parse_args()
+    if options.rounds is None:
+        options.rounds = comparison.WARM_ROUNDS if options.warm else DEFAULT_ROUNDS
     valid_names: Collection[str] = (
         COMPARISON_CASES if options.compare else curves.CURVES if options.curves else SCENARIOS | NAMED_SCENARIOS
     )
@@ -224,7 +238,7 @@ def main() -> int:
                 options.rounds,
                 options.rows,
                 options.shapes,
-                options.baseline and options.baseline.resolve(),
+                options.baseline,
             )
             return _run_scenarios(names, scale, selection, options.release)
         return _measure(parser, options, names, scale)
@@ -246,13 +260,15 @@ def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names
 
     seconds = choose_duration_s(clients.DEFAULT_DURATION_S)
     headline_seconds = {case: choose_duration_s(each) for case, each in comparison.HEADLINE_DURATIONS_S.items()}
+    if options.warm:
+        seconds, headline_seconds = choose_duration_s(comparison.WARM_DURATION_S), {}
     results = Results(options.curves or options.record, scale.share, seconds, headline_seconds, tree)
     if options.curves:
         curves.measure_curves(results, names, options.rounds, scale, systems)
         return 0
     plan = comparison.select_steps(names, options.clients or table.TITLES, options.networks or comparison.PLAN)
     if not options.names:
-        plan = [step for step in plan if step.is_default]
+        plan = [step for step in plan if step.is_in(comparison.WARM_PLAN if options.warm else comparison.DEFAULT_PLAN)]
     standalone_names = [name for name in names if name in STANDALONE_CASES]
     if not plan and not standalone_names:
         parser.error("none of these cases runs with these clients on these networks; --help names more cases")
@@ -260,7 +276,10 @@ def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names
     for step in plan:
         for system in systems:
             clients.load_command(step.client, system.name, tree)
-    comparison.compare(results, plan, options.rounds, systems, tree)
+    if options.warm:
+        comparison.compare_warm(results, plan, options.rounds, systems, tree, options.baseline)
+    else:
+        comparison.compare(results, plan, options.rounds, systems, tree)
     for round_number in range(1, options.rounds + 1):
         for name in standalone_names:
             with tempfile.TemporaryDirectory() as directory:

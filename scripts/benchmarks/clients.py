@@ -2,7 +2,7 @@
 
 There is a load program for each language: `etcd/load`, `python/load.py` and `rust/`. All three do the same work:
 
-- The only argument is a JSON object: the fields of `Load`, and `store`, `endpoints`, `warm_up_s` and `seconds`.
+- The only argument is a JSON object: the fields of `Load`, and `store`, `endpoints` and `seconds`.
 - Client c of n sends one request at a time, for the keys c, c + n, c + 2n and so on, modulo the number of keys.
 - The program prints `begin` after the warm-up and `end` after the measurement, and then a JSON object with its figures.
 - A request that spans `begin` or `end` counts with the share of its duration that lies between them. Otherwise a slow
@@ -57,6 +57,7 @@ class Load(NamedTuple):
     watchers: int = 100
     endpoint_count: int = 3
     """The number of endpoints that the client receives, starting with a follower."""
+    warm_up_s: float = WARM_UP_S
 
 
 def load_command(client: str, store: str, tree: Path) -> list[str | Path]:
@@ -149,7 +150,7 @@ def _list_endpoints(nodes: System, leader: int, client: str, load: Load) -> str:
 @contextmanager
 def _start_load(nodes: System, leader: int, client: str, load: Load, seconds: float) -> Iterator[subprocess.Popen[str]]:
     endpoints = _list_endpoints(nodes, leader, client, load)
-    parameters = {"store": nodes.name, "endpoints": endpoints, "warm_up_s": WARM_UP_S, "seconds": seconds}
+    parameters = {"store": nodes.name, "endpoints": endpoints, "seconds": seconds}
     command = [*load_command(client, nodes.name, nodes.tree), json.dumps(load._asdict() | parameters)]
     pipe, environment = subprocess.PIPE, os.environ | nodes.release_variables
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment) as process:

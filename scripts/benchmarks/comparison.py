@@ -1,12 +1,16 @@
 """`scripts/bench --compare`: the same workloads on danube-raft and etcd, through comparable client libraries.
 
-For each network, each round starts one cluster of each store and runs all cases of that network. The stores alternate
-within each case, so that both run under nearly the same machine conditions. The store that goes first changes with each
-round.
+The stores alternate within each case, so that both run under nearly the same machine conditions. The store that goes
+first changes with each round.
+
+- With `--warm`, all rounds of a network use the same clusters, and the rounds of a case follow each other. Many short
+  runs on warm clusters give the steadiest ratios.
+- Otherwise each round starts new clusters, which suits the cases that kill a node or write much data.
 """
 
 from __future__ import annotations
 
+import itertools
 import subprocess
 import sys
 import tempfile
@@ -17,8 +21,9 @@ from typing import NamedTuple
 
 from scripts.benchmarks import clients
 from scripts.benchmarks.clients import GENERATOR, GO, PYTHON, RUST, Load
+from scripts.benchmarks.danube_cluster import BaselineCluster
 from scripts.benchmarks.results import Results, Run
-from scripts.benchmarks.systems import DANUBE, System
+from scripts.benchmarks.systems import BASELINE, DANUBE, System
 
 
 class Case(NamedTuple):
@@ -74,6 +79,19 @@ DEFAULT_PLAN: dict[int, dict[str, Collection[str]]] = {
     60: {GO: ("put-1", "put-follower", "put-1000"), PYTHON: ("put-1",), RUST: ("put-1",)},
 }
 """The part of `PLAN` that runs if no case is named, and that the performance page shows."""
+WARM_PLAN: dict[int, dict[str, Collection[str]]] = {
+    0: {
+        GO: ("put-1", "put-30", "put-300", "put-1000", "get-1", "get-linearizable"),
+        PYTHON: ("put-1", "put-1000"),
+        RUST: ("put-1", "put-1000"),
+    },
+    60: {GO: ("put-1",), PYTHON: ("put-1",), RUST: ("put-1",)},
+}
+"""Replaces `DEFAULT_PLAN` with `--warm`. It includes the table of the README."""
+WARM_ROUNDS = 7
+WARM_DURATION_S = 1.5
+CLIENT_WARM_UP_S = 0.5
+"""Precedes each measurement on a warm cluster."""
 HEADLINE_DELAYS_MS = (0, 60)
 """The networks on which `HEADLINE_DURATIONS_S` applies."""
 HEADLINE_DURATIONS_S = {"put-1": 5.0, "put-1000": 30.0, "put-1000 at 60 ms": 45.0}
@@ -95,10 +113,15 @@ class Step(NamedTuple):
         seconds = seconds_by_case.get(self.case, results.conditions["seconds"])
         return seconds_by_case.get(f"{self.case} at {self.delay_ms} ms", seconds)
 
-    @property
-    def is_default(self) -> bool:
-        """Whether `DEFAULT_PLAN` has this step."""
-        return self.case in DEFAULT_PLAN.get(self.delay_ms, {}).get(self.client, ())
+    def is_in(self, plan: dict[int, dict[str, Collection[str]]]) -> bool:
+        """Whether the plan has this step."""
+        return self.case in plan.get(self.delay_ms, {}).get(self.client, ())
+
+    def can_run_on(self, system: str) -> bool:
+        """Whether this step is measured on the system."""
+        if system == BASELINE:
+            return self.client == GO and not self.delay_ms
+        return self.client != GENERATOR or system == DANUBE
 
 
 def select_steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Collection[int]) -> list[Step]:
@@ -123,13 +146,43 @@ def compare(results: Results, plan: Sequence[Step], rounds: int, systems: Sequen
                 ]
                 for step in plan:
                     for nodes in clusters:
-                        if step.delay_ms == delay_ms and (step.client != GENERATOR or nodes.name == DANUBE):
+                        if step.delay_ms == delay_ms and step.can_run_on(nodes.name):
                             _measure(results, step, nodes, round_number)
 
 
-def _measure(results: Results, step: Step, nodes: System, round_number: int) -> None:
+def compare_warm(
+    results: Results,
+    plan: Sequence[Step],
+    rounds: int,
+    systems: Sequence[type[System]],
+    tree: Path,
+    baseline: Path | None,
+) -> None:
+    """Run the plan on clusters that stay up. `baseline` is a checkout whose nodes take turns with the two stores."""
+    results.conditions["warm"] = True
+    checkouts = ({BaselineCluster: baseline} if baseline else {}) | dict.fromkeys(systems, tree)
+    for delay_ms in dict.fromkeys(step.delay_ms for step in plan):
+        steps = [step for step in plan if step.delay_ms == delay_ms]
+        with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+            clusters = [
+                stack.enter_context(system(Path(directory, system.name), delay_ms, checkout))
+                for system, checkout in checkouts.items()
+                if any(step.can_run_on(system.name) for step in steps)
+            ]
+            for nodes in clusters:
+                clients.run(nodes, GO, CASES["mixed"].load, clients.DEFAULT_DURATION_S)
+            for step, round_number in itertools.product(steps, range(1, rounds + 1)):
+                for nodes in clusters if round_number % 2 else reversed(clusters):
+                    if step.can_run_on(nodes.name):
+                        _measure(results, step, nodes, round_number, CLIENT_WARM_UP_S)
+
+
+def _measure(
+    results: Results, step: Step, nodes: System, round_number: int, warm_up_s: float = clients.WARM_UP_S
+) -> None:
+    load = CASES[step.case].load._replace(warm_up_s=warm_up_s)
     try:
-        figures = clients.run(nodes, step.client, CASES[step.case].load, step.duration_s(results))
+        figures = clients.run(nodes, step.client, load, step.duration_s(results))
     except subprocess.SubprocessError as error:
         print(f"error: {error}", file=sys.stderr)
         figures = {}

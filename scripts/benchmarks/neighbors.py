@@ -18,13 +18,14 @@ from scripts.benchmarks import clients
 from scripts.benchmarks.clients import GO, NATIVE, Load
 from scripts.benchmarks.danube_cluster import BaselineCluster, DanubeCluster
 from scripts.benchmarks.etcd_cluster import EtcdCluster
+from scripts.benchmarks.results import describe_conditions
 from scripts.benchmarks.scenarios import Measurement
 from scripts.benchmarks.systems import BASELINE, DANUBE, ETCD, Figures, Scale, Selection, System
 from scripts.benchmarks.table import format_median_and_range, markdown_table
 
 KEYS = 2_000
 ALONE_S = 1.5
-TOGETHER_S = 7.0
+TOGETHER_S = 6.5
 """Long enough for a lease of 5 s to expire."""
 MIN_RUN_S = 1.0
 COLUMNS = {
@@ -72,6 +73,9 @@ def neighbors(directory: Path, scale: Scale, selection: Selection) -> Iterator[M
                 for nodes in reversed(systems) if round_number % 2 else systems:
                     for client in (GO,) if nodes.name == ETCD else MIXES[name].heavy_clients:
                         runs[name, nodes.name, client].append(_measure(nodes, client, MIXES[name], scale))
+    yield "Measured on {date} at commit {commit}: {cores} cores ({cpu}), etcd {etcd}.\n".format_map(
+        describe_conditions(selection.tree)
+    )
     yield format_table(runs)
     yield from check_targets(runs)
 

@@ -43,7 +43,8 @@ def draw_charts(results: Results) -> dict[str, str]:
     if any((step.delay_ms, step.case) in PUT_PANELS.values() for step in steps):
         charts["puts.svg"] = _draw_puts(results, steps)
     if go_steps := [step for step in steps if step.client == GO]:
-        charts["etcd-client.svg"] = _draw_ratios(results, go_steps)
+        name = "etcd-client-warm.svg" if results.conditions.get("warm") else "etcd-client.svg"
+        charts[name] = _draw_ratios(results, go_steps)
     return charts
 
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from scripts.benchmarks.clients import GENERATOR, GO, PYTHON, RUST
 from scripts.benchmarks.comparison import CASES, PLAN, Step, select_steps
 from scripts.benchmarks.results import Results
-from scripts.benchmarks.systems import DANUBE, ETCD
+from scripts.benchmarks.systems import BASELINE, DANUBE, ETCD
 
 MISSING = "–"
 TITLES = {
@@ -83,10 +83,10 @@ def figures_by_round(results: Results, step: Step, system: str, figure: str) -> 
     }
 
 
-def ratios(results: Results, step: Step) -> list[float]:
-    """How many times as fast as etcd danube-raft was, in each round that measured both."""
+def ratios(results: Results, step: Step, system: str = DANUBE, reference: str = ETCD) -> list[float]:
+    """How many times as fast as `reference` the system was, in each round that measured both."""
     figure = CASES[step.case].figure
-    numerators, denominators = (figures_by_round(results, step, system, figure) for system in (DANUBE, ETCD))
+    numerators, denominators = (figures_by_round(results, step, each, figure) for each in (system, reference))
     if not figure.endswith("_per_s"):
         numerators, denominators = denominators, numerators
     return [numerators[each] / denominators[each] for each in numerators if denominators.get(each)]
@@ -96,6 +96,7 @@ def caption(results: Results) -> str:
     """Where and how the figures were measured, and which runs failed."""
     conditions = results.conditions
     rounds = max((run.round for run in results.runs), default=0)
+    method = ", on the same warm clusters" if conditions.get("warm") else ""
     lines = [
         (
             f"Measured on {conditions['date']} at commit {conditions['commit']}: "
@@ -105,7 +106,7 @@ def caption(results: Results) -> str:
             f"Python {conditions['python']}, etcd and its Go client {conditions['etcd']}, aetcd {conditions['aetcd']}, "
             f"etcd-client {conditions['etcd-client']}."
         ),
-        f"Rounds: {rounds}. Load average at the start: {conditions['load_average']}.",
+        f"Rounds: {rounds}{method}. Load average at the start: {conditions['load_average']}.",
     ]
     for delay_ms in filter(None, PLAN):
         round_trips = [run.figures["round_trip_ms"] for run in results.runs if run.x == delay_ms and run.figures]
@@ -147,6 +148,16 @@ def comparison_table(results: Results, rows: Sequence[Step]) -> str:
     return markdown_table(cells)
 
 
+def baseline_table(results: Results, rows: Sequence[Step]) -> str:
+    """The ratios between danube-raft, the checkout of `--baseline` and etcd."""
+    pairs = ((BASELINE, ETCD), (DANUBE, ETCD), (DANUBE, BASELINE))
+    cells = [["work", *map(" / ".join, pairs)]]
+    for step in rows:
+        summaries = [format_median_and_range(ratios(results, step, *pair), "{:.2f}".format) for pair in pairs]
+        cells.append([CASES[step.case].title, *summaries])
+    return markdown_table(cells)
+
+
 def standalone_table(results: Results, rows: Sequence[TargetRow]) -> str:
     """The table of figures that have no counterpart in etcd."""
     cells = [["without etcd", "unit", DANUBE, "target", ""]]
@@ -164,6 +175,8 @@ def format_tables(results: Results) -> str:
     for client, title in TITLES.items():
         if rows := [step for step in select_steps(CASES, [client], PLAN) if step in measured_steps]:
             parts += [f"**{title}**", comparison_table(results, rows)]
+    if rows := [step for step in select_steps(CASES, [GO], PLAN) if ratios(results, step, DANUBE, BASELINE)]:
+        parts += ["**Beside the baseline, with etcd's Go client**", baseline_table(results, rows)]
     if standalone_rows := [row for row in STANDALONE_ROWS if (0, "", row.case) in measured_steps]:
         parts.append(standalone_table(results, standalone_rows))
     return "\n\n".join(parts)

@@ -1,10 +1,13 @@
 """The reports of `scripts/bench --compare` and `--curves`: medians, ranges, ratios, targets and charts."""
 
+from contextlib import nullcontext
+from types import SimpleNamespace
+from unittest.mock import Mock
 from xml.etree import ElementTree as ET
 
 import pytest
 
-from scripts.benchmarks import comparison, curves, performance_page, table
+from scripts.benchmarks import comparison, curves, neighbors, performance_page, table
 from scripts.benchmarks.build import ROOT
 from scripts.benchmarks.charts import Chart, choose_ticks, draw
 from scripts.benchmarks.comparison import Step
@@ -35,6 +38,36 @@ def first_row_cells(text):
 def test_ratios_to_etcd_are_computed_within_each_benchmark_round():
     results = make_results([100, 400, 900], [200, 100, 300], "ops_per_s")
     assert first_row_cells(comparison_table(results, [PUT]))[4] == "3.00 (0.50–4.00)"
+
+
+def test_warm_comparison_alternates_on_the_same_clusters(monkeypatch):
+    rates = {"baseline": 100, "danube-raft": 200, "etcd": 400}
+    baseline, *stores = systems = [Mock(return_value=nullcontext(SimpleNamespace(name=name))) for name in rates]
+    for system, name in zip(systems, rates, strict=True):
+        system.name = name
+    monkeypatch.setattr(comparison, "BaselineCluster", baseline)
+    monkeypatch.setattr(comparison.clients, "run", lambda nodes, *_: {"ops_per_s": rates[nodes.name]})
+    results = Results()
+    comparison.compare_warm(results, [PUT], 2, stores, ROOT, ROOT / "other")
+    assert [[call.args[2] for call in system.call_args_list] for system in systems] == [
+        [ROOT / "other"],
+        [ROOT],
+        [ROOT],
+    ]
+    assert [run.system for run in results.runs] == [*rates, *reversed(rates)]
+    assert [cell[:4] for cell in first_row_cells(table.baseline_table(results, [PUT]))[1:]] == ["0.25", "0.50", "2.00"]
+
+
+@pytest.mark.parametrize(
+    ("rounds", "expected"),
+    [([(10, 0), (90, 0), (900, 1)], [True, False]), ([(10, 0), (110, 0), (120, 0)], [False, True])],
+)
+def test_neighbor_targets_use_median_p99_and_every_lost_lease(rounds, expected):
+    runs = {
+        ("pages", "etcd", "go"): [{"p99_ms": 100, "lost_leases": 1}],
+        ("pages", "danube-raft", "native"): [{"p99_ms": p99_ms, "lost_leases": lost} for p99_ms, lost in rounds],
+    }
+    assert [measurement.meets_target for measurement in neighbors.check_targets(runs)] == expected
 
 
 def test_speedup_ratio_exceeds_one_if_benchmark_is_faster_than_etcd():
@@ -102,8 +135,9 @@ def test_table_rows_and_charts_match_benchmark_cases():
     steps = comparison.select_steps(comparison.CASES, table.TITLES, comparison.PLAN)
     assert {step.case for step in steps} == set(comparison.CASES)
     assert len(steps) == sum(len(cases) for network in comparison.PLAN.values() for cases in network.values())
-    default_count = sum(len(cases) for network in comparison.DEFAULT_PLAN.values() for cases in network.values())
-    assert sum(step.is_default for step in steps) == default_count
+    for plan in (comparison.DEFAULT_PLAN, comparison.WARM_PLAN):
+        count = sum(len(cases) for network in plan.values() for cases in network.values())
+        assert sum(step.is_in(plan) for step in steps) == count
     assert {row.case for row in table.STANDALONE_ROWS} == set(STANDALONE_CASES)
     assert {chart.curve for chart in curves.CHARTS} == set(curves.CURVES)
 
