@@ -11,6 +11,9 @@ A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a lost connect
 While the node is down or not reading, requests are queued here and not in ZeroMQ. This gives the queue a limit, beyond
 which requests fail with Overloaded, and ensures that a request that timed out in the queue is never sent.
 
+`client_id` names the connection that a request is charged to wherever it waits: in the backlog, in the node's read
+queue, and with a large reply in `reply_queue.py`. Replies to requests without it are delivered in the node's order.
+
 `user` is a frame that names the user on whose behalf a request is sent (`pack_caller` in `node/handler.py`). With a
 cluster key, the kv-server trusts that frame because the connection is authenticated with the node's own key.
 """
@@ -22,7 +25,7 @@ import io
 import itertools
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from time import monotonic
 from typing import Any, Final
 
@@ -39,6 +42,7 @@ from danube_raft.etcd.api.batch_window import (
     SLOW_NETWORK_WRITE_WAIT_FRACTION,
     BatchWindow,
 )
+from danube_raft.etcd.api.reply_queue import MAX_IMMEDIATE_REPLY_BYTES, ReplyQueue
 from danube_raft.etcd.api.turns import create_lanes
 from danube_raft.node.handler import SUPERUSER, pack_caller
 from danube_raft.node.system.host import cpu_times
@@ -46,6 +50,7 @@ from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
+    CLIENT_ID,
     LINEARIZABLE,
     OP,
     REPLY_REQUEST_ID,
@@ -58,7 +63,7 @@ from danube_raft.wire.client import (
 )
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
-from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.declarations import READ, WRITE
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from danube_raft.wire.limits import (
     GUARANTEED_FRAME_BYTES,
@@ -74,11 +79,12 @@ ReplyCallback = Callable[[WireReply], None]
 
 _SNDMORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
+_READ_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == READ)
 _CALLBACK_TUPLE_INDEX: Final = 0
 """The position of the callback in the entry of a pending request or a watch."""
 _OVERLOADED: Final = Overloaded.code
 _REPLY_HEADER_BYTES: Final = 2
-"""A watch's reply has fewer than 16 fields and a version below 128, so each takes one byte."""
+"""A reply has fewer than 16 fields and a version below 128, so each takes one byte."""
 _UINT_SIZE_BY_FIRST_BYTE: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 """The size of an unsigned integer in MessagePack, by its first byte."""
 MAX_COPIED_BODY_BYTES = 4 << 20
@@ -146,7 +152,14 @@ def _split_into_frames(requests: list[bytes]) -> Iterator[list[bytes]]:
         yield frame
 
 
-def _decode_replies(body: bytes, watch_ids: Container[int]) -> Iterator[WireReply]:
+def _read_request_id(reply: memoryview) -> int:
+    id_end = _REPLY_HEADER_BYTES + _UINT_SIZE_BY_FIRST_BYTE[reply[_REPLY_HEADER_BYTES]]
+    return int(codec.unpack(reply[_REPLY_HEADER_BYTES:id_end]))
+
+
+def _decode_replies(
+    body: bytes, watch_ids: Container[int], try_defer: Callable[[memoryview], bool]
+) -> Iterator[WireReply]:
     """Yield the replies in a message of the node, and decode a frame only once for all `watch_ids` that get it.
 
     Those replies are adjacent and differ only in the request ID:
@@ -156,16 +169,21 @@ def _decode_replies(body: bytes, watch_ids: Container[int]) -> Iterator[WireRepl
 
     MessagePack is self-delimiting, so the same head, an integer and the same tail are one complete reply with the same
     contents. Such replies share their immutable result, which makes comparing their events cheap.
+
+    A large reply is first offered to `try_defer`, and is not decoded if that takes it.
     """
     # The decoder copies what it is fed, but reads a file piece by piece.
     file = io.BytesIO(body) if len(body) > MAX_COPIED_BODY_BYTES else None
     unpacker = msgpack.Unpacker(file, use_list=False, max_ext_len=0, max_buffer_size=max(len(body), 1))
     if file is None:
         unpacker.feed(body)
-    end_offset, body_length = 0, len(body)
+    end_offset, body_length, view = 0, len(body), memoryview(body)
     while end_offset < body_length:
-        reply = unpacker.unpack()
+        unpacker.skip()
         start_offset, end_offset = end_offset, unpacker.tell()
+        if end_offset - start_offset > MAX_IMMEDIATE_REPLY_BYTES and try_defer(view[start_offset:end_offset]):
+            continue
+        reply = msgpack.unpackb(view[start_offset:end_offset], use_list=False, max_ext_len=0)
         yield reply
         if end_offset == body_length or reply[REPLY_REQUEST_ID] not in watch_ids:
             continue
@@ -217,8 +235,9 @@ class NodeLink:
         self._loop = asyncio.get_running_loop()
         self._context = open_context(io_threads=1)
         self._request_ids = itertools.count(1)
-        self._pending_requests: dict[int, tuple[ReplyCallback, float, bytes, WireArray]] = {}
-        """By id: the callback for the response, when the response counts as lost, the user, and the request."""
+        self._pending_requests: dict[int, tuple[ReplyCallback, float, bytes, int | None, WireArray]] = {}
+        """By id: the callback, when the response counts as lost, the user, the client ID, and the request."""
+        self._reply_queue = ReplyQueue(self._dispatch_deferred_reply)
         self._backlog = Backlog(self._resend)
         self._backlog_bytes_by_id: dict[int, int] = {}
         self._watches: dict[int, tuple[ReplyCallback, bytes]] = {}
@@ -251,6 +270,7 @@ class NodeLink:
         callback: ReplyCallback,
         consistency: str | None = None,
         timeout_ms: int = 5_000,
+        client_id: int | None = None,
     ) -> int:
         """Send a request on behalf of `user` and return its ID. `callback` is called with the response."""
         request_id = next(self._request_ids)
@@ -258,7 +278,9 @@ class NodeLink:
         if user and (len(self._pending_requests) >= MAX_PENDING_REQUESTS or self._queued_bytes >= MAX_QUEUE_BYTES):
             self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
             return request_id
-        request = (VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments)
+        # A client ID needs a serial, which the node ignores in a read, but would use to deduplicate a write.
+        reader_id, serial = (client_id, 1) if client_id and op in _READ_OPERATIONS else (None, None)
+        request = (VERSION, op, request_id, timeout_ms, consistency, None, reader_id, serial, None, *arguments)
         packed = self._pack(request)
         if len(packed) > GUARANTEED_FRAME_BYTES:
             self._pack = codec.packer()  # A packer never shrinks its buffer.
@@ -269,8 +291,12 @@ class NodeLink:
             callback,
             monotonic() + (min(timeout_ms, MAX_REQUEST_DURATION_MS) + REPLY_GRACE_MS) / 1_000,
             user,
+            client_id,
             request,
         )
+        if self._reply_queue.is_full and self._reply_queue.has_replies_for(reader_id):
+            self._add_to_backlog(request_id)
+            return request_id
         self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
         batcher = self._writes if op in _WRITE_OPERATIONS else self._reads if consistency == LINEARIZABLE else None
         if batcher is None:
@@ -306,7 +332,7 @@ class NodeLink:
 
     def _time_request(self, batcher: _Batcher, request_id: int) -> None:
         """Report the latency of a request that is sent now to the batch window, if the request succeeds."""
-        callback, reply_deadline, user, request = self._pending_requests[request_id]
+        callback, reply_deadline, user, client_id, request = self._pending_requests[request_id]
         sent_at = monotonic()
         is_alone = len(batcher.pending_ids) == 1
 
@@ -318,14 +344,14 @@ class NodeLink:
             callback(reply)
 
         batcher.is_timing = True
-        self._pending_requests[request_id] = on_reply, reply_deadline, user, request
+        self._pending_requests[request_id] = on_reply, reply_deadline, user, client_id, request
 
     def _add_to_backlog(self, request_id: int) -> None:
-        _, _, user, request = self._pending_requests[request_id]
+        _, _, user, client_id, request = self._pending_requests[request_id]
         size = self._backlog_bytes_by_id[request_id] = len(codec.pack(request)) + REQUEST_OVERHEAD_BYTES
         self._queued_bytes += size
         is_urgent = request[OP] == LeaseKeepAliveOp.declaration.name or user == pack_caller(SUPERUSER)
-        self._backlog.add(OPERATIONS[request[OP]].kind, request_id, is_urgent)
+        self._backlog.add(OPERATIONS[request[OP]].kind, request_id, client_id, is_urgent)
 
     def _resend(self, request_id: int) -> bool:
         """Send a request of the backlog again. Returns False if it is gone, or has waited for half of its timeout.
@@ -334,20 +360,23 @@ class NodeLink:
         """
         if request_id not in self._backlog_bytes_by_id:
             return False
-        _, reply_deadline, user, request = self._pending_requests[request_id]
+        _, reply_deadline, user, _, request = self._pending_requests[request_id]
         remaining_ms = _remaining_ms(reply_deadline)
         if 2 * remaining_ms < min(request[TIMEOUT_MS], MAX_REQUEST_DURATION_MS):
             self.abandon(request_id, BACKLOG_TIMEOUT_REPLY)
             return False
         self._dequeue(user, request_id)
-        self._enqueue(user, request_id, _pack_with_timeout(request, remaining_ms))
+        if self._reply_queue.is_full and self._reply_queue.has_replies_for(request[CLIENT_ID]):
+            self._add_to_backlog(request_id)
+        else:
+            self._enqueue(user, request_id, _pack_with_timeout(request, remaining_ms))
         return True
 
     def abandon(self, request_id: int, reply: WireReply = CONNECTION_LOST_REPLY) -> None:
         """Stop waiting for the response to a request. Its callback receives `reply`."""
         pending = self._pending_requests.pop(request_id, None)
         if pending is not None:
-            callback, _, user, _ = pending
+            callback, _, user, _, _ = pending
             for batcher in self._batchers:
                 batcher.pending_ids.discard(request_id)
             self._dequeue(user, request_id)
@@ -481,7 +510,7 @@ class NodeLink:
             body = frame.bytes
             del frame
             received_bytes += len(body)
-            self._dispatch_replies(body)
+            self._dispatch_replies(_decode_replies(body, self._watches, self._try_defer))
         if self._is_send_blocked and not self._is_send_scheduled and self._socket_events():
             # The socket is writable again, or this query consumed a message notification. The next batch handles both.
             self._send_soon()
@@ -508,7 +537,7 @@ class NodeLink:
         """Deduct queueing time from each timeout, because the node counts from arrival. Drop expired requests."""
         queue = self._send_queues[user]
         for request_id in queue.keys() & self._pending_requests.keys():
-            _, reply_deadline, _, request = self._pending_requests[request_id]
+            _, reply_deadline, _, _, request = self._pending_requests[request_id]
             remaining_ms = _remaining_ms(reply_deadline)
             if remaining_ms <= 0:
                 self._dequeue(user, request_id)
@@ -530,14 +559,33 @@ class NodeLink:
             return False
         return True
 
-    def _dispatch_replies(self, body: bytes) -> None:
-        for reply in _decode_replies(body, self._watches):
+    def _try_defer(self, reply: memoryview) -> bool:
+        """Move a large reply to the reply queue, if its request has a client ID."""
+        request_id = _read_request_id(reply)
+        if request_id not in self._pending_requests:
+            return False
+        _, _, _, client_id, _ = self._pending_requests[request_id]
+        if client_id is None:
+            return False
+        for batcher in self._batchers:
+            # Otherwise the requests of other clients would wait in the batch window for this client's next request.
+            batcher.pending_ids.discard(request_id)
+        self._reply_queue.add(client_id, bytes(reply))
+        return True
+
+    def _dispatch_deferred_reply(self, reply: bytes) -> None:
+        newest_term = self.term
+        self._dispatch_replies((msgpack.unpackb(reply, use_list=False, max_ext_len=0),))
+        self.term = max(self.term, newest_term)
+
+    def _dispatch_replies(self, replies: Iterable[WireReply]) -> None:
+        for reply in replies:
             _, request_id, status, self.cluster_id, self.node_id, self.term, revision = reply[:REPLY_RESULT]
             if revision > self.revision:  # noqa: PLR1730 -- without a call
                 self.revision = revision
             self._writes.pending_ids.discard(request_id)
             self._reads.pending_ids.discard(request_id)
-            if (status == _OVERLOADED or self._backlog.heaps) and request_id in self._pending_requests:
+            if (status == _OVERLOADED or self._backlog.queues) and request_id in self._pending_requests:
                 if status == _OVERLOADED:
                     self._add_to_backlog(request_id)
                     continue
@@ -580,7 +628,7 @@ class NodeLink:
     def _sweep_timeouts(self) -> None:
         now = monotonic()
         for request_id in [
-            request_id for request_id, (_, deadline, _, _) in self._pending_requests.items() if deadline < now
+            request_id for request_id, (_, deadline, _, _, _) in self._pending_requests.items() if deadline < now
         ]:
             self.abandon(request_id)
         if now >= self._next_keep_alive_at and self._queued_bytes < MAX_QUEUE_BYTES:
@@ -593,5 +641,6 @@ class NodeLink:
     def close(self) -> None:
         """Close the connection."""
         self._timeout_sweep_timer.cancel()
+        self._reply_queue.close()
         self._close_socket(self._socket, self._monitor_socket)
         self._context.destroy(linger=0)

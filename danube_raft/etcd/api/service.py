@@ -41,7 +41,7 @@ from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
 from danube_raft.wire.declarations import WRITE, Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, RangeOp
 from danube_raft.wire.lease_operations import LockWaiterOp
-from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from danube_raft.wire.limits import MAX_INTEGER, MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import NodeStatus
 from danube_raft.wire.user_operations import WhoamiOp
 from danube_raft.wire.watch_operations import WatchPollOp
@@ -306,7 +306,13 @@ class Execution:
         link = self._client.link
         if user is OBSERVER:
             user = self._client.observer
-        request_id = link.request(user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms)
+        client_id = None
+        if self._exchange is not None:
+            # A lane counts as a client, or else all of it would wait for the other reads of one connection.
+            client_id = id(self._exchange.connection if self._turn is None else self._turn.lane) % MAX_INTEGER
+        request_id = link.request(
+            user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms, client_id
+        )
         self._last_op_name, self._request_id = op_name, request_id
         if self._is_cancelled and op_name in (_WATCH_POLL_OP_NAME, *_CANCELLABLE_READ_OP_NAMES):
             link.abandon(request_id)

@@ -4,8 +4,8 @@ A read whose result exceeds `SMALL_READ_BYTES` needs a *turn*, which lasts until
 one page and longer reads wait in separate lanes, so that a burst of lists does not delay the get of a large value.
 
 Rules of a lane:
-- Turns start in order of arrival, and at most `MAX_READERS` of them read at a time. A read that waits for its turn
-  holds no records and has no revision yet.
+- Connections share the lane by fair queuing (`node/fair_queue.py`), and each page costs the same. At most `MAX_READERS`
+  turns read at a time. A read that waits for its turn holds no records and has no revision yet.
 - The lane is *full* if its turns, except the largest, hold `budget_bytes`. Then no turn starts, and only the largest
   may read another page. The largest turn therefore always completes, and partly read ranges cannot deadlock:
 
@@ -42,6 +42,7 @@ from danube_raft.etcd.api.records import EtcdError, server_error
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange
+from danube_raft.node.fair_queue import FairClock
 
 LaneName: TypeAlias = Literal["short", "long"]
 SHORT_LANE: Final = "short"
@@ -153,6 +154,9 @@ class Lane:
         """Returns the memory that slow clients may hold, given what they hold now."""
         self._waiting: dict[object, OrderedDict[Turn, int]] = {}
         """By connection: the turns that have not started, each with its position in the order of arrival."""
+        self._clock = FairClock()
+        self._finish_tags: dict[object, float] = {}
+        """For each connection in `_waiting`."""
         self._positions = itertools.count()
         self._waiting_bytes = 0
         self._started: dict[Turn, None] = {}
@@ -173,7 +177,11 @@ class Lane:
             if self._waiting_bytes >= MAX_WAITING_BYTES:
                 resume(server_error(Status.RESOURCE_EXHAUSTED, "too many requests"))
                 return
-            self._waiting.setdefault(turn.exchange.connection, OrderedDict())[turn] = next(self._positions)
+            connection = turn.exchange.connection
+            if connection not in self._waiting:
+                self._waiting[connection] = OrderedDict()
+                self._finish_tags[connection], _ = self._clock.assign_tags(id(connection))
+            self._waiting[connection][turn] = next(self._positions)
             self._waiting_bytes += turn.waiting_bytes
         elif held_bytes > self.budget_bytes and (cause := self._find_memory(turn, held_bytes)):
             text = f"the response exceeds {held_bytes // MIB} MiB, and {cause}; use a limit, or RangeStream"
@@ -235,7 +243,7 @@ class Lane:
         queue = self._waiting[turn.exchange.connection]
         del queue[turn]
         if not queue:
-            del self._waiting[turn.exchange.connection]
+            del self._waiting[turn.exchange.connection], self._finish_tags[turn.exchange.connection]
         self._waiting_bytes -= turn.waiting_bytes
 
     @property
@@ -253,9 +261,17 @@ class Lane:
                 if turn not in self._started:
                     self._stop_waiting(turn)
                 self._started[turn] = turn.resume = None
+                self._charge_page(turn.exchange.connection)
                 resume(None)
         finally:
             self._is_advancing = False
+
+    def _charge_page(self, connection: object) -> None:
+        # The clock gets only the ID, so that it does not keep a closed connection in memory.
+        _, start_tag = self._clock.assign_tags(id(connection))
+        self._clock.charge(id(connection), start_tag, 1, len(self._waiting) + (connection not in self._waiting))
+        if connection in self._waiting:
+            self._finish_tags[connection], _ = self._clock.assign_tags(id(connection))
 
     def _select_next(self) -> Turn | None:
         """The turn that may read a page now."""
@@ -282,7 +298,7 @@ class Lane:
         self._was_newest_started = self._blocked_s > 0 and not self._was_newest_started
         if self._was_newest_started:
             return max(heads, key=lambda head: (self._can_displace(head[0].exchange.connection), head[1]))[0]
-        return min(heads, key=lambda head: head[1])[0]
+        return min(heads, key=lambda head: (self._finish_tags[head[0].exchange.connection], head[1]))[0]
 
     def _schedule_stall_check(self) -> None:
         self._stall_timer = asyncio.get_running_loop().call_later(STALL_CHECK_INTERVAL_S, self._check_stalls)

@@ -14,26 +14,29 @@ The number of pending reads is bounded, and each read gets a response by its dea
 
 To keep event-loop iterations short, all reading requests share a per-iteration budget of keys and events visited and of
 response bytes. `ReadQueue` serves a request on arrival if budget remains and its queue is empty. Otherwise the request
-is deferred, and the queue is served round-robin by owner. A client that reads little therefore waits for one request of
-each other client, not for another client's entire backlog. Requests and watches each get half of the budget, so that
-neither starves the other.
+is deferred. Requests and watches each get half of the budget, so that neither starves the other.
+
+Deferred requests share the budget by fair queuing (`node/fair_queue.py`) on two levels: among users, and among the
+connections of each user. More connections therefore gain a user nothing, and a light connection does not wait for the
+queue of a heavy one. A connection without a user counts as a user of its own.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import Final, NamedTuple
 
 from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv import reads as pages
+from danube_raft.node.fair_queue import FairQueue
 from danube_raft.node.kv_server.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.requests import STAGE_APPLY, STAGE_READ_INDEX, STAGE_WAITING_FOR_REVISION, ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.watch_heartbeats import WatchHeartbeats
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
 from danube_raft.wire.codec import WireArray
+from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ
 from danube_raft.wire.lease_operations import LeaseConfirmOp
 from danube_raft.wire.limits import MAX_READ_RECORDS
@@ -63,6 +66,9 @@ QueryHandler = Callable[[ClientRequest], tuple[WireArray, int]]
 
 WORK_UNITS_PER_REQUEST = 20
 """Fixed cost of a request, in keys visited."""
+MAX_VISITED_KEYS_PER_ITERATION = 4_000
+"""Scans end an iteration after a few milliseconds, because each write and linearizable read needs several iterations.
+The rest of the budget is for batches of small requests."""
 
 
 class ConfirmedRound(NamedTuple):
@@ -83,9 +89,11 @@ class ReadQueue(Service):
         self._budget_per_iteration = (config.turn_work_max // 2, config.turn_reply_max_bytes // 2)
         self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
         """The remaining budget. The last request of an iteration may exceed it."""
-        self._last_budget_reset_iteration = 0
-        self._requests_by_owner: dict[str | bytes, deque[tuple[ClientRequest, ReadHandler]]] = {}
-        """Queued requests by owner, in round-robin order."""
+        self._visited_key_count = self._last_budget_reset_iteration = 0
+        self._requests_by_user: dict[Hashable, FairQueue[tuple[ClientRequest, ReadHandler]]] = {}
+        """The queued requests of each user, by connection."""
+        self._users: FairQueue[Hashable] = FairQueue()
+        """The user of each queued request."""
         self._closed_connections: set[bytes] = set()
         """Identities of closed connections that may still have queued requests."""
         self.waiting_commands = self.waiting_bytes = 0
@@ -93,22 +101,28 @@ class ReadQueue(Service):
         """Shared by all pending reads, whatever they wait for."""
 
     def waiters(self) -> list[ClientRequest]:
-        return [request for requests in self._requests_by_owner.values() for request, _ in requests]
+        return [request for requests in self._requests_by_user.values() for request, _ in requests]
 
     def spend_budget(self, work_units: int, size: int) -> None:
         """Charge a request to the budget: `work_units` keys or events visited, and `size` response bytes."""
         self._work_budget_left -= work_units + WORK_UNITS_PER_REQUEST
         self._response_budget_bytes -= size
+        self._visited_key_count += work_units
 
     def _is_budget_spent(self) -> bool:
         if self._last_budget_reset_iteration != self._replica.iterations:
             self._last_budget_reset_iteration = self._replica.iterations
             self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
-        return self._work_budget_left <= 0 or self._response_budget_bytes <= 0
+            self._visited_key_count = 0
+        return (
+            self._work_budget_left <= 0
+            or self._response_budget_bytes <= 0
+            or self._visited_key_count >= MAX_VISITED_KEYS_PER_ITERATION
+        )
 
     def serve(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
         """Serve or queue a new request. Raises Overloaded, and any error of `read_handler`."""
-        if self._requests_by_owner or self._is_budget_spent():
+        if self._requests_by_user or self._is_budget_spent():
             self.limit.check(request)
             self.add(request, read_handler)
         else:
@@ -116,7 +130,7 @@ class ReadQueue(Service):
 
     def resume(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
         """Like `serve`, for a request that has already passed the queue limit. An error becomes its response."""
-        if self._requests_by_owner or self._is_budget_spent():
+        if self._requests_by_user or self._is_budget_spent():
             self.add(request, read_handler)
             return
         try:
@@ -127,41 +141,50 @@ class ReadQueue(Service):
     def add(self, request: ClientRequest, read_handler: ReadHandler) -> None:
         """Queue a request without checking the queue limit. It is served in this iteration if the budget allows."""
         self._closed_connections.discard(request.envelope[0])
-        self._requests_by_owner.setdefault(request.owner, deque()).append((request, read_handler))
+        connection = request.client_connection
+        user = connection if request.key in ("", ANONYMOUS) else request.key
+        if user not in self._requests_by_user:
+            self._requests_by_user[user] = FairQueue()
+        self._requests_by_user[user].push(connection, (request, read_handler))
+        self._users.push(user, user)
         self.waiting_commands += 1
         self.waiting_bytes += request.size
         self.wake()
 
     def tick(self, now: int) -> None:
-        while self._requests_by_owner and not self._is_budget_spent():
-            request, read_handler = self._pop_next()
-            if request.envelope[0] in self._closed_connections:
-                continue
-            try:
-                read_handler(request, now)
-            except DanubeRaftError as error:
-                self._replica.reject(request, error)
-        if self._requests_by_owner:
+        while self._requests_by_user and not self._is_budget_spent():
+            self._serve_next(now)
+        if self._requests_by_user:
             self.wake()
         else:
             self._closed_connections.clear()
 
     def connection_closed(self, identity: bytes) -> None:
         """Drop the queued requests of a closed connection."""
-        if self._requests_by_owner:
+        if self._requests_by_user:
             self._closed_connections.add(identity)
 
-    def _pop_next(self) -> tuple[ClientRequest, ReadHandler]:
-        owner = next(iter(self._requests_by_owner))
-        requests = self._requests_by_owner.pop(owner)
-        request, read_handler = requests.popleft()
-        if requests:
-            # Move this owner to the back of the queue.
-            self._requests_by_owner[owner] = requests
+    def _serve_next(self, now: int) -> None:
+        user = self._users.pop()
+        requests = self._requests_by_user[user]
+        request, read_handler = requests.pop()
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
         self.limit.invalidate_owner_usage()
-        return request, read_handler
+        work_units_before, bytes_before = self._work_budget_left, self._response_budget_bytes
+        if request.envelope[0] not in self._closed_connections:
+            try:
+                read_handler(request, now)
+            except DanubeRaftError as error:
+                self._replica.reject(request, error)
+        # The cost is the fraction of an iteration's budget, by whichever limit the request has used more of.
+        max_work_units, max_bytes = self._budget_per_iteration
+        work_units = max(work_units_before - self._work_budget_left, WORK_UNITS_PER_REQUEST)
+        cost = max(work_units / max_work_units, (bytes_before - self._response_budget_bytes) / max_bytes)
+        requests.charge(cost)
+        self._users.charge(cost)
+        if not requests.items_by_client:
+            del self._requests_by_user[user]
 
 
 class ReadService(Service):

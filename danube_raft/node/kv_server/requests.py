@@ -17,6 +17,7 @@ from danube_raft.node.handler import CLIENTS, Envelope, is_from_superuser
 from danube_raft.node.kv_server.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
+    CLIENT_ID,
     OP,
     REPLY_RESULT,
     STATUS_OK,
@@ -58,6 +59,11 @@ class ClientRequest(NamedTuple):
     def owner(self) -> str | bytes:
         """The identity that queue limits apply to: the sender's public key, or the connection if there is none."""
         return self.key or self.envelope[0]
+
+    @property
+    def client_connection(self) -> tuple[bytes, int | None]:
+        """The identity of the client's connection. The etcd port names its connections in the client ID of a read."""
+        return self.envelope[0], self.fields[CLIENT_ID] if self.key else None
 
     @property
     def origin(self) -> RequestOrigin:

@@ -15,7 +15,7 @@ class SteppedLink:
         self.op_names = set()
         self._callbacks = {}
 
-    def request(self, user, op, arguments, on_reply, consistency=None, timeout_ms=None):
+    def request(self, user, op, arguments, on_reply, consistency=None, timeout_ms=None, client_id=None):
         request_id = self.node.send(op, *arguments, consistency=consistency, timeout_ms=timeout_ms)
         self._callbacks[request_id] = on_reply
         self.op_names.add(op)

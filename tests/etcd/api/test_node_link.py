@@ -172,7 +172,7 @@ def test_call_waits_for_room_until_near_its_deadline_or_cancelled(is_cancelled, 
     while not errors:
         on_reply, *_ = requests[-1]
         on_reply(node_link.BACKLOG_TIMEOUT_REPLY)
-    assert [timeout_ms for *_, timeout_ms in requests] == timeouts_ms
+    assert [timeout_ms for *_, timeout_ms, _ in requests] == timeouts_ms
     assert [error.text for error in errors] == ["etcdserver: too many requests"]
 
 
@@ -245,12 +245,14 @@ def test_optimized_reply_decoder_matches_generic_decoder(seed):
             revision, result = rng.choice((5, 300)), rng.choice(results)
             parts += [pack_reply(rng.choice(REQUEST_IDS), revision, *result) for _ in range(rng.randint(1, 4))]
         body = b"".join(parts)
-        assert list(node_link._decode_replies(body, rng.sample(REQUEST_IDS, 8))) == list(codec.unpack_stream(body))
+        assert list(node_link._decode_replies(body, rng.sample(REQUEST_IDS, 8), lambda _: False)) == list(
+            codec.unpack_stream(body)
+        )
 
 
 @pytest.mark.parametrize("count", [30, 300])
 def test_shared_watch_frame_is_decoded_once(count):
     body = b"".join(pack_reply(number, 5, *event_frame(value)) for value in (b"a", b"b") for number in range(count))
-    received = list(node_link._decode_replies(body, range(count)))
+    received = list(node_link._decode_replies(body, range(count), lambda _: False))
     assert len(received) == 2 * count
     assert len({id(reply[REPLY_RESULT + 1]) for reply in received}) == 2

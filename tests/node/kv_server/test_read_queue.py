@@ -7,6 +7,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Timeout
 from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient
+from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.wire.client import pack_request
 from tests.support.stepped.stepped_kv import SteppedKv
 from tests.support.stepped.stepped_node import ENVELOPE, SteppedNode
@@ -96,6 +97,27 @@ def test_single_read_overtakes_backlog_of_another_client():
     assert len(node.replies[ENVELOPE]) < 10
     node.settle()
     assert len(node.replies[ENVELOPE]) == 50
+
+
+def test_scans_end_an_iteration_sooner_than_small_reads():
+    node = node_with_keys(100)
+    send_body(node, ENVELOPE, *[pack_request("get", number, "/k0000") for number in range(1_000)])
+    send_body(node, OTHER_ENVELOPE, *[pack_request("range", number, "/") for number in range(100)])
+    node.step(KV)
+    assert len(node.replies[ENVELOPE]) == 1_000
+    assert len(node.replies[OTHER_ENVELOPE]) < 50
+
+
+def test_users_get_equal_shares_and_divide_them_among_connections():
+    node, served = node_with_keys(0), []
+    read_queue = node.kv._read_queue
+    senders = [("many", number) for number in range(10) for _ in range(50)] + [("one", 10)] * 50 + [("many", 11)]
+    for key, number in senders:
+        request = ClientRequest((None,) * 9, (b"%d" % number, b""), 10, node.now, key)
+        read_queue.add(request, lambda request, _: served.append(int(request.envelope[0])))
+    node.settle()
+    assert served[:40].count(10) == 20
+    assert 11 in served[:24]
 
 
 def test_queued_reads_of_closed_connection_are_dropped():

@@ -1,0 +1,67 @@
+"""The node's large replies, which wait for this process's CPU time.
+
+Translating records takes longer than reading them, so the replies to a heavy client accumulate here, still encoded.
+Connections share the CPU time by fair queuing (`node/fair_queue.py`). After each `TIME_SLICE_S`, the event loop serves
+new requests, small replies and watch events, none of which wait here.
+
+While the queue is full, a connection with replies in it sends no more reads to the node (`backlog.py`):
+
+    queued bytes ≤ MAX_QUEUED_BYTES + the replies to the requests that the node already has
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from time import thread_time
+from typing import Final
+
+from danube_raft.node.fair_queue import FairQueue
+
+MAX_IMMEDIATE_REPLY_BYTES: Final = 2 << 10
+"""A reply up to this size costs about as much as receiving its request, which `grpc/port.py` rations by connection."""
+TIME_SLICE_S: Final = 0.004
+MAX_QUEUED_BYTES = 32 << 20
+
+
+class ReplyQueue:
+    """Passes each encoded reply to `deliver` when its client is next."""
+
+    def __init__(self, deliver: Callable[[bytes], None]) -> None:
+        self._deliver = deliver
+        self._replies: FairQueue[bytes] = FairQueue()
+        self._queued_bytes = 0
+        self._next_slice: asyncio.Handle | None = None
+        self.is_full = False
+
+    def add(self, client_id: int, reply: bytes) -> None:
+        """Queue a reply for a later event-loop iteration."""
+        self._replies.push(client_id, reply)
+        self._queued_bytes += len(reply)
+        self._schedule_slice()
+
+    def has_replies_for(self, client_id: int | None) -> bool:
+        """Whether a reply to this client is waiting."""
+        return bool(self._replies.items_by_client.get(client_id))
+
+    def _schedule_slice(self) -> None:
+        if self._next_slice is None and self._replies.items_by_client:
+            self._next_slice = asyncio.get_running_loop().call_soon(self._run_slice)
+
+    def _run_slice(self) -> None:
+        now = thread_time()
+        ends_at = now + TIME_SLICE_S
+        while self._replies.items_by_client and now < ends_at:
+            reply = self._replies.pop()
+            self._queued_bytes -= len(reply)
+            self.is_full = self._queued_bytes > MAX_QUEUED_BYTES
+            self._deliver(reply)
+            started_at, now = now, thread_time()
+            self._replies.charge(now - started_at)
+        self._next_slice = None
+        self._schedule_slice()
+
+    def close(self) -> None:
+        """Deliver no more replies."""
+        if self._next_slice is not None:
+            self._next_slice.cancel()
