@@ -21,6 +21,7 @@ from danube_raft.node.handler import (
     AUTHENTICATOR,
     CLIENTS,
     CONSENSUS,
+    INTERNAL_CLIENTS,
     KV,
     LINKS,
     LOG,
@@ -30,7 +31,7 @@ from danube_raft.node.handler import (
     Handler,
 )
 from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
-from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter
+from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter, InternalPort
 from danube_raft.node.transport.local_edge import EdgeAddress, LocalEdge, internal_client_address
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
@@ -118,8 +119,13 @@ def build_handler(
         connection_limit,
         lambda key: handler.is_trusted_key(port.key_of_connection(key)),
     )
-    internal_address = internal_client_address(boot.socket_dir) if runs_in_own_process else ""
-    port: ClientPort = ClientPort(listener_zmq_context, boot.config, counters, boot.keys, internal_address)
+    internal_port = None
+    if runs_in_own_process:
+        internal_port = InternalPort(
+            listener_zmq_context, internal_client_address(boot.socket_dir), counters, boot.keys
+        )
+        endpoints[INTERNAL_CLIENTS] = internal_port
+    port: ClientPort = ClientPort(listener_zmq_context, boot.config, counters, boot.keys, internal_port)
     endpoints[CLIENTS] = port
     # In threads, the descriptors belong to the application.
     endpoints[ConnectionCounter.NAME] = ConnectionCounter(

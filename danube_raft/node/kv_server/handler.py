@@ -26,6 +26,7 @@ from danube_raft.node.boot import Boot
 from danube_raft.node.handler import (
     CLIENTS,
     CONSENSUS,
+    INTERNAL_CLIENTS,
     KV,
     ClientDisconnected,
     ClientQueueFull,
@@ -219,7 +220,7 @@ class KvServer(Handler):
 
     def receive(self, edge: str, message: Any, now: int) -> None:
         """Process a message from a client, consensus or the supervisor."""
-        if edge == CLIENTS:
+        if edge in (CLIENTS, INTERNAL_CLIENTS):
             if isinstance(message, FromClient):
                 if self._postponed_messages:
                     # Preserve the order of each client's requests.

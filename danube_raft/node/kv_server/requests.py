@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists, code_name
 from danube_raft.log_rate_limiter import LogRateLimiter
-from danube_raft.node.handler import CLIENTS, Envelope, is_from_superuser
+from danube_raft.node.handler import CLIENTS, INTERNAL_CLIENTS, INTERNAL_IDENTITY_PREFIX, Envelope, is_from_superuser
 from danube_raft.node.kv_server.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
@@ -164,18 +164,19 @@ class Replies:
         """Move all responses to `outbox` as messages to clients."""
         for envelope, replies in self._unsent_replies_by_envelope.items():
             self.count += len(replies)
+            edge = INTERNAL_CLIENTS if envelope[0].startswith(INTERNAL_IDENTITY_PREFIX) else CLIENTS
             body_parts: list[bytes] = []
             size = 0
             for reply in replies:
                 if size + len(reply) > BODY_FLUSH_THRESHOLD_BYTES and body_parts:
-                    outbox.append((CLIENTS, (envelope, b"".join(body_parts))))
+                    outbox.append((edge, (envelope, b"".join(body_parts))))
                     self.sent_bytes += size
                     body_parts, size = [], 0
                 body_parts.append(reply)
                 size += len(reply)
             if body_parts:
                 self.sent_bytes += size
-                outbox.append((CLIENTS, (envelope, b"".join(body_parts))))
+                outbox.append((edge, (envelope, b"".join(body_parts))))
         self._unsent_replies_by_envelope.clear()
 
 

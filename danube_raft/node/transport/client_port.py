@@ -1,4 +1,4 @@
-"""The client port of a node: the ROUTER socket for clients, and the count of its connections.
+"""The client port of a node: the ROUTER sockets for clients and for the node's own processes, and a connection count.
 
 With `client_listen = local`, the port is a Unix socket in a directory that only the node's user can enter. The file
 system has then authenticated every client, so the socket uses no CURVE, and its clients are admins.
@@ -11,6 +11,7 @@ import logging
 import os
 import struct
 import time
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -34,6 +35,7 @@ from danube_raft.net import (
     resolve_wildcard,
 )
 from danube_raft.node.handler import (
+    INTERNAL_IDENTITY_PREFIX,
     ClientDisconnected,
     ClientQueueFull,
     Envelope,
@@ -169,53 +171,30 @@ def rebind(
             return
 
 
-class ClientPort:
-    """The ROUTER socket for clients. It starts to listen on `OpenPort`, when the node can serve requests.
+class _RequestRouter(ABC):
+    """A ROUTER socket that receives requests and sends replies."""
 
-    `internal_address` is an additional address for the supervisor and the etcd process. No connection limit applies to
-    it, and its connections survive a pause, because etcd clients do not retry a lost write.
-    """
+    _identity_prefix = b""
+    """Distinguishes this socket's connections from those of the other socket."""
 
-    def __init__(
-        self,
-        context: zmq.Context[Any],
-        config: Config,
-        counters: Counter[str],
-        keys: NodeKeys | None = None,
-        internal_address: str = "",
-    ) -> None:
+    def __init__(self, context: zmq.Context[Any], counters: Counter[str], keys: NodeKeys | None) -> None:
         self.socket = context.socket(zmq.ROUTER)
         require_authentication(self.socket, keys, CLIENT_PORT_LABEL)
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = LINGER_MS
-        self.socket.setsockopt(zmq.MAXMSGSIZE, config.client_frame_limit_bytes)
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        # A client that reconnects with its own routing ID replaces its old connection. This is disabled with a cluster
-        # key, because it would let any user hijack another user's responses.
-        self.socket.setsockopt(zmq.ROUTER_HANDOVER, int(keys is None))
-        self.socket.setsockopt(zmq.BACKLOG, 1024)
-        enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self.socket.rcvhwm = MAX_RECEIVE_QUEUE
-        self.socket.sndhwm = config.client_queue_max_messages
-        self._config = config
-        self.max_connections = max_client_port_connections(read_descriptor_limit(), config.connections_max)
-        self._tcp_endpoint = ""
-        """Empty until the port listens, and with `client_listen = local`."""
-        self._local_client_key = "" if keys is None or config.has_client_port else min(keys.admin_keys)
-        """The public key for a connection without CURVE, which only the Unix socket accepts."""
-        self.internal_address = internal_address
+        self._local_client_key = ""
+        """The public key for a connection without CURVE, which only `client_listen = local` accepts."""
         self._counters = counters
         self._has_cluster_key = keys is not None
         self._queue_drained_at = 0
         self._is_listening = False
-        self._is_missing_by_path: dict[Path, bool] = {}
-        self._internal_path = Path(internal_address.removeprefix("ipc://"))
-        self._internal_file_fd: int | None = None
-        """Keeps the internal socket reachable after its name is removed."""
+        self._was_file_missing = False
 
-    def key_of_connection(self, public_key: str) -> str:
-        """Return the key whose permissions a connection has. `public_key` is empty for a connection without CURVE."""
-        return public_key or self._local_client_key
+    @abstractmethod
+    def start_listening(self) -> None:
+        """Bind the socket. Later calls restore its file, if that was removed."""
 
     def receive(self) -> Sequence[FromClient] | None:
         """Receive one body of requests with its envelope. A REQ client sends an empty frame between the two."""
@@ -224,9 +203,10 @@ class ClientPort:
             self._queue_drained_at = monotonic_ms()
             return None
         envelope, public_key, last_frame = received_frames
-        if not envelope or (len(envelope) > 1 and envelope[-1]):
+        if not envelope or (len(envelope) > 1 and envelope[-1]) or envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
             self._counters["client_frames_refused"] += 1
             return ()
+        envelope[0] = self._identity_prefix + envelope[0]
         key = public_key or self._local_client_key
         is_req_socket = len(envelope) > 1 and _is_from_req_socket(last_frame)
         return (FromClient(tuple(envelope), last_frame.buffer, key, last_frame.get(_SOURCE_FD_OPTION), is_req_socket),)
@@ -239,13 +219,14 @@ class ClientPort:
         send_failures: dict[bytes, ClientDisconnected | ClientQueueFull] = {}
         for message in messages:
             if isinstance(message, OpenPort):
-                self._start_listening()
+                self.start_listening()
                 continue
             envelope, body = message
             identity = envelope[0]
             if identity not in send_failures:
                 try:
-                    for frame in envelope:
+                    self.socket.send(identity.removeprefix(self._identity_prefix), _SEND_MORE_FLAGS)
+                    for frame in envelope[1:]:
                         self.socket.send(frame, _SEND_MORE_FLAGS)
                     self.socket.send(body, zmq.NOBLOCK)
                     continue
@@ -258,26 +239,99 @@ class ClientPort:
             self._counters["client_replies_dropped"] += 1
         return list(send_failures.values())
 
-    def _start_listening(self) -> None:
+    def _is_still_missing(self, path: Path) -> bool:
+        """Whether the file was missing at the previous call too. The delay lets a running `rm -r` finish."""
+        was_missing, self._was_file_missing = self._was_file_missing, not os.path.lexists(path)
+        return was_missing and self._was_file_missing
+
+
+class InternalPort(_RequestRouter):
+    """The socket for the supervisor and the etcd process.
+
+    ZeroMQ takes one message from each connection of a socket in turn, whatever it costs. On the clients' socket, each
+    small message of the etcd process would wait for a large message of every other client.
+
+    No connection limit applies, and the connections survive a pause, because etcd clients do not retry a lost write.
+    """
+
+    _identity_prefix = INTERNAL_IDENTITY_PREFIX
+
+    def __init__(
+        self, context: zmq.Context[Any], address: str, counters: Counter[str], keys: NodeKeys | None = None
+    ) -> None:
+        super().__init__(context, counters, keys)
+        # The etcd process has already applied the limits to its clients' requests, and bounds their number. One
+        # iteration may have a reply message for each of their hosts and users.
+        self.socket.setsockopt(zmq.MAXMSGSIZE, MAX_COMMAND_BYTES)
+        self.socket.sndhwm = 0
+        self.socket.zap_domain = INTERNAL_ZAP_DOMAIN
+        self._address = address
+        self._path = Path(address.removeprefix("ipc://"))
+        self._file_fd: int | None = None
+        """Keeps the socket reachable after its name is removed."""
+
+    def start_listening(self) -> None:
         if self._is_listening:
-            self._restore_local_socket(local_socket_path(self._config.data_dir))
             self._restore_internal_socket()
             return
         self._is_listening = True
-        if self.internal_address:
-            # Each bind reads these options. The etcd process has already applied the limits to its clients' requests,
-            # and bounds their number. One iteration may have a reply message for each of their hosts and users.
-            self.socket.setsockopt(zmq.MAXMSGSIZE, MAX_COMMAND_BYTES)
-            self.socket.sndhwm = 0
-            zap_domain, self.socket.zap_domain = self.socket.zap_domain, INTERNAL_ZAP_DOMAIN
-            bind_or_connect(self.socket, self.internal_address, bind=True)
-            self.socket.zap_domain = zap_domain
-            self.socket.setsockopt(zmq.MAXMSGSIZE, self._config.client_frame_limit_bytes)
-            self.socket.sndhwm = self._config.client_queue_max_messages
+        bind_or_connect(self.socket, self._address, bind=True)
         # A temporary socket directory is not restored, because any user could have recreated it.
-        if self._internal_path.parent == Path(RUN_DIR):
+        if self._path.parent == Path(RUN_DIR):
             with suppress(OSError):
-                self._internal_file_fd = os.open(self._internal_path, os.O_PATH)
+                self._file_fd = os.open(self._path, os.O_PATH)
+
+    def _restore_internal_socket(self) -> None:
+        """Link to the removed socket, so that a restarted etcd process can connect."""
+        if self._file_fd is not None and self._is_still_missing(self._path):
+            with suppress(OSError):
+                self._path.symlink_to(f"/proc/{os.getpid()}/fd/{self._file_fd}")
+
+    def close(self) -> None:
+        self.socket.close()
+        if self._file_fd is not None:
+            os.close(self._file_fd)
+            self._file_fd = None
+
+
+class ClientPort(_RequestRouter):
+    """The socket for clients. It and `internal_port` start to listen on `OpenPort`, when the node can serve."""
+
+    def __init__(
+        self,
+        context: zmq.Context[Any],
+        config: Config,
+        counters: Counter[str],
+        keys: NodeKeys | None = None,
+        internal_port: InternalPort | None = None,
+    ) -> None:
+        super().__init__(context, counters, keys)
+        self.socket.setsockopt(zmq.MAXMSGSIZE, config.client_frame_limit_bytes)
+        # A client that reconnects with its own routing ID replaces its old connection. This is disabled with a cluster
+        # key, because it would let any user hijack another user's responses.
+        self.socket.setsockopt(zmq.ROUTER_HANDOVER, int(keys is None))
+        self.socket.setsockopt(zmq.BACKLOG, 1024)
+        enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
+        self.socket.sndhwm = config.client_queue_max_messages
+        self._config = config
+        self.max_connections = max_client_port_connections(read_descriptor_limit(), config.connections_max)
+        self._tcp_endpoint = ""
+        """Empty until the port listens, and with `client_listen = local`."""
+        self._local_client_key = "" if keys is None or config.has_client_port else min(keys.admin_keys)
+        self._internal_port = internal_port
+
+    def key_of_connection(self, public_key: str) -> str:
+        """Return the key whose permissions a connection has. `public_key` is empty for a connection without CURVE."""
+        return public_key or self._local_client_key
+
+    def start_listening(self) -> None:
+        if self._is_listening:
+            self._restore_local_socket(local_socket_path(self._config.data_dir))
+        if self._internal_port is not None:
+            self._internal_port.start_listening()
+        if self._is_listening:
+            return
+        self._is_listening = True
         if self._config.has_client_port:
             self._tcp_endpoint = listen(self.socket, self._config.client_listen)
         else:
@@ -292,7 +346,6 @@ class ClientPort:
         except OSError as error:
             self.socket.close()
             raise PortInUse(f"cannot listen on {path}: {error.strerror}; check the owner of {path.parent}") from None
-        # This affects only later binds, so the etcd process still authenticates.
         self.socket.curve_server = False
         bind_or_connect(self.socket, url, bind=True)
 
@@ -303,21 +356,6 @@ class ClientPort:
                 make_private(path.parent)
                 self.socket.bind(ipc_url(self._config.client_listen_endpoint))
 
-    def _restore_internal_socket(self) -> None:
-        """Link to the removed socket, so that a restarted etcd process can connect.
-
-        Another bind would have to change the queue limit, which libzmq applies to the open connections too.
-        """
-        if self._internal_file_fd is not None and self._is_still_missing(self._internal_path):
-            with suppress(OSError):
-                self._internal_path.symlink_to(f"/proc/{os.getpid()}/fd/{self._internal_file_fd}")
-
-    def _is_still_missing(self, path: Path) -> bool:
-        """Whether the file was missing at the previous call too. The delay lets a running `rm -r` finish."""
-        was_missing = self._is_missing_by_path.get(path, False)
-        is_missing = self._is_missing_by_path[path] = not os.path.lexists(path)
-        return is_missing and was_missing
-
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all TCP connections, unless the handler drained the port during a long operation."""
         if self._tcp_endpoint and min(pause_ms, monotonic_ms() - self._queue_drained_at) > REBIND_STALL_THRESHOLD_MS:
@@ -325,9 +363,6 @@ class ClientPort:
 
     def close(self) -> None:
         self.socket.close()
-        if self._internal_file_fd is not None:
-            os.close(self._internal_file_fd)
-            self._internal_file_fd = None
 
 
 class ConnectionCounter:
@@ -362,12 +397,10 @@ class ConnectionCounter:
         except zmq.Again:
             return None
         event, descriptor = self._MONITOR_EVENT_FORMAT.unpack(event_frame)
-        if (endpoint := os.fsdecode(endpoint_frame)) == self._port.internal_address:
-            return ()
         if event == zmq.EVENT_ACCEPTED:
             if self._closes_excess and len(self._open_descriptors) >= self._port.max_connections:
                 self._counters["connections_refused"] += 1
-                _shut_down_connection(descriptor, endpoint)
+                _shut_down_connection(descriptor, os.fsdecode(endpoint_frame))
             else:
                 self._open_descriptors.add(descriptor)
         elif event == zmq.EVENT_CLOSED:

@@ -21,7 +21,7 @@ from danube_raft.node.transport.authenticator import (
     ConnectionLimit,
     check_libzmq,
 )
-from danube_raft.node.transport.client_port import ClientPort
+from danube_raft.node.transport.client_port import ClientPort, InternalPort
 from danube_raft.wire.credentials import NodeKeys, public_key
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.ports import free_ports
@@ -52,7 +52,9 @@ class GuardedPort:
         )
         node = None if keys is None else NodeKeys((keys.cluster,), secrets.token_bytes(32))
         config = Config(**{"client_listen": self.address, **settings})
-        self.port = ClientPort(self.context, config, self.counters, node, internal_address)
+        internal_port = InternalPort(self.context, internal_address, self.counters, node) if internal_address else None
+        self.port = ClientPort(self.context, config, self.counters, node, internal_port)
+        self._dialed_port, self._url = internal_port or self.port, internal_address or f"tcp://{self.address}"
         self.port.send([OpenPort()])
         self.clients = []
 
@@ -65,20 +67,20 @@ class GuardedPort:
             client.routing_id = routing_id
         if keys is not None:
             keys.authenticate(client, secret)
-        client.connect(self.port.internal_address or f"tcp://{self.address}")
+        client.connect(self._url)
         client.send(b"request")
         return client
 
     def next_request(self, wait_ms=WAIT_MS):
         """The next request that is admitted."""
         poller = zmq.Poller()
-        for endpoint in (self.authenticator, self.port):
+        for endpoint in (self.authenticator, self._dialed_port):
             poller.register(endpoint.socket, zmq.POLLIN)
         while events := dict(poller.poll(wait_ms)):
             if self.authenticator.socket in events:
                 self.authenticator.receive()
-            if self.port.socket in events:
-                (request,) = self.port.receive() or ()
+            if self._dialed_port.socket in events:
+                (request,) = self._dialed_port.receive() or ()
                 return request
         return None
 
@@ -91,6 +93,7 @@ class GuardedPort:
     def close(self):
         self.authenticator.close()
         self.port.close()
+        self._dialed_port.close()
         for client in self.clients:
             client.close()
         self.context.term()

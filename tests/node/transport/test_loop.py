@@ -17,6 +17,7 @@ import zmq
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DiskFailed, DiskFull, Fatal, PortInUse
 from danube_raft.node.handler import (
+    INTERNAL_IDENTITY_PREFIX,
     KV,
     SUPERVISOR,
     ClientDisconnected,
@@ -27,7 +28,7 @@ from danube_raft.node.handler import (
     SetPeers,
     ToPeer,
 )
-from danube_raft.node.transport.client_port import ClientPort
+from danube_raft.node.transport.client_port import ClientPort, InternalPort
 from danube_raft.node.transport.local_edge import LocalEdge, close_context, open_context
 from danube_raft.node.transport.loop import Loop, drain
 from danube_raft.node.transport.peers import PeerLinks, PeerPort
@@ -531,7 +532,7 @@ def test_full_client_queue_drops_all_later_replies_and_is_reported(context):
 def test_no_reply_to_the_etcd_process_is_dropped(context, tmp_path_factory):
     """Its clients on a thousand hosts get a thousand messages in one iteration."""
     etcd_address = f"ipc://{tmp_path_factory.mktemp('etcd')}/s"
-    port = ClientPort(context, Config(client_listen=free_address()), Counter(), internal_address=etcd_address)
+    port = InternalPort(context, etcd_address, Counter())
     port.send([OpenPort()])
     with context.socket(zmq.DEALER) as link:
         link.linger, link.rcvhwm = 0, 1
@@ -539,6 +540,19 @@ def test_no_reply_to_the_etcd_process_is_dropped(context, tmp_path_factory):
         link.send_multipart([b"", b"body"])
         (message,) = receive_messages(port, 1)
         assert port.send([(message.envelope, bytes(10_000))] * 1_000) == []
+    port.close()
+
+
+def test_client_cannot_use_the_identity_of_an_internal_connection(context):
+    address = free_address()
+    port = ClientPort(context, Config(client_listen=address), Counter())
+    port.send([OpenPort()])
+    with context.socket(zmq.DEALER) as client:
+        client.linger, client.routing_id = 0, INTERNAL_IDENTITY_PREFIX + b"1"
+        client.connect(f"tcp://{address}")
+        client.send(b"body")
+        assert port.socket.poll(WAIT_MS)
+        assert port.receive() == ()
     port.close()
 
 
