@@ -14,6 +14,7 @@ from typing import Generic, Protocol, TypeVar
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import Overloaded
 from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.wire.commands import ANONYMOUS
 
 OWNER_SHARE_DIVISOR = 4
 """A single owner may use at most 1/OWNER_SHARE_DIVISOR of a queue limit."""
@@ -32,8 +33,8 @@ class RequestQueue(Protocol):
 
 
 MAX_EXEMPT_REQUEST_BYTES = 4_096
-"""An owner with no pending request may always queue one up to this size. Such requests exceed the limits by at most one
-per connection."""
+"""An owner with no pending request may always queue one up to this size. So may an anonymous etcd client, within the
+share that all of them have together. Such requests exceed the limits by at most one per connection, and that share."""
 
 
 class QueueLimit:
@@ -72,7 +73,7 @@ class QueueLimit:
         owner_request_count, owner_bytes = self._usage_by_owner.get(request.owner, (0, 0))
         # A few owners can exhaust the limit together, so an owner's first request is still admitted if it is small.
         is_full = pending_count >= self._max_commands or total_bytes > self._max_bytes
-        if is_full and (owner_request_count or request.size > MAX_EXEMPT_REQUEST_BYTES):
+        if is_full and ((owner_request_count and request.key != ANONYMOUS) or request.size > MAX_EXEMPT_REQUEST_BYTES):
             raise Overloaded(self._overloaded_message.format(pending_count))
         # The per-owner limit does not apply to an owner's first request, however large it is.
         if owner_request_count and not self._fits_owner_limit(owner_request_count, owner_bytes + request.size):

@@ -18,7 +18,7 @@ from danube_raft.node.handler import CLIENTS, KV, Credentials, FromClient, pack_
 from danube_raft.wire import codec, local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_REQUEST_ID, REPLY_STATUS
 from tests.etcd.api.event_loop import next_iteration
-from tests.support.stepped.stepped_node import SteppedNode
+from tests.support.stepped.stepped_node import CLUSTER_ID, SteppedNode
 from tests.support.suite.seeds import series
 
 KEY_COUNT = 100
@@ -166,6 +166,20 @@ async def test_light_client_overtakes_the_backlog_of_its_user(monkeypatch):
         light_client = Connection(ports, "get")
         await ports.run(50)
         light_client.assert_served_within(20)
+
+
+async def test_anonymous_etcd_clients_keep_their_share_of_a_full_queue(monkeypatch):
+    with closing(Ports(monkeypatch, waiting_max_commands=40)) as ports:
+        for number in range(40):
+            ports.node.send("get", "k000", envelope=(b"%d" % number, b""), min_revision=(CLUSTER_ID, 1_000))
+        await ports.run(1)
+        clients = [Connection(ports, "get") for _ in range(15)]
+        peak_pending_count = 0
+        for _ in range(20):
+            await ports.run(1)
+            peak_pending_count = max(peak_pending_count, ports.node.kv.reads.report()["reads_pending"])
+        assert peak_pending_count == 50
+        assert all(client.latencies_s for client in clients)
 
 
 async def test_full_reply_queue_holds_back_only_the_heavy_client(monkeypatch):
