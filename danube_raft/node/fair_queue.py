@@ -9,7 +9,7 @@ always waiting. Each client's next request has two tags, and the request with th
     finish = start + cost of the client's previous request
 
 - A cost is known only afterwards, so the previous cost is the estimate. A client that turns from cheap to expensive
-  requests gets ahead by one request, and pays for it before the next.
+  requests gets ahead by one request, and pays for it before the next. For a new client, the caller may estimate.
 - An idle client saves no credit.
 - Virtual time advances with every request, so a stream of new clients cannot starve the others.
 
@@ -37,9 +37,9 @@ class FairClock:
         """By client: the virtual time until which it has been served, and its last cost."""
         self._prune_at_count = MIN_CLIENTS_TO_PRUNE
 
-    def assign_tags(self, client: Hashable) -> tuple[float, float]:
+    def assign_tags(self, client: Hashable, first_cost: float = 0.0) -> tuple[float, float]:
         """Return the finish tag and the start tag for a request that has become the first of its client."""
-        served_until, last_cost = self._charges.get(client, (0.0, 0.0))
+        served_until, last_cost = self._charges.get(client, (0.0, first_cost))
         start_tag = max(self._virtual_time, served_until)
         return start_tag + last_cost, start_tag
 
@@ -68,11 +68,11 @@ class FairQueue(Generic[ItemT]):
         for items in self.items_by_client.values():
             yield from items
 
-    def push(self, client: Hashable, item: ItemT) -> None:
-        """Add an item behind the other items of its client."""
+    def push(self, client: Hashable, item: ItemT, first_cost: float = 0.0) -> None:
+        """Add an item behind the other items of its client. `first_cost` is the estimate if the client is new."""
         if client not in self.items_by_client:
             self.items_by_client[client] = deque()
-            self._schedule(client)
+            self._schedule(client, first_cost)
         self.items_by_client[client].append(item)
 
     def pop(self) -> ItemT:
@@ -92,6 +92,6 @@ class FairQueue(Generic[ItemT]):
         else:
             del self.items_by_client[client]
 
-    def _schedule(self, client: Hashable) -> None:
+    def _schedule(self, client: Hashable, first_cost: float = 0.0) -> None:
         self._sequence_number += 1
-        heappush(self._heap, (*self._clock.assign_tags(client), self._sequence_number, client))
+        heappush(self._heap, (*self._clock.assign_tags(client, first_cost), self._sequence_number, client))

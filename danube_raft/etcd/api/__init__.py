@@ -24,7 +24,7 @@
     startup_probes.py     serves that address while a new node waits for its cluster
     node_link.py, batch_window.py     the connection to the kv-server, and how long it holds requests to batch them
     backlog.py    the requests that wait because a queue of the node was full
-    reply_queue.py    shares the time for translating large replies among the connections
+    reply_queue.py, client_ids.py     shares the time for large replies among the connections; numbers the connections
     sockets.py    binds the URLs
     tls.py, auto_tls.py   load and reload the certificates; generate a self-signed one
     scrapes.py    fetches the node's metrics from the supervisor

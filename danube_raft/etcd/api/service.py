@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.etcd.api.chunks import ChunkedMessage
+from danube_raft.etcd.api.client_ids import assign_client_id
 from danube_raft.etcd.api.node_link import BACKLOG_TIMEOUT_REPLY, CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.etcd.api.records import (
     ACCESS_DENIED_CODES,
@@ -41,7 +42,7 @@ from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
 from danube_raft.wire.declarations import WRITE, Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, RangeOp
 from danube_raft.wire.lease_operations import LockWaiterOp
-from danube_raft.wire.limits import MAX_INTEGER, MAX_REQUEST_DURATION_MS
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import NodeStatus
 from danube_raft.wire.user_operations import WhoamiOp
 from danube_raft.wire.watch_operations import WatchPollOp
@@ -309,7 +310,7 @@ class Execution:
         client_id = None
         if self._exchange is not None:
             # A lane counts as a client, or else all of it would wait for the other reads of one connection.
-            client_id = id(self._exchange.connection if self._turn is None else self._turn.lane) % MAX_INTEGER
+            client_id = assign_client_id(self._exchange.connection if self._turn is None else self._turn.lane)
         request_id = link.request(
             user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms, client_id
         )

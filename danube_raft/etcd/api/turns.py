@@ -38,6 +38,7 @@ from weakref import WeakSet
 
 from danube_raft.config import MIB
 from danube_raft.etcd.api.chunks import ChunkedMessage
+from danube_raft.etcd.api.client_ids import assign_client_id
 from danube_raft.etcd.api.records import EtcdError, server_error
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import Rpc, Status
@@ -180,7 +181,7 @@ class Lane:
             connection = turn.exchange.connection
             if connection not in self._waiting:
                 self._waiting[connection] = OrderedDict()
-                self._finish_tags[connection], _ = self._clock.assign_tags(id(connection))
+                self._finish_tags[connection], _ = self._clock.assign_tags(assign_client_id(connection))
             self._waiting[connection][turn] = next(self._positions)
             self._waiting_bytes += turn.waiting_bytes
         elif held_bytes > self.budget_bytes and (cause := self._find_memory(turn, held_bytes)):
@@ -267,11 +268,12 @@ class Lane:
             self._is_advancing = False
 
     def _charge_page(self, connection: object) -> None:
-        # The clock gets only the ID, so that it does not keep a closed connection in memory.
-        _, start_tag = self._clock.assign_tags(id(connection))
-        self._clock.charge(id(connection), start_tag, 1, len(self._waiting) + (connection not in self._waiting))
+        _, start_tag = self._clock.assign_tags(assign_client_id(connection))
+        self._clock.charge(
+            assign_client_id(connection), start_tag, 1, len(self._waiting) + (connection not in self._waiting)
+        )
         if connection in self._waiting:
-            self._finish_tags[connection], _ = self._clock.assign_tags(id(connection))
+            self._finish_tags[connection], _ = self._clock.assign_tags(assign_client_id(connection))
 
     def _select_next(self) -> Turn | None:
         """The turn that may read a page now."""

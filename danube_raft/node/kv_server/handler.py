@@ -261,7 +261,7 @@ class KvServer(Handler):
         can_respond = self._auth_guard is None or self._auth_guard.can_respond()
         replica.replies.flush(self.outbox if can_respond else [])
         replica.iterations += 1
-        replica.apply_ms = 0
+        replica.apply_ms = replica.iteration_requests = 0
 
     def next_timer(self) -> int:
         """The earliest timer of all services."""
@@ -317,6 +317,7 @@ class KvServer(Handler):
         requests, undecodable = self._body_splitter.split(body)
         replica = self.replica
         replica.requests += len(requests)
+        replica.iteration_requests += len(requests)
         replica.received_bytes += len(body)
         usage_collector = replica.replies.usage
         for raw_request, size in requests:

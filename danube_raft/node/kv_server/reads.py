@@ -38,6 +38,7 @@ from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ
+from danube_raft.wire.key_operations import GetOp
 from danube_raft.wire.lease_operations import LeaseConfirmOp
 from danube_raft.wire.limits import MAX_READ_RECORDS
 from danube_raft.wire.local import ReadIndex, ReadReady
@@ -68,7 +69,9 @@ WORK_UNITS_PER_REQUEST = 20
 """Fixed cost of a request, in keys visited."""
 MAX_VISITED_KEYS_PER_ITERATION = 4_000
 """Scans end an iteration after a few milliseconds, because each write and linearizable read needs several iterations.
-The rest of the budget is for batches of small requests."""
+Each request that has arrived adds its fixed cost to this limit, so that scans keep their share of a long iteration."""
+_SINGLE_KEY_OPERATIONS: Final = frozenset((GetOp.declaration.name, LeaseConfirmOp.declaration.name))
+"""Any other first request of a client is expected to be a scan."""
 
 
 class ConfirmedRound(NamedTuple):
@@ -117,7 +120,8 @@ class ReadQueue(Service):
         return (
             self._work_budget_left <= 0
             or self._response_budget_bytes <= 0
-            or self._visited_key_count >= MAX_VISITED_KEYS_PER_ITERATION
+            or self._visited_key_count
+            >= MAX_VISITED_KEYS_PER_ITERATION + WORK_UNITS_PER_REQUEST * self._replica.iteration_requests
         )
 
     def serve(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
@@ -145,8 +149,14 @@ class ReadQueue(Service):
         user = connection if request.key in ("", ANONYMOUS) else request.key
         if user not in self._requests_by_user:
             self._requests_by_user[user] = FairQueue()
-        self._requests_by_user[user].push(connection, (request, read_handler))
-        self._users.push(user, user)
+        max_work_units, _ = self._budget_per_iteration
+        first_cost = (
+            0.0
+            if request.fields[OP] in _SINGLE_KEY_OPERATIONS
+            else min(1.0, MAX_VISITED_KEYS_PER_ITERATION / max_work_units)
+        )
+        self._requests_by_user[user].push(connection, (request, read_handler), first_cost)
+        self._users.push(user, user, first_cost)
         self.waiting_commands += 1
         self.waiting_bytes += request.size
         self.wake()

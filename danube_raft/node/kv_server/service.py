@@ -106,6 +106,8 @@ class Replica:
         self.slow_log = SlowRequestLog(config)
         self.applied_bytes = 0
         """Bytes of the log that were applied since the process started."""
+        self.iteration_requests = 0
+        """The number of requests that have arrived in this event-loop iteration."""
         self.apply_ms = 0
         """The time spent on applying entries in this event-loop iteration."""
         self.iterations = 0

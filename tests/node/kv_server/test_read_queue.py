@@ -99,13 +99,23 @@ def test_single_read_overtakes_backlog_of_another_client():
     assert len(node.replies[ENVELOPE]) == 50
 
 
-def test_scans_end_an_iteration_sooner_than_small_reads():
+@pytest.mark.parametrize(("get_count", "range_count"), [(0, 60), (500, 100)])
+def test_scans_end_an_iteration_early_unless_it_is_long_anyway(get_count, range_count):
     node = node_with_keys(100)
-    send_body(node, ENVELOPE, *[pack_request("get", number, "/k0000") for number in range(1_000)])
+    send_body(node, ENVELOPE, *[pack_request("get", number, "/k0000") for number in range(get_count)])
     send_body(node, OTHER_ENVELOPE, *[pack_request("range", number, "/") for number in range(100)])
     node.step(KV)
-    assert len(node.replies[ENVELOPE]) == 1_000
-    assert len(node.replies[OTHER_ENVELOPE]) < 50
+    assert len(node.replies[OTHER_ENVELOPE]) == range_count
+
+
+def test_first_get_overtakes_the_first_scans_of_many_connections():
+    node = node_with_keys(100, turn_work_max=500)
+    for number in range(50):
+        send_body(node, (b"%d" % number, b""), pack_request("range", 1, "/"))
+    send_body(node, OTHER_ENVELOPE, pack_request("get", 1, "/k0001"))
+    for _ in range(2):
+        node.step(KV)
+    assert OTHER_ENVELOPE in node.replies
 
 
 def test_users_get_equal_shares_and_divide_them_among_connections():
@@ -113,7 +123,7 @@ def test_users_get_equal_shares_and_divide_them_among_connections():
     read_queue = node.kv._read_queue
     senders = [("many", number) for number in range(10) for _ in range(50)] + [("one", 10)] * 50 + [("many", 11)]
     for key, number in senders:
-        request = ClientRequest((None,) * 9, (b"%d" % number, b""), 10, node.now, key)
+        request = ClientRequest((1, "get", *[None] * 7), (b"%d" % number, b""), 10, node.now, key)
         read_queue.add(request, lambda request, _: served.append(int(request.envelope[0])))
     node.settle()
     assert served[:40].count(10) == 20
