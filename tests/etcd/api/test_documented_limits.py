@@ -10,7 +10,18 @@ from danube_raft.client.sync.store import MAX_MIRROR_BYTES
 from danube_raft.config import Config
 from danube_raft.config.checks import MAX_SEEDS
 from danube_raft.errors import InvalidArgument
-from danube_raft.etcd.api import gateway, large_reads, lease, monitoring, node_link, scrapes, service, snapshot, turns
+from danube_raft.etcd.api import (
+    gateway,
+    large_reads,
+    lease,
+    monitoring,
+    node_link,
+    reply_queue,
+    scrapes,
+    service,
+    snapshot,
+    turns,
+)
 from danube_raft.etcd.api.auth import calls, logins
 from danube_raft.etcd.api.watches import stream
 from danube_raft.etcd.grpc import limits as grpc_limits
@@ -96,6 +107,7 @@ VALUES = {
     "Pending requests of all users": [node_link.MAX_PENDING_REQUESTS, node_link.MAX_QUEUE_BYTES],
     "Lock waiters and observers notified at once": [NODE_QUEUE.max_commands_per_owner],
     "Waiting [large reads]": [turns.MAX_WAITING_BYTES, turns.WAITING_OVERHEAD_BYTES],
+    "Results that wait to be translated": [reply_queue.MAX_QUEUED_BYTES],
     "Restarts of a large read": [large_reads.MAX_RESTARTS],
     "Watches": [stream.MAX_WATCHES_PER_PORT],
     "One revision in a watch": [grpc_limits.MAX_PORT_BUFFER_BYTES],
