@@ -37,12 +37,16 @@ class ReplyQueue:
     def add(self, client_id: int, reply: bytes) -> None:
         """Queue a reply for a later event-loop iteration."""
         self._replies.push(client_id, reply)
-        self._queued_bytes += len(reply)
+        self._count_bytes(len(reply))
         self._schedule_slice()
 
     def has_replies_for(self, client_id: int | None) -> bool:
         """Whether a reply to this client is waiting."""
         return bool(self._replies.items_by_client.get(client_id))
+
+    def _count_bytes(self, added_bytes: int) -> None:
+        self._queued_bytes += added_bytes
+        self.is_full = self._queued_bytes > MAX_QUEUED_BYTES
 
     def _schedule_slice(self) -> None:
         if self._next_slice is None and self._replies.items_by_client:
@@ -53,8 +57,7 @@ class ReplyQueue:
         ends_at = now + TIME_SLICE_S
         while self._replies.items_by_client and now < ends_at:
             reply = self._replies.pop()
-            self._queued_bytes -= len(reply)
-            self.is_full = self._queued_bytes > MAX_QUEUED_BYTES
+            self._count_bytes(-len(reply))
             self._deliver(reply)
             started_at, now = now, thread_time()
             self._replies.charge(now - started_at)
