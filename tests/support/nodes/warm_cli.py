@@ -378,7 +378,7 @@ def _run_request(connection, address=None, is_release=False):
     del sys.argv[: sys.argv.index("-m") + 1]
     starts_interpreters = sys.argv[1:3] == ["node" if is_release else "cluster", "start"] or sys.argv[0] == ETCD_PROGRAM
     if starts_interpreters:
-        _start_child_server(f"{address}.{os.getpid()}")
+        _start_child_server(f"{address}.{os.urandom(6).hex()}")
     if sys.argv[0] in CHILD_MODULES:
         sys.modules.pop(sys.argv[0], None)
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
