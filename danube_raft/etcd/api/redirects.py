@@ -1,21 +1,24 @@
-"""Moves etcd's Go client to its next endpoint, while this node has no leader or has not caught up since its start.
+"""Moves etcd's Go client to its next endpoint, while this node is starting, has no leader or is blocked by its disk.
 
 That client sends calls to all endpoints in turn, so such a node would fail its share of them. It retries even a write
 after one error, which means that the call was not sent. To *redirect* a call is to fail it with that error.
 
 - A redirected call has had no effect, because it was only held here, and none of its requests was sent to the node.
-- Calls that need no leader, watches and connections are not affected.
+- Calls that need no leader and connections are not affected.
 - Nothing is redirected while an election may be in progress, because the next endpoint may be the dead leader.
-- Every attempt is first held for a fraction of its remaining time, so that the client does not use up its 100 attempts
-  if no endpoint has a leader. The last attempt before the deadline is served like any other call.
-- Without a leader, etcd fails a call after 7 s. An attempt does not show how long its call has been retried, so a call
-  with a later deadline is redirected only by a node that is starting. A starting etcd accepts no connection.
+- Each time that a call returns (`retries.py`), it is held longer. A client with a healthy endpoint thus loses little
+  time, and any other keeps most of its 100 attempts. The last attempt before the deadline is served like any call.
+- A write fails with `no leader` 7 s after its first attempt, which is when etcd fails it. A starting node has no such
+  limit, because a starting etcd accepts no connection.
 - A keep-alive stream stays at its node, so it is ended. The client then renews its leases on a new stream.
+- A node that is blocked by its disk also redirects watches and calls that require a leader, because the cluster has
+  one. If they keep returning, their client has no other endpoint, and they are treated as at any leaderless node.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from time import monotonic
@@ -23,33 +26,36 @@ from typing import Any, Final, NamedTuple
 
 from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.request_limits import find_write_size_error
+from danube_raft.etcd.api.retries import Attempt, Retries
 from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Service, serve_unary
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.declarations import WRITE
-from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import NodeStatus
 
 NOT_SENT_ERROR: Final = "there is no connection available"
 """`isSafeRetryMutableRPC` in the Go client matches this text. Unlike `no leader`, it closes no keep-alive channel."""
 GO_CLIENT_HEADER: Final = "client-api-version"
 """The Go client adds this metadata in the interceptors that also retry."""
-WAIT_FRACTION: Final = 1 / 16
-MIN_WAIT_MS: Final = 50
-MAX_WAIT_MS: Final = 500
+REQUIRE_LEADER_HEADER: Final = "hasleader"
+"""The metadata key that marks a call which must fail when the node has no leader."""
+WRITE_PATHS: Final = frozenset(f"/etcdserverpb.KV/{name}" for name in ("Put", "DeleteRange", "Txn", "Compact"))
+"""The Go client retries the other redirected methods after `no leader` too."""
+MIN_WAIT_MS: Final = 10
+WAIT_GROWTH_FACTOR: Final = 1.5
+MAX_WAIT_GROWTH_STEPS: Final = 20
+MAX_STARTING_WAIT_MS: Final = 600
+REQUIRE_LEADER_TIMEOUT_MS: Final = 1_000
+"""How long a write that requires a leader is redirected."""
+MAX_STREAM_REDIRECTS: Final = 10
+MIN_TRACKED_STREAMS_TO_PRUNE: Final = 100
 MIN_RETRY_TIME_MS: Final = 100
 """A call is redirected only if this much of its time is left afterwards."""
 MAX_HELD_BYTES: Final = 32 << 20
 """The limit for the held calls, which the limits of `NodeLink` do not cover."""
 CALL_OVERHEAD_BYTES: Final = 1_000
 """What a held call counts against `MAX_HELD_BYTES` in addition to its message."""
-
-
-def choose_wait_ms(remaining_ms: float, election_left_ms: float) -> float | None:
-    """How long a call is held before it is redirected. None if it must not be redirected."""
-    wait_ms = max(MIN_WAIT_MS, min(MAX_WAIT_MS, remaining_ms * WAIT_FRACTION), election_left_ms)
-    return wait_ms if wait_ms <= remaining_ms - MIN_RETRY_TIME_MS else None
 
 
 def _is_go_client(fields: Mapping[str, str]) -> bool:
@@ -71,9 +77,14 @@ def _redirect(call: Rpc) -> None:
     call.finish(status=Status.UNAVAILABLE, text=NOT_SENT_ERROR)
 
 
+def fail_with_no_leader_error(call: Rpc) -> None:
+    """Fail a call as etcd does if it requires a leader and there is none."""
+    call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
+
+
 class _HeldCall(NamedTuple):
     serve: Callable[[], None]
-    deadline: float
+    attempt: Attempt
     size_bytes: int
     timer: asyncio.TimerHandle
 
@@ -85,11 +96,15 @@ class Redirects:
         self.is_active = False
         """Whether unary calls must go through `serve`."""
         self._has_leader = True
-        self._is_starting = self._is_read_only = False
+        self._is_starting = self._is_read_only = self._is_blocked_by_disk = False
         self._election_ends_at = 0.0
         self._held_calls: dict[Rpc, _HeldCall] = {}
         self._held_bytes = 0
         self._streams_to_end: set[Rpc] = set()
+        self._retries = Retries()
+        self._streams: list[Rpc] = []
+        """The Go client's watch and keep-alive streams, including finished ones that have not been pruned yet."""
+        self._stream_prune_threshold = MIN_TRACKED_STREAMS_TO_PRUNE
 
     def leader_changed(self, has_leader: bool, election_ends_at: float) -> None:
         """`election_ends_at` is the monotonic time by which a node that can reach a quorum should have a leader."""
@@ -99,11 +114,17 @@ class Redirects:
     def status_changed(self, status: NodeStatus) -> None:
         """Record the node's status, which is empty if the node does not respond."""
         self._is_starting, self._is_read_only = not status.get("serves"), bool(status.get("read_only"))
+        was_blocked, self._is_blocked_by_disk = self._is_blocked_by_disk, bool(status.get("blocked_by_disk"))
         self._update()
+        if self._is_blocked_by_disk and not was_blocked:
+            self._prune_streams()
+            for call in self._streams:
+                _redirect(call)
 
     def _update(self) -> None:
         # A read-only node responds without a leader: it rejects writes, and as the sole voter it serves all reads.
-        self.is_active = (self._is_starting or not self._has_leader) and not self._is_read_only
+        is_unavailable = self._is_starting or self._is_blocked_by_disk or not self._has_leader
+        self.is_active = is_unavailable and not self._is_read_only
         if not self.is_active:
             for call in list(self._held_calls):
                 if call in self._held_calls:
@@ -111,9 +132,14 @@ class Redirects:
 
     @property
     def _election_left_ms(self) -> float:
-        return 1_000 * (self._election_ends_at - monotonic())
+        return 0 if self._is_blocked_by_disk else 1_000 * (self._election_ends_at - monotonic())
 
     # ---------------------------------------------------------------- unary calls
+
+    def should_defer_leader_check(self, call: Rpc) -> bool:
+        """Whether a call that requires a leader goes to `serve` although the node reports none."""
+        fields = call.exchange.headers.fields
+        return self._is_blocked_by_disk and fields[":path"] in WRITE_PATHS and _is_go_client(fields)
 
     def serve(self, service: Service, call: Rpc, client: Client) -> None:
         """Like `serve_unary`, but hold the call if it may be redirected."""
@@ -125,39 +151,57 @@ class Redirects:
         self, service: Service, call: Rpc, client: Client, serve: Callable[[Any], None], request: Any
     ) -> None:
         exchange = call.exchange
-        timeout_ms = exchange.headers.timeout_ms or MAX_REQUEST_DURATION_MS
         size_bytes = exchange.message_bytes + CALL_OVERHEAD_BYTES
         if (
             self.is_active
-            and (self._is_starting or timeout_ms <= NODE_REQUEST_TIMEOUT_MS)
+            and not self._retries.is_full
             and self._held_bytes + size_bytes <= MAX_HELD_BYTES
             and find_write_size_error(exchange.message_bytes, client.link.config) is None
             and _is_leader_needed(service, request)
         ):
             call.on_message = call.on_end = ignore
             exchange.is_working, exchange.on_close = True, partial(self._cancel, call)
-            self._hold(call, partial(serve, request), monotonic() + timeout_ms / 1_000, size_bytes)
+            attempt = self._retries.identify(exchange, request.SerializeToString())
+            self._hold(call, partial(serve, request), attempt, size_bytes)
         else:
             serve(request)
 
-    def _hold(self, call: Rpc, serve: Callable[[], None], deadline: float, size_bytes: int) -> None:
-        remaining_ms = 1_000 * (deadline - monotonic())
-        wait_ms = choose_wait_ms(remaining_ms, self._election_left_ms)
-        if wait_ms is None and self._is_starting and remaining_ms > MIN_RETRY_TIME_MS + MIN_WAIT_MS:
-            # Unlike a node that only lacks a leader, a starting node would reject the call without waiting.
-            wait_ms = remaining_ms - MIN_RETRY_TIME_MS
-        if wait_ms is None:
+    def _time_to_failure_ms(self, call: Rpc, attempt: Attempt) -> float:
+        """The time until the call fails with `no leader`."""
+        if self._is_starting:
+            return math.inf
+        fields = call.exchange.headers.fields
+        is_write = fields[":path"] in WRITE_PATHS
+        requires_leader = fields.get(REQUIRE_LEADER_HEADER) == "true"
+        limit_ms = REQUIRE_LEADER_TIMEOUT_MS if requires_leader else NODE_REQUEST_TIMEOUT_MS
+        return limit_ms - 1_000 * (monotonic() - (attempt.first_arrived_at if is_write else attempt.arrived_at))
+
+    def _hold(self, call: Rpc, serve: Callable[[], None], attempt: Attempt, size_bytes: int) -> None:
+        wait_ms = MIN_WAIT_MS * WAIT_GROWTH_FACTOR ** min(attempt.redirect_count, MAX_WAIT_GROWTH_STEPS)
+        if self._is_starting:
+            wait_ms = min(wait_ms, MAX_STARTING_WAIT_MS)
+        wait_ms = max(0, min(max(wait_ms, self._election_left_ms), self._time_to_failure_ms(call, attempt)))
+        spare_ms = attempt.timeout_ms - 1_000 * (monotonic() - attempt.arrived_at) - MIN_RETRY_TIME_MS
+        if (self._is_starting or self._is_blocked_by_disk) and spare_ms > MIN_WAIT_MS:
+            # Unlike a node that only lacks a leader, this node would reject the call without waiting.
+            wait_ms = min(wait_ms, spare_ms)
+        if wait_ms > spare_ms:
             serve()
             return
         timer = asyncio.get_running_loop().call_later(wait_ms / 1_000, self._on_wait_end, call)
-        self._held_calls[call] = _HeldCall(serve, deadline, size_bytes, timer)
+        self._held_calls[call] = _HeldCall(serve, attempt, size_bytes, timer)
         self._held_bytes += size_bytes
 
     def _on_wait_end(self, call: Rpc) -> None:
         held = self._release(call)
-        if self._election_left_ms > 0:
-            self._hold(call, held.serve, held.deadline, held.size_bytes)
+        if self._time_to_failure_ms(call, held.attempt) < MIN_WAIT_MS:
+            if call.exchange.headers.fields[":path"] not in WRITE_PATHS:
+                self._retries.expect_retry(held.attempt)
+            fail_with_no_leader_error(call)
+        elif self._election_left_ms > 0:
+            self._hold(call, held.serve, held.attempt, held.size_bytes)
         else:
+            self._retries.expect_retry(held.attempt)
             _redirect(call)
 
     def _cancel(self, call: Rpc) -> None:
@@ -171,7 +215,26 @@ class Redirects:
         self._held_bytes -= held.size_bytes
         return held
 
-    # ---------------------------------------------------------------- keep-alive streams
+    # ---------------------------------------------------------------- streams
+
+    def admit_stream(self, call: Rpc) -> bool:
+        """Admit a new watch or keep-alive stream, or redirect it and return False."""
+        if not _is_go_client(call.exchange.headers.fields):
+            return True
+        if self._is_blocked_by_disk and not self._retries.is_full:
+            attempt = self._retries.identify(call.exchange)
+            if attempt.redirect_count < MAX_STREAM_REDIRECTS:
+                self._retries.expect_retry(attempt)
+                _redirect(call)
+                return False
+        self._streams.append(call)
+        if len(self._streams) >= self._stream_prune_threshold:
+            self._prune_streams()
+        return True
+
+    def _prune_streams(self) -> None:
+        self._streams = [call for call in self._streams if not call.exchange.is_finished]
+        self._stream_prune_threshold = max(MIN_TRACKED_STREAMS_TO_PRUNE, 2 * len(self._streams))
 
     def serve_keep_alive(self, serve: Callable[[Rpc, Client], None], call: Rpc, client: Client) -> None:
         """Serve a keep-alive stream with `serve`, and end it if it needs a renewal that this node cannot commit.

@@ -1,26 +1,33 @@
 """A port that cannot serve a call moves etcd's Go client elsewhere, but only with a call that has had no effect."""
 
+import itertools
 import json
+import math
+import random
 import subprocess
 from types import SimpleNamespace
 
 import pytest
 
 from danube_raft.errors import NoLeader
-from danube_raft.etcd.api import front, redirects
-from danube_raft.etcd.api.redirects import NOT_SENT_ERROR, choose_wait_ms
-from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS
+from danube_raft.etcd.api import front, redirects, retries
+from danube_raft.etcd.api.messages import METHODS
+from danube_raft.etcd.api.redirects import NOT_SENT_ERROR
+from danube_raft.etcd.api.service import Client
+from danube_raft.etcd.grpc.exchange import Caller
 from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, reply
 from tests.etcd.api.gateway import reported_leader
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import START_S, until
+from tests.support.suite.seeds import series
 
 GO_METADATA = {"client-api-version": "3.7", "user-agent": "grpc-go/1.70.0", "grpc-timeout": "5S"}
 GO_ATTEMPTS = 100
 KEY = {"key": b"a"}
 SERIALIZABLE_KEY = KEY | {"serializable": True}
 OTHER_NODE_ID = 2
+NO_LEADER_ERROR = "etcdserver: no leader"
 
 
 class Clock:
@@ -49,7 +56,7 @@ class Clock:
 @pytest.fixture(autouse=True)
 def clock(monkeypatch):
     clock = Clock()
-    for module in (front, redirects):
+    for module in (front, redirects, retries):
         monkeypatch.setattr(module, "monotonic", lambda: clock.now)
         monkeypatch.setattr(module, "asyncio", SimpleNamespace(get_running_loop=lambda: clock))
     return clock
@@ -153,15 +160,102 @@ async def test_call_does_not_wait_at_read_only_node():
     assert sent_operations(call) == ["get"]
 
 
-async def test_only_go_client_with_deadline_is_redirected():
-    for missing_name in GO_METADATA:
+async def test_only_go_client_is_redirected():
+    for missing_name in ("client-api-version", "user-agent"):
         metadata = {name: value for name, value in GO_METADATA.items() if name != missing_name}
         assert sent_operations(start_call(metadata=metadata)) == ["put"]
 
 
-async def test_call_is_not_retried_for_longer_than_on_etcd():
-    assert sent_operations(start_call(metadata=GO_METADATA | {"grpc-timeout": "7S"})) == []
-    assert sent_operations(start_call(metadata=GO_METADATA | {"grpc-timeout": "7001m"})) == ["put"]
+class GoCall:
+    """A unary call with the retry loop of the Go client. An endpoint is a `Redirects`, or None if it is healthy."""
+
+    def __init__(self, clock, choose_endpoint, timeout_s, method="Put", key=b"a", metadata=None):
+        self._clock, self._choose_endpoint, self._timeout_s, self._key = clock, choose_endpoint, timeout_s, key
+        self._path = f"/etcdserverpb.KV/{method}"
+        self._fields = GO_METADATA | {":path": self._path} | (metadata or {})
+        self._started_at, self._attempt_count = clock.now, 0
+        self.link, self.outcome, self.duration_s = FakeLink(), None, 0
+        self._send()
+
+    def _send(self):
+        self._attempt_count += 1
+        if (endpoint := self._choose_endpoint()) is None:
+            self.finish(text="ok")
+            return
+        left_s = self._started_at + self._timeout_s - self._clock.now
+        headers = SimpleNamespace(fields=self._fields, timeout_ms=int(1_000 * left_s) if left_s < math.inf else None)
+        self.exchange = SimpleNamespace(headers=headers, connection=endpoint, message_bytes=1, caller=Caller())
+        endpoint.serve(front.UNARY_METHODS[self._path], self, Client(self.link, b""))
+        self.on_message(METHODS[self._path].request(key=self._key))
+
+    def finish(self, text, status=None):
+        self.duration_s = self._clock.now - self._started_at
+        is_retryable = text == NOT_SENT_ERROR or (status and self._path.endswith("Range"))
+        if is_retryable and self._attempt_count < GO_ATTEMPTS:
+            self._clock.call_later(0.025, self._send)
+        else:
+            self.outcome = text
+
+
+def leaderless_endpoint():
+    endpoint = redirects.Redirects()
+    endpoint.leader_changed(False, 0)
+    return endpoint
+
+
+def run_random_puts(clock, seed, endpoints):
+    """Concurrent puts, which are equal if they have a deadline."""
+    rng, calls = random.Random(seed), []
+    timeout_s = rng.choice((8, 34, 600))
+    for number in range(30):
+        options = rng.choice(({"timeout_s": timeout_s}, {"timeout_s": math.inf, "key": b"%d" % number}))
+        calls.append(GoCall(clock, lambda: rng.choice(endpoints), **options))
+        clock.advance(rng.uniform(0, 0.5))
+    clock.advance(100)
+    assert not any(endpoint._retries._expected_by_call for endpoint in filter(None, endpoints))
+    return calls
+
+
+@pytest.mark.parametrize("seed", series(3, long=200))
+async def test_call_is_not_retried_for_longer_than_on_etcd(clock, seed):
+    for call in run_random_puts(clock, seed, [leaderless_endpoint()]):
+        assert (call.outcome, sent_operations(call)) == (NO_LEADER_ERROR, [])
+        assert call.duration_s == pytest.approx(7, abs=0.5)
+
+
+@pytest.mark.parametrize("seed", series(3, long=200))
+async def test_write_with_any_deadline_reaches_healthy_endpoint(clock, seed):
+    calls = run_random_puts(clock, seed, [leaderless_endpoint(), None, None])
+    assert all((call.outcome, sent_operations(call)) == ("ok", []) for call in calls)
+    assert sum(call.duration_s for call in calls) / len(calls) < 0.1
+
+
+async def test_write_fails_in_time_if_no_endpoint_has_leader(clock):
+    endpoints = itertools.cycle([leaderless_endpoint() for _ in range(5)])
+    call = GoCall(clock, lambda: next(endpoints), math.inf)
+    clock.advance(7.5)
+    assert call.outcome == NO_LEADER_ERROR
+
+
+async def test_equal_write_with_new_deadline_is_no_retry(clock):
+    endpoints = itertools.cycle([leaderless_endpoint(), None])
+    for _ in range(20):
+        call = GoCall(clock, lambda: next(endpoints), 34)
+        clock.advance(0.05)
+        assert call.outcome == "ok"
+
+
+async def test_blocked_node_soon_fails_write_that_requires_leader(clock):
+    endpoint = leaderless_endpoint()
+    endpoint.status_changed({"serves": True, "blocked_by_disk": True})
+    call = GoCall(clock, lambda: endpoint, 34, metadata={"hasleader": "true"})
+    clock.advance(1.1)
+    assert call.outcome == NO_LEADER_ERROR
+
+
+async def test_call_does_not_wait_beyond_limit_of_expected_retries(monkeypatch):
+    monkeypatch.setattr(retries, "MAX_EXPECTED_RETRIES", 0)
+    assert sent_operations(start_call()) == ["put"]
 
 
 @pytest.mark.parametrize("grpc_timeout", ["5S", "90S"])
@@ -173,7 +267,7 @@ async def test_starting_node_holds_call_until_it_has_caught_up(grpc_timeout):
 
 
 async def test_starting_node_redirects_call_although_it_has_leader(clock):
-    assert_fails_after(clock, start_call(metadata=GO_METADATA | {"grpc-timeout": "90S"}, prepare=start_node), 0.5)
+    assert_fails_after(clock, start_call(metadata=GO_METADATA | {"grpc-timeout": "90S"}, prepare=start_node), 0.011)
 
 
 async def test_starting_node_holds_call_that_would_expire_during_election(clock):
@@ -189,12 +283,11 @@ async def test_call_does_not_wait_beyond_memory_limit(monkeypatch):
     assert sent_operations(start_call(fields=KEY | {"value": bytes(100)})) == ["put"]
 
 
-def test_redirects_never_use_up_attempts_of_go_client():
-    for remaining_ms in range(1, 4 * NODE_REQUEST_TIMEOUT_MS, 499):
-        for _ in range(GO_ATTEMPTS - 1):
-            remaining_ms -= choose_wait_ms(remaining_ms, 0) or 0
-        assert remaining_ms > 0
-        assert choose_wait_ms(remaining_ms, 0) is None
+async def test_redirects_never_use_up_attempts_of_go_client(clock):
+    endpoint = leaderless_endpoint()
+    calls = [GoCall(clock, lambda: endpoint, timeout_s, "Range", b"%d" % timeout_s) for timeout_s in (1, 5, 60, 500)]
+    clock.advance(500)
+    assert [(call.outcome, sent_operations(call)) for call in calls] == [(None, ["get"])] * len(calls)
 
 
 def repeat_keep_alive(metadata=GO_METADATA, prepare=lose_leader):
@@ -249,7 +342,7 @@ def test_go_client_retries_put_at_partitioned_node_and_applies_it_once(tmp_path,
         until(lambda: not reported_leader(address), "the node to lose its leader", START_S)
         for arguments in (["endpoint", "status"], ["get", "a", "--consistency=s"]):
             subprocess.run([*command, *arguments], check=True)
-        # Only a starting node redirects a call whose deadline leaves enough time for a slow machine.
+        # Only a starting node redirects a write for long enough for a slow machine.
         node.kill_supervisor()
         node.spawn()
         with subprocess.Popen([*command, "put", "a", "1"], stderr=subprocess.PIPE, text=True) as put:

@@ -1,0 +1,91 @@
+"""Recognizes the Go client's retries of redirected calls, which carry no attempt number.
+
+A call is taken for a retry if it soon follows the redirect of an equal call on the same connection, and its timeout is
+shorter by at least the time for which that call was held. The client computes both timeouts, so network delays do not
+affect the comparison. Each redirect accounts for at most one retry.
+
+An equal call without a deadline of its own can be mistaken for a retry. The result must therefore decide only how long
+a call waits, never whether it was applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from bisect import bisect_left, insort
+from collections.abc import Hashable
+from itertools import count
+from time import monotonic
+from typing import Final, NamedTuple
+
+from danube_raft.etcd.grpc.exchange import Exchange
+
+MAX_EXPECTED_RETRIES: Final = 20_000
+MAX_EXACT_TIMEOUT_MS: Final = 99_999_999
+"""gRPC rounds a longer timeout to seconds or more."""
+ROUNDING_MS: Final = 2
+MIN_RETRY_WINDOW_S: Final = 1.0
+RETRY_WINDOW_HOLDS: Final = 8
+"""Before a retry returns, other nodes may hold it several times, each about as long as this node did."""
+
+
+class Attempt(NamedTuple):
+    """One arrival of a call at this node."""
+
+    call_key: Hashable
+    timeout_ms: float
+    arrived_at: float
+    first_arrived_at: float
+    redirect_count: int
+    """How often this node has redirected the call before."""
+
+
+class _ExpectedRetry(NamedTuple):
+    max_timeout_ms: float
+    serial: int
+    previous: Attempt
+
+
+class Retries:
+    """The redirected calls that may return."""
+
+    def __init__(self) -> None:
+        self._expected_by_call: dict[Hashable, list[_ExpectedRetry]] = {}
+        """Each list is sorted."""
+        self._expiry_timers: dict[int, asyncio.TimerHandle] = {}
+        self._serials = count()
+
+    @property
+    def is_full(self) -> bool:
+        """Whether no further call may be accepted for a redirect."""
+        return len(self._expiry_timers) >= MAX_EXPECTED_RETRIES
+
+    def identify(self, exchange: Exchange, message: bytes = b"") -> Attempt:
+        """Return the attempt that has just arrived. Call this once per exchange."""
+        now, headers = monotonic(), exchange.headers
+        call_key = id(exchange.connection), headers.fields[":path"], hash(message)
+        timeout_ms = headers.timeout_ms or math.inf
+        if timeout_ms > MAX_EXACT_TIMEOUT_MS:
+            timeout_ms = math.inf
+        candidates = self._expected_by_call.get(call_key, [])
+        position = bisect_left(candidates, (timeout_ms,))
+        if position == len(candidates):
+            return Attempt(call_key, timeout_ms, now, now, 0)
+        previous = candidates[position].previous
+        self._forget(candidates[position])
+        return Attempt(call_key, timeout_ms, now, previous.first_arrived_at, previous.redirect_count + 1)
+
+    def expect_retry(self, attempt: Attempt) -> None:
+        """Record that `attempt` is being redirected."""
+        held_s = monotonic() - attempt.arrived_at
+        retry = _ExpectedRetry(attempt.timeout_ms - 1_000 * held_s + ROUNDING_MS, next(self._serials), attempt)
+        insort(self._expected_by_call.setdefault(attempt.call_key, []), retry)
+        window_s = MIN_RETRY_WINDOW_S + RETRY_WINDOW_HOLDS * held_s
+        self._expiry_timers[retry.serial] = asyncio.get_running_loop().call_later(window_s, self._forget, retry)
+
+    def _forget(self, retry: _ExpectedRetry) -> None:
+        self._expiry_timers.pop(retry.serial).cancel()
+        candidates = self._expected_by_call[retry.previous.call_key]
+        del candidates[bisect_left(candidates, retry)]
+        if not candidates:
+            del self._expected_by_call[retry.previous.call_key]
