@@ -451,6 +451,11 @@ class Core:
         """Whether the next output will have a write."""
         return self._state.writes.is_dirty and not self._state.passive
 
+    @property
+    def is_using_reserve(self) -> bool:
+        """Whether this node is a follower that can run only a little further ahead of its disk."""
+        return self.role == FOLLOWER and follower.is_using_reserve(self._state)
+
     def oldest_write_age_ms(self, now: int) -> int:
         """How long the oldest write that is not durable yet has waited for the disk."""
         inflight_writes = self._state.writes.inflight

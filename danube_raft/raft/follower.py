@@ -27,12 +27,23 @@ from __future__ import annotations
 from danube_raft.config import NEVER
 from danube_raft.errors import HistoryConflict
 from danube_raft.raft import commit_offer
+from danube_raft.raft.progress import RESERVE_FACTOR
 from danube_raft.raft.state import ClusterMemory, RaftState
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Entry
 
-MAX_PENDING_WRITES = 16_384
+MAX_PENDING_WRITES = 24_576
 """No receipts are sent beyond this, because a small write takes much more memory than the size of its entries."""
+
+
+def is_using_reserve(state: RaftState) -> bool:
+    """Whether this node is so far ahead of its disk that it will soon receive no more entries (`progress.py`)."""
+    writes, config = state.writes, state.config
+    return (
+        writes.unacked_bytes >= min(config.inflight_max_bytes, config.unacked_write_max_bytes / RESERVE_FACTOR)
+        or len(writes.inflight) >= MAX_PENDING_WRITES / RESERVE_FACTOR
+    )
+
 
 # ---------------------------------------------------------------- the leader's messages
 

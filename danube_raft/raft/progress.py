@@ -8,7 +8,8 @@
 
 A peer whose disk stalls sends no acks, but still applies entries. Its heartbeat replies carry a *receipt* for the
 entries that it holds in memory. A receipt ends probing and frees the window's messages. Only an ack frees its bytes,
-which therefore limit how far the peer runs ahead of its disk.
+which therefore limit how far the peer runs ahead of its disk. Such a peer gets a reserve beyond the window, in which it
+completes the requests in flight while its clients move to other nodes.
 
 `match_index < next_index` always holds.
 """
@@ -22,6 +23,8 @@ from danube_raft.raft.log import EntrySize
 PROBE = "probe"
 REPLICATE = "replicate"
 SNAPSHOT = "snapshot"
+RESERVE_FACTOR = 1.5
+"""The limits for a peer that runs ahead of its disk are this much higher with the reserve."""
 
 
 class PeerProgress:
@@ -84,6 +87,8 @@ class PeerProgress:
     def can_send(self, max_messages: int, max_bytes: int) -> bool:
         """Whether an AppendEntries with entries may be sent now."""
         if self.state == REPLICATE:
+            if self.received:
+                max_bytes = int(RESERVE_FACTOR * max_bytes)
             return len(self.inflight) < max_messages and self.inflight_bytes < max_bytes
         return self.state == PROBE and not self.paused
 

@@ -86,7 +86,7 @@ def test_follower_at_its_limit_sends_clients_away_until_it_catches_up(limit, mon
     put_keys(cluster, leader, 40, LARGE_VALUE)
 
     status = stalled.status()
-    assert 4 <= status["last_index"] - status["durable_index"] <= 10
+    assert 4 <= status["last_index"] - status["durable_index"] <= 13
     assert fault_reasons(status) == [BLOCKED_BY_DISK_MESSAGE]
     assert stalled.kv.replica.role.leader_id == 0
     last_replies = [stalled.pop_replies(request_id)[-1] for request_id in (watch_id, poll_id, stale_watch_id)]
@@ -99,6 +99,23 @@ def test_follower_at_its_limit_sends_clients_away_until_it_catches_up(limit, mon
     stalled.paused.clear()
     cluster.advance(500)
     put_keys(cluster, stalled, 1)
+    assert not fault_reasons(stalled.status())
+
+
+@pytest.mark.parametrize("limit", ["bytes", "writes"])
+def test_follower_reports_its_limit_while_writes_still_complete(limit, monkeypatch):
+    if limit == "writes":
+        monkeypatch.setattr(follower, "MAX_PENDING_WRITES", 24)
+    settings = {"inflight_max_messages": 4} if limit == "writes" else {"inflight_max_bytes": 17_000}
+    cluster, _, stalled = start_cluster(append_max_bytes=1_024, **settings)
+    put_keys(cluster, stalled, 14, LARGE_VALUE)
+    assert not fault_reasons(stalled.status())
+    put_keys(cluster, stalled, 6, LARGE_VALUE)
+    assert fault_reasons(stalled.status()) == [BLOCKED_BY_DISK_MESSAGE]
+    put_keys(cluster, stalled, 2, LARGE_VALUE)
+
+    stalled.paused.clear()
+    cluster.advance(500)
     assert not fault_reasons(stalled.status())
 
 

@@ -8,6 +8,9 @@ would show that its state is stale.
   behind one commit index of the leader for half as long. If all disks stall, nothing commits, so no node is blocked.
 - It stays blocked until it reaches a commit index of the leader within that time again, or loses the leader.
 - The kv-server of a blocked node acts as if there were no leader, and fails requests so that clients move.
+- A write in flight at a blocked node gets no result, and etcd's clients cannot retry it. So the node first *drains*,
+  once the cluster commits entries in its reserve (`raft/progress.py`). It still serves, but its status already shows
+  it as blocked, which fails the readiness probes and starts the redirects of the etcd port.
 
 If the disks of a quorum stall, the leader stays and reads may still succeed. A node with such a disk reports that
 writes have stalled, so that its readiness probes fail.
@@ -34,7 +37,9 @@ class DiskLag(Collaborator):
         self._state = state
         self._oldest_chunk_age_ms = oldest_chunk_age_ms
         self._role: local.Role | None = None
-        self._is_blocked = False
+        self._is_blocked = self._is_draining = False
+        self._reserve_index = 0
+        """The last index when the node started to use its reserve, or 0."""
         self._target_index = self._target_deadline = 0
         """A commit index of the leader, and the time from which a node that lacks it is behind."""
         self._commit_index = self._commit_progress_at = 0
@@ -49,6 +54,7 @@ class DiskLag(Collaborator):
         if core.commit_index > self._commit_index or core.commit_index == core.last_index:
             self._commit_index, self._commit_progress_at = core.commit_index, now
         timeout_ms = self._state.config.election_min_ms
+        self._update_draining(core, now)
         is_overdue = now >= self._target_deadline and core.commit_index < self._state.leader_commit_index
         if core.passive or not core.leader_id:
             self._set_blocked(core, now, is_blocked=False)
@@ -58,6 +64,17 @@ class DiskLag(Collaborator):
             self._target_index, self._target_deadline = self._state.leader_commit_index, now + timeout_ms // 2
         elif is_overdue and core.role == "follower" and self._disk_wait_ms(core, now) >= timeout_ms:
             self._set_blocked(core, now, is_blocked=True)
+
+    def _update_draining(self, core: Core, now: int) -> None:
+        is_stalled = core.disk_stall_ms(now) >= self._state.config.election_min_ms // 2
+        is_at_limit = is_stalled and core.is_using_reserve and core.leader_id and not core.passive
+        self._reserve_index = (self._reserve_index or core.last_index) if is_at_limit else 0
+        is_draining = 0 < self._reserve_index <= core.commit_index
+        if is_draining != self._is_draining:
+            self._is_draining = is_draining
+            if is_draining:
+                log.warning("this node is moving its clients to other nodes because its disk has stalled")
+            self._resend_role(core, now)
 
     def _disk_wait_ms(self, core: Core, now: int) -> int:
         return max(core.oldest_write_age_ms(now), self._oldest_chunk_age_ms(now))
@@ -70,13 +87,17 @@ class DiskLag(Collaborator):
             log.warning("%s", BLOCKED_BY_DISK_MESSAGE)
         else:
             log.info("this node no longer waits for its disk, and serves clients again")
-        self._send_role(self._role._replace(time_base_ms=core.cluster_time(now), time_at_ms=now))
+        self._resend_role(core, now)
+
+    def _resend_role(self, core: Core, now: int) -> None:
+        if self._role is not None:
+            self._send_role(self._role._replace(time_base_ms=core.cluster_time(now), time_at_ms=now))
 
     def _send_role(self, role: local.Role) -> None:
         self._state.kv_outbox.append(role._replace(leader_id=0, is_blocked_by_disk=True) if self._is_blocked else role)
 
     def report(self, core: Core, now: int) -> ConsensusStatus:
-        if self._is_blocked:
+        if self._is_blocked or self._is_draining:
             return {"blocked_by_disk": True}
         stall_ms = min(core.oldest_write_age_ms(now), now - self._commit_progress_at)
         return {"writes_stalled": True} if stall_ms > self._state.config.election_max_ms and not core.passive else {}

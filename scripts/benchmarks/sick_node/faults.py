@@ -17,6 +17,9 @@ PAUSE_PERIOD_S = 0.5
 SHORT_RUN_S = 0.1
 KILL_DELAY_S = 2.0
 RESTART_DELAY_S = 0.5
+BULK_PUT_COUNT, BULK_VALUE_BYTES = 256, 128 << 10
+"""Twice the default `inflight_max_bytes`, which is more than a node can run ahead of its disk."""
+BULK_TIME_FRACTION = 0.8
 
 
 class Injection(NamedTuple):
@@ -59,6 +62,14 @@ def slow_disk(at: Injection) -> None:
 
 def hang_disk(at: Injection) -> None:
     at.cluster.disks[at.sick_node].stall(at.remaining_s)
+
+
+def hang_disk_during_bulk_writes(at: Injection) -> None:
+    hang_disk(at)
+    duration_s = at.remaining_s
+    for number in range(1, BULK_PUT_COUNT + 1):
+        at.cluster.start_put(at.peers[0], BULK_VALUE_BYTES)
+        at.wait(at.remaining_s - duration_s * (1 - BULK_TIME_FRACTION * number / BULK_PUT_COUNT))
 
 
 def stall_disk_repeatedly(at: Injection) -> None:

@@ -44,7 +44,9 @@ def _at_each_role(name: str, kind: Kind) -> dict[str, Kind]:
 INVISIBLE, RECOVERY, ALL_DISKS, CONTROL = Target
 KINDS = {
     **_at_each_role("fsync", Kind("fsync takes N ms", faults.slow_disk, INVISIBLE, (200, 800))),
-    **_at_each_role("hang", Kind("no fsync returns", faults.hang_disk, INVISIBLE)),
+    **_at_each_role(
+        "hang", Kind("no fsync returns while 32 MiB are written", faults.hang_disk_during_bulk_writes, INVISIBLE)
+    ),
     **_at_each_role(
         "stalls", Kind("the disk stalls N ms in every 5 s", faults.stall_disk_repeatedly, INVISIBLE, (2000,))
     ),
