@@ -197,6 +197,7 @@ class Role(NamedTuple):
 
     `is_member` is true once this node is a member of the cluster. Until then it forwards nothing. While
     `is_blocked_by_disk`, the node cannot keep up with its leader, and `leader_id` is 0 (`consensus/disk_lag.py`).
+    While `is_draining`, it is about to be blocked, but still serves.
     """
 
     role: str
@@ -207,6 +208,7 @@ class Role(NamedTuple):
     commit_index: int
     is_member: bool = True
     is_blocked_by_disk: bool = False
+    is_draining: bool = False
 
 
 class SpaceStatus(NamedTuple):

@@ -153,7 +153,7 @@ class ConsensusStatus(_SharedStatus, total=False):
     read_only: bool
     """Whether the node writes nothing to its disk, because the disk was full when it started or a file is lost."""
     blocked_by_disk: bool
-    """Present while the node lags behind its leader because its disk has stalled."""
+    """Present while the node lags behind its leader, or is about to, because its disk has stalled."""
     writes_stalled: bool
     """Present while the node's disk has stalled, and the other nodes commit nothing without it."""
     lost_file: str

@@ -110,7 +110,10 @@ def test_follower_reports_its_limit_while_writes_still_complete(limit, monkeypat
     cluster, _, stalled = start_cluster(append_max_bytes=1_024, **settings)
     put_keys(cluster, stalled, 14, LARGE_VALUE)
     assert not fault_reasons(stalled.status())
+    role = stalled.kv.replica.role
+    poll_id = stalled.send("leadership_poll", role.term, role.leader_id, 30_000)
     put_keys(cluster, stalled, 6, LARGE_VALUE)
+    assert stalled.pop_replies(poll_id)
     assert fault_reasons(stalled.status()) == [BLOCKED_BY_DISK_MESSAGE]
     put_keys(cluster, stalled, 2, LARGE_VALUE)
 

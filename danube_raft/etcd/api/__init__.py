@@ -20,6 +20,7 @@
     gateway.py, websocket_gateway.py    the JSON gateway; its streams over WebSocket
     front.py      routes requests, and tracks whether there is a leader
     redirects.py  moves the Go client away from a node that cannot serve it
+    retries.py    recognizes that client's retries
     monitoring.py     routes the requests at `etcd_metrics_listen`
     startup_probes.py     serves that address while a new node waits for its cluster
     node_link.py, batch_window.py     the connection to the kv-server, and how long it holds requests to batch them

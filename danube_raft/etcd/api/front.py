@@ -34,7 +34,7 @@ from danube_raft.etcd.api.messages import METHODS, Method
 from danube_raft.etcd.api.metrics import FetchMetrics, serve_metrics
 from danube_raft.etcd.api.monitoring import serve_monitoring
 from danube_raft.etcd.api.node_link import NodeLink
-from danube_raft.etcd.api.redirects import Redirects
+from danube_raft.etcd.api.redirects import REQUIRE_LEADER_HEADER, Redirects, fail_with_no_leader_error
 from danube_raft.etcd.api.request_limits import max_message_bytes
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.etcd.api.snapshot import SnapshotCalls
@@ -47,8 +47,6 @@ from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp
 
-REQUIRE_LEADER_HEADER = "hasleader"
-"""The metadata key that marks a call which must fail when the node has no leader."""
 JSON_REQUIRE_LEADER_HEADER = f"grpc-metadata-{REQUIRE_LEADER_HEADER}"
 LEADERLESS_GRACE_S: Final = 3.0
 """As in etcd, open calls survive an election of this length, which takes much less time unless the disks are slow."""
@@ -97,10 +95,6 @@ HANDLERS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     "/etcdserverpb.Maintenance/MoveLeader": partial(cluster.serve_member_change, cluster.move_leader),
     **STREAMING_METHODS,
 }
-
-
-def _fail_with_no_leader_error(call: Rpc) -> None:
-    call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
 
 
 def _is_grpc(exchange: Exchange) -> bool:
@@ -170,7 +164,13 @@ class EtcdRouter:
         elif path in METHODS:
             method = METHODS[path]
             call = GrpcCall(exchange, method.decode)
-            if fields.get(REQUIRE_LEADER_HEADER) != "true" or self._admit_call_needing_leader(call, method):
+            if method.is_client_streaming and not self.redirects.admit_stream(call):
+                return
+            if (
+                fields.get(REQUIRE_LEADER_HEADER) != "true"
+                or self.redirects.should_defer_leader_check(call)
+                or self._admit_call_needing_leader(call, method)
+            ):
                 handlers = self._redirecting_handlers if self.redirects.is_active else self._handlers
                 handlers[path](call, self._callers.client_for_request(exchange))
         else:
@@ -227,7 +227,7 @@ class EtcdRouter:
         if exchange.headers.fields.get(JSON_REQUIRE_LEADER_HEADER) != "true":
             self._handlers[path](call, self._callers.client_for_json_request(exchange))
         elif not self.has_leader:
-            call.on_end = partial(_fail_with_no_leader_error, call)
+            call.on_end = partial(fail_with_no_leader_error, call)
         elif self._admit_call_needing_leader(call, METHODS[path]):
             self._handlers[path](call, self._callers.client_for_json_request(exchange))
 
@@ -256,7 +256,7 @@ class EtcdRouter:
     def _admit_call_needing_leader(self, call: Rpc, method: Method) -> bool:
         """Admit a call that requires a leader. If there is no leader, fail the call and return False."""
         if not self.has_leader:
-            _fail_with_no_leader_error(call)
+            fail_with_no_leader_error(call)
             return False
         if method.is_server_streaming:
             self._calls_needing_leader.add(call)
@@ -308,7 +308,7 @@ class EtcdRouter:
         calls, self._calls_needing_leader = self._calls_needing_leader, set()
         for call in calls:
             if not call.exchange.is_finished:
-                _fail_with_no_leader_error(call)
+                fail_with_no_leader_error(call)
 
 
 class LeaderPoll:

@@ -217,14 +217,14 @@ class _EtcdProcess:
         self._leader_poll_event.set()
 
     async def _follow_node_status(self) -> None:
-        """Follow whether the node has caught up, and its member ID.
+        """Follow whether the node has caught up or is blocked by its disk, and its member ID.
 
         The ID is provisional until the node is listed, and may change if the node rejoins.
         """
         while True:
             self._leader_poll_event.clear()
             status = await self._query_node_status()
-            if status.get("etcd_member_pending", True) or not status.get("serves"):
+            if status.get("etcd_member_pending", True) or not status.get("serves") or status.get("blocked_by_disk"):
                 await asyncio.sleep(RETRY_DELAY_S)
             else:
                 await self._leader_poll_event.wait()

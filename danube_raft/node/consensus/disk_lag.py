@@ -94,6 +94,7 @@ class DiskLag(Collaborator):
             self._send_role(self._role._replace(time_base_ms=core.cluster_time(now), time_at_ms=now))
 
     def _send_role(self, role: local.Role) -> None:
+        role = role._replace(is_draining=self._is_draining)
         self._state.kv_outbox.append(role._replace(leader_id=0, is_blocked_by_disk=True) if self._is_blocked else role)
 
     def report(self, core: Core, now: int) -> ConsensusStatus:

@@ -18,6 +18,7 @@ from danube_raft.etcd.grpc.exchange import Caller
 from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, reply
 from tests.etcd.api.gateway import reported_leader
+from tests.support.etcd.http2_client import REQUEST
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import START_S, until
 from tests.support.suite.seeds import series
@@ -328,6 +329,37 @@ async def test_watch_that_requires_leader_fails_sooner_at_partitioned_node(clock
     if is_electing:
         start_election(call)
     assert_fails_after(clock, call, grace_s, "etcdserver: no leader")
+
+
+def block_node(router):
+    router.redirects.status_changed({"serves": True, "blocked_by_disk": True})
+    lose_leader(router)
+
+
+async def test_blocked_node_redirects_write_that_requires_leader(clock):
+    call = start_call(metadata=GO_METADATA | {"hasleader": "true"}, prepare=block_node)
+    assert_fails_after(clock, call, 0.011)
+    assert sent_operations(call) == []
+
+
+@pytest.mark.parametrize("method", ["Watch/Watch", "Lease/LeaseKeepAlive"])
+@pytest.mark.parametrize(("requires_leader", "last_error"), [("true", NO_LEADER_ERROR), ("false", None)])
+async def test_blocked_node_redirects_stream_unless_it_keeps_returning(method, requires_leader, last_error):
+    path, metadata = f"/etcdserverpb.{method}", GO_METADATA | {"hasleader": requires_leader}
+    call = FakeNodeCall(path, metadata)
+    assert read_error(call) is None
+    block_node(call.router)
+    for _ in range(1 + redirects.MAX_STREAM_REDIRECTS):
+        assert read_error(call) == NOT_SENT_ERROR
+        headers = dict(REQUEST) | {":path": path} | metadata
+        call.stream_id = call.client.request(headers=tuple(headers.items()), end=False)
+    assert read_error(call) == last_error
+
+
+async def test_blocked_node_keeps_watch_of_other_client():
+    call = start_call("Watch/Watch", {"create_request": KEY}, {})
+    block_node(call.router)
+    assert read_error(call) is None
 
 
 @pytest.mark.process
