@@ -116,6 +116,8 @@ def test_follower_reports_its_limit_while_writes_still_complete(limit, monkeypat
     assert stalled.pop_replies(poll_id)
     assert fault_reasons(stalled.status()) == [BLOCKED_BY_DISK_MESSAGE]
     put_keys(cluster, stalled, 2, LARGE_VALUE)
+    cluster.advance(1_100)
+    assert cluster.call(stalled, "put", "/a", b"v")[0] == NoLeader.code
 
     stalled.paused.clear()
     cluster.advance(500)

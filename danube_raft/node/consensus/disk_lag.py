@@ -10,7 +10,8 @@ would show that its state is stale.
 - The kv-server of a blocked node acts as if there were no leader, and fails requests so that clients move.
 - A write in flight at a blocked node gets no result, and etcd's clients cannot retry it. So the node first *drains*,
   once the cluster commits entries in its reserve (`raft/progress.py`). It still serves, but its status already shows
-  it as blocked, which fails the readiness probes and starts the redirects of the etcd port.
+  it as blocked, which fails the readiness probes and starts the redirects of the etcd port. After an election
+  timeout it is blocked, so that native watches move before they lag.
 
 If the disks of a quorum stall, the leader stays and reads may still succeed. A node with such a disk reports that
 writes have stalled, so that its readiness probes fail.
@@ -38,6 +39,7 @@ class DiskLag(Collaborator):
         self._oldest_chunk_age_ms = oldest_chunk_age_ms
         self._role: local.Role | None = None
         self._is_blocked = self._is_draining = False
+        self._drain_ends_at = 0
         self._reserve_index = 0
         """The last index when the node started to use its reserve, or 0."""
         self._target_index = self._target_deadline = 0
@@ -58,6 +60,8 @@ class DiskLag(Collaborator):
         is_overdue = now >= self._target_deadline and core.commit_index < self._state.leader_commit_index
         if core.passive or not core.leader_id:
             self._set_blocked(core, now, is_blocked=False)
+        elif self._is_draining and (self._is_blocked or now >= self._drain_ends_at):
+            self._set_blocked(core, now, is_blocked=True)
         elif core.commit_index >= self._target_index:
             if not is_overdue:
                 self._set_blocked(core, now, is_blocked=False)
@@ -71,8 +75,8 @@ class DiskLag(Collaborator):
         self._reserve_index = (self._reserve_index or core.last_index) if is_at_limit else 0
         is_draining = 0 < self._reserve_index <= core.commit_index
         if is_draining != self._is_draining:
-            self._is_draining = is_draining
-            if is_draining:
+            self._is_draining, self._drain_ends_at = is_draining, now + self._state.config.election_min_ms
+            if is_draining and not self._is_blocked:
                 log.warning("this node is moving its clients to other nodes because its disk has stalled")
             self._resend_role(core, now)
 
