@@ -109,6 +109,7 @@ def test_follower_reports_its_limit_while_writes_still_complete(limit, monkeypat
     settings = {"inflight_max_messages": 4} if limit == "writes" else {"inflight_max_bytes": 17_000}
     cluster, _, stalled = start_cluster(append_max_bytes=1_024, **settings)
     put_keys(cluster, stalled, 14, LARGE_VALUE)
+    cluster.advance(500)
     assert not fault_reasons(stalled.status())
     role = stalled.kv.replica.role
     poll_id = stalled.send("leadership_poll", role.term, role.leader_id, 30_000)
@@ -122,6 +123,17 @@ def test_follower_reports_its_limit_while_writes_still_complete(limit, monkeypat
     stalled.paused.clear()
     cluster.advance(500)
     assert not fault_reasons(stalled.status())
+
+
+def test_slow_disk_does_not_drain_follower():
+    cluster, leader, slow = start_cluster(append_max_bytes=1_024, inflight_max_bytes=8_000)
+    for _ in range(3):
+        slow.paused.add(LOG)
+        for _ in range(14):
+            put_keys(cluster, leader, 1, LARGE_VALUE)
+            assert not fault_reasons(slow.status())
+        slow.paused.clear()
+        cluster.advance(50)
 
 
 def test_follower_whose_disk_stalls_on_a_snapshot_sends_clients_away_and_queues_few_chunks(monkeypatch):

@@ -38,7 +38,6 @@ from danube_raft.etcd.api.redirects import REQUIRE_LEADER_HEADER, Redirects, fai
 from danube_raft.etcd.api.request_limits import max_message_bytes
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.etcd.api.snapshot import SnapshotCalls
-from danube_raft.etcd.api.watches import stream as watch_stream
 from danube_raft.etcd.api.websocket_gateway import WebSocketCall, serve_websocket
 from danube_raft.etcd.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange
@@ -81,7 +80,6 @@ UNARY_METHODS: Final[Mapping[str, Service]] = {
 """Unary methods: one request, one response."""
 STREAMING_METHODS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     "/etcdserverpb.KV/RangeStream": range_stream.serve,
-    "/etcdserverpb.Watch/Watch": watch_stream.serve,
     "/v3electionpb.Election/Observe": election.observe,
 }
 
@@ -127,6 +125,7 @@ class EtcdRouter:
             "/etcdserverpb.Lease/LeaseKeepAlive": partial(
                 self.redirects.serve_keep_alive, lease.KeepAliveCalls().serve
             ),
+            "/etcdserverpb.Watch/Watch": self.redirects.serve_watch,
             "/etcdserverpb.Maintenance/Snapshot": SnapshotCalls().serve,
             "/grpc.health.v1.Health/Check": partial(serve_unary, self._health_service.check),
             "/grpc.health.v1.Health/Watch": self._health_service.watch,

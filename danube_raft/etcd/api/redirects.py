@@ -6,13 +6,13 @@ after one error, which means that the call was not sent. To *redirect* a call is
 - A redirected call has had no effect, because it was only held here, and none of its requests was sent to the node.
 - Calls that need no leader and connections are not affected.
 - Nothing is redirected while an election may be in progress, because the next endpoint may be the dead leader.
-- Each time that a call returns (`retries.py`), it is held longer. A client with a healthy endpoint thus loses little
-  time, and any other keeps most of its 100 attempts. The last attempt before the deadline is served like any call.
+- A call is held briefly at first, and longer if it returns (`retries.py`). A client with a healthy endpoint thus loses
+  little time, and any other keeps most of its 100 attempts. The last attempt before the deadline is served as usual.
 - A write fails with `no leader` 7 s after its first attempt, which is when etcd fails it. A starting node has no such
   limit, because a starting etcd accepts no connection.
 - A keep-alive stream stays at its node, so it is ended. The client then renews its leases on a new stream.
-- A node that is blocked by its disk also redirects watches and calls that require a leader, because the cluster has
-  one. If they keep returning, their client has no other endpoint, and they are treated as at any leaderless node.
+- A node that is blocked by its disk also redirects writes that require a leader, new streams, and the watches that can
+  resume exactly. If they keep returning, their client has no other endpoint, and the node serves or rejects them.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.request_limits import find_write_size_error
 from danube_raft.etcd.api.retries import Attempt, Retries
 from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Service, serve_unary
+from danube_raft.etcd.api.watches.stream import GO_CLIENT_HEADER, WatchStream
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.wire.client import LINEARIZABLE
@@ -36,19 +37,20 @@ from danube_raft.wire.status import NodeStatus
 
 NOT_SENT_ERROR: Final = "there is no connection available"
 """`isSafeRetryMutableRPC` in the Go client matches this text. Unlike `no leader`, it closes no keep-alive channel."""
-GO_CLIENT_HEADER: Final = "client-api-version"
-"""The Go client adds this metadata in the interceptors that also retry."""
 REQUIRE_LEADER_HEADER: Final = "hasleader"
 """The metadata key that marks a call which must fail when the node has no leader."""
 WRITE_PATHS: Final = frozenset(f"/etcdserverpb.KV/{name}" for name in ("Put", "DeleteRange", "Txn", "Compact"))
 """The Go client retries the other redirected methods after `no leader` too."""
 MIN_WAIT_MS: Final = 10
-WAIT_GROWTH_FACTOR: Final = 1.5
-MAX_WAIT_GROWTH_STEPS: Final = 20
-MAX_STARTING_WAIT_MS: Final = 600
-REQUIRE_LEADER_TIMEOUT_MS: Final = 1_000
-"""How long a write that requires a leader is redirected."""
-MAX_STREAM_REDIRECTS: Final = 10
+MAX_WAIT_DOUBLINGS: Final = 10
+PACED_WAIT_FRACTION: Final = 1 / 16
+"""A call that is retried until its deadline is held for this part of its remaining time, within the next two limits."""
+MIN_PACED_WAIT_MS: Final = 50
+MAX_PACED_WAIT_MS: Final = 500
+FAIL_FAST_TIMEOUT_MS: Final = 1_000
+"""How long a blocked node redirects a write that it would otherwise reject at once."""
+STREAM_RETRY_LIMITS: Final = {"/etcdserverpb.Watch/Watch": (10, 0.3), "/etcdserverpb.Lease/LeaseKeepAlive": (3, 0.8)}
+"""How often a new stream is redirected, and the seconds in which it returns. The backoffs are up to 0.1 s and 0.5 s."""
 MIN_TRACKED_STREAMS_TO_PRUNE: Final = 100
 MIN_RETRY_TIME_MS: Final = 100
 """A call is redirected only if this much of its time is left afterwards."""
@@ -71,6 +73,10 @@ def _is_leader_needed(service: Service, request: Any) -> bool:
     return isinstance(first, NodeRequest) and (
         first.consistency == LINEARIZABLE or first.operation.declaration.kind == WRITE
     )
+
+
+def _is_write(call: Rpc) -> bool:
+    return call.exchange.headers.fields[":path"] in WRITE_PATHS
 
 
 def _redirect(call: Rpc) -> None:
@@ -102,8 +108,8 @@ class Redirects:
         self._held_bytes = 0
         self._streams_to_end: set[Rpc] = set()
         self._retries = Retries()
-        self._streams: list[Rpc] = []
-        """The Go client's watch and keep-alive streams, including finished ones that have not been pruned yet."""
+        self._streams: dict[Rpc, WatchStream | None] = {}
+        """The Go client's streams, with None for keep-alives. Finished streams stay until they are pruned."""
         self._stream_prune_threshold = MIN_TRACKED_STREAMS_TO_PRUNE
 
     def leader_changed(self, has_leader: bool, election_ends_at: float) -> None:
@@ -118,8 +124,12 @@ class Redirects:
         self._update()
         if self._is_blocked_by_disk and not was_blocked:
             self._prune_streams()
-            for call in self._streams:
-                _redirect(call)
+            for call, watches in self._streams.items():
+                if watches is None:
+                    _redirect(call)
+                elif watches.can_resume_exactly(status.get("compaction_revision", 0)):
+                    watches.close()
+                    _redirect(call)
 
     def _update(self) -> None:
         # A read-only node responds without a leader: it rejects writes, and as the sole voter it serves all reads.
@@ -138,8 +148,7 @@ class Redirects:
 
     def should_defer_leader_check(self, call: Rpc) -> bool:
         """Whether a call that requires a leader goes to `serve` although the node reports none."""
-        fields = call.exchange.headers.fields
-        return self._is_blocked_by_disk and fields[":path"] in WRITE_PATHS and _is_go_client(fields)
+        return self._is_blocked_by_disk and _is_write(call) and _is_go_client(call.exchange.headers.fields)
 
     def serve(self, service: Service, call: Rpc, client: Client) -> None:
         """Like `serve_unary`, but hold the call if it may be redirected."""
@@ -166,21 +175,33 @@ class Redirects:
         else:
             serve(request)
 
+    def _should_fail_fast(self, call: Rpc, attempt: Attempt) -> bool:
+        """Whether the call only looks for another endpoint, and does not wait for this node to recover."""
+        if self._is_starting:
+            return False
+        requires_leader = call.exchange.headers.fields.get(REQUIRE_LEADER_HEADER) == "true"
+        return requires_leader or (self._is_blocked_by_disk and attempt.first_timeout_ms > NODE_REQUEST_TIMEOUT_MS)
+
     def _time_to_failure_ms(self, call: Rpc, attempt: Attempt) -> float:
         """The time until the call fails with `no leader`."""
         if self._is_starting:
             return math.inf
-        fields = call.exchange.headers.fields
-        is_write = fields[":path"] in WRITE_PATHS
-        requires_leader = fields.get(REQUIRE_LEADER_HEADER) == "true"
-        limit_ms = REQUIRE_LEADER_TIMEOUT_MS if requires_leader else NODE_REQUEST_TIMEOUT_MS
-        return limit_ms - 1_000 * (monotonic() - (attempt.first_arrived_at if is_write else attempt.arrived_at))
+        limit_ms = FAIL_FAST_TIMEOUT_MS if self._should_fail_fast(call, attempt) else NODE_REQUEST_TIMEOUT_MS
+        return limit_ms - 1_000 * (monotonic() - (attempt.first_arrived_at if _is_write(call) else attempt.arrived_at))
+
+    def _choose_wait_ms(self, call: Rpc, attempt: Attempt) -> float:
+        if self._should_fail_fast(call, attempt):
+            return MIN_WAIT_MS
+        if self._is_starting or (attempt.redirect_count and attempt.first_timeout_ms <= NODE_REQUEST_TIMEOUT_MS):
+            return max(MIN_PACED_WAIT_MS, min(MAX_PACED_WAIT_MS, attempt.timeout_ms * PACED_WAIT_FRACTION))
+        return MIN_WAIT_MS << min(attempt.redirect_count, MAX_WAIT_DOUBLINGS)
 
     def _hold(self, call: Rpc, serve: Callable[[], None], attempt: Attempt, size_bytes: int) -> None:
-        wait_ms = MIN_WAIT_MS * WAIT_GROWTH_FACTOR ** min(attempt.redirect_count, MAX_WAIT_GROWTH_STEPS)
-        if self._is_starting:
-            wait_ms = min(wait_ms, MAX_STARTING_WAIT_MS)
-        wait_ms = max(0, min(max(wait_ms, self._election_left_ms), self._time_to_failure_ms(call, attempt)))
+        if self._should_fail_fast(call, attempt) and not _is_write(call):
+            serve()  # If the node rejects the call, the client retries it elsewhere.
+            return
+        wait_ms = max(self._choose_wait_ms(call, attempt), self._election_left_ms)
+        wait_ms = max(0, min(wait_ms, self._time_to_failure_ms(call, attempt)))
         spare_ms = attempt.timeout_ms - 1_000 * (monotonic() - attempt.arrived_at) - MIN_RETRY_TIME_MS
         if (self._is_starting or self._is_blocked_by_disk) and spare_ms > MIN_WAIT_MS:
             # Unlike a node that only lacks a leader, this node would reject the call without waiting.
@@ -195,7 +216,7 @@ class Redirects:
     def _on_wait_end(self, call: Rpc) -> None:
         held = self._release(call)
         if self._time_to_failure_ms(call, held.attempt) < MIN_WAIT_MS:
-            if call.exchange.headers.fields[":path"] not in WRITE_PATHS:
+            if not _is_write(call):
                 self._retries.expect_retry(held.attempt)
             fail_with_no_leader_error(call)
         elif self._election_left_ms > 0:
@@ -219,21 +240,36 @@ class Redirects:
 
     def admit_stream(self, call: Rpc) -> bool:
         """Admit a new watch or keep-alive stream, or redirect it and return False."""
-        if not _is_go_client(call.exchange.headers.fields):
+        fields = call.exchange.headers.fields
+        if not self._is_blocked_by_disk or self._retries.is_full or not _is_go_client(fields):
             return True
-        if self._is_blocked_by_disk and not self._retries.is_full:
-            attempt = self._retries.identify(call.exchange)
-            if attempt.redirect_count < MAX_STREAM_REDIRECTS:
-                self._retries.expect_retry(attempt)
-                _redirect(call)
-                return False
-        self._streams.append(call)
+        max_redirects, gap_s = STREAM_RETRY_LIMITS.get(fields[":path"], (0, 0))
+        attempt = self._retries.identify(call.exchange)
+        if attempt.redirect_count >= max_redirects:
+            return True
+        # Without the wait, streams that are opened together would count as retries of each other.
+        asyncio.get_running_loop().call_later(MIN_WAIT_MS / 1_000, self._redirect_new_stream, call, attempt, gap_s)
+        return False
+
+    def _redirect_new_stream(self, call: Rpc, attempt: Attempt, gap_s: float) -> None:
+        if not call.exchange.is_finished:
+            self._retries.expect_retry(attempt, gap_s)
+            _redirect(call)
+
+    def serve_watch(self, call: Rpc, client: Client) -> None:
+        """Serve a watch stream, which may be ended if the node becomes blocked."""
+        watches = WatchStream(call, client)
+        watches.open()
+        if _is_go_client(call.exchange.headers.fields):
+            self._track_stream(call, watches)
+
+    def _track_stream(self, call: Rpc, watches: WatchStream | None = None) -> None:
+        self._streams[call] = watches
         if len(self._streams) >= self._stream_prune_threshold:
             self._prune_streams()
-        return True
 
     def _prune_streams(self) -> None:
-        self._streams = [call for call in self._streams if not call.exchange.is_finished]
+        self._streams = {call: watches for call, watches in self._streams.items() if not call.exchange.is_finished}
         self._stream_prune_threshold = max(MIN_TRACKED_STREAMS_TO_PRUNE, 2 * len(self._streams))
 
     def serve_keep_alive(self, serve: Callable[[Rpc, Client], None], call: Rpc, client: Client) -> None:
@@ -245,6 +281,7 @@ class Redirects:
         serve(call, client)
         if not _is_go_client(call.exchange.headers.fields):
             return
+        self._track_stream(call)
         renew = call.on_message
 
         def on_first_request(request: Any) -> None:

@@ -24,7 +24,8 @@ MAX_EXPECTED_RETRIES: Final = 20_000
 MAX_EXACT_TIMEOUT_MS: Final = 99_999_999
 """gRPC rounds a longer timeout to seconds or more."""
 ROUNDING_MS: Final = 2
-MIN_RETRY_WINDOW_S: Final = 1.0
+UNARY_RETRY_GAP_S: Final = 0.1
+"""Covers the default backoff of 25 ms and a round trip."""
 RETRY_WINDOW_HOLDS: Final = 8
 """Before a retry returns, other nodes may hold it several times, each about as long as this node did."""
 
@@ -38,6 +39,11 @@ class Attempt(NamedTuple):
     first_arrived_at: float
     redirect_count: int
     """How often this node has redirected the call before."""
+
+    @property
+    def first_timeout_ms(self) -> float:
+        """The timeout at the first arrival."""
+        return self.timeout_ms + 1_000 * (self.arrived_at - self.first_arrived_at)
 
 
 class _ExpectedRetry(NamedTuple):
@@ -75,12 +81,12 @@ class Retries:
         self._forget(candidates[position])
         return Attempt(call_key, timeout_ms, now, previous.first_arrived_at, previous.redirect_count + 1)
 
-    def expect_retry(self, attempt: Attempt) -> None:
-        """Record that `attempt` is being redirected."""
+    def expect_retry(self, attempt: Attempt, gap_s: float = UNARY_RETRY_GAP_S) -> None:
+        """Record that `attempt` is being redirected, and that its client needs up to `gap_s` to retry."""
         held_s = monotonic() - attempt.arrived_at
         retry = _ExpectedRetry(attempt.timeout_ms - 1_000 * held_s + ROUNDING_MS, next(self._serials), attempt)
         insort(self._expected_by_call.setdefault(attempt.call_key, []), retry)
-        window_s = MIN_RETRY_WINDOW_S + RETRY_WINDOW_HOLDS * held_s
+        window_s = gap_s + RETRY_WINDOW_HOLDS * held_s
         self._expiry_timers[retry.serial] = asyncio.get_running_loop().call_later(window_s, self._forget, retry)
 
     def _forget(self, retry: _ExpectedRetry) -> None:

@@ -9,9 +9,9 @@ would show that its state is stale.
 - It stays blocked until it reaches a commit index of the leader within that time again, or loses the leader.
 - The kv-server of a blocked node acts as if there were no leader, and fails requests so that clients move.
 - A write in flight at a blocked node gets no result, and etcd's clients cannot retry it. So the node first *drains*,
-  once the cluster commits entries in its reserve (`raft/progress.py`). It still serves, but its status already shows
-  it as blocked, which fails the readiness probes and starts the redirects of the etcd port. After an election
-  timeout it is blocked, so that native watches move before they lag.
+  once the cluster commits entries in its reserve (`raft/progress.py`) and its disk has completed nothing for an
+  election timeout. It still serves, but its status already shows it as blocked, which fails the readiness probes and
+  starts the redirects of the etcd port. After another election timeout it is blocked, so that native watches move.
 
 If the disks of a quorum stall, the leader stays and reads may still succeed. A node with such a disk reports that
 writes have stalled, so that its readiness probes fail.
@@ -70,7 +70,7 @@ class DiskLag(Collaborator):
             self._set_blocked(core, now, is_blocked=True)
 
     def _update_draining(self, core: Core, now: int) -> None:
-        is_stalled = core.disk_stall_ms(now) >= self._state.config.election_min_ms // 2
+        is_stalled = core.disk_stall_ms(now) >= self._state.config.election_min_ms
         is_at_limit = is_stalled and core.is_using_reserve and core.leader_id and not core.passive
         self._reserve_index = (self._reserve_index or core.last_index) if is_at_limit else 0
         is_draining = 0 < self._reserve_index <= core.commit_index

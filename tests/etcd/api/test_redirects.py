@@ -16,7 +16,7 @@ from danube_raft.etcd.api.redirects import NOT_SENT_ERROR
 from danube_raft.etcd.api.service import Client
 from danube_raft.etcd.grpc.exchange import Caller
 from tests.etcd.api.event_loop import next_iteration
-from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, reply
+from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, events_frame, reply
 from tests.etcd.api.gateway import reported_leader
 from tests.support.etcd.http2_client import REQUEST
 from tests.support.nodes.real_cluster import RealCluster
@@ -188,6 +188,8 @@ class GoCall:
         self.exchange = SimpleNamespace(headers=headers, connection=endpoint, message_bytes=1, caller=Caller())
         endpoint.serve(front.UNARY_METHODS[self._path], self, Client(self.link, b""))
         self.on_message(METHODS[self._path].request(key=self._key))
+        if self.link.requests and endpoint._is_blocked_by_disk:
+            self.link.requests.pop()[2](error_reply(NoLeader))
 
     def finish(self, text, status=None):
         self.duration_s = self._clock.now - self._started_at
@@ -202,6 +204,70 @@ def leaderless_endpoint():
     endpoint = redirects.Redirects()
     endpoint.leader_changed(False, 0)
     return endpoint
+
+
+def blocked_endpoint():
+    endpoint = leaderless_endpoint()
+    endpoint.status_changed({"serves": True, "blocked_by_disk": True})
+    return endpoint
+
+
+def await_outcome(clock, call):
+    while call.outcome is None and not call.link.requests:
+        clock.advance(0.02)
+    return call
+
+
+CLIENT_KINDS = [
+    (leaderless_endpoint, "Put", "false"),
+    (leaderless_endpoint, "Range", "false"),
+    (blocked_endpoint, "Put", "false"),
+    (blocked_endpoint, "Put", "true"),
+    (blocked_endpoint, "Range", "false"),
+]
+
+
+@pytest.mark.parametrize("seed", series(2, long=100))
+async def test_sequential_clients_match_model(clock, seed):
+    """Without redirects, a third of the calls at three endpoints would be rejected, at once or after 7 s."""
+    rng = random.Random(seed)
+    for kind, deadline, healthy_count in itertools.product(CLIENT_KINDS, ("own", "shared", "none"), (0, 2)):
+        create_endpoint, method, requires_leader = kind
+        is_blocked, are_equal = create_endpoint is blocked_endpoint, rng.random() < 0.7
+        pause_s = rng.choice((0, 0.03, 0.1, 0.5))
+        endpoints = itertools.cycle([create_endpoint(), *[None] * healthy_count])
+        shared_deadline, calls = clock.now + 3_600, []
+        for number in range(40 if healthy_count else 2):
+            timeout_s = {"own": 34, "shared": shared_deadline - clock.now, "none": math.inf}[deadline]
+            key = b"a" if are_equal else b"%d" % number
+            call = GoCall(clock, endpoints.__next__, timeout_s, method, key, {"hasleader": requires_leader})
+            if not healthy_count and not is_blocked and method == "Range":
+                clock.advance(30)
+                assert call.outcome is None
+                break
+            calls.append(await_outcome(clock, call))
+            clock.advance(pause_s)
+        case = kind, deadline, healthy_count, are_equal, pause_s
+        if healthy_count:
+            look_like_retries = are_equal and deadline != "own" and pause_s < 0.1
+            max_failures = 2 if look_like_retries and method == "Put" else 0
+            max_duration_s = 7.1 if look_like_retries and not is_blocked else 0.05
+            assert sum(call.outcome != "ok" for call in calls) <= max_failures, case
+            assert max(call.duration_s for call in calls) < max_duration_s, case
+        else:
+            duration_s = pytest.approx(2.5 if method == "Range" else 1 if is_blocked else 7, abs=0.1)
+            assert all((call.outcome, call.duration_s) == (NO_LEADER_ERROR, duration_s) for call in calls), case
+
+
+async def test_write_waits_for_leader_within_ten_attempts(clock):
+    endpoints = iter([leaderless_endpoint()] * 10)
+    call = await_outcome(clock, GoCall(clock, endpoints.__next__, 34))
+    assert (call.outcome, call.duration_s) == (NO_LEADER_ERROR, pytest.approx(7, abs=0.1))
+
+
+async def test_write_with_short_deadline_waits_for_disk(clock):
+    endpoint = blocked_endpoint()
+    assert await_outcome(clock, GoCall(clock, lambda: endpoint, 5)).duration_s > 4.8
 
 
 def run_random_puts(clock, seed, endpoints):
@@ -246,14 +312,6 @@ async def test_equal_write_with_new_deadline_is_no_retry(clock):
         assert call.outcome == "ok"
 
 
-async def test_blocked_node_soon_fails_write_that_requires_leader(clock):
-    endpoint = leaderless_endpoint()
-    endpoint.status_changed({"serves": True, "blocked_by_disk": True})
-    call = GoCall(clock, lambda: endpoint, 34, metadata={"hasleader": "true"})
-    clock.advance(1.1)
-    assert call.outcome == NO_LEADER_ERROR
-
-
 async def test_call_does_not_wait_beyond_limit_of_expected_retries(monkeypatch):
     monkeypatch.setattr(retries, "MAX_EXPECTED_RETRIES", 0)
     assert sent_operations(start_call()) == ["put"]
@@ -268,7 +326,7 @@ async def test_starting_node_holds_call_until_it_has_caught_up(grpc_timeout):
 
 
 async def test_starting_node_redirects_call_although_it_has_leader(clock):
-    assert_fails_after(clock, start_call(metadata=GO_METADATA | {"grpc-timeout": "90S"}, prepare=start_node), 0.011)
+    assert_fails_after(clock, start_call(metadata=GO_METADATA | {"grpc-timeout": "90S"}, prepare=start_node), 0.5)
 
 
 async def test_starting_node_holds_call_that_would_expire_during_election(clock):
@@ -332,7 +390,7 @@ async def test_watch_that_requires_leader_fails_sooner_at_partitioned_node(clock
 
 
 def block_node(router):
-    router.redirects.status_changed({"serves": True, "blocked_by_disk": True})
+    router.redirects.status_changed({"serves": True, "blocked_by_disk": True, "compaction_revision": 5})
     lose_leader(router)
 
 
@@ -342,18 +400,62 @@ async def test_blocked_node_redirects_write_that_requires_leader(clock):
     assert sent_operations(call) == []
 
 
-@pytest.mark.parametrize("method", ["Watch/Watch", "Lease/LeaseKeepAlive"])
+def open_streams(clock, call, path, metadata, count=1):
+    """Open streams together on the connection of `call`, and return their errors."""
+    headers, errors = tuple((dict(REQUEST) | {":path": path} | metadata).items()), set()
+    stream_ids = [call.client.request(headers=headers, end=False) for _ in range(count)]
+    call.client.step()
+    clock.advance(0.011)
+    for stream_id in stream_ids:
+        call.stream_id = stream_id
+        errors.add(read_error(call))
+    return errors
+
+
+STREAM_METADATA = {name: value for name, value in GO_METADATA.items() if name != "grpc-timeout"}
+
+
+@pytest.mark.parametrize(("method", "backoff_s", "count"), [("Watch/Watch", 0.1, 10), ("Lease/LeaseKeepAlive", 0.5, 3)])
 @pytest.mark.parametrize(("requires_leader", "last_error"), [("true", NO_LEADER_ERROR), ("false", None)])
-async def test_blocked_node_redirects_stream_unless_it_keeps_returning(method, requires_leader, last_error):
-    path, metadata = f"/etcdserverpb.{method}", GO_METADATA | {"hasleader": requires_leader}
+async def test_blocked_node_redirects_stream_unless_it_keeps_returning(
+    clock, method, backoff_s, count, requires_leader, last_error
+):
+    path, metadata = f"/etcdserverpb.{method}", STREAM_METADATA | {"hasleader": requires_leader}
     call = FakeNodeCall(path, metadata)
     assert read_error(call) is None
     block_node(call.router)
-    for _ in range(1 + redirects.MAX_STREAM_REDIRECTS):
-        assert read_error(call) == NOT_SENT_ERROR
-        headers = dict(REQUEST) | {":path": path} | metadata
-        call.stream_id = call.client.request(headers=tuple(headers.items()), end=False)
-    assert read_error(call) == last_error
+    assert read_error(call) == NOT_SENT_ERROR
+    for error in [NOT_SENT_ERROR] * count + [last_error]:
+        clock.advance(backoff_s)
+        assert open_streams(clock, call, path, metadata) == {error}
+
+
+async def test_blocked_node_redirects_all_independent_streams(clock):
+    path = "/etcdserverpb.Watch/Watch"
+    call = FakeNodeCall(path, prepare=block_node)
+    for count in [1] * 12 + [30]:
+        assert open_streams(clock, call, path, STREAM_METADATA, count) == {NOT_SENT_ERROR}
+        clock.advance(0.5)
+
+
+@pytest.mark.parametrize(
+    ("start_revision", "event_revision", "is_moved"),
+    [(0, 0, False), (5, 0, False), (6, 0, True), (0, 4, False), (0, 5, True)],
+)
+async def test_blocked_node_moves_only_watch_that_resumes_exactly(start_revision, event_revision, is_moved):
+    call = start_call("Watch/Watch", {"create_request": KEY | {"start_revision": start_revision}})
+    call.link.watch_callbacks[0](reply(1, 3))
+    if event_revision:
+        call.link.watch_callbacks[0](events_frame(event_revision))
+    block_node(call.router)
+    assert read_error(call) == (NOT_SENT_ERROR if is_moved else None)
+    assert bool(call.link.one_way_requests) == is_moved
+
+
+async def test_blocked_node_keeps_watch_whose_client_would_log_in_again():
+    call = start_call("Watch/Watch", {"create_request": KEY}, GO_METADATA | {"token": "a.1"})
+    block_node(call.router)
+    assert read_error(call) is None
 
 
 async def test_blocked_node_keeps_watch_of_other_client():

@@ -145,6 +145,7 @@ class ProgressNotifier:
                     self._stream.send(revision)
                 for watch in queried_watches:
                     watch.min_progress_revision = max(watch.min_progress_revision, revision)
+                    watch.resume_revision = revision + 1
             elif self._query_attempts < MAX_QUERY_ATTEMPTS:
                 self._query_watch_progress()
         if not self._on_demand_query.is_running:
@@ -193,5 +194,5 @@ class ProgressNotifier:
     def _notify(self, watches: list[RangeWatch], revision: int) -> None:
         for watch in watches:
             if watch in self._subscribed_watches and watch.can_report_progress(revision):
-                watch.min_progress_revision = revision
+                watch.min_progress_revision, watch.resume_revision = revision, revision + 1
                 self._stream.write(revision, watch.encoded_id)

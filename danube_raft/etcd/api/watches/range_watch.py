@@ -115,6 +115,8 @@ class RangeWatch:
         self.start_revision: int = request.start_revision
         self.min_progress_revision: int = request.start_revision
         """No progress response may be below this revision, because the client would resume too early."""
+        self.resume_revision: int = request.start_revision
+        """Where the Go client would resume. 0: at the revision of `created`, whose events precede the watch."""
         self._stream = stream
         # The request is not kept, because its keys may have megabytes.
         self._allows_fragments = request.fragment
@@ -341,6 +343,7 @@ class RangeWatch:
         if not events:
             return
         self.min_progress_revision, self.is_idle = revision, False
+        self.resume_revision = event_revision(events[-1]) + 1
         # Watches that were opened at different times share their events, unless these include the oldest revision.
         oldest_revision = self._oldest_revision if self._oldest_revision >= event_revision(events[0]) else 0
         large_revision, self._large_revision = self._large_revision, None

@@ -34,16 +34,6 @@ GO_CLIENT_HEADER: Final = "client-api-version"
 """The metadata that etcd's Go client adds to every call."""
 
 
-def serve(call: Rpc, client: Client) -> None:
-    """Serve the watches of a call."""
-    stream = WatchStream(call, client)
-    call.on_message = stream.on_request
-    # No `on_end`: some clients close their half of the call at once, and continue to read.
-    call.exchange.on_close = stream.close
-    call.exchange.on_sent = stream.on_drained
-    call.open()
-
-
 class WatchStream:
     """The watches of one call."""
 
@@ -64,6 +54,25 @@ class WatchStream:
         self._response_queue: deque[RangeWatch | dict[str, Any]] = deque()
         """In the order of the requests: watches that have not sent `created`, and the fields of other responses."""
         self._progress_notifier = ProgressNotifier(self)
+
+    def open(self) -> None:
+        """Start to serve the call."""
+        call = self.call
+        call.on_message = self.on_request
+        # No `on_end`: some clients close their half of the call at once, and continue to read.
+        call.exchange.on_close = self.close
+        call.exchange.on_sent = self.on_drained
+        call.open()
+
+    def can_resume_exactly(self, compaction_revision: int) -> bool:
+        """Whether the Go client could move all watches to a new call without an error or an extra event.
+
+        A client with a token first logs in again, and closes its watches if that fails.
+        """
+        return "token" not in self.call.exchange.headers.fields and all(
+            watch.resume_revision > compaction_revision or not watch.was_create_response_sent
+            for watch in self.watches_by_id.values()
+        )
 
     def on_request(self, request: Any) -> None:
         """Process a request of the client."""
