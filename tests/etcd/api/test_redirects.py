@@ -4,6 +4,7 @@ import itertools
 import json
 import math
 import random
+import statistics
 import subprocess
 from types import SimpleNamespace
 
@@ -294,7 +295,7 @@ async def test_call_is_not_retried_for_longer_than_on_etcd(clock, seed):
 async def test_write_with_any_deadline_reaches_healthy_endpoint(clock, seed):
     calls = run_random_puts(clock, seed, [leaderless_endpoint(), None, None])
     assert all((call.outcome, sent_operations(call)) == ("ok", []) for call in calls)
-    assert sum(call.duration_s for call in calls) / len(calls) < 0.1
+    assert statistics.median(call.duration_s for call in calls) < 0.05
 
 
 async def test_write_fails_in_time_if_no_endpoint_has_leader(clock):
