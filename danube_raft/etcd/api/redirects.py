@@ -27,11 +27,11 @@ from typing import Any, Final, NamedTuple
 from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.request_limits import find_write_size_error
 from danube_raft.etcd.api.retries import Attempt, Retries
-from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Service, serve_unary
+from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Service
 from danube_raft.etcd.api.watches.stream import GO_CLIENT_HEADER, WatchStream
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
-from danube_raft.wire.client import LINEARIZABLE
+from danube_raft.wire.client import LINEARIZABLE, STALE
 from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.status import NodeStatus
 
@@ -49,6 +49,10 @@ MIN_PACED_WAIT_MS: Final = 50
 MAX_PACED_WAIT_MS: Final = 500
 FAIL_FAST_TIMEOUT_MS: Final = 1_000
 """How long a blocked node redirects a write that it would otherwise reject at once."""
+READ_RETRY_GAP_S: Final = 0.1
+"""Covers the default backoff of 25 ms and a round trip. Equal reads are common, and must not count as retries."""
+WRITE_RETRY_GAP_S: Final = NODE_REQUEST_TIMEOUT_MS / 1_000
+"""Covers any backoff within a write's time limit, which an unrecognized retry would restart."""
 STREAM_RETRY_LIMITS: Final = {"/etcdserverpb.Watch/Watch": (10, 0.3), "/etcdserverpb.Lease/LeaseKeepAlive": (3, 0.8)}
 """How often a new stream is redirected, and the seconds in which it returns. The backoffs are up to 0.1 s and 0.5 s."""
 MIN_TRACKED_STREAMS_TO_PRUNE: Final = 100
@@ -64,11 +68,15 @@ def _is_go_client(fields: Mapping[str, str]) -> bool:
     return GO_CLIENT_HEADER in fields and "grpc-go/" in fields.get("user-agent", "")
 
 
-def _is_leader_needed(service: Service, request: Any) -> bool:
-    """Whether a call is valid, and its first request needs a leader."""
+def is_leader_needed(service: Service, request: Any) -> bool:
+    """Whether a call is valid, and needs a leader."""
     try:
-        first = next(service(request), None)
-    except EtcdError:
+        procedure = service(request)
+        first = next(procedure)
+        if isinstance(first, NodeRequest) and first.consistency == STALE:
+            # A write may start with a read that estimates the size of its response, and continues if that read fails.
+            first = procedure.throw(EtcdError(Status.UNAVAILABLE, NOT_SENT_ERROR))
+    except (EtcdError, StopIteration):
         return False
     return isinstance(first, NodeRequest) and (
         first.consistency == LINEARIZABLE or first.operation.declaration.kind == WRITE
@@ -150,23 +158,24 @@ class Redirects:
         """Whether a call that requires a leader goes to `serve` although the node reports none."""
         return self._is_blocked_by_disk and _is_write(call) and _is_go_client(call.exchange.headers.fields)
 
-    def serve(self, service: Service, call: Rpc, client: Client) -> None:
-        """Like `serve_unary`, but hold the call if it may be redirected."""
-        serve_unary(service, call, client)
+    def serve(
+        self, serve: Callable[[Rpc, Client], None], needs_leader: Callable[[Any], bool], call: Rpc, client: Client
+    ) -> None:
+        """Serve a unary call with `serve`, but hold it if it may be redirected. `needs_leader` takes its request."""
+        serve(call, client)
         if _is_go_client(call.exchange.headers.fields):
-            call.on_message = partial(self._on_request, service, call, client, call.on_message)
+            call.on_message = partial(self._on_request, needs_leader, call, client, call.on_message)
 
     def _on_request(
-        self, service: Service, call: Rpc, client: Client, serve: Callable[[Any], None], request: Any
+        self, needs_leader: Callable[[Any], bool], call: Rpc, client: Client, serve: Callable[[Any], None], request: Any
     ) -> None:
         exchange = call.exchange
         size_bytes = exchange.message_bytes + CALL_OVERHEAD_BYTES
         if (
             self.is_active
-            and not self._retries.is_full
             and self._held_bytes + size_bytes <= MAX_HELD_BYTES
             and find_write_size_error(exchange.message_bytes, client.link.config) is None
-            and _is_leader_needed(service, request)
+            and needs_leader(request)
         ):
             call.on_message = call.on_end = ignore
             exchange.is_working, exchange.on_close = True, partial(self._cancel, call)
@@ -217,12 +226,12 @@ class Redirects:
         held = self._release(call)
         if self._time_to_failure_ms(call, held.attempt) < MIN_WAIT_MS:
             if not _is_write(call):
-                self._retries.expect_retry(held.attempt)
+                self._retries.expect_retry(held.attempt, READ_RETRY_GAP_S)
             fail_with_no_leader_error(call)
         elif self._election_left_ms > 0:
             self._hold(call, held.serve, held.attempt, held.size_bytes)
         else:
-            self._retries.expect_retry(held.attempt)
+            self._retries.expect_retry(held.attempt, WRITE_RETRY_GAP_S if _is_write(call) else READ_RETRY_GAP_S)
             _redirect(call)
 
     def _cancel(self, call: Rpc) -> None:
@@ -241,7 +250,7 @@ class Redirects:
     def admit_stream(self, call: Rpc) -> bool:
         """Admit a new watch or keep-alive stream, or redirect it and return False."""
         fields = call.exchange.headers.fields
-        if not self._is_blocked_by_disk or self._retries.is_full or not _is_go_client(fields):
+        if not self._is_blocked_by_disk or not _is_go_client(fields):
             return True
         max_redirects, gap_s = STREAM_RETRY_LIMITS.get(fields[":path"], (0, 0))
         attempt = self._retries.identify(call.exchange)

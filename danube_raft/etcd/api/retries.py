@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 from bisect import bisect_left, insort
+from collections import OrderedDict
 from collections.abc import Hashable
 from itertools import count
 from time import monotonic
@@ -21,11 +22,12 @@ from typing import Final, NamedTuple
 from danube_raft.etcd.grpc.exchange import Exchange
 
 MAX_EXPECTED_RETRIES: Final = 20_000
+"""Beyond this, the oldest is forgotten, because its call has most likely been served elsewhere."""
 MAX_EXACT_TIMEOUT_MS: Final = 99_999_999
 """gRPC rounds a longer timeout to seconds or more."""
 ROUNDING_MS: Final = 2
-UNARY_RETRY_GAP_S: Final = 0.1
-"""Covers the default backoff of 25 ms and a round trip."""
+MAX_DELAY_VARIATION_MS: Final = 500
+"""A retry has the deadline of the previous attempt, but that deadline seems later if the retry was slower to arrive."""
 RETRY_WINDOW_HOLDS: Final = 8
 """Before a retry returns, other nodes may hold it several times, each about as long as this node did."""
 
@@ -58,13 +60,8 @@ class Retries:
     def __init__(self) -> None:
         self._expected_by_call: dict[Hashable, list[_ExpectedRetry]] = {}
         """Each list is sorted."""
-        self._expiry_timers: dict[int, asyncio.TimerHandle] = {}
+        self._expiry_timers: OrderedDict[_ExpectedRetry, asyncio.TimerHandle] = OrderedDict()
         self._serials = count()
-
-    @property
-    def is_full(self) -> bool:
-        """Whether no further call may be accepted for a redirect."""
-        return len(self._expiry_timers) >= MAX_EXPECTED_RETRIES
 
     def identify(self, exchange: Exchange, message: bytes = b"") -> Attempt:
         """Return the attempt that has just arrived. Call this once per exchange."""
@@ -78,19 +75,23 @@ class Retries:
         if position == len(candidates):
             return Attempt(call_key, timeout_ms, now, now, 0)
         previous = candidates[position].previous
+        if timeout_ms > previous.timeout_ms - 1_000 * (now - previous.arrived_at) + MAX_DELAY_VARIATION_MS:
+            return Attempt(call_key, timeout_ms, now, now, 0)
         self._forget(candidates[position])
         return Attempt(call_key, timeout_ms, now, previous.first_arrived_at, previous.redirect_count + 1)
 
-    def expect_retry(self, attempt: Attempt, gap_s: float = UNARY_RETRY_GAP_S) -> None:
+    def expect_retry(self, attempt: Attempt, gap_s: float) -> None:
         """Record that `attempt` is being redirected, and that its client needs up to `gap_s` to retry."""
         held_s = monotonic() - attempt.arrived_at
         retry = _ExpectedRetry(attempt.timeout_ms - 1_000 * held_s + ROUNDING_MS, next(self._serials), attempt)
         insort(self._expected_by_call.setdefault(attempt.call_key, []), retry)
         window_s = gap_s + RETRY_WINDOW_HOLDS * held_s
-        self._expiry_timers[retry.serial] = asyncio.get_running_loop().call_later(window_s, self._forget, retry)
+        self._expiry_timers[retry] = asyncio.get_running_loop().call_later(window_s, self._forget, retry)
+        if len(self._expiry_timers) > MAX_EXPECTED_RETRIES:
+            self._forget(next(iter(self._expiry_timers)))
 
     def _forget(self, retry: _ExpectedRetry) -> None:
-        self._expiry_timers.pop(retry.serial).cancel()
+        self._expiry_timers.pop(retry).cancel()
         candidates = self._expected_by_call[retry.previous.call_key]
         del candidates[bisect_left(candidates, retry)]
         if not candidates:

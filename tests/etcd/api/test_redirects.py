@@ -105,7 +105,15 @@ def assert_fails_after(clock, call, duration_s, error=NOT_SENT_ERROR):
 
 @pytest.mark.parametrize(
     ("method", "fields"),
-    [("KV/Put", KEY), ("KV/Range", KEY), ("KV/Txn", {"success": [{"request_put": KEY}]}), ("Lease/LeaseGrant", {})],
+    [
+        ("KV/Put", KEY),
+        ("KV/Range", KEY),
+        ("KV/Txn", {"success": [{"request_put": KEY}]}),
+        ("Lease/LeaseGrant", {}),
+        ("Cluster/MemberList", {"linearizable": True}),
+        ("KV/DeleteRange", KEY | {"range_end": b"c", "prev_kv": True}),
+        ("Auth/Authenticate", {"name": "a", "password": "b"}),
+    ],
 )
 async def test_redirected_call_never_reaches_node(clock, method, fields):
     call = start_call(method, fields)
@@ -171,7 +179,8 @@ async def test_only_go_client_is_redirected():
 class GoCall:
     """A unary call with the retry loop of the Go client. An endpoint is a `Redirects`, or None if it is healthy."""
 
-    def __init__(self, clock, choose_endpoint, timeout_s, method="Put", key=b"a", metadata=None):
+    def __init__(self, clock, choose_endpoint, timeout_s, method="Put", key=b"a", metadata=None, backoff_s=0.025):
+        self._backoff_s = backoff_s
         self._clock, self._choose_endpoint, self._timeout_s, self._key = clock, choose_endpoint, timeout_s, key
         self._path = f"/etcdserverpb.KV/{method}"
         self._fields = GO_METADATA | {":path": self._path} | (metadata or {})
@@ -187,7 +196,7 @@ class GoCall:
         left_s = self._started_at + self._timeout_s - self._clock.now
         headers = SimpleNamespace(fields=self._fields, timeout_ms=int(1_000 * left_s) if left_s < math.inf else None)
         self.exchange = SimpleNamespace(headers=headers, connection=endpoint, message_bytes=1, caller=Caller())
-        endpoint.serve(front.UNARY_METHODS[self._path], self, Client(self.link, b""))
+        endpoint.serve(front.HANDLERS[self._path], lambda _: True, self, Client(self.link, b""))
         self.on_message(METHODS[self._path].request(key=self._key))
         if self.link.requests and endpoint._is_blocked_by_disk:
             self.link.requests.pop()[2](error_reply(NoLeader))
@@ -196,7 +205,7 @@ class GoCall:
         self.duration_s = self._clock.now - self._started_at
         is_retryable = text == NOT_SENT_ERROR or (status and self._path.endswith("Range"))
         if is_retryable and self._attempt_count < GO_ATTEMPTS:
-            self._clock.call_later(0.025, self._send)
+            self._clock.call_later(self._backoff_s, self._send)
         else:
             self.outcome = text
 
@@ -250,8 +259,8 @@ async def test_sequential_clients_match_model(clock, seed):
             clock.advance(pause_s)
         case = kind, deadline, healthy_count, are_equal, pause_s
         if healthy_count:
-            look_like_retries = are_equal and deadline != "own" and pause_s < 0.1
-            max_failures = 2 if look_like_retries and method == "Put" else 0
+            look_like_retries = are_equal and deadline != "own" and (method == "Put" or pause_s < 0.1)
+            max_failures = len(calls) // 4 if look_like_retries and method == "Put" else 0
             max_duration_s = 7.1 if look_like_retries and not is_blocked else 0.05
             assert sum(call.outcome != "ok" for call in calls) <= max_failures, case
             assert max(call.duration_s for call in calls) < max_duration_s, case
@@ -264,6 +273,15 @@ async def test_write_waits_for_leader_within_ten_attempts(clock):
     endpoints = iter([leaderless_endpoint()] * 10)
     call = await_outcome(clock, GoCall(clock, endpoints.__next__, 34))
     assert (call.outcome, call.duration_s) == (NO_LEADER_ERROR, pytest.approx(7, abs=0.1))
+
+
+@pytest.mark.parametrize("timeout_s", [34, math.inf])
+@pytest.mark.parametrize("backoff_s", [0.2, 1, 5])
+async def test_write_fails_in_time_with_any_backoff(clock, backoff_s, timeout_s):
+    endpoint = leaderless_endpoint()
+    call = await_outcome(clock, GoCall(clock, lambda: endpoint, timeout_s, backoff_s=backoff_s))
+    assert call.outcome == NO_LEADER_ERROR
+    assert 6.9 < call.duration_s < 7.1 + backoff_s
 
 
 async def test_write_with_short_deadline_waits_for_disk(clock):
@@ -313,9 +331,13 @@ async def test_equal_write_with_new_deadline_is_no_retry(clock):
         assert call.outcome == "ok"
 
 
-async def test_call_does_not_wait_beyond_limit_of_expected_retries(monkeypatch):
-    monkeypatch.setattr(retries, "MAX_EXPECTED_RETRIES", 0)
-    assert sent_operations(start_call()) == ["put"]
+async def test_calls_are_redirected_beyond_limit_of_expected_retries(clock, monkeypatch):
+    monkeypatch.setattr(retries, "MAX_EXPECTED_RETRIES", 3)
+    endpoint = leaderless_endpoint()
+    endpoints = itertools.cycle([endpoint, None])
+    for number in range(10):
+        assert await_outcome(clock, GoCall(clock, endpoints.__next__, 34, key=b"%d" % number)).outcome == "ok"
+    assert len(endpoint._retries._expected_by_call) == 3
 
 
 @pytest.mark.parametrize("grpc_timeout", ["5S", "90S"])
