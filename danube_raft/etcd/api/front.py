@@ -34,7 +34,13 @@ from danube_raft.etcd.api.messages import METHODS, Method
 from danube_raft.etcd.api.metrics import FetchMetrics, serve_metrics
 from danube_raft.etcd.api.monitoring import serve_monitoring
 from danube_raft.etcd.api.node_link import NodeLink
-from danube_raft.etcd.api.redirects import REQUIRE_LEADER_HEADER, Redirects, fail_with_no_leader_error, is_leader_needed
+from danube_raft.etcd.api.redirects import (
+    LOGIN_PATH,
+    REQUIRE_LEADER_HEADER,
+    Redirects,
+    fail_with_no_leader_error,
+    is_leader_needed,
+)
 from danube_raft.etcd.api.request_limits import max_message_bytes
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
 from danube_raft.etcd.api.snapshot import SnapshotCalls
@@ -53,7 +59,6 @@ LEADER_LONG_POLL_TIMEOUT_MS: Final = 10_000
 LEADER_QUERY_TIMEOUT_MS: Final = 1_000
 RETRY_DELAY_S: Final = 0.1
 MIN_TRACKED_CALLS_TO_PRUNE: Final = 100
-LOGIN_PATH: Final = "/etcdserverpb.Auth/Authenticate"
 VERSION_RESPONSE: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), ETCD_VERSION)
 
 UNARY_METHODS: Final[Mapping[str, Service]] = {

@@ -39,8 +39,9 @@ NOT_SENT_ERROR: Final = "there is no connection available"
 """`isSafeRetryMutableRPC` in the Go client matches this text. Unlike `no leader`, it closes no keep-alive channel."""
 REQUIRE_LEADER_HEADER: Final = "hasleader"
 """The metadata key that marks a call which must fail when the node has no leader."""
-WRITE_PATHS: Final = frozenset(f"/etcdserverpb.KV/{name}" for name in ("Put", "DeleteRange", "Txn", "Compact"))
-"""The Go client retries the other redirected methods after `no leader` too."""
+LOGIN_PATH: Final = "/etcdserverpb.Auth/Authenticate"
+WRITE_PATHS: Final = {LOGIN_PATH} | {f"/etcdserverpb.KV/{name}" for name in ("Put", "DeleteRange", "Txn", "Compact")}
+"""The methods that the Go client treats as writes. It retries the other redirected methods after `no leader` too."""
 MIN_WAIT_MS: Final = 10
 MAX_WAIT_DOUBLINGS: Final = 10
 PACED_WAIT_FRACTION: Final = 1 / 16
@@ -49,10 +50,8 @@ MIN_PACED_WAIT_MS: Final = 50
 MAX_PACED_WAIT_MS: Final = 500
 FAIL_FAST_TIMEOUT_MS: Final = 1_000
 """How long a blocked node redirects a write that it would otherwise reject at once."""
-READ_RETRY_GAP_S: Final = 0.1
-"""Covers the default backoff of 25 ms and a round trip. Equal reads are common, and must not count as retries."""
-WRITE_RETRY_GAP_S: Final = NODE_REQUEST_TIMEOUT_MS / 1_000
-"""Covers any backoff within a write's time limit, which an unrecognized retry would restart."""
+RETRY_GAP_S: Final = 1.0
+"""Covers the client's backoff, which is 25 ms by default. A longer gap would take more equal calls for retries."""
 STREAM_RETRY_LIMITS: Final = {"/etcdserverpb.Watch/Watch": (10, 0.3), "/etcdserverpb.Lease/LeaseKeepAlive": (3, 0.8)}
 """How often a new stream is redirected, and the seconds in which it returns. The backoffs are up to 0.1 s and 0.5 s."""
 MIN_TRACKED_STREAMS_TO_PRUNE: Final = 100
@@ -144,6 +143,7 @@ class Redirects:
         is_unavailable = self._is_starting or self._is_blocked_by_disk or not self._has_leader
         self.is_active = is_unavailable and not self._is_read_only
         if not self.is_active:
+            self._retries = Retries()
             for call in list(self._held_calls):
                 if call in self._held_calls:
                     self._release(call).serve()
@@ -226,12 +226,12 @@ class Redirects:
         held = self._release(call)
         if self._time_to_failure_ms(call, held.attempt) < MIN_WAIT_MS:
             if not _is_write(call):
-                self._retries.expect_retry(held.attempt, READ_RETRY_GAP_S)
+                self._retries.expect_retry(held.attempt, RETRY_GAP_S)
             fail_with_no_leader_error(call)
         elif self._election_left_ms > 0:
             self._hold(call, held.serve, held.attempt, held.size_bytes)
         else:
-            self._retries.expect_retry(held.attempt, WRITE_RETRY_GAP_S if _is_write(call) else READ_RETRY_GAP_S)
+            self._retries.expect_retry(held.attempt, RETRY_GAP_S)
             _redirect(call)
 
     def _cancel(self, call: Rpc) -> None:

@@ -244,7 +244,7 @@ async def test_sequential_clients_match_model(clock, seed):
     for kind, deadline, healthy_count in itertools.product(CLIENT_KINDS, ("own", "shared", "none"), (0, 2)):
         create_endpoint, method, requires_leader = kind
         is_blocked, are_equal = create_endpoint is blocked_endpoint, rng.random() < 0.7
-        pause_s = rng.choice((0, 0.03, 0.1, 0.5))
+        pause_s = rng.choice((0, 0.03, 0.1, 0.6))
         endpoints = itertools.cycle([create_endpoint(), *[None] * healthy_count])
         shared_deadline, calls = clock.now + 3_600, []
         for number in range(40 if healthy_count else 2):
@@ -259,7 +259,7 @@ async def test_sequential_clients_match_model(clock, seed):
             clock.advance(pause_s)
         case = kind, deadline, healthy_count, are_equal, pause_s
         if healthy_count:
-            look_like_retries = are_equal and deadline != "own" and (method == "Put" or pause_s < 0.1)
+            look_like_retries = are_equal and deadline != "own" and pause_s < 0.5
             max_failures = len(calls) // 4 if look_like_retries and method == "Put" else 0
             max_duration_s = 7.1 if look_like_retries and not is_blocked else 0.05
             assert sum(call.outcome != "ok" for call in calls) <= max_failures, case
@@ -276,12 +276,25 @@ async def test_write_waits_for_leader_within_ten_attempts(clock):
 
 
 @pytest.mark.parametrize("timeout_s", [34, math.inf])
-@pytest.mark.parametrize("backoff_s", [0.2, 1, 5])
-async def test_write_fails_in_time_with_any_backoff(clock, backoff_s, timeout_s):
+@pytest.mark.parametrize("backoff_s", [0.2, 1])
+async def test_write_fails_in_time_with_long_backoff(clock, backoff_s, timeout_s):
     endpoint = leaderless_endpoint()
     call = await_outcome(clock, GoCall(clock, lambda: endpoint, timeout_s, backoff_s=backoff_s))
     assert call.outcome == NO_LEADER_ERROR
     assert 6.9 < call.duration_s < 7.1 + backoff_s
+
+
+async def test_write_of_earlier_outage_does_not_shorten_wait(clock):
+    endpoint = leaderless_endpoint()
+    endpoints = iter([endpoint] * 8 + [None])
+    assert await_outcome(clock, GoCall(clock, endpoints.__next__, math.inf)).outcome == "ok"
+    endpoint.leader_changed(True, 0)
+    endpoint.leader_changed(False, 0)
+    assert await_outcome(clock, GoCall(clock, lambda: endpoint, math.inf)).duration_s > 6.9
+
+
+async def test_blocked_node_redirects_login_without_deadline(clock):
+    assert_fails_after(clock, start_call("Auth/Authenticate", {"name": "a"}, STREAM_METADATA, block_node), 0.011)
 
 
 async def test_write_with_short_deadline_waits_for_disk(clock):
