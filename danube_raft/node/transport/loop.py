@@ -220,10 +220,14 @@ class Loop:
         """Receive from each edge, up to `drain_max_messages` frames and `drain_max_ms`; the rest stays queued.
 
         Each edge has one frame that had arrived by `now`. Returns whether any edge had further frames.
+
+        Each edge has its own time, so that a busy edge cannot starve the next. The sum is bounded too, or after a pause
+        new messages would be handled with a stale `now`.
         """
         had_further_frames = False
         for edge in edges:
             receive = self._receive_from_supervisor if edge == SUPERVISOR else self._handler.receive
+            started_at = self._clock()
             messages = self._endpoints[edge].receive()
             if messages is None:
                 continue
@@ -233,13 +237,16 @@ class Loop:
             # load many frames are pending, and a check before each of them would be wasted.
             if zmq.zmq_poll(self._sockets[edge], 0):
                 had_further_frames = True
-                self._drain_further_frames(edge, receive, now)
+                deadline = min(started_at + self._drain_max_ms, now + len(edges) * self._drain_max_ms)
+                self._drain_further_frames(edge, receive, now, deadline)
         return had_further_frames
 
-    def _drain_further_frames(self, edge: str, receive: Callable[[str, Any, int], None], now: int) -> None:
+    def _drain_further_frames(
+        self, edge: str, receive: Callable[[str, Any, int], None], now: int, deadline: int
+    ) -> None:
         endpoint = self._endpoints[edge]
         for _ in range(1, self._drain_max_frames):
-            if self._clock() - now > self._drain_max_ms:
+            if self._clock() > deadline:
                 break
             messages = endpoint.receive()
             if messages is None:

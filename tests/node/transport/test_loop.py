@@ -186,6 +186,25 @@ def test_timer_wakes_the_loop(context):
     assert handler.clock == sorted(handler.clock)
 
 
+@pytest.mark.parametrize(("frame_ms", "frame_counts"), [(10, [11, 10]), (500, [1, 1])])
+def test_each_busy_edge_gets_its_own_drain_time(context, frame_ms, frame_counts):
+    counts = Counter()
+
+    class CountingHandler(RecordingHandler):
+        def receive(self, edge, message, now):
+            counts[edge] += 1
+            self.done = True
+
+    loop_edges = {name: LocalEdge(context, f"inproc://{name}", True, 3) for name in ("first", "second")}
+    test_edges = [LocalEdge(context, f"inproc://{name}", False, 3) for name in loop_edges]
+    for edge in test_edges * 30:
+        edge.send([local.ReadIndex(1)])
+    Loop(CountingHandler(), loop_edges, Config(drain_max_ms=100), clock=lambda: frame_ms * counts.total()).run()
+    for edge in (*loop_edges.values(), *test_edges):
+        edge.close()
+    assert list(counts.values()) == frame_counts
+
+
 def test_tick_timestamp_is_not_earlier_than_arrival_of_handled_messages(context):
     """A timestamp older than its message would make a TTL expire early. Here messages arrive during the drain."""
     ticks = iter(range(1_000_000))
