@@ -96,8 +96,6 @@ REQUEST_OVERHEAD_BYTES = 200
 """The overhead that each request counts against `MAX_QUEUE_BYTES` in addition to its packed size."""
 SOCKET_QUEUE_FRAMES = 32
 """Frames that ZeroMQ holds for a node that is connected but does not read."""
-MAX_BYTES_PER_RECEIVE = 8 << 20
-"""Further responses wait for the next event-loop iteration, so that a stream of large events cannot block the port."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
 """How often to check for requests whose response is overdue."""
 WATCH_KEEP_ALIVE_INTERVAL_S = MIN_WATCH_IDLE_TIMEOUT_MS / 3_000
@@ -493,13 +491,16 @@ class NodeLink:
             self._receive()
 
     def _receive(self) -> None:
+        """Receive for up to `drain_max_ms`, so that a stream of large events cannot block the port."""
         if self._is_receive_deferred:
             return
         for batcher in self._batchers:
             batcher.window.record_in_flight(len(batcher.pending_ids))
-        received_bytes = 0
+        deadline = None
         while zmq.zmq_poll(self._poll_items, 0):
-            if received_bytes >= MAX_BYTES_PER_RECEIVE:
+            if deadline is None:
+                deadline = monotonic() + self.config.drain_max_ms / 1_000
+            elif monotonic() > deadline:
                 self._is_receive_deferred = True
                 self._loop.call_soon(self._resume_receive)
                 return
@@ -509,7 +510,6 @@ class NodeLink:
                 frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             body = frame.bytes
             del frame
-            received_bytes += len(body)
             self._dispatch_replies(_decode_replies(body, self._watches, self._try_defer))
         if self._is_send_blocked and not self._is_send_scheduled and self._socket_events():
             # The socket is writable again, or this query consumed a message notification. The next batch handles both.

@@ -19,7 +19,8 @@ from typing import Final
 from danube_raft.node.fair_queue import FairQueue
 
 MAX_IMMEDIATE_REPLY_BYTES: Final = 2 << 10
-"""A reply up to this size costs about as much as receiving its request, which `grpc/port.py` rations by connection."""
+"""A fast path: dispatching a small reply through the queue takes four times the CPU time. Skipping the queue is fair,
+because such a reply costs about as much as receiving its request, which `grpc/port.py` rations by connection."""
 TIME_SLICE_S: Final = 0.004
 MAX_QUEUED_BYTES = 32 << 20
 

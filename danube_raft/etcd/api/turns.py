@@ -51,7 +51,7 @@ SHORT_LANE: Final = "short"
 LONG_LANE: Final = "long"
 
 SMALL_READ_BYTES = 128 << 10
-"""A result of up to this size needs no turn."""
+"""A memory bound: the largest result that a read may hold without a turn. `reply_queue.py` shares the CPU time."""
 SHORT_READ_BYTES = 2 * MIB
 """The largest result in `SHORT_LANE`."""
 MAX_READERS = 2

@@ -12,11 +12,12 @@ import pytest
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.etcd.api import backlog, kv, messages, node_link, reply_queue, turns
+from danube_raft.etcd.api import backlog, kv, lease, messages, node_link, reply_queue, turns
 from danube_raft.etcd.api.service import Client
 from danube_raft.node.handler import CLIENTS, KV, Credentials, FromClient, pack_caller
 from danube_raft.wire import codec, local
-from danube_raft.wire.client import LINEARIZABLE, REPLY_REQUEST_ID, REPLY_STATUS
+from danube_raft.wire.client import LINEARIZABLE, REPLY_REQUEST_ID, REPLY_RESULT, REPLY_STATUS
+from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from tests.etcd.api.event_loop import next_iteration
 from tests.support.stepped.stepped_node import CLUSTER_ID, SteppedNode
 from tests.support.suite.seeds import series
@@ -25,13 +26,20 @@ KEY_COUNT = 100
 LIST_S = 0.005
 """The virtual time for a list of all keys."""
 LISTS_PER_ITERATION = 3
+LEASE_ID = 7
 USER = pack_caller(Credentials(has_open_access=True).pack())
 ETCD_REQUESTS = {
     "get": (kv.read_range, messages.RangeRequest(key=b"k000")),
     "put": (kv.put, messages.PutRequest(key=b"other")),
     "list": (kv.read_range, messages.RangeRequest(key=b"k", range_end=b"l")),
+    "renew": (partial(lease._try_renewal, requested_at=0.0), [LEASE_ID]),
 }
-NATIVE_REQUESTS = {"get": ("get", "k000"), "put": ("put", "other", b""), "list": ("range", "k")}
+NATIVE_REQUESTS = {
+    "get": ("get", "k000"),
+    "put": ("put", "other", b""),
+    "list": ("range", "k"),
+    "renew": (LeaseKeepAliveOp.declaration.name, [LEASE_ID]),
+}
 
 
 class Ports:
@@ -46,6 +54,7 @@ class Ports:
         self.node = SteppedNode(config)
         self.node.advance(1_000)
         self.node.call("txn", (), [("put", f"k{number:03}", bytes(20)) for number in range(KEY_COUNT)])
+        self.node.call("lease_grant", 5_000, LEASE_ID)
         self.link = node_link.NodeLink(config, "inproc://node", None)
         self._socket = self.link._context.socket(zmq.ROUTER)
         self._socket.bind("inproc://node")
@@ -77,7 +86,7 @@ class Ports:
             return
         for reply in replies:
             assert not reply[REPLY_STATUS]
-            self.native_callbacks.pop(reply[REPLY_REQUEST_ID])(reply)
+            self.native_callbacks[reply[REPLY_REQUEST_ID]](reply)
 
 
 class Connection:
@@ -98,7 +107,8 @@ class Connection:
             ports.native_callbacks[request_id] = on_result
         else:
             service, request = ETCD_REQUESTS[self.kind]
-            exchange = SimpleNamespace(connection=self, message_bytes=0)
+            # Renewals are batched across connections, so they belong to none.
+            exchange = None if self.kind == "renew" else SimpleNamespace(connection=self, message_bytes=0)
             Client(ports.link, USER).run(service(request), on_result, ports.errors.append, exchange)
 
     def _receive(self, kind, sent_at, result):
@@ -113,6 +123,29 @@ class Connection:
         assert max(self.latencies_s) <= list_count * LIST_S
 
 
+class Watcher(Connection):
+    """A client whose latency is the time from another client's put to its event."""
+
+    def __init__(self, ports, value_bytes, is_native=False):
+        self._key, self._value = f"watched{is_native}", bytes(value_bytes)
+        arguments = self._key, ports.node.kv.replica.machine.revision + 1
+        if is_native:
+            request_id = ports.node.send("watch_key", *arguments, envelope=(b"watcher", b""))
+            ports.native_callbacks[request_id] = self._receive_frame
+        else:
+            ports.link.watch(USER, "watch_key", arguments, self._receive_frame)
+        super().__init__(ports, "watch")
+
+    def _send(self):
+        self._sent_at = self._ports.now_s
+        self._ports.native_callbacks[self._ports.node.send("put", self._key, self._value)] = lambda _: None
+
+    def _receive_frame(self, reply):
+        has_events = reply[REPLY_RESULT] == 0
+        if has_events:
+            self._receive(self.kind, self._sent_at, reply)
+
+
 @pytest.mark.parametrize("seed", series(8, long=200))
 async def test_light_clients_do_not_wait_for_heavy_queues(monkeypatch, seed):
     rng = random.Random(seed)
@@ -125,6 +158,9 @@ async def test_light_clients_do_not_wait_for_heavy_queues(monkeypatch, seed):
         light_clients = [
             Connection(ports, rng.choice(("get", "put", "list")), is_native=rng.random() < 0.3) for _ in range(4)
         ]
+        for is_native in (False, True):
+            light_clients.append(Connection(ports, "renew", is_native=is_native))
+            light_clients.append(Watcher(ports, rng.choice((10, 5_000)), is_native))
         for client in heavy_clients:
             client.kind = "list"
         await ports.run(60)
@@ -133,7 +169,7 @@ async def test_light_clients_do_not_wait_for_heavy_queues(monkeypatch, seed):
         assert all(client.latencies_s for client in heavy_clients)
 
 
-@pytest.mark.parametrize("kind", ["get", "put", "list"])
+@pytest.mark.parametrize("kind", ["get", "put", "list", "renew"])
 async def test_port_serves_light_client_between_large_replies(monkeypatch, kind):
     with closing(Ports(monkeypatch)) as ports:
         Connection(ports, "list", 100)
@@ -141,6 +177,21 @@ async def test_port_serves_light_client_between_large_replies(monkeypatch, kind)
         light_client = Connection(ports, kind)
         await ports.run(30)
         light_client.assert_served_within(10)
+
+
+async def test_stream_of_events_yields_to_the_event_loop(monkeypatch):
+    with closing(Ports(monkeypatch, drain_max_ms=100)) as ports:
+        frames = []
+        monkeypatch.setattr(node_link, "monotonic", lambda: 0.03 * len(frames))
+        watch_id = ports.link.watch(USER, "watch_key", ("k",), frames.append)
+        ports.link._send_batch()
+        *envelope, _ = ports._socket.recv_multipart(zmq.NOBLOCK)
+        for revision in range(10):
+            ports._deliver(envelope, [(1, watch_id, 0, CLUSTER_ID, 1, 1, revision, 1, revision)])
+        ports.link._receive()
+        assert len(frames) == 4
+        await ports.run(3)
+        assert [frame[-1] for frame in frames] == list(range(10))
 
 
 async def test_cheap_reads_get_the_same_time_as_expensive_ones(monkeypatch):
