@@ -71,12 +71,8 @@ PLAN: dict[int, dict[str, Collection[str]]] = {
 }
 """The cases that can be selected by name, by the round trip between the nodes in ms, and by client."""
 DEFAULT_PLAN: dict[int, dict[str, Collection[str]]] = {
-    0: {
-        GO: ("next-write", "put-1", "put-1000", "get-1", "get-linearizable", "watch", "put-large"),
-        PYTHON: ("put-1", "put-1000", "get-1000"),
-        RUST: ("put-1", "put-1000", "get-1000"),
-    },
-    60: {GO: ("put-1", "put-follower", "put-1000"), PYTHON: ("put-1",), RUST: ("put-1",)},
+    0: {GO: ("next-write", "watch", "put-large"), PYTHON: ("get-1000",), RUST: ("get-1000",)},
+    60: {GO: ("put-follower", "put-1000")},
 }
 """The part of `PLAN` that runs if no case is named, and that the performance page shows."""
 WARM_PLAN: dict[int, dict[str, Collection[str]]] = {

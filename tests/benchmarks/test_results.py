@@ -174,6 +174,7 @@ def test_performance_docs_match_recorded_benchmark_results():
     results = Results.read(RECORDS / "comparison.json")
     page = (ROOT / "docs/reference/performance.md").read_text()
     assert table.format_tables(results) in page
+    assert table.format_tables(Results.read(RECORDS / "throughput.json")) in page
     assert performance_page.format_sick_node_table(Results.read(RECORDS / "sick-node.json")) in page
     assert format_summary(run for path in RECORDS.glob("combined-*.json") for run in Results.read(path).runs) in page
 
@@ -184,21 +185,20 @@ def test_committed_charts_match_recorded_benchmark_results():
     for record in RECORDS.glob("*.json"):
         charts |= performance_page.draw_charts(Results.read(record))
     assert charts == {path.name: path.read_text() for path in RECORDS.glob("*.svg")}
-    assert [ET.fromstring(svg).tag for svg in charts.values()] == ["{http://www.w3.org/2000/svg}svg"] * 3
+    assert [ET.fromstring(svg).tag for svg in charts.values()] == ["{http://www.w3.org/2000/svg}svg"] * 4
 
 
 @pytest.mark.parametrize("client", ["go", "rust", "python"])
 def test_readme_quotes_recorded_ratios_of_headline_runs(client):
-    results = Results.read(RECORDS / "comparison.json")
+    results = Results.read(RECORDS / "throughput.json")
     steps = [Step(delay_ms, client, case) for delay_ms, case in ((0, "put-1"), (0, "put-1000"), (60, "put-1"))]
-    assert [step.duration_s(results) for step in steps] == [5, 30, 5]
+    assert {len(table.ratios(results, step)) for step in steps} == {comparison.WARM_ROUNDS}
     cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
     (row,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(f"| {client.title()}:"))
     assert row.endswith(f"| {' | '.join(cells)} |")
 
 
-@pytest.mark.parametrize(("delay_ms", "client"), [(0, "go"), (0, "rust"), (0, "python"), (60, "go")])
-def test_recorded_headline_runs_with_1000_clients_include_snapshots(client, delay_ms):
+def test_recorded_long_runs_with_1000_clients_include_snapshots():
     results = Results.read(RECORDS / "comparison.json")
-    counts = table.figures_by_round(results, Step(delay_ms, client, "put-1000"), "danube-raft", "snapshots")
+    counts = table.figures_by_round(results, Step(60, "go", "put-1000"), "danube-raft", "snapshots")
     assert min(counts.values()) > 0
