@@ -248,7 +248,7 @@ def test_protocol_error_table_lists_all_node_errors():
         int(status): name for status, name, *_ in table_rows("reference/protocol.md", "status") if status.isdigit()
     }
     packages = ("kv", "wire", "node/kv_server", "node/consensus")
-    source = "".join(path.read_text() for package in packages for path in ROOT.glob(f"danube_raft/{package}/*.py"))
+    source = "".join(path.read_text() for package in packages for path in ROOT.glob(f"danube_raft/{package}/**/*.py"))
     raised = {
         code: kind.__name__
         for code, kind in errors.BY_CODE.items()

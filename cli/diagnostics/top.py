@@ -1,7 +1,7 @@
 """`danube-raft top`: the cluster's load by client and by prefix, and the slowest requests.
 
-Each node counts the requests of its own clients (`danube_raft/node/kv_server/usage.py`). This module sums the counts
-and converts them to rates. The web UI shows the same data.
+Each node counts the requests of its own clients (`danube_raft/node/kv_server/clients/usage.py`). This module sums the
+counts and converts them to rates. The web UI shows the same data.
 """
 
 from __future__ import annotations

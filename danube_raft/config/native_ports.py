@@ -1,7 +1,8 @@
 """Validates the addresses of the Raft port and the client port.
 
 Other nodes connect to the advertised Raft address, so it needs a host and a fixed port. A node without peers is exempt,
-because nothing connects to it. Consensus keeps such a node from gaining peers (`node/consensus/discovery.py`).
+because nothing connects to it. Consensus keeps such a node from gaining peers
+(`node/consensus/membership/discovery.py`).
 """
 
 from __future__ import annotations

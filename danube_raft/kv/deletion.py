@@ -1,8 +1,8 @@
 """Splits a very large `delete_prefix` into chunks.
 
 A prefix with millions of keys is deleted in chunks, one transaction each, so that other writes can be interleaved
-(`node/kv_server/deletes.py`). A chunk covers the next keys in key order with a list of longer prefixes, each as short
-as the chunk size allows:
+(`node/kv_server/cleanup/deletes.py`). A chunk covers the next keys in key order with a list of longer prefixes, each as
+short as the chunk size allows:
 
     /many/ with a million keys of eight digits, in chunks of 10,000:   /many/0000, then /many/0001, …
 """

@@ -14,7 +14,7 @@ too. If none of them matches, the token in the `ReadOutcome` gives the position 
 from there before it responds.
 
 A range read at the current revision visits only matching keys. `count_only` visits no keys at the current revision, and
-uses `counts.py` for past revisions. Consistency levels belong in `node/kv_server/reads.py`.
+uses `counts.py` for past revisions. Consistency levels belong in `node/kv_server/data/reads.py`.
 """
 
 from __future__ import annotations

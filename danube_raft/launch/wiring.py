@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 RECLAIM_SPACE_THRESHOLD_FACTOR = 4
 """A node deletes set-aside files and compacts its purged log if free space falls below this multiple of
-`low_space_bytes`. With a large state, the disk counts as low on space earlier (`consensus/disk_space.py`)."""
+`low_space_bytes`. With a large state, the disk counts as low on space earlier (`consensus/faults/disk_space.py`)."""
 _CONNECTED_PROCESS_PAIRS = ((CONSENSUS, LOG), (CONSENSUS, KV))
 """(process that binds, process that connects)."""
 
@@ -163,10 +163,10 @@ def _build_kv_server(
     report_progress: Callable[[str], None],
     on_state_loaded: Callable[[], None],
 ) -> KvServer:
+    from danube_raft.node.kv_server.background.job_worker import ThreadWorker  # noqa: PLC0415
+    from danube_raft.node.kv_server.background.jobs import Job  # noqa: PLC0415
+    from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles  # noqa: PLC0415
     from danube_raft.node.kv_server.handler import KvServer  # noqa: PLC0415
-    from danube_raft.node.kv_server.job_worker import ThreadWorker  # noqa: PLC0415
-    from danube_raft.node.kv_server.jobs import Job  # noqa: PLC0415
-    from danube_raft.node.kv_server.snapshot_files import SnapshotFiles  # noqa: PLC0415
     from danube_raft.node.system.host import THIS_HOST  # noqa: PLC0415
     from danube_raft.storage.auth_marker import AuthMarker  # noqa: PLC0415
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415

@@ -17,19 +17,22 @@ The path of a put (`client/`, `wire/`, `raft/` and `kv/` are siblings of this pa
 
 1. `client/` sends the packed request to any node, in one message.
 2. `transport/client_port.py` receives the message in the kv-server.
-3. `kv_server/admission.py` and `kv_server/access.py` admit, delay or reject the request.
-4. `kv_server/writes.py` adds it as a command (`wire/commands.py`) to the current batch, which becomes one log entry.
+3. `kv_server/admission.py` and `kv_server/clients/access.py` admit, delay or reject the request.
+4. `kv_server/data/writes.py` adds it as a command (`wire/commands.py`) to the current batch, which becomes one log
+   entry.
 5. `consensus/forwarding.py` appends the batch on the leader; a follower forwards it to the leader.
 6. `log_writer/handler.py` writes the entry to disk while `transport/peers.py` sends it to the other nodes.
 7. `raft/leader.py` commits the entry once it is durable on a quorum.
 8. `kv/machine.py` applies it on every node.
-9. `kv_server/writes.py` responds from the node that received the request, so the client can read its write there.
+9. `kv_server/data/writes.py` responds from the node that received the request, so the client can read its write there.
 
 The life of a snapshot:
 
-1. `kv_server/snapshot_scheduler.py` decides when to take it; a background job (`kv_server/jobs.py`) writes it.
-2. `kv_server/snapshot_files.py` keeps the two newest snapshots.
-3. `consensus/snapshot_coordinator.py` purges the part of the log that they replace.
-4. `consensus/snapshot_sender.py` sends a snapshot to a node whose next entry has been purged.
-5. On that node, `consensus/snapshot_receiver.py` receives it and `log_writer/snapshot_io.py` writes it to disk.
+1. `kv_server/background/snapshot_scheduler.py` decides when to take it; a background job
+   (`kv_server/background/jobs.py`) writes it.
+2. `kv_server/background/snapshot_files.py` keeps the two newest snapshots.
+3. `consensus/snapshots/snapshot_coordinator.py` purges the part of the log that they replace.
+4. `consensus/snapshots/snapshot_sender.py` sends a snapshot to a node whose next entry has been purged.
+5. On that node, `consensus/snapshots/snapshot_receiver.py` receives it and `log_writer/snapshot_io.py` writes it to
+   disk.
 """

@@ -104,7 +104,7 @@ NEW_WATCH, RESUMED_WATCH = b"n", b"r"
 
 
 class Credentials(NamedTuple):
-    """The credentials presented by a client of the etcd port. `kv_server/access.py` maps them to a user."""
+    """The credentials presented by a client of the etcd port. `kv_server/clients/access.py` maps them to a user."""
 
     has_open_access: bool
     """Whether the client has all permissions while authentication is disabled."""

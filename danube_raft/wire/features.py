@@ -51,7 +51,7 @@ LEASE_KEY_PERMISSIONS: Final = 4
 SNAPSHOT_PERMISSION: Final = 4
 OPTIONAL_USER_COPIES: Final = 4
 LEVEL_CONFIRMATION: Final = 4
-"""Each member confirms a rise of the level with a command (`node/kv_server/level_confirmation.py`)."""
+"""Each member confirms a rise of the level with a command (`node/kv_server/cluster/level_confirmation.py`)."""
 HISTORY_GAPS: Final = 4
 """A transaction cannot read at a revision that a restore has skipped."""
 STORED_QUOTA: Final = 4
@@ -75,9 +75,10 @@ MOVES_WITHOUT_RESTART: Final = 5
 COUNTER_JUMPS: Final = 6
 """A recovery also advances the counters that are created later (`new_counter_value`), and `advance_counter` exists."""
 CHUNKED_MESSAGES: Final = 6
-"""No member needs a frame above `peer_frame_max_bytes` (`node/consensus/chunk_support.py`)."""
+"""No member needs a frame above `peer_frame_max_bytes` (`node/consensus/peers/chunk_support.py`)."""
 LATENCY_REPORTS: Final = 6
-"""Every member accepts the messages with which the voters measure their links (`node/consensus/link_monitor.py`)."""
+"""Every member accepts the messages with which the voters measure their links
+(`node/consensus/leadership/link_monitor.py`)."""
 
 # Release 0.7.0.
 EXPIRED_SESSIONS: Final = 7

@@ -91,7 +91,7 @@ class LeaseConfirmResult(NamedTuple):
 
 
 class LeaseConfirmOp(Operation[LeaseConfirmResult], name="lease_confirm", kind=READ, requires=permissions.ANY_WRITER):
-    """Confirm a lease without the log (`node/kv_server/lease_confirmation.py`).
+    """Confirm a lease without the log (`node/kv_server/data/lease_confirmation.py`).
 
     Result: milliseconds for which the lease cannot expire, counted from when the request was sent; 0 if unknown.
     """

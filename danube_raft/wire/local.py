@@ -196,8 +196,8 @@ class Role(NamedTuple):
     """This node's role, term and leader (0: none), and the cluster time `time_base_ms` at monotonic `time_at_ms`.
 
     `is_member` is true once this node is a member of the cluster. Until then it forwards nothing. While
-    `is_blocked_by_disk`, the node cannot keep up with its leader, and `leader_id` is 0 (`consensus/disk_lag.py`).
-    While `is_draining`, it is about to be blocked, but still serves.
+    `is_blocked_by_disk`, the node cannot keep up with its leader, and `leader_id` is 0
+    (`consensus/faults/disk_lag.py`). While `is_draining`, it is about to be blocked, but still serves.
     """
 
     role: str

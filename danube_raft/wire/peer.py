@@ -443,9 +443,9 @@ class MeasureLatency(NamedTuple):
 class LatencyReport(NamedTuple):
     """What the sender has measured. As the leader, it would commit within `latency_ms`; NEVER if it cannot lead.
 
-    `lasting_ms`, `worst_ms` and `best_ms` are the response times of `peer_ids` (`node/consensus/response_times.py`). A
-    leader sets `margin_ms` to the latency that its traffic and its distance explain. A node of 0.6.0 sends only
-    `latency_ms`, which then excludes the disks.
+    `lasting_ms`, `worst_ms` and `best_ms` are the response times of `peer_ids`
+    (`node/consensus/leadership/response_times.py`). A leader sets `margin_ms` to the latency that its traffic and its
+    distance explain. A node of 0.6.0 sends only `latency_ms`, which then excludes the disks.
     """
 
     latency_ms: int

@@ -10,7 +10,7 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.handler import CLIENTS, CONSENSUS, KV, LOG, ClientDisconnected, FromClient, FromPeer
-from danube_raft.node.kv_server.watches import OVERFLOW_ERROR_RETRY_MS
+from danube_raft.node.kv_server.data.watches import OVERFLOW_ERROR_RETRY_MS
 from danube_raft.wire import local, peer
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.codec import pack

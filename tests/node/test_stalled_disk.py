@@ -6,7 +6,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader
-from danube_raft.node.consensus import snapshot_coordinator
+from danube_raft.node.consensus.snapshots import snapshot_coordinator
 from danube_raft.node.handler import LOG
 from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE, WRITES_STALLED_MESSAGE, fault_reasons
 from danube_raft.raft import follower

@@ -32,7 +32,7 @@ from danube_raft.node.handler import (
     SetPeers,
 )
 from danube_raft.node.histogram import null_stopwatch
-from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
+from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer

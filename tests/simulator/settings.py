@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from danube_raft.config import Config
-from danube_raft.node.kv_server.queues import OWNER_SHARE_DIVISOR
+from danube_raft.node.kv_server.clients.queues import OWNER_SHARE_DIVISOR
 
 MAX_NODES = 7
 CLUSTER_SIZES = (1, 2, *9 * (3,), *2 * (4,), *4 * (5,), 6, 7)

@@ -5,8 +5,8 @@ These are the product's own jobs, with smaller slices and chunks, longer pauses,
 
 from functools import partial
 
-from danube_raft.node.kv_server.job_worker import Worker
-from danube_raft.node.kv_server.jobs import Job
+from danube_raft.node.kv_server.background.job_worker import Worker
+from danube_raft.node.kv_server.background.jobs import Job
 
 MAX_UNSPLIT_BYTES = 50
 """The chain hash is shorter, and must reach the generator whole."""

@@ -13,8 +13,8 @@ import pytest
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed
 from danube_raft.node.handler import Handler
-from danube_raft.node.kv_server.jobs import Job
-from danube_raft.node.kv_server.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.background.jobs import Job
+from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
 from danube_raft.storage.durable_mark import DurableMark, decode, encode
 from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.storage.recovery import LogBase

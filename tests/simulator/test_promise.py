@@ -2,7 +2,7 @@
 
 import pytest
 
-from danube_raft.node.consensus.leader_ranking import LeaderRanking
+from danube_raft.node.consensus.leadership.leader_ranking import LeaderRanking
 from tests.simulator.promise.campaign import run_combination
 from tests.simulator.promise.combinations import ENUMERATED_COUNTS, KNOWN_EPISODES
 from tests.support.suite.seeds import series

@@ -38,7 +38,7 @@ def test_reverted_node_keeps_committed_writes_under_its_new_node_id(seed):
 
 
 def test_simulation_detects_divergence_if_log_conflict_check_is_disabled(monkeypatch):
-    monkeypatch.setattr("danube_raft.node.consensus.history_check.find_conflict", lambda *_: 0)
+    monkeypatch.setattr("danube_raft.node.consensus.history.history_check.find_conflict", lambda *_: 0)
     with pytest.raises(Violation, match=r"two serving nodes differ|has discarded committed writes"):
         simulate_seeds([DIVERGING_SEED, *SEEDS])
 

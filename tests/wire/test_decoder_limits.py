@@ -5,7 +5,7 @@ import tracemalloc
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.node.kv_server.body_splitter import MAX_ARRAY_ITEMS, BodySplitter
+from danube_raft.node.kv_server.clients.body_splitter import MAX_ARRAY_ITEMS, BodySplitter
 from danube_raft.wire import codec, peer
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_WATCH_PREFIXES

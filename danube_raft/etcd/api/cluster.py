@@ -1,4 +1,4 @@
-"""The Cluster service. `node/consensus/etcd_members.py` describes the members that it lists and changes.
+"""The Cluster service. `node/consensus/membership/etcd_members.py` describes the members that it lists and changes.
 
 Below `features.ETCD_MEMBERS`, a member's ID is its node ID, and only a node that is already running can be added.
 

@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 
 from danube_raft.config import NEVER
 from danube_raft.node.boot import Boot
-from danube_raft.node.consensus.log_hashes import LogHashes
+from danube_raft.node.consensus.history.log_hashes import LogHashes
 from danube_raft.node.handler import LINKS, FromPeer, ToPeer
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, local, peer

@@ -28,7 +28,6 @@ from typing import Any
 from danube_raft.config import NEVER
 from danube_raft.config.peer_urls import configured_etcd_member
 from danube_raft.node.boot import Boot
-from danube_raft.node.consensus.chunk_support import ChunkSupport
 from danube_raft.node.consensus.collaborator import (
     Collaborator,
     ConsensusState,
@@ -37,26 +36,27 @@ from danube_raft.node.consensus.collaborator import (
     NonMemberHandler,
     RaftObserver,
 )
-from danube_raft.node.consensus.copy_check import CopyCheck
-from danube_raft.node.consensus.data_losses import DataLosses
-from danube_raft.node.consensus.discovery import Discovery
-from danube_raft.node.consensus.disk_lag import DiskLag
-from danube_raft.node.consensus.disk_space import DiskSpace
-from danube_raft.node.consensus.elections import Elections, RoundTrips
+from danube_raft.node.consensus.faults.disk_lag import DiskLag
+from danube_raft.node.consensus.faults.disk_space import DiskSpace
+from danube_raft.node.consensus.faults.lost_files import LostFiles
+from danube_raft.node.consensus.faults.memory_capacity import MemoryCapacities
 from danube_raft.node.consensus.forwarding import Forwarding
-from danube_raft.node.consensus.history_check import HistoryCheck, HistoryResponder
-from danube_raft.node.consensus.known_nodes import KnownNodes, LeaderlessLogger
-from danube_raft.node.consensus.link_monitor import LinkMonitor
-from danube_raft.node.consensus.log_hashes import LogHashes
-from danube_raft.node.consensus.lost_files import LostFiles
-from danube_raft.node.consensus.member_changes import MemberChanges
-from danube_raft.node.consensus.member_requests import MemberRequests
-from danube_raft.node.consensus.memory_capacity import MemoryCapacities
-from danube_raft.node.consensus.peer_boots import PeerBoots
-from danube_raft.node.consensus.prober import NodeProber
+from danube_raft.node.consensus.history.data_losses import DataLosses
+from danube_raft.node.consensus.history.history_check import HistoryCheck, HistoryResponder
+from danube_raft.node.consensus.history.log_hashes import LogHashes
+from danube_raft.node.consensus.leadership.leader_changes import LeaderChanges, RoundTrips
+from danube_raft.node.consensus.leadership.link_monitor import LinkMonitor
+from danube_raft.node.consensus.leadership.succession import Succession
+from danube_raft.node.consensus.membership.discovery import Discovery
+from danube_raft.node.consensus.membership.member_changes import MemberChanges
+from danube_raft.node.consensus.membership.member_requests import MemberRequests
+from danube_raft.node.consensus.peers.chunk_support import ChunkSupport
+from danube_raft.node.consensus.peers.copy_check import CopyCheck
+from danube_raft.node.consensus.peers.known_nodes import KnownNodes, LeaderlessLogger
+from danube_raft.node.consensus.peers.peer_boots import PeerBoots
+from danube_raft.node.consensus.peers.prober import NodeProber
 from danube_raft.node.consensus.report_relay import ReportRelay
-from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
-from danube_raft.node.consensus.succession import Succession
+from danube_raft.node.consensus.snapshots.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.node.handler import (
     CONSENSUS,
     KV,
@@ -137,7 +137,7 @@ class Consensus(Handler):
         boots = self._peer_boots = PeerBoots(state, nodes, prober, self._on_peer_message)
         self._admit_boot = boots.admit_boot
         copy_check = CopyCheck(state, nodes, prober)
-        elections = self._elections = Elections(state.config, state.identity.node_id, nodes)
+        elections = self._leader_changes = LeaderChanges(state.config, state.identity.node_id, nodes)
         snapshots = self._snapshot_coordinator = SnapshotCoordinator(state, nodes.describe_node)
         member_changes = MemberChanges(state, nodes, prober, boots)
         member_requests = MemberRequests(
@@ -215,7 +215,7 @@ class Consensus(Handler):
             for handler in self._local_handlers[message_type]:
                 handler(message, now)
         elif type(message) is LinkDown:
-            self._elections.record_peer_disconnect(message.node_id, now)
+            self._leader_changes.record_peer_disconnect(message.node_id, now)
             state.require_core().report_disconnected(message.node_id, now)
         elif edge == LINKS:
             self._on_send_failed(message, now)
@@ -226,7 +226,7 @@ class Consensus(Handler):
                 self._discovery.on_probe_reply(state.core, message, now)
 
     def resume(self, pause_ms: int, now: int) -> None:
-        self._elections.record_process_pause(pause_ms, now)
+        self._leader_changes.record_process_pause(pause_ms, now)
 
     def tick(self, now: int) -> None:
         """Append the pending batches, run due timers, and send the core's output."""

@@ -1,4 +1,4 @@
-"""Carries requests for a member's status, diagnostics or load between kv-servers (`kv_server/member_reports.py`).
+"""Carries requests for a member's status, diagnostics or load between kv-servers (`member_reports.py`).
 
     kv-server --FetchReport--> consensus --ReportRequest--> consensus --BuildReport--> kv-server
     kv-server <-PackedReport-- consensus <---ReportReply--- consensus <-PackedReport-- kv-server

@@ -13,7 +13,7 @@
   `RejectOp` with that serial instead, and whichever command is applied first decides for all attempts.
 - A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
 - A node that is not yet a member immediately rejects every request that depends on the state.
-- A node that is blocked by its disk (`consensus/disk_lag.py`) rejects writes, and all reads but stale reads.
+- A node that is blocked by its disk (`consensus/faults/disk_lag.py`) rejects writes, and all reads but stale reads.
 - A node that is shutting down rejects all new requests, so that clients fail over. It exits when it has responded to
   the writes that it accepted and another node is leader. Otherwise the cluster would have no leader until the next
   election timeout.
@@ -41,12 +41,12 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE, limit_error
 from danube_raft.node.handler import CLIENTS, OpenPort, unpack_caller
-from danube_raft.node.kv_server.access import Access
-from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
-from danube_raft.node.kv_server.reads import READ_INDEX_RETRY_MS
-from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
+from danube_raft.node.kv_server.clients.access import Access
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.data.reads import READ_INDEX_RETRY_MS
+from danube_raft.node.kv_server.data.writes import BatchQueue
 from danube_raft.node.kv_server.service import Replica, Service
-from danube_raft.node.kv_server.writes import BatchQueue
 from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE, NOT_CAUGHT_UP_MESSAGE, describe_lost_file
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import feature_gate, features

@@ -35,35 +35,35 @@ from danube_raft.node.handler import (
     Handler,
 )
 from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
-from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.admission import Admission, AuthGuard
-from danube_raft.node.kv_server.body_splitter import BodySplitter
-from danube_raft.node.kv_server.deletes import DeleteService
-from danube_raft.node.kv_server.digests import DigestService
-from danube_raft.node.kv_server.etcd_url import EtcdUrlAnnouncer
-from danube_raft.node.kv_server.housekeeping import Housekeeping
-from danube_raft.node.kv_server.jobs import CreateJob, Job, JobService
-from danube_raft.node.kv_server.leadership import LeadershipService
-from danube_raft.node.kv_server.lease_confirmation import LeaseConfirmation
-from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
-from danube_raft.node.kv_server.level_raiser import LevelRaiser
-from danube_raft.node.kv_server.locks import LockService
-from danube_raft.node.kv_server.member_reports import MemberReportService
-from danube_raft.node.kv_server.members import MemberService
-from danube_raft.node.kv_server.memory_monitor import MemoryMonitor
-from danube_raft.node.kv_server.memory_snapshot import MemorySnapshot
-from danube_raft.node.kv_server.quota import QuotaService
-from danube_raft.node.kv_server.reads import ReadQueue, ReadService
-from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.background.jobs import CreateJob, Job, JobService
+from danube_raft.node.kv_server.background.memory_snapshot import MemorySnapshot
+from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
+from danube_raft.node.kv_server.background.snapshot_scheduler import SnapshotService
+from danube_raft.node.kv_server.cleanup.deletes import DeleteService
+from danube_raft.node.kv_server.cleanup.housekeeping import Housekeeping
+from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
+from danube_raft.node.kv_server.clients.access import Access
+from danube_raft.node.kv_server.clients.body_splitter import BodySplitter
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES
+from danube_raft.node.kv_server.cluster.digests import DigestService
+from danube_raft.node.kv_server.cluster.etcd_url import EtcdUrlAnnouncer
+from danube_raft.node.kv_server.cluster.leadership import LeadershipService
+from danube_raft.node.kv_server.cluster.level_confirmation import LevelConfirmation
+from danube_raft.node.kv_server.cluster.level_raiser import LevelRaiser
+from danube_raft.node.kv_server.cluster.members import MemberService
+from danube_raft.node.kv_server.cluster.quota import QuotaService
+from danube_raft.node.kv_server.data.lease_confirmation import LeaseConfirmation
+from danube_raft.node.kv_server.data.locks import LockService
+from danube_raft.node.kv_server.data.reads import ReadQueue, ReadService
+from danube_raft.node.kv_server.data.user_queries import UserQueries
+from danube_raft.node.kv_server.data.watches import WatchService
+from danube_raft.node.kv_server.data.writes import WriteService
+from danube_raft.node.kv_server.reports.member_reports import MemberReportService
+from danube_raft.node.kv_server.reports.status import StatusService
+from danube_raft.node.kv_server.reports.usage_service import UsageService
 from danube_raft.node.kv_server.service import Replica, Service
-from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshot_scheduler import SnapshotService
-from danube_raft.node.kv_server.status import StatusService
-from danube_raft.node.kv_server.usage import LARGE_MESSAGE_BYTES
-from danube_raft.node.kv_server.usage_service import UsageService
-from danube_raft.node.kv_server.user_queries import UserQueries
-from danube_raft.node.kv_server.watches import WatchService
-from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import NO_HOST, Host
 from danube_raft.storage.auth_marker import AuthMarker

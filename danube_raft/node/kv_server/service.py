@@ -20,7 +20,7 @@ from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS
-from danube_raft.node.kv_server.requests import ClientRequest, Replies, SlowRequestLog
+from danube_raft.node.kv_server.clients.requests import ClientRequest, Replies, SlowRequestLog
 from danube_raft.wire import local
 from danube_raft.wire.client import REQUEST_ID, STATUS_OK
 from danube_raft.wire.codec import WireArray

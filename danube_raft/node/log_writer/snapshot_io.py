@@ -7,7 +7,7 @@
 - A snapshot that fails verification is also deleted, and requested again from the start. If the disk fails, the
   process exits, as for any write.
 - If a local snapshot is unreadable or truncated, the reply is an empty chunk, and the sender restarts the transfer
-  (`consensus/snapshot_sender.py`).
+  (`consensus/snapshots/snapshot_sender.py`).
 - A snapshot stays open while it is being sent, so the transfer survives its deletion. It is closed if no chunk has
   been read for `READER_IDLE_TIMEOUT_MS`. Reading the first chunk reopens the file by name, which may pick up a
   replacement.

@@ -5,7 +5,7 @@ restart of the core processes, because some etcd clients never reopen a closed w
 
 The node is ready only when the etcd port is listening. The exception is a cluster below features.ETCD_PORT, because
 a rolling upgrade waits for each node to be ready and the level rises only after the last node. A new cluster has raised
-its level before the kv-server is ready (`kv_server/level_raiser.py`).
+its level before the kv-server is ready (`kv_server/cluster/level_raiser.py`).
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Freed buffers stay in the heap for the next request, because page faults cost more than the request's own work. Free
 memory returns to the operating system when a process calls `trim_heap`:
 
-- The kv-server calls it after its state has shrunk (`kv_server/memory.py`) or was replaced, and after a background job
-  has released the versions that it pinned.
+- The kv-server calls it after its state has shrunk (`kv_server/background/memory.py`) or was replaced, and after a
+  background job has released the versions that it pinned.
 - The other processes hold only buffers, and call it every `TRIM_INTERVAL_MS`.
 """
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from danube_raft.errors import PermissionDenied
-from danube_raft.node.kv_server.status import NON_ADMIN_STATUS_FIELDS
+from danube_raft.node.kv_server.reports.status import NON_ADMIN_STATUS_FIELDS
 from danube_raft_cli.diagnostics.survey import Survey, SurveyedNode
 from danube_raft_cli.diagnostics.top import collect_load
 

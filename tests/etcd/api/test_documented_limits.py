@@ -26,9 +26,9 @@ from danube_raft.etcd.api.auth import calls, logins
 from danube_raft.etcd.api.watches import stream
 from danube_raft.etcd.grpc import limits as grpc_limits
 from danube_raft.kv import limits as kv_limits
-from danube_raft.node.consensus.etcd_member_requests import MAX_RESERVATIONS
-from danube_raft.node.consensus.member_changes import MAX_JOINING_NODES
-from danube_raft.node.kv_server.queues import QueueLimit
+from danube_raft.node.consensus.membership.etcd_member_requests import MAX_RESERVATIONS
+from danube_raft.node.consensus.membership.member_changes import MAX_JOINING_NODES
+from danube_raft.node.kv_server.clients.queues import QueueLimit
 from danube_raft.node.supervisor import http_port
 from danube_raft.offline.archive import MAX_DUMP_BYTES
 from danube_raft.wire import arguments, entry, limits, passwords

@@ -9,7 +9,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
-from danube_raft.node.consensus.known_nodes import FIRST_LOG_DELAY_MS
+from danube_raft.node.consensus.peers.known_nodes import FIRST_LOG_DELAY_MS
 from danube_raft.node.handler import KV, LINKS, LinkDown, SendFailed, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_BATCH, Entry

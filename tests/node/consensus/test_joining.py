@@ -4,7 +4,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import RemovedFromCluster
-from danube_raft.node.consensus.discovery import JOIN_INTERVAL_MS, PROBE_INTERVAL_MS
+from danube_raft.node.consensus.membership.discovery import JOIN_INTERVAL_MS, PROBE_INTERVAL_MS
 from danube_raft.node.handler import PROBES, FromPeer, PeerProbe, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (

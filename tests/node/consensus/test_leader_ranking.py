@@ -5,7 +5,12 @@ from itertools import combinations, product
 
 import pytest
 
-from danube_raft.node.consensus.leader_ranking import MIN_GAIN_MS, Latencies, LeaderRanking, commit_latency_ms
+from danube_raft.node.consensus.leadership.leader_ranking import (
+    MIN_GAIN_MS,
+    Latencies,
+    LeaderRanking,
+    commit_latency_ms,
+)
 from tests.raft.world import voters
 from tests.support.suite.seeds import series
 

@@ -10,7 +10,11 @@ from danube_raft.errors import NoSpace
 from danube_raft.node.alarms import find_alarms
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.collaborator import ConsensusState
-from danube_raft.node.consensus.disk_space import LEADER_TRANSFER_INTERVAL_MS, LEADER_TRANSFER_RETRY_MS, DiskSpace
+from danube_raft.node.consensus.faults.disk_space import (
+    LEADER_TRANSFER_INTERVAL_MS,
+    LEADER_TRANSFER_RETRY_MS,
+    DiskSpace,
+)
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo

@@ -7,8 +7,8 @@ import pytest
 
 from danube_raft.config import MIB, Config
 from danube_raft.errors import LeaseExists, NoSpace, Overloaded
-from danube_raft.node.consensus.memory_capacity import REPORT_LIFETIME_MS
-from danube_raft.node.kv_server import retention
+from danube_raft.node.consensus.faults.memory_capacity import REPORT_LIFETIME_MS
+from danube_raft.node.kv_server.cleanup import retention
 from danube_raft.node.readiness import fault_reasons
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire import peer
@@ -224,7 +224,7 @@ def test_oversized_quota_is_logged_once(caplog):
 def test_default_quota_is_not_logged_if_a_quota_is_configured(caplog, monkeypatch):
     with monkeypatch.context() as patch:
         # Real nodes run for a while before the feature level lets them store the setting.
-        patch.setattr("danube_raft.node.kv_server.quota.should_init_quota", lambda *_: False)
+        patch.setattr("danube_raft.node.kv_server.cluster.quota.should_init_quota", lambda *_: False)
         cluster, *_ = start_cluster(quota_bytes=1 << 30)
     cluster.advance(3_000)
     assert "the quota of 1024 MiB does not fit" in caplog.text

@@ -10,7 +10,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, Rejected
-from danube_raft.node.consensus.member_changes import CATCH_UP_CHECK_INTERVAL_MS
+from danube_raft.node.consensus.membership.member_changes import CATCH_UP_CHECK_INTERVAL_MS
 from danube_raft.node.handler import KV, PeerProbe, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, pack_configuration

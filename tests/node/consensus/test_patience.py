@@ -5,9 +5,9 @@ import random
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.node.consensus.leader_ranking import MIN_GAIN_MS, Latencies, LeaderRanking
-from danube_raft.node.consensus.patience import Patience
-from danube_raft.node.consensus.response_times import ResponseTimes
+from danube_raft.node.consensus.leadership.leader_ranking import MIN_GAIN_MS, Latencies, LeaderRanking
+from danube_raft.node.consensus.leadership.patience import Patience
+from danube_raft.node.consensus.leadership.response_times import ResponseTimes
 from tests.raft.world import voters
 from tests.support.suite.seeds import series
 

@@ -9,8 +9,8 @@ import pytest
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.node.consensus.discovery import PROBE_INTERVAL_MS
-from danube_raft.node.consensus.known_nodes import MAX_TERM_INCREASE
+from danube_raft.node.consensus.membership.discovery import PROBE_INTERVAL_MS
+from danube_raft.node.consensus.peers.known_nodes import MAX_TERM_INCREASE
 from danube_raft.node.handler import KV, LINKS, PEERS, PROBES, FromPeer, PeerProbe, SetPeers, ToPeer
 from danube_raft.node.transport.authenticator import Authenticator
 from danube_raft.node.transport.peers import PeerPort

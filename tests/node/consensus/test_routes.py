@@ -3,7 +3,7 @@
 import pytest
 
 from danube_raft.config.peer_urls import MAX_DIAL_ADDRESSES, list_dial_addresses
-from danube_raft.node.consensus.routes import Routes
+from danube_raft.node.consensus.peers.routes import Routes
 from danube_raft.node.handler import SetPeers
 from danube_raft.wire.entry import Configuration, EtcdMember
 from danube_raft.wire.peer import NodeInfo

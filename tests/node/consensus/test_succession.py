@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from danube_raft.config import NEVER, Config
-from danube_raft.node.consensus.link_monitor import MIN_HOLD_OFF_MS
+from danube_raft.node.consensus.leadership.link_monitor import MIN_HOLD_OFF_MS
 from danube_raft.node.handler import KV, LINKS, LOG, PEER_SENT_BYTES, SendFailed, ToPeer
 from danube_raft.wire import features, local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Member, pack_configuration

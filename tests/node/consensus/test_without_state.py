@@ -7,8 +7,8 @@ import pytest
 
 from danube_raft.errors import Corrupt
 from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS
-from danube_raft.node.consensus.snapshot_coordinator import SNAPSHOT_REQUEST_INTERVAL_MS
-from danube_raft.node.consensus.snapshot_sender import REQUEST_TTL_MS
+from danube_raft.node.consensus.snapshots.snapshot_coordinator import SNAPSHOT_REQUEST_INTERVAL_MS
+from danube_raft.node.consensus.snapshots.snapshot_sender import REQUEST_TTL_MS
 from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration, pack_configuration

@@ -6,8 +6,8 @@ import pytest
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import NoLeader, Overloaded, Timeout, Uncertain
-from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.writes import BatchQueue
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.data.writes import BatchQueue
 from danube_raft.wire.client import VERSION
 from danube_raft.wire.commands import pack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS

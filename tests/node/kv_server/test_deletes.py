@@ -9,8 +9,8 @@ from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, NoLeader, Timeout, Unauthenticated, Uncertain
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, FromClient
-from danube_raft.node.kv_server.deletes import CHUNK_SIZE_DIVISOR, MAX_QUEUE_BYPASS_KEYS, DeleteChunks
-from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
+from danube_raft.node.kv_server.cleanup.deletes import CHUNK_SIZE_DIVISOR, MAX_QUEUE_BYPASS_KEYS, DeleteChunks
+from danube_raft.node.kv_server.cleanup.proposal_pacer import ProposalPacer
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.commands import NAME, unpack_batch

@@ -12,10 +12,10 @@ from danube_raft.kv import limits
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
-from danube_raft.node.kv_server.digests import DigestService
-from danube_raft.node.kv_server.job_worker import JobFailure, Worker
-from danube_raft.node.kv_server.jobs import Job
-from danube_raft.node.kv_server.level_raiser import MAX_NEW_CLUSTER_AGE_MS
+from danube_raft.node.kv_server.background.job_worker import JobFailure, Worker
+from danube_raft.node.kv_server.background.jobs import Job
+from danube_raft.node.kv_server.cluster.digests import DigestService
+from danube_raft.node.kv_server.cluster.level_raiser import MAX_NEW_CLUSTER_AGE_MS
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
 from danube_raft.wire.client import STATUS_OK

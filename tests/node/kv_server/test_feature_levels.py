@@ -9,7 +9,7 @@ from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.handler import Credentials, pack_caller
-from danube_raft.node.kv_server.level_raiser import (
+from danube_raft.node.kv_server.cluster.level_raiser import (
     FOLLOWER_DIGEST_INTERVAL_MS,
     MAX_NEW_CLUSTER_AGE_MS,
     MAX_READINESS_WAIT_MS,

@@ -7,8 +7,8 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.kv import history
-from danube_raft.node.kv_server import memory
-from danube_raft.node.kv_server.housekeeping import HOUSEKEEPING_DELAY_MS
+from danube_raft.node.kv_server.background import memory
+from danube_raft.node.kv_server.cleanup.housekeeping import HOUSEKEEPING_DELAY_MS
 from danube_raft.wire import local
 from danube_raft.wire.codec import unpack
 from danube_raft.wire.commands import NAME

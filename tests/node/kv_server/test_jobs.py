@@ -9,10 +9,10 @@ import pytest
 
 from danube_raft.errors import DiskFailed
 from danube_raft.kv.machine import Machine
-from danube_raft.node.kv_server.digests import hash_state
-from danube_raft.node.kv_server.job_worker import ABANDONED, OUT_OF_MEMORY, JobFailure, ThreadWorker
-from danube_raft.node.kv_server.jobs import Job
-from danube_raft.node.kv_server.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.background.job_worker import ABANDONED, OUT_OF_MEMORY, JobFailure, ThreadWorker
+from danube_raft.node.kv_server.background.jobs import Job
+from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.cluster.digests import hash_state
 from danube_raft.storage.snapshot_file import SnapshotWriter
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local

@@ -3,7 +3,7 @@
 import pytest
 
 from danube_raft.errors import Compacted
-from danube_raft.node.kv_server import key_waiters
+from danube_raft.node.kv_server.data import key_waiters
 from tests.support.stepped.stepped_node import SteppedNode
 from tests.support.suite.line_counter import count_executed_lines
 

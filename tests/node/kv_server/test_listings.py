@@ -6,7 +6,7 @@ from danube_raft.config import Config
 from danube_raft.errors import NoLeader, PermissionDenied
 from danube_raft.kv import locks
 from danube_raft.node.handler import pack_caller
-from danube_raft.node.kv_server import locks as service
+from danube_raft.node.kv_server.data import locks as service
 from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE_ID
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
 from tests.support.stepped.stepped_kv import SteppedKv

@@ -5,8 +5,8 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import LeaseNotFound, Overloaded, Timeout, Uncertain
 from danube_raft.node.handler import CONSENSUS
-from danube_raft.node.kv_server.locks import INDEX_SWEEP_INTERVAL_MS, LockService
-from danube_raft.node.kv_server.queues import QueueLimit
+from danube_raft.node.kv_server.clients.queues import QueueLimit
+from danube_raft.node.kv_server.data.locks import INDEX_SWEEP_INTERVAL_MS, LockService
 from tests.support.stepped.stepped_node import CLUSTER_ID, SteppedNode
 from tests.support.suite.line_counter import count_executed_lines
 

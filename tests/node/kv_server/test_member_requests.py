@@ -1,7 +1,7 @@
 """The leader receives each membership change at most once, so that a rejection describes the whole request."""
 
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.node.kv_server.members import MEMBER_CHANGE_TIMEOUT_MS, MEMBER_QUERY_RETRY_MS
+from danube_raft.node.kv_server.cluster.members import MEMBER_CHANGE_TIMEOUT_MS, MEMBER_QUERY_RETRY_MS
 from danube_raft.wire.local import LeaderRequest
 from tests.support.stepped.stepped_kv import SteppedKv
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from danube_raft.node.kv_server.proposal_pacer import ProposalPacer
+from danube_raft.node.kv_server.cleanup.proposal_pacer import ProposalPacer
 
 
 @pytest.mark.parametrize(("latency_ms", "apply_ms", "pause_ms"), [(30, 5, 60), (3, 50, 100), (1_000, 0, 400)])

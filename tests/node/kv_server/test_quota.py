@@ -6,7 +6,7 @@ import pytest
 
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid, ProtocolVersion
-from danube_raft.node.kv_server.quota import CHECK_INTERVAL_MS, FEATURE_LEVEL_WAIT_MS
+from danube_raft.node.kv_server.cluster.quota import CHECK_INTERVAL_MS, FEATURE_LEVEL_WAIT_MS
 from danube_raft.wire import local
 from danube_raft.wire.commands import NAME, unpack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS

@@ -7,7 +7,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Timeout
 from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient
-from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.wire.client import pack_request
 from tests.support.stepped.stepped_kv import SteppedKv
 from tests.support.stepped.stepped_node import ENVELOPE, SteppedNode

@@ -8,8 +8,8 @@ import pytest
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
 from danube_raft.kv import history
-from danube_raft.node.kv_server import retention
-from danube_raft.node.kv_server.retention import MAX_SAMPLES, check_interval_ms, effective_max_events
+from danube_raft.node.kv_server.cleanup import retention
+from danube_raft.node.kv_server.cleanup.retention import MAX_SAMPLES, check_interval_ms, effective_max_events
 from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
 from tests.support.stepped.stepped_node import SteppedNode
 from tests.support.suite.seeds import series

@@ -8,8 +8,8 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, RATE_LIMIT_WINDOW_MS
 from danube_raft.node.handler import CONSENSUS, KV, LOG
-from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.writes import BatchQueue
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.data.writes import BatchQueue
 from danube_raft.wire.local import ReadIndex, ReadReady, Role
 from tests.support.kv.payloads import command
 from tests.support.stepped.stepped_kv import SteppedKv, put

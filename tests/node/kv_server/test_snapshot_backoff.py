@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.node.kv_server.jobs import Job
-from danube_raft.node.kv_server.snapshot_scheduler import (
+from danube_raft.node.kv_server.background.jobs import Job
+from danube_raft.node.kv_server.background.snapshot_scheduler import (
     BACKOFF_FACTOR,
     BACKOFF_MIN_MS,
     ESTIMATED_BASE_DURATION_MS,

@@ -8,7 +8,7 @@ import pytest
 
 from danube_raft.config import MIB
 from danube_raft.errors import DiskFailed, NoLeader, NoSpace
-from danube_raft.node.kv_server.memory_snapshot import IDLE_TIMEOUT_MS
+from danube_raft.node.kv_server.background.memory_snapshot import IDLE_TIMEOUT_MS
 from danube_raft.storage.snapshot_file import SnapshotMeta, read_meta
 from danube_raft.wire import local
 from tests.support.stepped.stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, chain, put, puts

@@ -4,7 +4,7 @@ import gc
 from collections import Counter
 
 from danube_raft.config import MIB
-from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
+from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from tests.support.stepped.stepped_kv import (

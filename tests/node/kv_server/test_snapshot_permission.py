@@ -6,7 +6,7 @@ from danube_raft.errors import NoLeader, PermissionDenied, ProtocolVersion
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, key_of_user
-from danube_raft.node.kv_server.tokens import Tokens
+from danube_raft.node.kv_server.clients.tokens import Tokens
 from danube_raft.offline.recover import read_snapshot
 from danube_raft.wire import local
 from danube_raft.wire.codec import unpack

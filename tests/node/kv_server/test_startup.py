@@ -9,8 +9,8 @@ from danube_raft.errors import NoLeader
 from danube_raft.kv import history
 from danube_raft.node.handler import FromClient, OpenPort
 from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
+from danube_raft.node.kv_server.data.writes import BYTES_CHARGED_PER_VISITED_RECORD, MIN_VISITED_RECORDS_ESTIMATE
 from danube_raft.node.kv_server.handler import APPLY_PROGRESS_INTERVAL_NS
-from danube_raft.node.kv_server.writes import BYTES_CHARGED_PER_VISITED_RECORD, MIN_VISITED_RECORDS_ESTIMATE
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry

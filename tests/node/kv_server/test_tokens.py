@@ -6,8 +6,8 @@ from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.users import LOGIN_CREDENTIAL_PREFIX, key_of_user, password_credential_id
 from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
-from danube_raft.node.kv_server.access import NO_CREDENTIALS_PLACEHOLDER_KEY
-from danube_raft.node.kv_server.tokens import Tokens
+from danube_raft.node.kv_server.clients.access import NO_CREDENTIALS_PLACEHOLDER_KEY
+from danube_raft.node.kv_server.clients.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.credentials import ClusterKey
 from tests.support.stepped.authenticated_kv import ADMIN, KEYS, AuthenticatedKv
@@ -97,7 +97,7 @@ def test_use_renews_a_token_only_on_that_node(node):
 
 
 def test_least_recently_used_token_loses_its_renewal(node, monkeypatch):
-    monkeypatch.setattr("danube_raft.node.kv_server.tokens.MAX_RENEWED_TOKENS", 2)
+    monkeypatch.setattr("danube_raft.node.kv_server.clients.tokens.MAX_RENEWED_TOKENS", 2)
     now_ns, users, issued = [0], node.machine.users, []
     tokens = Tokens(1, KEYS, 1, lambda: now_ns[0], renews_on_use=True)
     for _ in range(3):

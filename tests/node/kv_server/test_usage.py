@@ -8,8 +8,8 @@ import pytest
 from danube_raft.errors import LeaseExists, PermissionDenied
 from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, SUPERUSER, Credentials, FromClient, pack_caller
-from danube_raft.node.kv_server import usage
-from danube_raft.node.kv_server.usage_service import USAGE_IDLE_TIMEOUT_MS
+from danube_raft.node.kv_server.clients import usage
+from danube_raft.node.kv_server.reports.usage_service import USAGE_IDLE_TIMEOUT_MS
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.limits import BACKUP_LEASE_ID
 from tests.support.stepped.authenticated_kv import ADMIN, AuthenticatedKv

@@ -12,7 +12,7 @@ from danube_raft.node.handler import (
     FromClient,
     pack_caller,
 )
-from danube_raft.node.kv_server.watches import OVERFLOW_ERROR_RETRY_MS
+from danube_raft.node.kv_server.data.watches import OVERFLOW_ERROR_RETRY_MS
 from danube_raft.wire.client import pack_request
 from tests.support.stepped.stepped_kv import ENVELOPE, FOLLOWER, SteppedKv
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
-from danube_raft.node.consensus.snapshot_sender import HEARTBEATS_BEFORE_RESEND
+from danube_raft.node.consensus.snapshots.snapshot_sender import HEARTBEATS_BEFORE_RESEND
 from danube_raft.node.handler import KV, LINKS, LOG, PEERS, FromPeer, ToPeer
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (

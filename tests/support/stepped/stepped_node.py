@@ -28,8 +28,8 @@ from danube_raft.node.handler import (
     SetFrameLimit,
     ToPeer,
 )
+from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.handler import KvServer
-from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.node.system.host import Host

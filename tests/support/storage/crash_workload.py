@@ -19,9 +19,9 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import encode
 from danube_raft.node import boot
 from danube_raft.node.handler import CONSENSUS
-from danube_raft.node.kv_server.job_worker import JobFailure, ThreadWorker
-from danube_raft.node.kv_server.jobs import Job
-from danube_raft.node.kv_server.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
+from danube_raft.node.kv_server.background.job_worker import JobFailure, ThreadWorker
+from danube_raft.node.kv_server.background.jobs import Job
+from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.storage.data_dir import DataDir

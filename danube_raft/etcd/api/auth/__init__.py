@@ -5,5 +5,5 @@
     logins.py     hashes passwords in threads, and limits the rate of failed logins
 
 The port verifies certificates and passwords. The kv-server verifies tokens and decides what a user may do
-(`kv_server/access.py`). No password, hash or token appears in a log line or an error.
+(`kv_server/clients/access.py`). No password, hash or token appears in a log line or an error.
 """

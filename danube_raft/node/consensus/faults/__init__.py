@@ -1,0 +1,1 @@
+"""The detectors of faults in this node's disk and memory."""

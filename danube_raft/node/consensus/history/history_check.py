@@ -1,0 +1,318 @@
+"""Compares a follower's log with its leader's at first contact, before the follower accepts anything from that leader.
+
+Invariant: a follower appends, commits, acknowledges, installs or reads nothing on behalf of a leader until the check
+has passed for that leader. If the check fails, the follower exits with its data unchanged. `raft/log_comparison.py` has
+the conditions.
+
+- A check is valid for one term and one boot of the leader. A reverted node repeats its terms and its boot epochs, so
+  the boot is identified by a random nonce. The check is also repeated after the leader was silent for an election
+  timeout, because a VM that is reverted together with its memory keeps its nonce.
+- The follower sends the outline of its log, and the leader replies with its own. Both evaluate them, so the leader can
+  report the conflict after the follower has exited. An outline is computed in memory if possible (`log_hashes.py`), so
+  that a stalled disk does not delay the check. Otherwise it comes from the log-writer.
+- In the meantime the follower replies to heartbeats without acknowledging entries, and defers the other messages.
+- A leader of release 0.3.0 or older sends no nonce and no outline. The follower then rejects an AppendEntries, so that
+  the leader resends an entry that both logs should share, and compares that entry with its own.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+
+from danube_raft.errors import HistoryConflict
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.history.data_losses import DataLosses
+from danube_raft.node.handler import LOG
+from danube_raft.raft.core import Core
+from danube_raft.raft.log_comparison import LogOutline, find_conflict, last_shared_index
+from danube_raft.wire import local, peer
+from danube_raft.wire.term_starts import unpack_term_starts
+
+MAX_DEFERRED_MESSAGES = 64
+"""Older deferred messages are dropped. Their senders retry them."""
+
+log = logging.getLogger("danube_raft.consensus")
+
+
+def _unpack_log_outline(message: local.Outline | peer.CompareLog | peer.CompareLogReply) -> LogOutline:
+    return LogOutline(unpack_term_starts(message.term_starts), message.last_index, message.chain)
+
+
+def _build_or_request_outline(state: ConsensusState, core: Core, request: local.GetOutline) -> local.Outline | None:
+    """Return the outline, or None if the log-writer will send it."""
+    outline = state.log_hashes.build_outline(core, request)
+    if outline is None:
+        state.outbox.append((LOG, request))
+    return outline
+
+
+class HistoryCheck(Collaborator):
+    """The follower's side.
+
+    `process_deferred` processes a deferred message. `on_check_restart` is called when the check starts over for a new
+    leader.
+    """
+
+    def __init__(
+        self,
+        state: ConsensusState,
+        boot_nonce: int,
+        process_deferred: Callable[[Core, peer.Header, peer.Message, int], None],
+        on_check_restart: Callable[[], None],
+    ) -> None:
+        self.local_messages = {local.Outline: self._on_outline, local.EntryCompared: self._on_entry_compared}
+        self.member_messages = {peer.CompareLogReply: self._on_reply}
+        self._state = state
+        self._config = state.config
+        self._outbox = state.outbox
+        self._send = state.send
+        self._process_deferred_message = process_deferred
+        self._on_check_restart = on_check_restart
+        self._term = self._leader_id = self._leader_nonce = 0
+        self._header_nonce = 0
+        """The leader's nonce in the header of all its messages. It is 0 up to 0.5.0, unlike `_leader_nonce`."""
+        self._leader_contact_at = 0
+        self._has_passed = False
+        self._deferred_messages: deque[tuple[peer.Header, peer.Message]] = deque(maxlen=MAX_DEFERRED_MESSAGES)
+        self._request_id = boot_nonce // 2
+        """Identifies the current request. It starts at a random value, so a reply to an earlier boot never matches."""
+        self._compare_log_request: peer.CompareLog | None = None
+        self._retry_at = 0
+        self._is_awaiting_log_writer = False
+        """Whether the log-writer has yet to respond to the current request."""
+        self._last_append_entries: peer.AppendEntries | None = None
+        """The newest deferred AppendEntries, unless this node has rejected it."""
+        self._compared_entry_index = 0
+        self.is_due = False
+        """Whether `tick` has work to do."""
+
+    def admit_message(
+        self, core: Core, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat, now: int
+    ) -> bool:
+        """Return True if the core may process this message. Otherwise keep contact, and defer the message."""
+        if header.term < core.term:
+            return True  # the core only replies with the newer term
+        if message.boot_nonce != self._leader_nonce or not self._is_from_current_leader(header, now):
+            self._restart_check(header, message.boot_nonce)
+        self._leader_contact_at = now
+        self._state.leader_commit_index = message.commit_index
+        # With an old leader, a log without entries has nothing to compare.
+        if self._has_passed or (not message.boot_nonce and core.last_index == core.purged_index):
+            self._has_passed = True
+            return True
+        if core.role == "leader" and header.term == core.term:
+            log.error(
+                "node %d is also the leader of term %d, so a voter has lost its data",
+                header.sender,
+                core.term,
+            )
+        core.follow_unverified(header, message, now)
+        if isinstance(message, peer.AppendEntries):
+            self._last_append_entries = message
+            self._deferred_messages.append((header, message))
+        self.is_due = True
+        return False
+
+    def admit_snapshot(self, header: peer.Header, now: int) -> bool:
+        """Return True if a snapshot chunk with this header may be processed."""
+        if not self._is_from_current_leader(header, now):
+            return False
+        # An old leader sends a snapshot if it has purged the entries to compare. The log-writer compares its chain.
+        self._has_passed = self._has_passed or not self._leader_nonce
+        return self._has_passed
+
+    def admit_read_index(self, header: peer.Header, message: peer.ForwardReadReply, now: int) -> bool:
+        """Return True if this read index may be used. Otherwise defer or drop it."""
+        if not self._is_from_current_leader(header, now):
+            return False
+        if not self._has_passed:
+            self._deferred_messages.append((header, message))
+        return self._has_passed
+
+    def _is_from_current_leader(self, header: peer.Header, now: int) -> bool:
+        return (
+            header.term == self._term
+            and header.sender == self._leader_id
+            and header.boot_nonce == self._header_nonce
+            and now - self._leader_contact_at <= self._config.election_min_ms
+        )
+
+    def _restart_check(self, header: peer.Header, leader_nonce: int) -> None:
+        self._term, self._leader_id, self._leader_nonce = header.term, header.sender, leader_nonce
+        self._header_nonce = header.boot_nonce
+        self._has_passed = self._is_awaiting_log_writer = False
+        self._deferred_messages.clear()
+        self._compare_log_request, self._last_append_entries, self._retry_at = None, None, 0
+        self._request_id += 1
+        self._state.leader_term_starts = b""
+        self._on_check_restart()
+
+    def _is_check_pending(self, core: Core) -> bool:
+        return not self._has_passed and (core.term, core.leader_id) == (self._term, self._leader_id)
+
+    def tick(self, core: Core, now: int) -> None:
+        """Start the check, or retry its request.
+
+        The caller takes the core's output before the call, because the check reads the log through the log-writer, and
+        again after it, because the check may pass and process the deferred messages.
+        """
+        self.is_due = False
+        if not self._is_check_pending(core) or self._is_awaiting_log_writer or core.is_installing_snapshot:
+            return
+        if not self._leader_nonce:
+            self._compare_with_legacy_leader(core, now)
+        elif self._compare_log_request is None:
+            self._request_log_outline(core, core.last_index, now)
+        elif now >= self._retry_at:
+            self._send_request(self._compare_log_request, now)
+
+    def _mark_check_passed(self, core: Core, now: int) -> None:
+        self._has_passed, self._last_append_entries = True, None
+        while self._deferred_messages:
+            self._process_deferred_message(core, *self._deferred_messages.popleft(), now)
+
+    # ---------------------------------------------------------------- comparing outlines
+
+    def _request_log_outline(self, core: Core, index: int, now: int) -> None:
+        self._compare_log_request, self._is_awaiting_log_writer = None, True
+        self._request_id += 1
+        if outline := _build_or_request_outline(self._state, core, local.GetOutline(0, self._request_id, index)):
+            self._on_outline(outline, now)
+
+    def _on_outline(self, outline: local.Outline, now: int) -> None:
+        """Send the outline of this node's log to the leader."""
+        if not outline.follower_id and outline.id == self._request_id:
+            core = self._state.require_core()
+            self._is_awaiting_log_writer = False
+            self._compare_log_request = peer.CompareLog(
+                outline.id,
+                core.commit_index,
+                outline.term_starts,
+                outline.last_index,
+                outline.index,
+                outline.chain,
+            )
+            if self._is_check_pending(core):
+                self._send_request(self._compare_log_request, now)
+
+    def _send_request(self, request: peer.CompareLog, now: int) -> None:
+        self._retry_at = now + self._config.heartbeat_ms
+        self._send(self._leader_id, request)
+
+    def _on_reply(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> bool:
+        """Evaluate the leader's outline. Raises HistoryConflict."""
+        request = self._compare_log_request
+        if (
+            request is None
+            or reply.id != request.id
+            or not (self._is_from_current_leader(header, now) and self._is_check_pending(core))
+        ):
+            return True
+        own_outline, leader_outline = _unpack_log_outline(request), _unpack_log_outline(reply)
+        if conflict_index := find_conflict(own_outline, leader_outline, core.commit_index, request.index):
+            raise HistoryConflict.at(conflict_index, self._leader_id)
+        last_common_index = last_shared_index(own_outline, leader_outline)
+        if 0 < last_common_index < request.index:
+            self._request_log_outline(core, last_common_index, now)
+        else:
+            self._state.leader_term_starts = reply.term_starts
+            self._mark_check_passed(core, now)
+        return True
+
+    # ---------------------------------------------------------------- comparing an entry with an old leader
+
+    def _compare_with_legacy_leader(self, core: Core, now: int) -> None:
+        append_entries = self._last_append_entries
+        if append_entries is None:
+            return
+        shared_entries = [
+            entry
+            for entry in append_entries.entries
+            if entry.index > core.purged_index and core.term_at(entry.index) == entry.term
+        ]
+        index = core.find_conflict_by_term(append_entries.prev_index, append_entries.prev_term)
+        if shared_entries:
+            self._is_awaiting_log_writer, self._compared_entry_index = True, shared_entries[-1].index
+            self._outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))
+        elif index > core.purged_index:
+            self._request_entry_resend(core, index, now)
+        else:
+            self._finish_check_or_request_resend(core, core.purged_index, now)
+
+    def _on_entry_compared(self, result: local.EntryCompared, now: int) -> None:
+        """Evaluate the comparison of an old leader's entry with the local entry. Raises HistoryConflict."""
+        if result.id != self._request_id:
+            return
+        self._is_awaiting_log_writer = False
+        if result.differs:
+            raise HistoryConflict.at(self._compared_entry_index, self._leader_id)
+        core = self._state.require_core()
+        if self._is_check_pending(core):
+            self._finish_check_or_request_resend(core, self._compared_entry_index, now)
+
+    def _finish_check_or_request_resend(self, core: Core, matching_index: int, now: int) -> None:
+        """Pass the check, unless later entries have the leader's own term. The leader must have all of those."""
+        if matching_index < core.last_index and core.term_at(core.last_index) == core.term:
+            self._request_entry_resend(core, core.last_index, now)
+        else:
+            self._mark_check_passed(core, now)
+
+    def _request_entry_resend(self, core: Core, index: int, now: int) -> None:
+        """Reject the last AppendEntries, so that the leader resends its entries from `index` on."""
+        if self._last_append_entries is not None and now >= self._retry_at:
+            # The reply is not counted, so the leader does not conclude that this node has lost entries.
+            conflict_hint = (index - 1, core.term_at(index - 1) or 0)
+            self._send(
+                self._leader_id, peer.AppendReply(False, self._last_append_entries.prev_index, *conflict_hint, False)
+            )
+            self._last_append_entries, self._retry_at = None, now + self._config.heartbeat_ms
+
+
+class HistoryResponder(Collaborator):
+    """The leader's side: responds to each CompareLog with its log outline, and records conflicts in `data_losses`."""
+
+    def __init__(self, state: ConsensusState, data_losses: DataLosses) -> None:
+        self.local_messages = {local.Outline: self._on_outline}
+        self.member_messages = {peer.CompareLog: self._on_request}
+        self._state = state
+        self._send = state.send
+        self._data_losses = data_losses
+        self._pending_requests: dict[int, tuple[int, peer.CompareLog]] = {}
+        """By follower: the term and the request that is waiting for the log-writer."""
+
+    @property
+    def has_pending_requests(self) -> bool:
+        """Whether a follower is waiting for the log-writer of this node."""
+        return bool(self._pending_requests)
+
+    def _on_request(self, core: Core, header: peer.Header, request: peer.CompareLog, now: int) -> bool:
+        """Respond, or request the outline from the log-writer, which got the no-op before any follower could."""
+        pending_request = (core.term, request)
+        if (
+            core.role == "leader"
+            and header.term == core.term
+            and self._pending_requests.get(header.sender) != pending_request
+        ):
+            self._pending_requests[header.sender] = pending_request
+            outline_request = local.GetOutline(header.sender, request.id, request.index)
+            if outline := _build_or_request_outline(self._state, core, outline_request):
+                self._on_outline(outline, now)
+        return True
+
+    def _on_outline(self, outline: local.Outline, now: int) -> None:
+        """Send the outline to the follower that requested it."""
+        term, request = self._pending_requests.get(outline.follower_id, (0, None))
+        if request is None or request.id != outline.id:
+            return
+        del self._pending_requests[outline.follower_id]
+        core = self._state.require_core()
+        if core.role != "leader" or term != core.term:
+            return
+        conflict_index = find_conflict(
+            _unpack_log_outline(request), _unpack_log_outline(outline), request.commit_index, request.index
+        )
+        self._data_losses.record_history_check(outline.follower_id, conflict_index, now)
+        reply = peer.CompareLogReply(outline.id, outline.term_starts, outline.last_index, outline.chain)
+        self._send(outline.follower_id, reply)

@@ -1,0 +1,269 @@
+"""Explains leadership changes: one log line per lost leadership and per election, with the cause as seen by this node.
+
+This module only observes. Nothing here affects the core's decisions.
+
+A follower can only see that its leader went silent, closed its connection or transferred leadership. The underlying
+reason, such as a slow disk, a pause or unreachable peers, is in the leader's own line. `danube-raft doctor` merges the
+lines of all nodes.
+
+Every release of `doctor` matches two phrases in these lines, so the phrases must not change: "handed
+over" marks a deliberate transfer, and "this node" is replaced with the node's name and starts the winner's line.
+Since 0.6.0, it also matches `SLOW_LEADER_PHRASE`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from typing import NamedTuple
+
+from danube_raft.config import Config
+from danube_raft.node.consensus.collaborator import Collaborator
+from danube_raft.node.consensus.peers.known_nodes import KnownNodes
+from danube_raft.node.histogram import Histogram
+from danube_raft.raft.core import Core
+from danube_raft.wire import local, peer
+from danube_raft.wire.entry import Configuration
+from danube_raft.wire.status import SLOW_LEADER_PHRASE, ConsensusDiagnostics, ConsensusStatus
+
+MAX_RECENT_EVENTS = 20
+"""The number of lines that `diagnostics` returns."""
+MAX_LEADER_CHANGE_CAUSE_AGE_MS = 3_000
+"""A pause or a transfer may explain a change that follows within this time."""
+MAX_ROUND_TRIP_SAMPLES = 20
+"""The number of round-trip times kept per peer, which covers the last three seconds."""
+_SLOW_LEADER_REASONS = {
+    peer.STALLED_DISK: f" {SLOW_LEADER_PHRASE}: its disk has stalled",
+    peer.SLOW_NETWORK: f" {SLOW_LEADER_PHRASE}: its network delays or loses packets",
+    peer.SLOW_CPU: f" {SLOW_LEADER_PHRASE}: its process was paused or starved of CPU",
+    peer.UNREACHED_VOTER: f" {SLOW_LEADER_PHRASE}: its link to a voter is cut or slow",
+}
+
+log = logging.getLogger("danube_raft.consensus")
+
+
+class _LeaderChangeCause(NamedTuple):
+    """An event that may explain a leadership change, and when it happened."""
+
+    time_ms: int
+    description: str
+
+
+_NO_LEADER_CHANGE_CAUSE = _LeaderChangeCause(-MAX_LEADER_CHANGE_CAUSE_AGE_MS, "")
+
+
+def _format_seconds(ms: int) -> str:
+    return f"{ms / 1_000:.1f} s"
+
+
+class LeaderChanges(Collaborator):
+    """Tracks leadership changes and their causes."""
+
+    def __init__(self, config: Config, node_id: int, nodes: KnownNodes) -> None:
+        self.observed_raft_messages = {
+            peer.RequestVote: self._on_election_message,
+            peer.TimeoutNow: self._on_election_message,
+            peer.HeartbeatReply: self._on_heartbeat_reply,
+        }
+        self._leader_change_count = 0
+        self._config = config
+        self._node_id = node_id
+        self._nodes = nodes
+        self._leader_id = self._term = 0
+        """The last known leader, and its term."""
+        self._leader_loss_cause: _LeaderChangeCause | None = None
+        """When and why the leader was lost; None while there is a leader."""
+        self._last_process_pause = self._last_leader_transfer = _NO_LEADER_CHANGE_CAUSE
+        """The time and description of the last pause and of the last transfer."""
+        self._leader_disconnected_at = -1
+        """When the connection to the leader was last closed."""
+        self._recent_events: deque[tuple[int, int, str, str]] = deque(maxlen=MAX_RECENT_EVENTS)
+
+    # ---------------------------------------------------------------- possible causes
+
+    def record_process_pause(self, pause_ms: int, now: int) -> None:
+        """Record that this process did not run for `pause_ms`."""
+        self._last_process_pause = _LeaderChangeCause(
+            now, f"its process was paused or starved of CPU for {_format_seconds(pause_ms)} or more"
+        )
+
+    def record_peer_disconnect(self, node_id: int, now: int) -> None:
+        """Record that the connection to `node_id` was closed or refused."""
+        if node_id == self._leader_id:
+            self._leader_disconnected_at = now
+
+    def record_leader_transfer(self, reason: str, now: int) -> None:
+        """Record that this leader has started a leadership transfer."""
+        self._last_leader_transfer = _LeaderChangeCause(now, f"it handed over leadership {reason}")
+
+    def record_takeover(self, successor_id: int, now: int) -> None:
+        """Record that a follower has started an election, because the leader is too slow for a quorum."""
+        successor = "this node" if successor_id == self._node_id else self._nodes.describe_node(successor_id)
+        leader = "it" if self._leader_id == self._node_id else self._nodes.describe_node(self._leader_id)
+        self._last_leader_transfer = _LeaderChangeCause(
+            now, f"{leader} was replaced by {successor} {SLOW_LEADER_PHRASE}: writes did not reach a quorum in time"
+        )
+
+    def _on_election_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:  # noqa: ARG002
+        """Record an election message. Messages of an election that is already decided are ignored."""
+        is_transfer = (isinstance(message, peer.TimeoutNow) and header.term == self._term) or (
+            isinstance(message, peer.RequestVote) and message.transfer and header.term > self._term
+        )
+        if is_transfer and isinstance(message, peer.RequestVote) and message.is_takeover:
+            self.record_takeover(header.sender, now)
+        elif is_transfer and self._leader_id != self._node_id:
+            reason = _SLOW_LEADER_REASONS.get(message.cause, "") if isinstance(message, peer.TimeoutNow) else ""
+            self._last_leader_transfer = _LeaderChangeCause(
+                now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership{reason}"
+            )
+        elif is_transfer:
+            self._last_leader_transfer = _LeaderChangeCause(
+                now, self._last_leader_transfer.description or "it handed over leadership"
+            )
+
+    def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:  # noqa: ARG002
+        """Record a heartbeat reply. Unless it was queued during the last pause, that pause was harmless."""
+        if self._is_after_process_pause(now):
+            self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
+
+    def _is_after_process_pause(self, time_ms: int) -> bool:
+        return time_ms > self._last_process_pause.time_ms + 2 * self._config.heartbeat_ms
+
+    # ---------------------------------------------------------------- changes
+
+    def role_changed(self, core: Core, role: local.Role, now: int) -> None:
+        if self._leader_loss_cause is None and (role.leader_id, role.term) != (self._leader_id, self._term):
+            self._leader_loss_cause = _LeaderChangeCause(now, self._explain_leader_change(core, now))
+            if self._leader_id == self._node_id:
+                self._log_event(
+                    "lost",
+                    self._term,
+                    f"this node lost leadership in term {self._term}: {self._leader_loss_cause.description}",
+                    now,
+                )
+        if not role.leader_id or self._leader_loss_cause is None:
+            return
+        (leader_lost_at, cause), self._leader_loss_cause = self._leader_loss_cause, None
+        leader_name = "this node" if role.leader_id == self._node_id else self._nodes.describe_node(role.leader_id)
+        if not self._leader_id:
+            self._log_event("found", role.term, f"{leader_name} is the leader in term {role.term}: {cause}", now)
+        elif role.term == self._term:
+            self._log_event(
+                "kept",
+                role.term,
+                f"{leader_name} is still the leader, after {_format_seconds(now - leader_lost_at)} "
+                f"without a known leader: {cause}",
+                now,
+            )
+        else:
+            prefix = "this node lost leadership: " if self._leader_id == self._node_id else ""
+            text = (
+                f"{leader_name} was elected for term {role.term} within {_format_seconds(now - leader_lost_at)}: "
+                f"{prefix}{cause}"
+            )
+            self._log_event("elected", role.term, text, now)
+        self._leader_change_count += role.leader_id != self._leader_id
+        self._leader_id, self._term = role.leader_id, role.term
+        self._last_leader_transfer = self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
+
+    def _explain_leader_change(self, core: Core, now: int) -> str:
+        if not self._leader_id:
+            return "it is the first leader that this node has seen since it started"
+        was_leader = self._leader_id == self._node_id
+        # A transfer ends with a newer term. A voter that steps down within its term has another reason.
+        has_transfer_failed = was_leader and core.term == self._term and self._node_id in core.configuration.voters
+        if was_leader and core.recent_transfer_cause in _SLOW_LEADER_REASONS and not has_transfer_failed:
+            return f"it handed over leadership{_SLOW_LEADER_REASONS[core.recent_transfer_cause]}"
+        if now - self._last_leader_transfer.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS and not has_transfer_failed:
+            return self._last_leader_transfer.description
+        was_paused = now - self._last_process_pause.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS
+        if was_leader:
+            return self._last_process_pause.description if was_paused else self._explain_step_down(core, now)
+        if was_paused and not self._is_after_process_pause(now - (self._nodes.silent_ms(self._leader_id, now) or 0)):
+            return f"this node missed the leader's heartbeats because {self._last_process_pause.description}"
+        return self._explain_leader_loss(now)
+
+    def _explain_step_down(self, core: Core, now: int) -> str:
+        """Explain why this node is no longer the leader."""
+        if core.passive:
+            return "files of its data directory were removed"
+        fsync_wait_ms = core.oldest_write_age_ms(now)
+        if fsync_wait_ms > self._config.election_min_ms:
+            return f"an fsync on its disk has been pending for {_format_seconds(fsync_wait_ms)}"
+        voters = core.configuration.voters
+        if self._node_id not in voters:
+            return "it is no longer a voter"
+        unreachable_ids = [voter_id for voter_id in voters if not self._nodes.is_reachable(voter_id, now)]
+        # An unreachable minority is not the cause: it may have been down for days.
+        if 2 * len(unreachable_ids) >= len(voters):
+            return " and ".join(
+                self._describe_silent_node(voter_id, now)
+                if self._nodes.is_silent(voter_id, now)
+                else f"{self._nodes.describe_node(voter_id)} is not receiving its messages"
+                for voter_id in unreachable_ids
+            )
+        if core.term == self._term:
+            return "a quorum did not respond to its heartbeats in time"
+        return "other nodes started a newer term"
+
+    def _explain_leader_loss(self, now: int) -> str:
+        """Explain why this node stopped following its leader."""
+        silent_ms, leader_name = (
+            self._nodes.silent_ms(self._leader_id, now) or 0,
+            self._nodes.describe_node(self._leader_id),
+        )
+        if self._leader_disconnected_at >= now - silent_ms:
+            return f"the connection to {leader_name} was closed (its process may have exited)"
+        if silent_ms > 2 * self._config.heartbeat_ms:
+            return self._describe_silent_node(self._leader_id, now)
+        return f"{leader_name} stepped down, or other nodes have lost contact with it"
+
+    def _describe_silent_node(self, node_id: int, now: int) -> str:
+        silent_ms = self._nodes.silent_ms(node_id, now)
+        return f"{self._nodes.describe_node(node_id)} was silent" + (
+            "" if silent_ms is None else f" for {_format_seconds(silent_ms)}"
+        )
+
+    def _log_event(self, event: str, term: int, text: str, now: int) -> None:
+        self._recent_events.append((now, term, event, text))
+        log.info("%s", text, extra={"fields": {"election": event, "term": term}})
+
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        return {"leader_changes": self._leader_change_count}
+
+    def diagnostics(self, now: int) -> ConsensusDiagnostics:
+        """Return the recent lines, oldest first: age in ms, term, event (found, lost, elected or kept), text."""
+        return {
+            "elections": [(now - logged_at, term, event, text) for logged_at, term, event, text in self._recent_events]
+        }
+
+
+class RoundTrips(Collaborator):
+    """The round-trip times of this leader's heartbeats to each peer, including the peer's processing time."""
+
+    def __init__(self) -> None:
+        self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
+        self._histogram = Histogram()
+        self._recent_rtt_ms_by_peer: dict[int, deque[int]] = {}
+
+    def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:
+        if reply.time_ms:
+            round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms)
+            self._histogram.observe(round_trip_ms * 1_000_000)
+            if header.sender not in self._recent_rtt_ms_by_peer:
+                self._recent_rtt_ms_by_peer[header.sender] = deque(maxlen=MAX_ROUND_TRIP_SAMPLES)
+            self._recent_rtt_ms_by_peer[header.sender].append(round_trip_ms)
+
+    def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
+        self._recent_rtt_ms_by_peer.clear()
+
+    def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:  # noqa: ARG002
+        self._recent_rtt_ms_by_peer.clear()
+
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        return {"peer_round_trip_seconds": self._histogram.report()}
+
+    def diagnostics(self, now: int) -> ConsensusDiagnostics:  # noqa: ARG002
+        """Return the node ID and the median in ms of each peer."""
+        recent_samples = self._recent_rtt_ms_by_peer.items()
+        return {"round_trips": [(node_id, sorted(samples)[len(samples) // 2]) for node_id, samples in recent_samples]}

@@ -1,0 +1,436 @@
+"""Discovery of the other members and of this node's own membership.
+
+- A leaderless node probes every known address, of members and seeds, for the node's identity and the member list. It
+  thereby finds members that have moved and learns what changed while it was offline. Every node replies immediately.
+- A node that is not yet a member, or whose address, name or URLs have changed, sends Join to all known members until
+  the configuration lists it correctly. Only the leader changes the configuration in response. A member sends Join over
+  its links, which authenticate its node key. Any other node sends it as a probe, because the members lack its key.
+- Under etcd's rules, the stored peer URLs determine a member's address. After `etcdctl member update`, the node probes
+  its new URL and moves once it receives its own reply, so an update that precedes the new listener interrupts nothing.
+- Members with several peer URLs are always probed, so that the links use a URL that works (`routes.py`).
+- A node that advertises a wildcard or port 0 must be the only member. It exits otherwise, and admits no other node.
+- A removed node learns of its removal from its own log or from another node, and exits. With an etcd port, it first
+  leaves time for the response to a MemberRemove that it has served itself, as etcd does.
+- If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily
+  replaced this one, for example because a volume was mounted late. The node then restarts under a new ID.
+- Seeds that are not members are probed for as long as the node runs, because they may belong to another cluster. A
+  node never guesses which of two clusters is correct: it reports the conflict and is not ready. The exception is a
+  node that this cluster has removed, which may belong to another cluster.
+- With peer certificates, a node that does not respond may lack the cluster key, so the supervisor learns its address.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from danube_raft.config import NEVER, is_address, is_same_address, normalize_address, normalize_addresses
+from danube_raft.config.peer_urls import (
+    configured_etcd_member,
+    find_reservation,
+    first_peer_address,
+    has_peer_url,
+    peer_url_addresses,
+)
+from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
+from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.node.boot import reply_to_prepare_init
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.membership import etcd_members
+from danube_raft.node.consensus.membership.member_changes import MemberChanges
+from danube_raft.node.consensus.peers.copy_check import CopyCheck
+from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
+from danube_raft.node.consensus.peers.peer_boots import PeerBoots
+from danube_raft.node.consensus.peers.prober import NodeProber
+from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
+from danube_raft.raft.core import Core
+from danube_raft.wire import features, peer
+from danube_raft.wire.entry import (
+    LEARNER,
+    VOTER,
+    BootstrapRecord,
+    Configuration,
+    Member,
+    pack_configuration,
+    unpack_configuration,
+)
+from danube_raft.wire.local import KeyRecipients
+from danube_raft.wire.status import ConsensusStatus
+
+PROBE_INTERVAL_MS = 1_000
+SEED_PROBE_INTERVAL_MS = 5_000
+JOIN_INTERVAL_MS = 100
+REMOVAL_EXIT_DELAY_MS = 1_000
+REJOIN_HINT = (
+    "To add this host again, move its data directory away and restart the node; it logs the command that adds it. "
+    "On Kubernetes, delete the pod's volume claim and the pod"
+)
+
+_Request = peer.GetNodeInfo | peer.PrepareInit | peer.Invite
+
+log = logging.getLogger("danube_raft.members")
+
+
+def _has_joined_by_reservation(bootstrap_record: BootstrapRecord, node_id: int) -> bool:
+    configuration = unpack_configuration(bootstrap_record.configuration)
+    return bool(configuration.reservations) and configuration.member(node_id) is None
+
+
+class Discovery(Collaborator):
+    """Discovers the cluster's members and requests membership for this node."""
+
+    def __init__(
+        self,
+        state: ConsensusState,
+        nodes: KnownNodes,
+        prober: NodeProber,
+        member_changes: MemberChanges,
+        boots: PeerBoots,
+        copy_check: CopyCheck,
+    ) -> None:
+        self.non_member_messages = dict.fromkeys((peer.GetNodeInfo, peer.PrepareInit, peer.Invite), self._on_request)
+        self._state = state
+        boot = self._boot = state.boot
+        self._config = boot.config
+        self._identity = boot.identity
+        self._nodes = nodes
+        self._prober = prober
+        self._boots = boots
+        self._copy_check = copy_check
+        self._member_changes = member_changes
+        self._outbox = state.outbox
+        member_kind = LEARNER if boot.bootstrap_record is not None and boot.bootstrap_record.learner else VOTER
+        own_row = configured_etcd_member(self._config, self._identity.node_id)
+        self._join_message = peer.Join(
+            member_kind,
+            self._config.raft_address,
+            self._config.client_address,
+            boot.replaces,
+            self._identity.key,
+            FEATURE_LEVEL,
+            own_row.name,
+            own_row.peer_urls,
+            own_row.client_urls,
+            boot.bootstrap_record is not None
+            and _has_joined_by_reservation(boot.bootstrap_record, self._identity.node_id),
+        )
+        self._has_reported_missing_reservation = False
+        self._is_connectable = is_address(self._address)
+        self._has_sent_join = False
+        policy = self._config.access_policy
+        self._follows_peer_urls = policy.trusts_stored_peer_urls and has_peer_url(own_row.peer_urls, self._address)
+        self._next_probe_at = self._next_join_due_at = 0
+        self._exit_at = NEVER
+        self._key_recipients: set[str] | None = None
+        self._other_cluster_seeds: dict[str, tuple[int, bool]] = {}
+        """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
+        and this cluster has not removed the seed."""
+
+    def _describe_other_cluster(self) -> str:
+        """Describe a seed that belongs to a rival cluster; empty if there is none."""
+        for address, (cluster_id, is_competing_cluster) in self._other_cluster_seeds.items():
+            if is_competing_cluster:
+                return (
+                    f"the seed node {address} belongs to another cluster ({cluster_id}), which has a leader; "
+                    f"this node belongs to cluster {self._identity.cluster_id}"
+                )
+        return ""
+
+    @property
+    def _address(self) -> str:
+        return self._join_message.raft_addr
+
+    def _updated_address(self, core: Core) -> str:
+        """Return the address to which `etcdctl member update` has assigned this node; empty if it need not move."""
+        may_move = not self._has_sent_join or self._state.feature_level >= features.MOVES_WITHOUT_RESTART
+        if not (self._follows_peer_urls and may_move):
+            return ""
+        peer_urls = self._latest_configuration(core).peer_urls(self._identity.node_id)
+        address = first_peer_address(peer_urls)
+        return address if is_address(address) and not has_peer_url(peer_urls, self._address) else ""
+
+    def _latest_configuration(self, core: Core) -> Configuration:
+        """Return the last configuration in the log, committed or not, unless another node has reported a later one."""
+        index, remote_configuration = self._nodes.remote_configuration
+        is_remote_later = index > core.committed_configuration[0] and core.configuration_at(index) == core.configuration
+        return remote_configuration if is_remote_later else core.configuration
+
+    def _move_to(self, core: Core, address: str, now: int) -> None:
+        log.info("this node advertises %s instead of %s, because its peer URLs were updated", address, self._address)
+        peer_urls = self._latest_configuration(core).peer_urls(self._identity.node_id)
+        self._join_message = self._join_message._replace(raft_addr=address, peer_urls=peer_urls)
+        self._next_join_due_at = now
+
+    def _restore_moved_address(self, core: Core, now: int) -> None:
+        """The supervisor restarts this process with the address from before a move, which must not undo the move."""
+        own_member = self._latest_configuration(core).member(self._identity.node_id)
+        if own_member and own_member.raft_addr != self._address and self._updated_address(core):
+            self._move_to(core, own_member.raft_addr, now)
+
+    @property
+    def _has_peers(self) -> bool:
+        return any(member.node_id != self._identity.node_id for member in self._nodes.configuration.members)
+
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
+        return min(self._next_probe_at, self._next_join_due_at, self._exit_at)
+
+    def run_housekeeping(self, core: Core, now: int) -> None:
+        for receiver, join in self._probe_and_collect_joins(core, now):
+            if receiver == self._identity.node_id:
+                self._member_changes.on_join(core, receiver, join, now)
+            else:
+                self._state.send(receiver, join)
+
+    def _probe_and_collect_joins(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
+        """Send the probes that are due, and return Join messages for the members (including this node if it leads).
+
+        Raises RemovedFromCluster, RaftStateLost or ConfigInvalid.
+        """
+        if not self._is_connectable and self._has_peers:
+            raise ConfigInvalid(
+                f"this node advertises {self._config.raft_address}, to which the other members of its cluster cannot "
+                "connect: advertise the node's host and a fixed port"
+            )
+        if core.role != "leader" and self._is_about_to_exit(core, now):
+            self._next_probe_at = self._next_join_due_at = NEVER
+            return []
+        self._restore_moved_address(core, now)
+        self._send_probes(core, now)
+        if self._config.has_key_delivery:
+            self._report_key_recipients(core, now)
+        # An uncommitted configuration may be lost, and this node's membership with it.
+        newest_configuration = self._newest_configuration(core)
+        configuration = newest_configuration if newest_configuration.members else self._nodes.configuration
+        own_member = configuration.member(self._identity.node_id)
+        own_addresses = (self._join_message.raft_addr, self._join_message.client_addr)
+        is_listed = own_member is not None and (own_member.raft_addr, own_member.client_addr) == own_addresses
+        if own_member is not None and is_listed and not self._should_publish(configuration, own_member):
+            self._next_join_due_at = NEVER
+            return []
+        if now < self._next_join_due_at < NEVER:
+            return []
+        self._next_join_due_at = now + JOIN_INTERVAL_MS
+        if is_listed and self._follows_peer_urls and not core.leader_id:
+            return []  # the address may have been updated while this node was offline
+        self._has_sent_join = True
+        join_messages = [(node_id, self._join_message) for node_id in self._nodes.addresses]
+        if core.role == "leader":
+            # The others must know its address to confirm the entry that changes it.
+            return [(self._identity.node_id, self._join_message), *join_messages]
+        if own_member is not None:
+            return join_messages
+        for node_id, address in self._nodes.addresses.items():
+            self._prober.send(self._nodes.routes.choose(address), node_id, self._join_message)
+        return []
+
+    def _should_publish(self, configuration: Configuration, own_member: Member) -> bool:
+        """Whether this node's name or URLs differ from its row. A node with a full disk would never see the change."""
+        return (
+            not self._boot.read_only
+            and etcd_members.can_store_rows(configuration, self._state.feature_level)
+            and etcd_members.rows_after_publication(configuration, own_member, self._join_message)
+            != configuration.etcd_members
+        )
+
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        """Report the committed table of etcd members, or the newest table while no entry is known to be committed."""
+        index, configuration = core.committed_configuration
+        configuration = configuration if index else core.configuration
+        members, node_id = etcd_members.list_members(configuration), self._identity.node_id
+        own_member = configuration.member(node_id)
+        # A node that has yet to join is going to take the member ID that is listed with its address.
+        own_rows = [row for row in members if row["node_id"] == node_id] or [
+            row for row in members if has_peer_url(row["peer_urls"], self._address)
+        ]
+        return {
+            "etcd_members": members,
+            "etcd_cluster_id": configuration.etcd_cluster_id or self._identity.cluster_id,
+            "etcd_member_id": own_rows[0]["member_id"] if own_rows else 0,
+            "etcd_member_pending": own_member is None or self._should_publish(configuration, own_member),
+            "other_cluster": self._describe_other_cluster(),
+        }
+
+    def _send_probes(self, core: Core, now: int) -> None:
+        known_addresses = set(self._nodes.addresses.values())
+        normalized_addresses = normalize_addresses(known_addresses)
+        target_addresses = {
+            seed for seed in self._config.seed_nodes if normalize_address(seed) not in normalized_addresses
+        }
+        urgent_addresses = self._nodes.addresses_to_recheck | self._nodes.routes.addresses_with_alternatives
+        target_addresses |= urgent_addresses | {self._updated_address(core)} - {""}
+        # The only member has no node to find, and an unrelated node may have taken its previous port.
+        if not core.leader_id and (known_addresses or self._has_peers):
+            # Include a leader that moved while this node was offline: a non-member cannot join without its address.
+            members = (*self._nodes.configuration.members, *self._nodes.remote_configuration.configuration.members)
+            target_addresses |= known_addresses | {member.raft_addr for member in members}
+        target_addresses = {address for address in target_addresses if not is_same_address(address, self._address)}
+        # Probe faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
+        interval_ms = SEED_PROBE_INTERVAL_MS if core.leader_id and not urgent_addresses else PROBE_INTERVAL_MS
+        if not target_addresses:
+            self._next_probe_at = NEVER
+        elif now >= self._next_probe_at or self._next_probe_at > now + interval_ms:
+            self._next_probe_at = now + interval_ms
+            for address in sorted(target_addresses):
+                self._prober.probe(address)
+
+    def _report_key_recipients(self, core: Core, now: int) -> None:
+        """Name the silent members and the added or reserved addresses. No other seed may receive the cluster key."""
+        addresses: set[str] = set()
+        # Followers exchange no messages, so they would all appear silent to each other.
+        if core.leader_id in (0, self._identity.node_id):
+            for address in self._nodes.silent_addresses(now) | self._prober.unresponsive_addresses(now):
+                addresses.update(self._nodes.routes.list_addresses(address))
+            addresses |= peer_url_addresses(url for row in core.configuration.reservations for url in row.peer_urls)
+        if addresses != self._key_recipients:
+            self._key_recipients = addresses
+            self._outbox.append((SUPERVISOR, KeyRecipients(tuple(sorted(addresses)))))
+
+    def on_probe_reply(self, core: Core, reply: FromPeer | NotRaftPort, now: int) -> None:
+        if isinstance(reply, NotRaftPort):
+            self._prober.record_reply(reply.address, reply, now)
+        elif isinstance(reply.message, peer.NodeInfo):
+            dialed_address, header, info = reply.envelope[0].decode(), reply.header, reply.message
+            address = self._nodes.record_route(dialed_address, info, now)
+            is_boot_probe = info.nonce == self._state.boot_nonce
+            if is_boot_probe:
+                self._copy_check.on_boot_identified(core, dialed_address, header, info)
+            self._boots.on_node_info(core, dialed_address, header, now)
+            if self._boots.is_responder(header):
+                self._copy_check.on_member_info(core, info)
+            if not is_boot_probe:
+                self._prober.record_reply(dialed_address, info, now)
+                self._prober.record_reply(address, info, now)
+                self._on_node_info(core, address, header, info, now)
+
+    def _on_node_info(self, core: Core, address: str, header: peer.Header, info: peer.NodeInfo, now: int) -> None:
+        if (info.node_id, header.boot_nonce) == (self._identity.node_id, self._state.boot_nonce):
+            new_address = self._updated_address(core)
+            if new_address and address in self._nodes.routes.list_addresses(new_address):
+                self._move_to(core, new_address, now)
+        if info.node_id == self._identity.node_id or not info.cluster_id:
+            return
+        if info.cluster_id == self._identity.cluster_id:
+            self._other_cluster_seeds.pop(address, None)
+            if not self._boots.request_address(header, info.raft_addr, now):
+                return  # it may be a copy, whose configuration belongs to another history
+            if info.configuration_index:
+                self._nodes.record_remote_configuration(
+                    info.configuration_index, unpack_configuration(info.configuration), address
+                )
+                self._warn_if_reservation_is_missing(core)
+            self._nodes.record_probe_responder(info.node_id, address)
+            self._nodes.record_unconfirmed_address(core, info.node_id, info.raft_addr, now)
+        elif info.initialised and find_reservation(core.configuration, address):
+            log.warning(
+                "the node at the reserved address %s belongs to another cluster (%d): it joins only after a restart "
+                "with an empty data directory",
+                address,
+                info.cluster_id,
+            )
+        elif info.initialised and not self._is_alternative_address(address):
+            seed_cluster_status = (
+                info.cluster_id,
+                info.leader_id != 0 and not self._was_address_removed(core, address),
+            )
+            if self._other_cluster_seeds.get(address) != seed_cluster_status:
+                self._other_cluster_seeds[address] = seed_cluster_status
+                log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
+
+    def _is_alternative_address(self, address: str) -> bool:
+        """Whether `address` is a peer URL of a member, but not its Raft address."""
+        return any(address in self._nodes.routes.list_addresses(each)[1:] for each in self._nodes.addresses.values())
+
+    def _warn_if_reservation_is_missing(self, core: Core) -> None:
+        configuration, address = self._newest_configuration(core), self._address
+        last_change = next(
+            (change for change in reversed(configuration.history) if is_same_address(change.raft_addr, address)), None
+        )
+        is_missing = (
+            self._join_message.needs_reservation
+            and last_change is not None
+            and not last_change.node_id
+            and find_reservation(configuration, address) is None
+        )
+        if is_missing and not self._has_reported_missing_reservation:
+            log.warning("%s cannot join, because its reservation was removed: run `etcdctl member add` again", address)
+        self._has_reported_missing_reservation = is_missing
+
+    def _was_address_removed(self, core: Core, address: str) -> bool:
+        """Whether the node at `address` was removed from this cluster, in which case its new cluster is not a rival."""
+        membership_actions = [
+            change.action
+            for change in self._newest_configuration(core).history
+            if is_same_address(change.raft_addr, address)
+        ]
+        return membership_actions[-1:] == ["removed"]
+
+    # ---------------------------------------------------------------- probes from other nodes
+
+    def _on_request(self, incoming: FromPeer, message: _Request, now: int) -> bool:
+        """Reply to a request for this node's identity, or to a request to join a cluster."""
+        identity, core, request_header = self._identity, self._state.core, incoming.header
+        if isinstance(message, peer.GetNodeInfo):
+            reply: peer.Message = self._node_info(core, message.nonce)
+            self._boots.on_probe(request_header, now)
+        else:
+            reply = reply_to_prepare_init(identity, self._boot.bootstrap_record, request_header, message)
+        header = self._state.make_header(request_header.sender, 0 if core is None else core.term)
+        self._outbox.append((PEERS, (incoming.envelope, peer.pack(header, reply))))
+        return True
+
+    def _node_info(self, core: Core | None, nonce: int) -> peer.NodeInfo:
+        index, configuration = (0, Configuration()) if core is None else core.committed_configuration
+        return peer.NodeInfo(
+            self._identity.node_id,
+            self._identity.cluster_id,
+            self._address,
+            self._config.client_address,
+            self._config.seed_nodes,
+            core is not None and core.last_index > 0,
+            0 if core is None else core.leader_id,
+            nonce,
+            pack_configuration(configuration),
+            index,
+            self._identity.key,
+        )
+
+    # ---------------------------------------------------------------- removed or replaced
+
+    def _newest_configuration(self, core: Core) -> Configuration:
+        """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""
+        _, newest_configuration = max(core.committed_configuration, self._nodes.remote_configuration)
+        return newest_configuration
+
+    def _is_about_to_exit(self, core: Core, now: int) -> bool:
+        """Whether this node is removed and delays its exit. Raises RemovedFromCluster or RaftStateLost afterward."""
+        try:
+            self._raise_if_removed(core)
+        except RemovedFromCluster:
+            self._exit_at = min(self._exit_at, now + REMOVAL_EXIT_DELAY_MS)
+            if not self._config.etcd_listen or now >= self._exit_at:
+                raise
+            return True
+        self._exit_at = NEVER
+        return False
+
+    def _raise_if_removed(self, core: Core) -> None:
+        node_id = self._identity.node_id
+        newest_configuration = self._newest_configuration(core)
+        if newest_configuration.member(node_id) is not None:
+            return
+        # Just after a start, the node may not yet have learned that any of its log is committed.
+        _, committed_configuration = core.committed_configuration
+        if committed_configuration.member(node_id) is None and not was_removed(node_id, newest_configuration):
+            return  # it is not a member yet
+        replacement_member = next(
+            (member for member in newest_configuration.members if is_same_address(member.raft_addr, self._address)),
+            None,
+        )
+        if replacement_member is not None:
+            raise RaftStateLost(
+                f"node {node_id} was replaced by node {replacement_member.node_id}, which started at the same "
+                "address while this data directory was missing"
+            )
+        raise RemovedFromCluster(
+            f"{self._config.raft_address} (node {node_id}) was removed from cluster {self._identity.cluster_id}. "
+            f"{REJOIN_HINT}"
+        )

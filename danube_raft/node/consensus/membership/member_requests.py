@@ -1,0 +1,336 @@
+"""Operator requests about membership: list, add, remove, promote or demote members, or transfer leadership.
+
+Any node can list the members; only the leader changes them (`member_changes.py`). `members add` probes an address and
+invites the node there, which then joins like any other node. The operator's client repeats its request until the reply
+reports completion.
+
+A request that is rejected has had no effect. Neither has an `add` whose reply has no node ID.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from danube_raft.config import is_address, is_same_address, normalize_address, normalize_addresses
+from danube_raft.config.peer_urls import find_reservation, rows_with_several_urls
+from danube_raft.errors import (
+    DanubeRaftError,
+    InvalidArgument,
+    MemberExists,
+    MemberNotFound,
+    MembersChanging,
+    NoLeader,
+    Rejected,
+)
+from danube_raft.node.boot import pack_bootstrap_configuration
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.membership.etcd_member_requests import (
+    WAITING_FOR_CATCH_UP_MESSAGE,
+    WAITING_FOR_COMMIT_MESSAGE,
+    EtcdMemberRequests,
+    build_progress,
+    check_leader_is_connectable,
+)
+from danube_raft.node.consensus.membership.member_changes import (
+    LEADER_LEAVING_MESSAGE,
+    LEADER_NOT_READY_MESSAGE,
+    MemberChanges,
+)
+from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
+from danube_raft.node.consensus.peers.prober import MAX_REPLY_AGE_MS, NodeProber, ProbeResult
+from danube_raft.node.consensus.snapshots.snapshot_coordinator import SnapshotCoordinator
+from danube_raft.raft.core import Core
+from danube_raft.raft.transfer import TRANSFERRING
+from danube_raft.wire import local, peer
+from danube_raft.wire.cluster_operations import (
+    ChangeEtcdMembersOp,
+    ChangeMembersOp,
+    MemberHistoryOp,
+    MembersOp,
+    MembersResult,
+)
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.declarations import Operation
+from danube_raft.wire.entry import (
+    LEARNER,
+    LEAVING,
+    VOTER,
+    Member,
+    MemberChangeRecord,
+)
+from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.status import MemberChangeProgress
+
+WAITING_FOR_JOIN_MESSAGE = "waiting for it to join"
+NOT_A_MEMBER_MESSAGE = "{node} is not a member; `danube-raft members` lists the members"
+
+
+@dataclass
+class MemberRequests(Collaborator):
+    """Serves membership requests. Requests for a change succeed only on the leader."""
+
+    _state: ConsensusState
+    _nodes: KnownNodes
+    _prober: NodeProber
+    _member_changes: MemberChanges
+    _snapshot_coordinator: SnapshotCoordinator
+    _on_leader_transfer: Callable[[str, int], None]
+    """Called with the reason for a transfer."""
+
+    def __post_init__(self) -> None:
+        self.local_messages = {local.TransferLeadership: self._on_shutdown_transfer}
+        self._etcd_member_requests = EtcdMemberRequests(self._state, self._nodes, self._prober, self._member_changes)
+
+    def _on_shutdown_transfer(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
+        core = self._state.core
+        has_transfer_started = core is not None and core.transfer_leadership(0, now) is None
+        if has_transfer_started:
+            self._on_leader_transfer("because it is shutting down", now)
+        self._state.kv_outbox.append(local.TransferLeadershipReply(has_transfer_started))
+
+    def serve(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
+        """Serve a request from any node. Returns (0, result), or an error's code and message."""
+        self._state.housekeeping_due_at = now
+        previous_transfer_target = core.transfer_target
+        response = self._build_response(core, request, now)
+        if core.transfer_target != previous_transfer_target:
+            self._on_leader_transfer("at an operator's request", now)
+        return response
+
+    def _build_response(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
+        try:
+            op = _parse_request(request)
+            if isinstance(op, ChangeMembersOp | ChangeEtcdMembersOp):
+                return 0, self._serve_membership_change(core, op, now)
+            if isinstance(op, MembersOp):
+                members = self._nodes.member_statuses(core, now)
+                return 0, op.result_to_wire(MembersResult(members, is_leader_view=core.role == "leader"))
+        except DanubeRaftError as error:
+            return error.code, error.message
+        assert isinstance(op, MemberHistoryOp)
+        _, committed_configuration = core.committed_configuration
+        return 0, committed_configuration.history
+
+    def _serve_membership_change(
+        self, core: Core, op: ChangeMembersOp | ChangeEtcdMembersOp, now: int
+    ) -> MemberChangeProgress:
+        if core.role != "leader":
+            raise NoLeader("no leader is known; try again shortly")
+        if isinstance(op, ChangeEtcdMembersOp):
+            outcome = self._etcd_member_requests.serve(core, op, now)
+            if not isinstance(outcome, ChangeMembersOp):
+                return outcome
+            op = outcome
+        if op.action == "add":
+            return self._add_member(core, op.node, op.replace, as_learner=op.learner, force=op.force, now=now)
+        if op.action == "transfer":
+            return self._transfer_leadership(core, op.node, now)
+        return self._change_member(core, op.action, op.node, force=op.force, now=now)
+
+    def _find_member(self, core: Core, node: str) -> Member | None:
+        members = [member for member in core.configuration.members if member.kind != LEAVING]
+        return next((member for member in members if _has_id_or_address(member, node)), None)
+
+    def _change_member(self, core: Core, action: str, node: str, *, force: bool, now: int) -> MemberChangeProgress:
+        """Remove, promote or demote a member."""
+        member = self._find_member(core, node)
+        if member is None:
+            if action == "remove" and (reservation := find_reservation(core.configuration, node)):
+                return self._etcd_member_requests.remove_reservation(core, reservation, now)
+            removal_record = next(
+                (
+                    change
+                    for change in reversed(core.configuration.history)
+                    if change.action == "removed"
+                    and normalize_address(node) in (normalize_address(change.raft_addr), str(change.node_id))
+                ),
+                None,
+            )
+            if action == "remove" and removal_record is not None:
+                return build_progress(
+                    removal_record.node_id,
+                    removal_record.raft_addr,
+                    WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else "",
+                )
+            raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
+        target_member_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
+        if member.kind == target_member_kind:
+            return build_progress(
+                member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else ""
+            )
+        lag_entries = core.last_index - core.match_indexes.get(member.node_id, core.last_index)
+        if action == "promote" and lag_entries > self._state.config.snapshot_tail_entries:
+            return build_progress(member.node_id, member.raft_addr, WAITING_FOR_CATCH_UP_MESSAGE, lag_entries)
+        new_members = [other_member for other_member in core.configuration.members if other_member != member]
+        if target_member_kind is not None:
+            new_members.append(member._replace(kind=target_member_kind))
+        change = MemberChangeRecord(
+            0, _PAST_TENSE_BY_ACTION[action], member.node_id, member.raft_addr, "by an operator"
+        )
+        self._member_changes.start_change(core, tuple(new_members), [change], force=force, now=now)
+        return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
+
+    def _transfer_leadership(self, core: Core, node: str, now: int) -> MemberChangeProgress:
+        """Transfer leadership. If `node` is empty, the leader chooses; the reply names the target for retries."""
+        if node:
+            member = self._find_member(core, node)
+            if member is None:
+                raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
+            if member.node_id == self._state.identity.node_id:
+                return build_progress(member.node_id, member.raft_addr, "")
+        rejection = core.transfer_leadership(member.node_id if node and member else 0, now, peer.OPERATOR_REQUEST)
+        if rejection is not None and rejection.reason == TRANSFERRING:
+            if self._state.identity.node_id not in core.configuration.voters:
+                raise NoLeader(LEADER_LEAVING_MESSAGE)  # its removal or demotion has started that transfer
+            target_name = self._nodes.describe_node(rejection.hint)
+            raise MembersChanging(
+                f"a leadership transfer to {target_name} is in progress; try again when it has finished"
+            )
+        if rejection is not None:
+            if core.is_awaiting_first_acks(now):
+                raise NoLeader(LEADER_NOT_READY_MESSAGE)
+            message_prefix = f"{node} cannot" if node else "no other member can"
+            raise Rejected(
+                f"{message_prefix} become leader now: the target must be a voter that is reachable and nearly caught up"
+            )
+        return build_progress(
+            core.transfer_target, self._nodes.addresses.get(core.transfer_target, ""), "waiting for it to become leader"
+        )
+
+    # ---------------------------------------------------------------- adding a node
+
+    def _add_member(
+        self, core: Core, address: str, member_to_replace: str, *, as_learner: bool, force: bool, now: int
+    ) -> MemberChangeProgress:
+        """Invite the node at `address`, and report its progress."""
+        member = self._find_member(core, address)
+        if member is not None:
+            return self._finish_adding_member(
+                core, member, address, member_to_replace, as_learner=as_learner, force=force, now=now
+            )
+        joining_nodes = self._member_changes.joining_nodes.values()
+        node = next((candidate for candidate in joining_nodes if _has_id_or_address(candidate.member, address)), None)
+        if node is not None:
+            node_id = node.member.node_id
+            lag_entries = core.last_index - core.match_indexes.get(node_id, 0)
+            wait_reason = node.blocked_reason or "catching up"
+            response = build_progress(node_id, node.member.raft_addr, wait_reason, lag_entries)
+            return response | {"bytes": self._snapshot_coordinator.bytes_left_to_send(node_id)}
+        if not is_address(address):
+            raise InvalidArgument(
+                f"{address!r} is not a valid address: use HOST:PORT, as in the new node's raft_advertise"
+            )
+        check_leader_is_connectable(self._state.config)
+        addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
+        addresses.pop(self._state.config.raft_address, None)
+        replies = [(candidate, self._prober.poll(candidate, now)) for candidate in addresses]
+        recent_probe_results = {
+            candidate: result
+            for candidate, result in replies
+            if result and now - result.received_at <= MAX_REPLY_AGE_MS
+        }
+        if address not in recent_probe_results:
+            return self._handle_unresponsive_address(core, address)
+        new_node_info = self._validate_new_node(address, recent_probe_results.pop(address))
+        self._check_seeds(new_node_info, recent_probe_results)
+        self._member_changes.invited_addresses[new_node_info.node_id] = address
+        if new_node_info.cluster_id != self._state.identity.cluster_id:
+            configuration = pack_bootstrap_configuration(
+                core.configuration.members, rows_with_several_urls(core.configuration)
+            )
+            invitation = peer.Invite(self._state.identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
+            self._prober.send(address, new_node_info.node_id, invitation)
+        return build_progress(new_node_info.node_id, address, WAITING_FOR_JOIN_MESSAGE)
+
+    def _handle_unresponsive_address(self, core: Core, address: str) -> MemberChangeProgress:
+        """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
+        for node_id, invited_address in reversed(self._member_changes.invited_addresses.items()):
+            if is_same_address(invited_address, address) and not was_removed(node_id, core.configuration):
+                return build_progress(node_id, address, WAITING_FOR_JOIN_MESSAGE)
+        return build_progress(
+            0,
+            address,
+            "waiting for it to respond; it must be running with this Raft address, "
+            "and with this cluster's addresses as seed nodes",
+        )
+
+    def _finish_adding_member(
+        self,
+        core: Core,
+        member: Member,
+        address: str,
+        member_to_replace: str,
+        *,
+        as_learner: bool,
+        force: bool,
+        now: int,
+    ) -> MemberChangeProgress:
+        """Complete an add request for an existing member: promote it, or remove the member that it replaces."""
+        if is_same_address(address, member.client_addr) and member.client_addr != member.raft_addr:
+            raise InvalidArgument(
+                f"{address} is the client address of {member.raft_addr} (node {member.node_id}), "
+                "which is already a member"
+            )
+        if core.is_changing_membership:
+            return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
+        if member_to_replace and self._find_member(core, member_to_replace) is not None:
+            return self._change_member(core, "remove", member_to_replace, force=force, now=now) | {"done": False}
+        if member.kind == LEARNER and not as_learner:
+            return self._change_member(core, "promote", address, force=force, now=now)
+        return build_progress(member.node_id, member.raft_addr, "") | {"kind": member.kind}
+
+    def _validate_new_node(self, address: str, result: ProbeResult) -> peer.NodeInfo:
+        """The node at `address`, if it can be added."""
+        info = result.info
+        if info is None:
+            raise InvalidArgument(
+                f"the listener at {address} is not a Raft port; if it is a node's client port, use that node's "
+                "raft_advertise address instead"
+            )
+        if info.cluster_id not in (0, self._state.identity.cluster_id):
+            raise MemberExists(
+                f"{address} (node {info.node_id}) belongs to another cluster ({info.cluster_id}): "
+                "move its data directory away, restart it, then add it"
+            )
+        return info
+
+    def _check_seeds(self, new_node: peer.NodeInfo, member_probe_results: dict[str, ProbeResult]) -> None:
+        """Raise Rejected if a node has no seed but itself: with an empty disk it would bootstrap its own cluster."""
+        seeds = {
+            self._state.config.raft_address: self._state.config.seed_nodes,
+            new_node.raft_addr: new_node.seed_nodes,
+        }
+        seeds |= {address: result.info.seed_nodes for address, result in member_probe_results.items() if result.info}
+        if self._state.config.access_policy.trusts_stored_peer_urls:
+            # Its seeds are the stored members, which do not show what it would do with an empty disk.
+            seeds.pop(self._state.config.raft_address)
+        for address, seed_addresses in seeds.items():
+            if all(is_same_address(seed, address) for seed in seed_addresses):
+                raise Rejected(
+                    f"{address} was started without seed nodes: if it lost its disk, "
+                    "it would bootstrap a separate cluster. Restart it with --seed-nodes and the addresses of all "
+                    "nodes, then add the new node"
+                )
+
+
+def _parse_request(request: WireArray) -> Operation[Any]:
+    """Validate a request, possibly from another version, and return its operation. Raises InvalidArgument."""
+    name, *supplied_values = request
+    if name not in [op.declaration.name for op in (MembersOp, MemberHistoryOp, ChangeMembersOp, ChangeEtcdMembersOp)]:
+        raise InvalidArgument("the leader does not support this request; it may be running an older version")
+    operation_declaration = OPERATIONS[name]
+    op = operation_declaration.parse(tuple(supplied_values[: len(operation_declaration.arguments)]))
+    for argument, value in zip(operation_declaration.arguments, op, strict=True):
+        argument.check(argument.name, value)
+    return op
+
+
+_PAST_TENSE_BY_ACTION = {"remove": "removed", "promote": "promoted", "demote": "demoted"}
+
+
+def _has_id_or_address(member: Member, text: str) -> bool:
+    return text != "" and normalize_address(text) in normalize_addresses(
+        (member.raft_addr, member.client_addr, str(member.node_id))
+    )

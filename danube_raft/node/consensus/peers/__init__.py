@@ -1,0 +1,1 @@
+"""The other nodes: their addresses, their identities and what their releases support."""

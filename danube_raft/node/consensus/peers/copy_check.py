@@ -1,0 +1,104 @@
+"""Makes a node exit if it runs on a copy of a running member's data directory.
+
+The members ignore such a node (`peer_boots.py`), but would mistake it for a move once the original stops. The evidence
+is always first-hand: another boot responds under this node's ID, or under an ID that this node replaces.
+
+- A leaderless node probes the address that its own configuration lists for it. That includes the address which it
+  advertises, because under etcd's rules a copy advertises the stored URL of the original.
+- It also probes the addresses that other members list for it. Their view may be outdated, so a node there counts as
+  the original only if it has a leader.
+- Copies behind a partition may have elected a leader and stored their own addresses. A leader that has moved therefore
+  probes the silent members, and heeds those that have no record of the move. Once it exits, the others are leaderless.
+- The links open only after the first check, because releases up to 0.5.0 give an ID to the highest boot epoch. The
+  check ends with any reply, with a member's message, or after the longest election timeout.
+"""
+
+from __future__ import annotations
+
+from danube_raft.config import NEVER, is_address
+from danube_raft.errors import DataDirCopied
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.peers.known_nodes import KnownNodes
+from danube_raft.node.consensus.peers.prober import NodeProber
+from danube_raft.raft.core import Core
+from danube_raft.wire import peer
+from danube_raft.wire.entry import Configuration, MemberChangeRecord, unpack_configuration
+
+PROBE_INTERVAL_MS = 1_000
+
+
+class CopyCheck(Collaborator):
+    """Searches for another node with this node's ID."""
+
+    def __init__(self, state: ConsensusState, nodes: KnownNodes, prober: NodeProber) -> None:
+        self._state = state
+        self._identity = state.identity
+        self._own_ids = (state.identity.node_id, *state.boot.replaces)
+        self._nodes = nodes
+        self._prober = prober
+        self._open_links_at = NEVER
+        self._next_probe_at = NEVER
+        self._reported_addresses: dict[int, str] = {}
+        """By member: the address that it lists for this node, if this node lists another."""
+
+    def run_housekeeping(self, core: Core, now: int) -> None:
+        nodes = self._nodes
+        stored_address = self._own_address(nodes.configuration)
+        has_peers = any(member.node_id not in self._own_ids for member in nodes.configuration.members)
+        if not nodes.are_links_open:
+            self._open_links_at = min(self._open_links_at, now + self._state.config.election_max_ms)
+            may_be_copy = has_peers and stored_address and core.last_index
+            if not may_be_copy or nodes.admitted_boots or now >= self._open_links_at:
+                nodes.open_links()
+        addresses: set[str] = set()
+        if has_peers and not core.leader_id:
+            addresses = {stored_address} - {""}
+        elif core.role == "leader" and self._own_moves(nodes.configuration):
+            addresses = nodes.silent_addresses(now)
+        if not addresses:
+            self._next_probe_at = NEVER
+        elif not now < self._next_probe_at < NEVER:
+            self._next_probe_at = now + PROBE_INTERVAL_MS
+            for address in sorted(addresses):
+                self._prober.identify_boot(address)
+
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
+        return min(self._next_probe_at, NEVER if self._nodes.are_links_open else self._open_links_at)
+
+    def on_member_info(self, core: Core, info: peer.NodeInfo) -> None:
+        """Probe the address that a member lists for this node, if this node lists another."""
+        self._reported_addresses.pop(info.node_id, None)
+        if not info.configuration:
+            return
+        own_configuration, configuration = self._nodes.configuration, unpack_configuration(info.configuration)
+        if core.leader_id and self._own_moves(own_configuration) <= self._own_moves(configuration):
+            return
+        address = self._own_address(configuration)
+        if address not in ("", self._own_address(own_configuration)):
+            self._reported_addresses[info.node_id] = address
+            self._prober.identify_boot(address)
+
+    def on_boot_identified(self, core: Core, address: str, header: peer.Header, info: peer.NodeInfo) -> None:
+        """Evaluate a reply to `NodeProber.identify_boot`. Raises DataDirCopied."""
+        is_stored_address = address == self._own_address(self._nodes.configuration)
+        is_duplicate = (
+            header.cluster_id == self._identity.cluster_id
+            and header.sender in self._own_ids
+            and header.boot_nonce != self._state.boot_nonce
+        )
+        if info.leader_id:
+            has_precedence = is_stored_address or address in self._reported_addresses.values()
+        else:
+            has_precedence = is_stored_address and not core.leader_id
+        if is_duplicate and has_precedence:
+            raise DataDirCopied.of(header.sender, address)
+        if is_stored_address:
+            self._nodes.open_links()
+
+    def _own_address(self, configuration: Configuration) -> str:
+        """Return the address that a configuration lists for this node; empty if there is none to connect to."""
+        member = next(filter(None, map(configuration.member, self._own_ids)), None)
+        return member.raft_addr if member is not None and is_address(member.raft_addr) else ""
+
+    def _own_moves(self, configuration: Configuration) -> set[MemberChangeRecord]:
+        return {each for each in configuration.history if each.action == "moved" and each.node_id in self._own_ids}

@@ -1,0 +1,412 @@
+"""This node's view of the other nodes: their addresses, their public keys and when each last sent a message.
+
+- The members are those of the newest configuration in the log or, until there is one, those that the node learned when
+  it joined. A message from an unknown node, or for another cluster or node, is rejected so that its acks and votes
+  cannot count.
+- With a cluster key, a message is accepted only over a connection authenticated with its sender's node key, which the
+  configuration records.
+- A message is accepted only from the boot that responds at its sender's address (`peer_boots.py`).
+- A member may move to an address other than the one in the configuration. The leader and leaderless nodes use it at
+  once. A follower waits for the configuration, unless its leader is the member that has moved.
+- A node that was offline for a long time learns the current members from the first node that responds
+  (`discovery.py`). It connects to them and accepts their messages, but only its own log determines votes and quorums.
+- A leader also connects to joining nodes while they catch up (`member_changes.py`).
+- A leader tracks each member's match index and reachability. Any other node tracks only whether the leader is
+  reachable. `members` reports None for values that this node does not have.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import NamedTuple
+
+from danube_raft.config import NEVER, is_same_address, normalize_address
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.peers.routes import Routes
+from danube_raft.node.handler import LINKS, FromPeer, SetPeers
+from danube_raft.raft.core import Core
+from danube_raft.wire import peer
+from danube_raft.wire.entry import Configuration, Member, unpack_configuration
+from danube_raft.wire.status import ConsensusStatus, MemberStatus
+
+FORMER_MEMBER_LINK_TTL_MS = 5_000
+"""How long the link to a former member stays open, so that the last messages can inform it of its removal."""
+MAX_TERM_INCREASE = 1 << 32
+"""No election advances the term this far. Adopting a term near the limit would prevent all further elections."""
+
+
+_ONE_WAY_MESSAGES = frozenset(
+    (peer.RequestPreVote, peer.RequestVote, peer.ReportRequest, peer.MeasureLatency, peer.Ping, peer.LatencyReport)
+)
+"""These messages do not show two-way contact, because a member that receives nothing keeps sending them."""
+
+
+def was_removed(node_id: int, configuration: Configuration) -> bool:
+    """Whether the history records this node's removal. A removed ID never rejoins the cluster."""
+    return any(change.action == "removed" and change.node_id == node_id for change in configuration.history)
+
+
+class RemoteConfiguration(NamedTuple):
+    """A committed configuration that another node has reported, and the index of its entry."""
+
+    entry_index: int
+    configuration: Configuration
+
+
+class KnownNodes(Collaborator):
+    """The members' addresses, public keys and liveness. Their role in Raft is in `raft/membership.py`."""
+
+    def __init__(self, state: ConsensusState) -> None:
+        keys, bootstrap_record = state.boot.keys, state.boot.bootstrap_record
+        self._joining_node_public_keys = None if keys is None else keys.joining_keys
+        """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
+        self._config = state.config
+        self._identity = state.identity
+        self._outbox = state.outbox
+        self._counters = state.counters
+        self._bootstrap_configuration = (
+            Configuration() if bootstrap_record is None else unpack_configuration(bootstrap_record.configuration)
+        )
+        self.configuration = self._bootstrap_configuration
+        """The newest configuration in the log or, until there is one, the configuration at the time of joining."""
+        self.remote_configuration = RemoteConfiguration(0, Configuration())
+        """The newest committed configuration that another node has reported."""
+        self._changed_addresses: dict[int, str] = {}
+        """The new addresses of members that respond from an address other than the one in the configuration."""
+        self._ids_with_unconfirmed_address: set[int] = set()
+        """The members in `_changed_addresses` that have not confirmed the new address themselves."""
+        self._node_id_by_address: dict[str, int] = {}
+        """By normalized address: the ID of the node that responded there."""
+        self._joining_members: dict[int, Member] = {}
+        self._former_members: dict[int, tuple[str, int]] = {}
+        """Address of each node that was known until recently, and when its link closes."""
+        self.addresses: dict[int, str] = {}
+        """The address of each node that this node is connected to, by id."""
+        self.routes = Routes(state.identity.cluster_id)
+        self._link_addresses: dict[int, str] = {}
+        """`addresses`, as the links dial them."""
+        self._public_keys = {member.node_id: member.key for member in self._bootstrap_configuration.members}
+        """By ID: the public key of each node whose messages are accepted."""
+        self._have_peers_changed = True
+        self._last_message_at: dict[int, int] = {}
+        self._last_two_way_contact_at: dict[int, int] = {}
+        self.admitted_boots: dict[int, tuple[int, int]] = {}
+        """By node ID: the epoch and nonce of the boot whose messages are accepted, until the address changes."""
+        self.are_links_open = False
+
+    # ---------------------------------------------------------------- identities and addresses
+
+    def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:
+        self.configuration = configuration if configuration.members else self._bootstrap_configuration
+        self._node_id_by_address.clear()
+        self._have_peers_changed = True
+        self.run_housekeeping(core, now)
+
+    def record_remote_configuration(self, index: int, configuration: Configuration, address: str) -> None:
+        """Record a committed configuration reported by the node at `address`.
+
+        With a cluster key, the address must belong to a member. Otherwise a removed node that is still listed as a seed
+        could declare itself a member.
+        """
+        if self._joining_node_public_keys is not None and not any(
+            is_same_address(address, member.raft_addr) for member in self.configuration.members
+        ):
+            return
+        if index > self.remote_configuration.entry_index:
+            self.remote_configuration = RemoteConfiguration(index, configuration)
+            self._have_peers_changed = True
+
+    def record_unconfirmed_address(self, core: Core, node_id: int, address: str, now: int) -> None:
+        """Record a probe reply that claims that member `node_id` has this address.
+
+        With a cluster key, the reply shows only possession of that key. It is therefore used only while there is no
+        leader, and only for a member that is silent and does not respond at its configured address. The member itself
+        confirms the address with Join.
+        """
+        if self._joining_node_public_keys is not None:
+            is_at_configured_address = (
+                self._node_id_by_address.get(normalize_address(self.configured_address(node_id))) == node_id
+            )
+            if core.leader_id or is_at_configured_address or not self.is_silent(node_id, now):
+                return
+            self._ids_with_unconfirmed_address.add(node_id)
+        self._record_address_change(core, node_id, address)
+
+    def record_reported_address(self, core: Core, node_id: int, address: str) -> None:
+        """Record the address that a member reported itself."""
+        self._ids_with_unconfirmed_address.discard(node_id)
+        self._record_address_change(core, node_id, address)
+
+    def _can_change_address(self, core: Core, node_id: int) -> bool:
+        """Whether this node decides on a move. A follower cannot tell whether the leader still reaches the member."""
+        return core.leader_id in (0, self._identity.node_id, node_id)
+
+    def _record_address_change(self, core: Core, node_id: int, address: str) -> None:
+        if self.addresses.get(node_id, address) != address and self._can_change_address(core, node_id):
+            self._changed_addresses[node_id] = address
+            self._have_peers_changed = True
+
+    def configured_address(self, node_id: int) -> str:
+        """Return a node's address in the configuration; empty if it is not a member."""
+        member = self.configuration.member(node_id)
+        return "" if member is None else member.raft_addr
+
+    def record_probe_responder(self, node_id: int, address: str) -> None:
+        """Record that a node of this cluster responded at `address`. An unknown ID means the member lost its data."""
+        self._node_id_by_address[normalize_address(address)] = node_id
+        if is_same_address(address, self.configured_address(node_id)):
+            self._revert_unconfirmed_addresses({node_id})
+
+    def record_route(self, address: str, info: peer.NodeInfo, now: int) -> str:
+        """Record a probe reply, and return the Raft address for which it counts."""
+        old_route = self.routes.choose(info.raft_addr)
+        address = self.routes.record_response(address, info, now)
+        self._have_peers_changed |= self.routes.choose(info.raft_addr) != old_route
+        return address
+
+    def _revert_unconfirmed_addresses(self, node_ids: set[int]) -> None:
+        for node_id in node_ids & self._ids_with_unconfirmed_address:
+            self._changed_addresses.pop(node_id, None)
+            self._have_peers_changed = True
+        self._ids_with_unconfirmed_address -= node_ids
+
+    @property
+    def addresses_to_recheck(self) -> set[str]:
+        """The configured addresses of members that appear to have moved. A reply from there disproves the move."""
+        return {self.configured_address(node_id) for node_id in self._ids_with_unconfirmed_address} - {""}
+
+    def connect_joining_nodes(self, joining_members: dict[int, Member]) -> None:
+        """Connect to the joining nodes that are catching up with this leader."""
+        if joining_members != self._joining_members:
+            self._joining_members = joining_members
+            self._have_peers_changed = True
+
+    def open_links(self) -> None:
+        """Allow connections to the other nodes (`copy_check.py`)."""
+        self._have_peers_changed |= not self.are_links_open
+        self.are_links_open = True
+
+    def run_housekeeping(self, core: Core, now: int) -> None:
+        """Send the peers to the links if any address has changed."""
+        committed_index, committed_configuration = core.committed_configuration
+        if 0 < self.remote_configuration.entry_index <= committed_index:
+            self.remote_configuration = RemoteConfiguration(0, Configuration())
+            self._have_peers_changed = True
+        if core.leader_id:
+            # Keep the leader's address: without it the node receives no entries, including the one with that address.
+            self._revert_unconfirmed_addresses(self._ids_with_unconfirmed_address - {core.leader_id})
+        for node_id in [each for each in self._changed_addresses if not self._can_change_address(core, each)]:
+            del self._changed_addresses[node_id]
+            self._have_peers_changed = True
+        expired_ids = [node_id for node_id, (_, expires_at) in self._former_members.items() if now >= expires_at]
+        if not self._have_peers_changed and not expired_ids:
+            return
+        self._have_peers_changed = False
+        members = (*self.remote_configuration.configuration.members, *self.configuration.members)
+        known_addresses = {member.node_id: member.raft_addr for member in members}
+        known_addresses |= {
+            node_id: address for node_id, address in self._changed_addresses.items() if node_id in known_addresses
+        }
+        known_addresses = {
+            **{node_id: node.raft_addr for node_id, node in self._joining_members.items()},
+            **known_addresses,
+        }
+        self._public_keys |= {member.node_id: member.key for member in (*self._joining_members.values(), *members)}
+        for node_id in self.addresses.keys() - known_addresses.keys() - self._former_members.keys():
+            self._former_members[node_id] = (self.addresses[node_id], now + FORMER_MEMBER_LINK_TTL_MS)
+        for node_id in (*expired_ids, *(self._former_members.keys() & known_addresses.keys())):
+            self._former_members.pop(node_id, None)
+        addresses = {node_id: address for node_id, (address, _) in self._former_members.items()} | known_addresses
+        addresses.pop(self._identity.node_id, None)
+        self._public_keys = {node_id: self._public_keys[node_id] for node_id in addresses}
+        for node_id, _ in self.addresses.items() - addresses.items():
+            self.admitted_boots.pop(node_id, None)
+        self.addresses = addresses
+        newest_configurations = (self.remote_configuration.configuration, self.configuration)
+        self.routes.update(addresses.values(), newest_configurations, committed_configuration)
+        link_addresses = {node_id: self.routes.choose(address) for node_id, address in addresses.items()}
+        if self.are_links_open and link_addresses != self._link_addresses:
+            self._link_addresses = link_addresses
+            self._outbox.append((LINKS, SetPeers(tuple(link_addresses.items()))))
+
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
+        """When the link to a former member closes."""
+        return min([expires_at for _, expires_at in self._former_members.values()], default=NEVER)
+
+    # ---------------------------------------------------------------- messages
+
+    def is_known_key(self, public_key: str) -> bool:
+        """Whether this public key belongs to a member or a potential member. Always true without a cluster key."""
+        return (
+            self._joining_node_public_keys is None
+            or public_key in self._joining_node_public_keys
+            or public_key in [key for node_id, key in self._public_keys.items() if node_id not in self._former_members]
+        )
+
+    def is_authenticated(self, incoming: FromPeer) -> bool:
+        """Whether a message arrived over a connection authenticated with its sender's node key."""
+        return (
+            self._joining_node_public_keys is None
+            or self._public_keys.get(incoming.header.sender) == incoming.public_key
+        )
+
+    def admit_message(
+        self, core: Core, incoming: FromPeer, now: int, admit_boot: Callable[[Core, FromPeer, int], bool]
+    ) -> bool:
+        """Whether a message is addressed to this node and comes from a known node. If so, record the contact.
+
+        `admit_boot` decides on a boot that is not in `admitted_boots`.
+        """
+        identity, header, message = self._identity, incoming.header, incoming.message
+        if (
+            header.cluster_id != identity.cluster_id
+            or header.receiver != identity.node_id
+            or header.sender not in self.addresses
+            or header.term > core.term + MAX_TERM_INCREASE
+            or (self._joining_node_public_keys is not None and not self.is_authenticated(incoming))
+            or (header.sender in self._former_members and not self._should_accept_former_member(core, incoming))
+        ):
+            self._counters["peer_messages_refused"] += 1
+            return False
+        is_admitted_boot = self.admitted_boots.get(header.sender) == (header.boot_epoch, header.boot_nonce)
+        if not (is_admitted_boot or admit_boot(core, incoming, now)):
+            return False
+        self._last_message_at[header.sender] = now
+        if type(message) not in _ONE_WAY_MESSAGES:
+            self._last_two_way_contact_at[header.sender] = now
+        return True
+
+    def _should_accept_former_member(self, core: Core, incoming: FromPeer) -> bool:
+        """Whether to accept a message from a former member.
+
+        A removed leader keeps leading until its removal is committed. After that it may only transfer leadership.
+        """
+        sender, (index, committed_configuration) = incoming.header.sender, core.committed_configuration
+        return (
+            not index
+            or committed_configuration.member(sender) is not None
+            or (sender == core.leader_id and isinstance(incoming.message, peer.TimeoutNow))
+        )
+
+    def is_reachable(self, node_id: int, now: int) -> bool:
+        """Whether messages have passed both ways within an election timeout. Only a leader hears from all members."""
+        return node_id == self._identity.node_id or self._is_recent_contact(
+            self._last_two_way_contact_at.get(node_id), now
+        )
+
+    def is_silent(self, node_id: int, now: int) -> bool:
+        """Whether the node has sent nothing at all within an election timeout."""
+        return node_id != self._identity.node_id and not self._is_recent_contact(
+            self._last_message_at.get(node_id), now
+        )
+
+    def silent_addresses(self, now: int) -> set[str]:
+        """The addresses of the silent members and joining nodes."""
+        return {
+            address
+            for node_id, address in self.addresses.items()
+            if node_id not in self._former_members and self.is_silent(node_id, now)
+        }
+
+    def silent_ms(self, node_id: int, now: int) -> int | None:
+        """Return the time since the node's last message; None if it has sent none since this process started."""
+        contact_at = self._last_message_at.get(node_id)
+        return None if contact_at is None else now - contact_at
+
+    def _is_recent_contact(self, contact_at: int | None, now: int) -> bool:
+        return contact_at is not None and now - contact_at <= self._config.election_min_ms
+
+    # ---------------------------------------------------------------- human-readable reports
+
+    def describe_node(self, node_id: int) -> str:
+        """Return a member's display name, with its address first."""
+        address = self.addresses.get(node_id)
+        return f"node {node_id}" if address is None else f"{address} (node {node_id})"
+
+    def describe_silent_members(self, now: int) -> str:
+        """Name the members that have been silent for an election timeout; empty if there are none."""
+        silent_member_names = [
+            self.describe_node(member.node_id)
+            for member in self.configuration.members
+            if member.node_id != self._identity.node_id
+            and now - self._last_message_at.get(member.node_id, -self._config.election_max_ms)
+            >= self._config.election_max_ms
+        ]
+        return " and ".join(silent_member_names)
+
+    def describe_data_loss(self) -> str:
+        """A sentence that names the members at whose address an empty node responds; empty if there is none."""
+        addresses = [
+            member.raft_addr
+            for member in self.configuration.members
+            if self._node_id_by_address.get(normalize_address(member.raft_addr), member.node_id) != member.node_id
+        ]
+        if not addresses:
+            return ""
+        return f"The data of {' and '.join(addresses)} is lost: an empty node with another ID responds there"
+
+    def report(self, core: Core, now: int) -> ConsensusStatus:
+        # Followers exchange no messages, so only a leader or a leaderless node can detect unresponsive members.
+        is_following_leader = core.leader_id not in (0, self._identity.node_id)
+        return {
+            "missing": "" if is_following_leader else self.describe_silent_members(now),
+            "lost": "" if is_following_leader else self.describe_data_loss(),
+            "members": self.member_statuses(core, now),
+        }
+
+    def member_statuses(self, core: Core, now: int) -> list[MemberStatus]:
+        """One row per member, for `status` and `members`."""
+        return [self._member_status(core, member, now) for member in core.configuration.members]
+
+    def _member_status(self, core: Core, member: Member, now: int) -> MemberStatus:
+        node_id = member.node_id
+        is_self = node_id == self._identity.node_id
+        match_index = core.durable_index if is_self else core.match_indexes.get(node_id)
+        # Followers exchange no messages.
+        is_reachability_known = is_self or core.role == "leader" or node_id == core.leader_id
+        return {
+            "node_id": node_id,
+            "raft_addr": member.raft_addr,
+            "client_addr": member.client_addr,
+            "kind": member.kind,
+            "is_leader": node_id == core.leader_id,
+            "reachable": self.is_reachable(node_id, now) if is_reachability_known else None,
+            "match_index": match_index,
+            "progress": core.progress_states.get(node_id),
+            "low_space": core.low_space if is_self else core.peer_low_space.get(node_id),
+            "lag_entries": None if match_index is None else max(core.last_index - match_index, 0),
+        }
+
+
+FIRST_LOG_DELAY_MS = 5_000
+LOG_INTERVAL_MS = 10_000
+
+log = logging.getLogger("danube_raft.consensus")
+
+
+class LeaderlessLogger(Collaborator):
+    """Logs the members that a leaderless node is waiting for.
+
+    The first line follows after `FIRST_LOG_DELAY_MS` without a leader, the next ones every `LOG_INTERVAL_MS`.
+    """
+
+    def __init__(self, nodes: KnownNodes) -> None:
+        self._next_warning_at = NEVER
+        self._nodes = nodes
+
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
+        return self._next_warning_at
+
+    def run_housekeeping(self, core: Core, now: int) -> None:
+        if core.leader_id:
+            self._next_warning_at = NEVER
+        elif self._next_warning_at == NEVER:
+            self._next_warning_at = now + FIRST_LOG_DELAY_MS
+        elif now >= self._next_warning_at:
+            self._next_warning_at = now + LOG_INTERVAL_MS
+            silent_members, data_loss = self._nodes.describe_silent_members(now), self._nodes.describe_data_loss()
+            reason = "this node cannot write its log" if core.passive else "an election is in progress"
+            if silent_members:
+                reason = f"waiting for {silent_members} to respond"
+            log.info("no leader: %s", f"{reason}. {data_loss}" if data_loss else reason)

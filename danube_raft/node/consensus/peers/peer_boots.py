@@ -1,0 +1,212 @@
+"""Decides which process speaks for a node ID, because a copy of a data directory has the original's ID and node key.
+
+Invariant: under each ID, this node admits the messages of one *boot* at a time, and only after that boot has responded
+to a probe at the address to which this node sends. While the member responds there, only the member itself or the
+configuration changes that address. A copy therefore has no effect, whatever its boot epoch, term or advertised address.
+
+- A boot is identified by its epoch and its nonce, because a copy counts the same epochs as the original.
+- The messages of an unknown boot wait for the probe. A starting node probes all members, which probe it in turn, so a
+  failover rarely waits.
+- Another boot may move a member once the old address has been unresponsive for the shortest and the longest election
+  timeout together. That time is counted in probes, so a pause of this process does not shorten it.
+- The epochs of the boots admitted under one ID strictly increase. A boot that would break this order runs on an old
+  copy, which may lack votes and acknowledged entries. LaterBoot makes it take a new ID.
+- A probe reply does not authenticate the node ID, so only a message over a link raises the known epoch.
+
+`copy_check.py` is the other side, which makes a copy exit.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from danube_raft.config import NEVER, is_same_address
+from danube_raft.errors import RaftStateLost
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.peers.known_nodes import KnownNodes
+from danube_raft.node.consensus.peers.prober import NodeProber
+from danube_raft.node.handler import FromPeer
+from danube_raft.raft.core import Core
+from danube_raft.wire import peer
+
+MAX_DEFERRED_MESSAGES = 64
+"""Per node ID. Older deferred messages are dropped, and their senders retry them."""
+INQUIRY_TTL_MS = 6_000
+"""How long the probes continue after the last sign of an unknown boot. It exceeds the probe intervals of discovery."""
+
+log = logging.getLogger("danube_raft.members")
+
+
+class _PeerBoot(NamedTuple):
+    """A boot of another node, and the Raft address for which it has responded."""
+
+    epoch: int = 0
+    nonce: int = 0
+    address: str = ""
+
+    def has_sent(self, header: peer.Header) -> bool:
+        return (self.epoch, self.nonce) == (header.boot_epoch, header.boot_nonce)
+
+
+@dataclass(slots=True)
+class _Inquiry:
+    """The probes of a node's address, from the first sign of an unknown boot until the node responds there."""
+
+    header: peer.Header
+    """The header of the message that has started the inquiry."""
+    address: str = ""
+    expires_at: int = 0
+    next_probe_at: int = 0
+    probe_count: int = 0
+    deferred_messages: deque[FromPeer] = field(default_factory=lambda: deque(maxlen=MAX_DEFERRED_MESSAGES))
+
+
+class PeerBoots(Collaborator):
+    """Maintains `KnownNodes.admitted_boots`. `process_deferred` receives the messages that have waited for a probe."""
+
+    def __init__(
+        self,
+        state: ConsensusState,
+        nodes: KnownNodes,
+        prober: NodeProber,
+        process_deferred: Callable[[FromPeer, int], None],
+    ) -> None:
+        self.member_messages = {peer.LaterBoot: self._on_later_boot}
+        self._state = state
+        self._config = state.config
+        self._nodes = nodes
+        self._prober = prober
+        self._process_deferred_message = process_deferred
+        self._responders: dict[int, _PeerBoot] = {}
+        """By node ID: the boot that last responded at the node's address."""
+        self._latest_boots: dict[int, _PeerBoot] = {}
+        """By node ID: the boot that was admitted last."""
+        self._inquiries: dict[int, _Inquiry] = {}
+        self._logged_copies: dict[int, tuple[int, int]] = {}
+        """By node ID: the boot epoch and nonce of the copy that was logged last."""
+
+    def admit_boot(self, core: Core, incoming: FromPeer, now: int) -> bool:
+        """Whether the sender's boot is admitted. If not, the message is deferred or rejected.
+
+        The caller has authenticated the message.
+        """
+        header, node_id = incoming.header, incoming.header.sender
+        if node_id not in self._nodes.addresses:
+            return False
+        if not self.is_responder(header):
+            self._inquire(header, now).deferred_messages.append(incoming)
+            return False
+        boot, latest_boot = self._responders[node_id], self._latest_boots.get(node_id, _PeerBoot())
+        if boot.epoch <= latest_boot.epoch and not latest_boot.has_sent(header):
+            self._state.counters["peer_messages_refused"] += 1
+            # If the later boot ran elsewhere, it may have been the copy. Only a leader has a quorum for its view.
+            if boot.address == latest_boot.address or core.role == "leader":
+                self._state.send(node_id, peer.LaterBoot(max(latest_boot.epoch, boot.epoch + 1)))
+            return False
+        self._latest_boots[node_id] = boot
+        self._nodes.admitted_boots[node_id] = (boot.epoch, boot.nonce)
+        self._state.housekeeping_due_at = now
+        return True
+
+    def is_responder(self, header: peer.Header) -> bool:
+        """Whether the sender is the boot that last responded at the address of its node ID."""
+        boot = self._responders.get(header.sender)
+        return boot is not None and boot.has_sent(header) and boot.address == self._nodes.addresses.get(header.sender)
+
+    def request_address(self, header: peer.Header, address: str, now: int) -> bool:
+        """Whether the sender may use `address` under its node ID. If not, a later request may succeed."""
+        node_id, config = header.sender, self._config
+        if self._nodes.addresses.get(node_id, address) == address:
+            return True
+        if self._responders.get(node_id, _PeerBoot()).has_sent(header):
+            return True
+        unresponsive_ms = (self._inquire(header, now).probe_count - 1) * config.heartbeat_ms
+        is_unresponsive = unresponsive_ms >= config.election_min_ms + config.election_max_ms
+        member = self._nodes.remote_configuration.configuration.member(node_id)
+        is_committed = member is not None and member.raft_addr == address
+        return (is_unresponsive or is_committed) and self._nodes.is_silent(node_id, now)
+
+    def on_probe(self, header: peer.Header, now: int) -> None:
+        """Identify a node that has probed this node, before it sends a message that would have to wait."""
+        if self._is_known_node(header) and not self.is_responder(header):
+            self._inquire(header, now)
+
+    def on_node_info(self, core: Core, dialed_address: str, header: peer.Header, now: int) -> None:
+        """Record which boot has responded at an address."""
+        node_id, nodes = header.sender, self._nodes
+        if not self._is_known_node(header):
+            return
+        address, configured_address = nodes.addresses[node_id], nodes.configured_address(node_id)
+        if is_same_address(dialed_address, nodes.routes.choose(address)):
+            boot = self._responders[node_id] = _PeerBoot(header.boot_epoch, header.boot_nonce, address)
+            if inquiry := self._inquiries.pop(node_id, None):
+                self._finish_inquiry(inquiry, boot, now)
+        elif (
+            is_same_address(dialed_address, configured_address)
+            and not self.is_responder(header)
+            and self.request_address(header, configured_address, now)
+        ):
+            # A node that returns from an unfinished move sends no Join, because the configuration lists it correctly.
+            nodes.record_reported_address(core, node_id, configured_address)
+
+    def run_housekeeping(self, core: Core, now: int) -> None:  # noqa: ARG002
+        for node_id, inquiry in list(self._inquiries.items()):
+            if now >= inquiry.expires_at or node_id not in self._nodes.addresses:
+                self._state.counters["peer_messages_refused"] += len(inquiry.deferred_messages)
+                del self._inquiries[node_id]
+            else:
+                self._probe_if_due(node_id, inquiry, now)
+
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
+        return min([inquiry.next_probe_at for inquiry in self._inquiries.values()], default=NEVER)
+
+    def _is_known_node(self, header: peer.Header) -> bool:
+        return header.cluster_id == self._state.identity.cluster_id and header.sender in self._nodes.addresses
+
+    def _inquire(self, header: peer.Header, now: int) -> _Inquiry:
+        inquiry = self._inquiries.setdefault(header.sender, _Inquiry(header))
+        inquiry.expires_at = now + INQUIRY_TTL_MS
+        self._probe_if_due(header.sender, inquiry, now)
+        self._state.housekeeping_due_at = now
+        return inquiry
+
+    def _probe_if_due(self, node_id: int, inquiry: _Inquiry, now: int) -> None:
+        address = self._nodes.addresses[node_id]
+        if address != inquiry.address:
+            inquiry.address, inquiry.probe_count = address, 0
+        elif now < inquiry.next_probe_at:
+            return
+        inquiry.next_probe_at = now + self._config.heartbeat_ms
+        inquiry.probe_count += 1
+        for target_address in sorted({address, self._nodes.configured_address(node_id)} - {""}):
+            self._prober.identify_boot(target_address)
+
+    def _finish_inquiry(self, inquiry: _Inquiry, responder: _PeerBoot, now: int) -> None:
+        header = inquiry.header
+        # A message with an earlier epoch may only have been delayed beyond a restart.
+        is_copy = header.boot_epoch >= responder.epoch and not responder.has_sent(header)
+        if is_copy and self._logged_copies.get(header.sender) != (header.boot_epoch, header.boot_nonce):
+            self._logged_copies[header.sender] = (header.boot_epoch, header.boot_nonce)
+            log.warning(
+                "%s and another node run on copies of one data directory: ignoring the other node",
+                self._nodes.describe_node(header.sender),
+                extra={"fields": {"peer": header.sender}},
+            )
+        for incoming in inquiry.deferred_messages:
+            if responder.has_sent(incoming.header):
+                self._process_deferred_message(incoming, now)
+            else:
+                self._state.counters["peer_messages_refused"] += 1
+
+    def _on_later_boot(self, core: Core, header: peer.Header, message: peer.LaterBoot, now: int) -> bool:  # noqa: ARG002
+        boot_epoch = self._state.identity.boot_epoch
+        if message.boot_epoch <= boot_epoch:
+            return False
+        raise RaftStateLost(
+            "this data directory is an old copy, or another node runs on a copy of it: "
+            f"{self._nodes.describe_node(header.sender)} rejected its boot epoch {boot_epoch}"
+        )

@@ -1,0 +1,1 @@
+"""Transfers snapshots between nodes, and purges the log behind them."""

@@ -1,0 +1,345 @@
+"""Serializes large deletes and splits very large ones into chunks, so that other writes stall only briefly.
+
+Deleting a key takes a few microseconds on every replica, and no other write is applied during that time. A request
+that deletes more than a few keys is therefore queued here until the earlier ones are applied. All other requests go
+straight to `writes.py`.
+
+A `delete_prefix` of more than `delete_max_keys` keys spans several revisions. This node deletes most of the keys in
+chunks (`DeleteChunks`), interleaved with other large deletes. It then proposes the request itself, which deletes the
+rest.
+
+A client that waits for a long time retries on other nodes, and each of them continues the same delete. The response
+still has the correct total, because the chunks are writes of a session that these nodes share:
+
+- The session ID is derived from the request's client ID and serial, and a chunk's serial is its sequence number. Each
+  chunk is therefore applied at most once, whichever node proposes it, and every node has the results of all chunks.
+- No chunk deletes a key that was written after the request completed. Each chunk is built from a state in which
+  the request is neither applied nor behind the horizon, and its condition fails if that state was outdated
+  (`kv/deletion.py`).
+- Once a chunk has been proposed, the request returns either the total or Uncertain, because a rejection would imply
+  that nothing was deleted.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from hashlib import blake2b
+
+from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
+from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
+from danube_raft.kv.machine import Machine
+from danube_raft.kv.results import BEHIND_HORIZON, RESULT_STATUS_INDEX, Result, error_message
+from danube_raft.node.kv_server.cleanup.proposal_pacer import ProposalPacer
+from danube_raft.node.kv_server.cleanup.retention import effective_max_events
+from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.data.writes import WriteService
+from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.wire.byte_key import prefix_range
+from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.commands import SERIAL, SESSION, Command, SessionId, build_command
+from danube_raft.wire.declarations import RemovedResult
+from danube_raft.wire.key_operations import DeletePrefixOp
+from danube_raft.wire.lease_operations import ExpireOp, LeaseRevokeOp
+from danube_raft.wire.limits import SESSION_SERIAL_WINDOW
+from danube_raft.wire.transactions import TxnOp
+
+DELETE_PREFIX_OP = "delete_prefix"
+MAX_QUEUE_BYPASS_KEYS = 10
+"""A request that deletes at most this many keys bypasses the queue."""
+CHUNK_SIZE_DIVISOR = 10
+"""A chunk has at most `delete_max_keys / CHUNK_SIZE_DIVISOR` keys. Smaller requests are batched up to the same size."""
+HISTORY_BACKPRESSURE_FACTOR = 2
+"""Chunks are held back, so that compaction can catch up, while the history exceeds this multiple of its event limit."""
+COMPACTION_CHECK_INTERVAL_MS = 20
+"""Interval between checks for that compaction."""
+
+
+class DeleteChunks:
+    """Tracks the chunks of one `delete_prefix` that this node has applied."""
+
+    def __init__(self, command: Command, fallback_request_id: bytes) -> None:
+        """`command` is the request's command.
+
+        `fallback_request_id` identifies a request that has no serial. Such a request is never retried on another node.
+        """
+        self.command = command
+        sender, serial = command[SESSION], command[SERIAL]
+        access_key, client_id = sender if isinstance(sender, tuple) else ("", sender)
+        unique_request_id = b"%d %d" % (client_id, serial) if serial else fallback_request_id
+        session_id = 1 + int.from_bytes(blake2b(unique_request_id, digest_size=6).digest())
+        self.owner: SessionId = (access_key, session_id) if access_key else session_id
+        """Owner of the chunks' session. It includes the sender's access key, so its permissions apply to each chunk."""
+        self.next_serial = 1
+        """Serial of the first chunk that is not applied yet."""
+        self.proposed_serial = 0
+        """Serial of the last chunk that this node proposed."""
+        self.deleted_keys = 0
+        """Number of keys that the applied chunks deleted."""
+        self.is_last_chunk_rejected = False
+        """Whether the last applied chunk was rejected."""
+
+    def count_applied_chunks(self, machine: Machine) -> None:
+        """Count the chunks that were applied since the last call, whichever node proposed them."""
+        while (result := machine.sessions.cached_result(self.owner, self.next_serial)) is not None:
+            self.next_serial += 1
+            self.deleted_keys += _count_deleted_keys(result)
+            self.is_last_chunk_rejected = result[RESULT_STATUS_INDEX] != STATUS_OK
+
+    def add_deleted_count_to_result(self, result: WireArray) -> WireArray:
+        """Add the chunks' count to the request's result.
+
+        A result of another shape is returned unchanged: it belongs to another write if the client reused the serial.
+        """
+        if [type(field) for field in result] != [int]:
+            return result
+        return RemovedResult(DeletePrefixOp.read_result(result).removed_count + self.deleted_keys)
+
+
+def _count_deleted_keys(chunk_result: Result) -> int:
+    """Return the number of keys that a chunk deleted.
+
+    Returns 0 if the chunk was rejected, or if the result is not a chunk's because a client uses the same session ID.
+    """
+    match chunk_result:
+        case (0, _, (True, tuple(steps))):
+            # The result of a `delete` step starts with the same field.
+            results = [DeletePrefixOp.read_result(step) for step in steps if type(step) is tuple and step]
+            return sum([result.removed_count for result in results if type(result.removed_count) is int])
+    return 0
+
+
+class LargeDelete:
+    """A queued request. `key_count` is the number of keys that it deletes, according to this node's state."""
+
+    def __init__(self, request: ClientRequest, key_count: int, chunks: DeleteChunks | None) -> None:
+        self.request = request
+        self.key_count = key_count
+        self.chunks = chunks
+        """None if the request is proposed as a single command."""
+        self.is_final_command_proposed = False
+        """Whether the request itself has been proposed, after its chunks."""
+        self.is_finished = False
+
+
+class DeleteService(Service):
+    """Queues requests that may delete many keys, and proposes them in order."""
+
+    def __init__(self, replica: Replica, write_service: WriteService) -> None:
+        self._replica = replica
+        self._write_service = write_service
+        self._write_handlers = {
+            DELETE_PREFIX_OP: write_service.write,
+            "lease_revoke": write_service.write,
+            "txn": write_service.propose_read_heavy_write,
+        }
+        self.operations = dict.fromkeys(self._write_handlers, self._route_request)
+        self._max_unchunked_keys = replica.config.delete_max_keys
+        self._max_keys_per_chunk = max(1, self._max_unchunked_keys // CHUNK_SIZE_DIVISOR)
+        self._pending_deletes: PendingRequests[LargeDelete] = PendingRequests(
+            QueueLimit(replica.config, "{} large deletes are already pending; retry shortly")
+        )
+        self._delete_queue: deque[LargeDelete] = deque()
+        """The requests of `_pending_deletes` in processing order. May also contain completed requests."""
+        self._request_count = 0
+        self._proposal_pacer = ProposalPacer()
+
+    # ---------------------------------------------------------------- requests
+
+    def _route_request(self, request: ClientRequest, now: int) -> None:
+        key_count, chunks = self._count_affected_keys(request), None
+        if request.fields[OP] == DELETE_PREFIX_OP:
+            chunks = self._create_chunk_tracker(request)
+            # This node may lag, and not have seen yet that other nodes are running the same delete in chunks.
+            request = request._replace(on_success=partial(self._respond_to_unchunked_delete, chunks))
+            if key_count <= self._max_unchunked_keys and not chunks.deleted_keys:
+                chunks = None
+        if key_count <= MAX_QUEUE_BYPASS_KEYS and chunks is None:
+            self._write_handlers[request.fields[OP]](request, now)
+            return
+        delete = LargeDelete(request, key_count, chunks)
+        self._pending_deletes.add(delete, request)
+        self._delete_queue.append(delete)
+        self.wake()
+
+    def _count_affected_keys(self, request: ClientRequest) -> int:
+        machine, op = self._replica.machine, parse_operation(request.fields)
+        if isinstance(op, TxnOp):
+            mvcc_history, reserved_keys = machine.history, machine.reserved
+            return max(
+                max_deleted_keys(mvcc_history, reserved_keys, op.then),
+                max_deleted_keys(mvcc_history, reserved_keys, op.else_),
+            )
+        if isinstance(op, DeletePrefixOp):
+            return machine.reserved.count_unreserved(machine.history, *prefix_range(op.prefix))
+        lease = machine.leases.get(request.parse(LeaseRevokeOp).lease)
+        return 0 if lease is None else len(lease.keys)
+
+    def _create_chunk_tracker(self, request: ClientRequest) -> DeleteChunks:
+        """Return the chunk tracker for a request, updated with the chunks that are already applied."""
+        identity = self._replica.identity
+        self._request_count += 1
+        fallback_request_id = b"%d %d %d" % (identity.node_id, identity.boot_epoch, self._request_count)
+        chunks = DeleteChunks(self._write_service.build_command(request), fallback_request_id)
+        chunks.count_applied_chunks(self._replica.machine)
+        return chunks
+
+    def fail_queued_deletes(self) -> None:
+        """Fail all queued requests on shutdown, so that their clients continue on another node."""
+        for delete, _ in self._pending_deletes.pop_matching(lambda _: True):
+            self._fail(delete, "this node is shutting down", NoLeader("this node is shutting down; try another node"))
+
+    # ---------------------------------------------------------------- scheduling
+
+    def tick(self, now: int) -> None:
+        """Expire overdue requests, and propose the next delete once the previous one is applied."""
+        for delete, _ in self._pending_deletes.pop_overdue(now):
+            self._fail(
+                delete,
+                "the deadline passed",
+                Timeout("the delete timed out in the queue behind other large deletes; it was not started"),
+            )
+        self._proposal_pacer.update(now, self._replica.apply_ms)
+        while self._delete_queue and now >= self._proposal_pacer.ready_at:
+            delete = self._delete_queue.popleft()
+            if delete.is_finished:
+                continue
+            if delete.chunks is None:
+                self._propose_unchunked_deletes(delete, now)
+            else:
+                self._advance_chunked_delete(delete, delete.chunks, now)
+        self.wake(self._pending_deletes.deadline)
+        if self._delete_queue:
+            self.wake(self._proposal_pacer.ready_at)
+
+    def _propose_unchunked_deletes(self, delete: LargeDelete, now: int) -> None:
+        """Propose a request together with the following requests that fit into the same entry."""
+        batched_deletes, key_count = [delete], delete.key_count
+        while (
+            self._delete_queue
+            and self._delete_queue[0].chunks is None
+            and key_count + self._delete_queue[0].key_count <= self._max_keys_per_chunk
+        ):
+            batched_deletes.append(self._delete_queue.popleft())
+            key_count += batched_deletes[-1].key_count
+        for queued_delete in batched_deletes:
+            if not queued_delete.is_finished:
+                self._remove_pending(queued_delete)
+                try:
+                    self._write_handlers[queued_delete.request.fields[OP]](queued_delete.request, now)
+                except DanubeRaftError as error:
+                    self._replica.reject(queued_delete.request, error)
+        # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
+        self._propose(build_command(ExpireOp(leases=())), now)
+
+    def _advance_chunked_delete(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
+        """Perform the next step of a chunked delete."""
+        machine, prefix = self._replica.machine, delete.request.parse(DeletePrefixOp).prefix
+        sender, serial = chunks.command[SESSION], chunks.command[SERIAL]
+        chunks.count_applied_chunks(machine)
+        result = machine.sessions.cached_result(sender, serial) if serial else None
+        is_applied = bool(serial) and machine.sessions.may_have_applied_request(sender, serial)
+        remaining_key_count = (
+            0 if is_applied else machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
+        )
+        if result is not None or (not serial and not remaining_key_count):
+            self._respond(delete, chunks, result or (STATUS_OK, machine.revision, RemovedResult(0)))
+        elif machine.is_behind_horizon(chunks.command):
+            # The chunks have their own session, so apply would reject only the last command of a late duplicate.
+            self._remove_pending(delete)
+            error = Timeout(error_message(Timeout.code, BEHIND_HORIZON), BEHIND_HORIZON)
+            reason = "its min_revision is too old to rule out a duplicate"
+            self._fail(delete, reason, None if delete.is_final_command_proposed else error)
+        elif delete.is_final_command_proposed or 1 < chunks.next_serial <= chunks.proposed_serial:
+            # A snapshot replaced the state, or the client's session has discarded the result.
+            self._remove_pending(delete)
+            self._fail(delete, "this node lost track of its progress")
+        elif chunks.next_serial <= chunks.proposed_serial:
+            # The chunks' session could not be created because the session limit is reached.
+            delete.chunks = None
+            self._delete_queue.appendleft(delete)
+        elif (
+            remaining_key_count > (self._max_keys_per_chunk if serial else 0)
+            and not chunks.is_last_chunk_rejected
+            and chunks.next_serial < SESSION_SERIAL_WINDOW
+        ):
+            self._propose_chunk(delete, chunks, now)
+        else:
+            # Propose the request itself. Its result is final, even if the sender's permissions have changed.
+            delete.is_final_command_proposed = True
+            self._delete_queue.appendleft(delete)
+            self._propose(chunks.command, now)
+
+    def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
+        history, config = self._replica.machine.history, self._replica.config
+        max_events = effective_max_events(config)
+        is_history_overflowing = len(history.events) > HISTORY_BACKPRESSURE_FACTOR * max_events
+        if (
+            is_history_overflowing
+            and history.next_compaction_revision(max_events, config.history_max_bytes) is not None
+        ):
+            self._delete_queue.appendleft(delete)
+            self._proposal_pacer.ready_at = now + COMPACTION_CHECK_INTERVAL_MS
+            return
+        self._delete_queue.append(delete)
+        condition, steps = next_delete_chunk(
+            history,
+            self._replica.machine.reserved,
+            delete.request.parse(DeletePrefixOp).prefix,
+            self._max_keys_per_chunk,
+        )
+        chunks.proposed_serial = chunks.next_serial
+        txn = TxnOp(compare=(condition,), then=steps)
+        self._propose(build_command(txn, session=chunks.owner, serial=chunks.next_serial, low_water=1), now)
+
+    def _propose(self, command: Command, now: int) -> None:
+        self._write_service.propose_command(command, self._on_applied)
+        self._proposal_pacer.record_proposal(now)
+
+    def _on_applied(self) -> None:
+        self._proposal_pacer.record_applied()
+        self.wake()
+
+    # ---------------------------------------------------------------- responses
+
+    def _respond_to_unchunked_delete(
+        self, chunks: DeleteChunks, request: ClientRequest, revision: int, result: WireArray
+    ) -> None:
+        """Respond to a request that was proposed as a single command."""
+        chunks.count_applied_chunks(self._replica.machine)
+        fields = chunks.add_deleted_count_to_result(result)
+        self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields, request)
+
+    def _respond(self, delete: LargeDelete, chunks: DeleteChunks, result: Result) -> None:
+        """Respond with the total count. `result` is the result of the request's own command."""
+        self._remove_pending(delete)
+        status, revision, fields = result
+        if status == STATUS_OK:
+            fields = chunks.add_deleted_count_to_result(fields)
+        elif chunks.deleted_keys:
+            self._fail(delete, "the user's permissions changed")
+            return
+        else:
+            fields = error_message(status, *fields), *fields
+        request = delete.request
+        self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], status, revision, fields, request)
+
+    def _fail(self, delete: LargeDelete, reason: str, error: DanubeRaftError | None = None) -> None:
+        """Fail the request with `error` if it is given and no chunk was proposed, and with Uncertain otherwise."""
+        delete.is_finished = True
+        chunks = delete.chunks
+        if error is None or (chunks is not None and chunks.proposed_serial):
+            deleted_keys = 0 if chunks is None else chunks.deleted_keys
+            message = (
+                f"the delete was interrupted after at least {deleted_keys} keys because {reason}: "
+                "retry it to delete the remaining keys"
+            )
+            error = Uncertain(message, deleted_keys)
+        self._replica.reject(delete.request, error)
+
+    def _remove_pending(self, delete: LargeDelete) -> None:
+        """Remove the request from the pending set."""
+        delete.is_finished = True
+        self._pending_deletes.pop_matching(lambda pending: pending is delete)

@@ -1,0 +1,1 @@
+"""What all services share about a client's request: decoding, authorization, queues and statistics."""

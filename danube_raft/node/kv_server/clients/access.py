@@ -1,0 +1,346 @@
+"""Authentication and authorization of client requests.
+
+A node with a cluster key checks every request. A node without one checks only requests from clients of the etcd port.
+
+A connection authenticates once, but permissions can change while it is open. Each request is therefore checked twice
+against the current state:
+
+- On arrival. This check avoids wasted work, and its error names the missing permission.
+- Before the response is sent (`Replica.respond`), because a read may have been queued. Open watches and pending long
+  polls are checked again whenever users change.
+
+The authoritative check of a write is done by the state machine (`kv/users.py`) at the write's position in the log,
+because this node may not have applied a revocation yet.
+
+There are two kinds of sender besides users: admins, whose public keys every node has, and cluster members, which may
+do only what any user may do. A node that has just started may have stale permissions. Until it has caught up, it
+returns NoLeader in place of an authentication or permission error, so that the client tries another node.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
+from danube_raft.kv.lease_access import LeaseAccess
+from danube_raft.kv.leases import LeaseState
+from danube_raft.kv.permissions import EffectivePermissions
+from danube_raft.kv.users import (
+    INVALID_TOKEN,
+    LOGIN_CREDENTIAL_PREFIX,
+    NO_CREDENTIALS,
+    User,
+    UserCredential,
+    key_of_user,
+    unauthenticated_details,
+)
+from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, LogRateLimiter
+from danube_raft.node.handler import NEW_WATCH, SUPERUSER, Credentials, Envelope, unpack_caller
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.clients.tokens import Tokens
+from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
+from danube_raft.wire import features, permissions
+from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_deduplication_serial, parse_operation
+from danube_raft.wire.commands import ANONYMOUS, Command, to_authenticated_command, to_command
+from danube_raft.wire.credentials import NodeKeys
+from danube_raft.wire.declarations import Operation
+from danube_raft.wire.entry import unpack_configuration
+from danube_raft.wire.permissions import RequiredPermission
+from danube_raft.wire.user_operations import WhoamiResult
+
+MAX_LISTED_PATHS = 5
+"""Maximum number of a user's paths or roles that a permission error lists."""
+
+FULL_ACCESS_USER = User(admin=True, read=("*",), write=("*",))
+ADMIN_CREDENTIAL = UserCredential("", "", EffectivePermissions(admin=True))
+"""The owner of an admin's access key, or any client if the cluster has no cluster key."""
+NO_ACCESS_USER = User()
+MEMBER_CREDENTIAL = UserCredential("", "", EffectivePermissions())
+NO_CREDENTIALS_PLACEHOLDER_KEY = "~none"
+"""Placeholder key for an etcd client that must present credentials but has not. It belongs to no user."""
+_LEASE_OPERATIONS = frozenset(("lease_keep_alive", "lease_revoke", "lease_time_to_live"))
+_UNAUTHENTICATED_MESSAGES = {
+    None: (
+        "unknown access key: it was removed or belongs to another cluster, or the name in the certificate matches no "
+        "user"
+    ),
+    NO_CREDENTIALS: "the client presented neither a token nor a certificate",
+    INVALID_TOKEN: "invalid token: it has expired, the user was removed or the password has changed",
+}
+
+log = logging.getLogger("danube_raft.kv_server")
+
+
+class Access(Service):
+    """Identifies the sender of a request and enforces its permissions."""
+
+    def __init__(self, replica: Replica, keys: NodeKeys | None, is_caught_up: Callable[[], bool]) -> None:
+        self.operations = {"whoami": self._whoami}
+        self._replica = replica
+        self.has_cluster_key = keys is not None
+        self._admin_keys = frozenset[str]() if keys is None else keys.admin_keys
+        self._client_port_keys = () if keys is None else keys.client_port_keys
+        self._is_caught_up = is_caught_up
+        self._denial_messages: list[str] = []
+        """Rejections to log in this event-loop iteration."""
+        self._unlogged_denial_count = 0
+        """Number of further rejections, which are only counted."""
+        self._log_rate_limiter = LogRateLimiter(log, "denied access for %d more requests")
+        config = replica.config
+        self.tokens = Tokens(
+            replica.identity.cluster_id, keys, config.etcd_token_ttl_ms, renews_on_use=config.etcd_token_renewal
+        )
+        replica.authorize = self.check
+
+    # ---------------------------------------------------------------- authentication
+
+    def resolve_sender(self, envelope: Envelope, key: str) -> str:
+        """Return the public key whose permissions apply to a message.
+
+        The etcd process connects with this node's key and forwards its client's credentials in the envelope.
+        """
+        is_trusted_proxy = not self.has_cluster_key or key == self._replica.identity.key
+        packed_caller, _ = unpack_caller(envelope) if is_trusted_proxy else (b"", b"")
+        if not packed_caller:
+            return key
+        if packed_caller == SUPERUSER:
+            return next(iter(self._admin_keys), key)
+        allows_anonymous, token, certificate_name, watch_kind = Credentials.unpack(packed_caller)
+        users = self._replica.machine.users
+        is_auth_enabled = users.accounts.is_enabled
+        if allows_anonymous and not is_auth_enabled:
+            return ANONYMOUS
+        if token and (is_auth_enabled or not certificate_name):
+            return self.tokens.verify_ignoring_expiry(token, users) if watch_kind else self.tokens.verify(token, users)
+        if certificate_name:
+            return key_of_user(certificate_name.decode(errors="replace"))
+        return NO_CREDENTIALS_PLACEHOLDER_KEY
+
+    def check_token_of_new_watch(self, request: ClientRequest) -> None:
+        """Raise Unauthenticated if the token has expired, which `resolve_sender` ignores for watches."""
+        if request.key.startswith(LOGIN_CREDENTIAL_PREFIX):
+            credentials = Credentials.unpack(unpack_caller(request.envelope)[0])
+            if credentials.watch_kind == NEW_WATCH:
+                self.authenticate(self.tokens.verify(credentials.token, self._replica.machine.users))
+
+    def display_name(self, key: str) -> str:
+        """Return the display name of the owner of `key`, or "" if it is unknown or needs no credentials."""
+        key_owner = self.find_key_owner(key) if self.has_cluster_key or key not in ("", ANONYMOUS) else None
+        if key_owner is None:
+            return ""
+        if key_owner.user:
+            return (
+                key_owner.user
+                if key_owner.key_owner in ("", key_owner.user)
+                else f"{key_owner.user} ({key_owner.key_owner})"
+            )
+        return "admin" if key_owner.permissions.admin else "node"
+
+    def can_forward_client_host(self, key: str) -> bool:
+        """Whether to trust the client host in an envelope. `key` is the result of `resolve_sender`.
+
+        Users are not trusted, because they could attribute their load to another host.
+        """
+        key_owner = self.find_key_owner(key)
+        return key_owner is not None and not key_owner.key_owner
+
+    def find_key_owner(self, key: str) -> UserCredential | None:
+        """Return the owner of a public key, or None if the key is unknown to this node."""
+        if key in self._admin_keys or not (key or self.has_cluster_key):
+            return ADMIN_CREDENTIAL
+        return self._replica.machine.users.by_key.get(key) or (MEMBER_CREDENTIAL if self._is_member(key) else None)
+
+    def _is_member(self, key: str) -> bool:
+        configuration = self._replica.machine.configuration
+        members = unpack_configuration(configuration).members if configuration else ()
+        # Members that joined before the cluster had a cluster key have an empty key.
+        return key != "" and key in (self._replica.identity.key, *[member.key for member in members])
+
+    def is_trusted_key(self, key: str) -> bool:
+        """Whether this is the key of an admin or of a member."""
+        return self.has_cluster_key and (key in self._admin_keys or self._is_member(key))
+
+    def should_accept_key(self, key: str) -> bool:
+        """Whether to accept a connection with this public key.
+
+        A node that has not caught up cannot decide, so it accepts every connection and rejects its requests instead.
+        """
+        return not self.has_cluster_key or not self._is_caught_up() or self.find_key_owner(key) is not None
+
+    def authenticate(self, key: str) -> UserCredential:
+        """Return the owner of a public key. Raises Unauthenticated."""
+        key_owner = self.find_key_owner(key)
+        if key_owner is None:
+            error_details = NO_CREDENTIALS if key == NO_CREDENTIALS_PLACEHOLDER_KEY else unauthenticated_details(key)
+            raise self._record_denial(
+                "unauthenticated", Unauthenticated(_UNAUTHENTICATED_MESSAGES[error_details], error_details)
+            )
+        return key_owner
+
+    def is_admin(self, request: ClientRequest) -> bool:
+        """Whether the sender has admin permissions."""
+        key_owner = self.find_key_owner(request.key)
+        return key_owner is not None and key_owner.permissions.admin
+
+    def _whoami(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        key_owner = self.authenticate(request.key)
+        user = self._user_record(key_owner)
+        identity = {
+            "user": key_owner.user,
+            "holder": key_owner.key_owner,
+            "admin": key_owner.permissions.admin,
+            "read": user.read,
+            "write": user.write,
+            "client_port": self._client_port_keys,
+        }
+        optional_fields = {"roles": key_owner.permissions.roles, "snapshot": user.snapshot}
+        identity |= {name: value for name, value in optional_fields.items() if value}
+        self._replica.respond(request, WhoamiResult(identity))
+
+    def _user_record(self, key_owner: UserCredential) -> User:
+        if key_owner.user:
+            return self._replica.machine.users.by_name.get(key_owner.user, NO_ACCESS_USER)
+        return FULL_ACCESS_USER if key_owner.permissions.admin else NO_ACCESS_USER
+
+    # ---------------------------------------------------------------- authorization
+
+    def check(self, request: ClientRequest) -> None:
+        """Raise Unauthenticated or PermissionDenied unless the current state permits the request."""
+        key_owner, fields = self.authenticate(request.key), request.fields
+        op, op_name = parse_operation(fields), fields[OP]
+        missing_permission = key_owner.find_missing_permission(op)
+        if missing_permission is None:
+            if op_name in _LEASE_OPERATIONS and self._replica.machine.feature_level < features.LEASE_KEY_PERMISSIONS:
+                self._check_lease_keys(op, request, key_owner)
+            return
+        # The retry of a write that was applied before the permissions changed gets its cached result from the state
+        # machine. Only deduplicated writes qualify: any other request can carry a serial too, and would be served.
+        session, serial = (request.key, fields[CLIENT_ID] or 0), fields[SERIAL]
+        if (
+            needs_deduplication_serial(op_name)
+            and serial is not None
+            and self._replica.machine.sessions.may_have_applied_request(session, serial)
+        ):
+            return
+        raise self._record_denial(
+            "permission_denied",
+            PermissionDenied(_format_denial(key_owner, self._user_record(key_owner), op_name, missing_permission)),
+            key_owner,
+        )
+
+    def _check_lease_keys(self, op: Operation[Any], request: ClientRequest, key_owner: UserCredential) -> None:
+        """Check a lease's keys on arrival, because replicas lack `features.LEASE_KEY_PERMISSIONS`."""
+        if key_owner.permissions.admin:
+            return
+        machine = self._replica.machine
+        lease_access_checker = LeaseAccess(
+            machine.leases,
+            machine.users,
+            (request.key, 0),
+            features.LEASE_KEY_PERMISSIONS,
+            machine.history.report_progress,
+        )
+        try:
+            lease_access_checker.check_request(op)
+        except PermissionDenied as error:
+            raise self._record_denial("permission_denied", error, key_owner) from None
+
+    def find_lease(self, request: ClientRequest, lease_id: int) -> LeaseState | None:
+        """Return a lease of the current state, if it is visible to the sender."""
+        machine, key_owner = self._replica.machine, self.authenticate(request.key)
+        if key_owner.permissions.admin:
+            return machine.leases.get(lease_id)
+        if key_owner is MEMBER_CREDENTIAL:
+            return None
+        lease_access = LeaseAccess(
+            machine.leases, machine.users, (request.key, 0), machine.feature_level, machine.history.report_progress
+        )
+        return lease_access.find(lease_id, None)
+
+    def build_command(self, request: ClientRequest) -> Command:
+        """Build the command for a write.
+
+        It omits the access key for the cluster's admin and, below feature level 3, for anonymous clients.
+        """
+        feature_level = self._replica.machine.feature_level
+        is_unnamed = request.key == ANONYMOUS and feature_level < features.ACCOUNTS
+        if is_unnamed or self.authenticate(request.key) is ADMIN_CREDENTIAL:
+            return to_command(request.fields, feature_level)
+        return to_authenticated_command(request.fields, request.key, feature_level)
+
+    # ---------------------------------------------------------------- rejections
+
+    def _record_denial(
+        self, reason: str, error: DanubeRaftError, key_owner: UserCredential = ADMIN_CREDENTIAL
+    ) -> DanubeRaftError:
+        if not self._is_caught_up():
+            return NoLeader(NOT_CAUGHT_UP_MESSAGE)
+        self._replica.counters[reason] += 1
+        if len(self._denial_messages) < MAX_LINES_PER_WINDOW:
+            # Escape the message, because a key may contain line breaks that would forge log lines.
+            owner_suffix = f" (key owner {key_owner.key_owner})" if key_owner.key_owner else ""
+            self._denial_messages.append(ascii(error.message)[1:-1] + owner_suffix)
+        else:
+            self._unlogged_denial_count += 1
+        self.wake()
+        return error
+
+    def tick(self, now: int) -> None:
+        """Log the rejections of this iteration."""
+        for denial in self._denial_messages:
+            if self._log_rate_limiter.should_log(now):
+                log.warning("access denied: %s", denial)
+        self._log_rate_limiter.add_suppressed(self._unlogged_denial_count, now)
+        self._denial_messages.clear()
+        self._unlogged_denial_count = 0
+        self.wake(self._log_rate_limiter.due_at)
+
+
+def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permission: RequiredPermission) -> str:
+    """Build the message of a permission error: what was denied, and what the user is permitted to do."""
+    subject = f"user {key_owner.user}" if key_owner.user else "a node"
+    permission, raw_key, is_prefix, key_range = missing_permission
+    key = raw_key if isinstance(raw_key, str) else repr(bytes(raw_key))
+    if permission == permissions.ANY_WRITE:
+        return f"{subject} may not use {op}: it has no write permission"
+    if permission == permissions.SNAPSHOT:
+        return f"{subject} may not use {op}: admin permission is required, or the snapshot permission"
+    if permission not in (permissions.READ, permissions.WRITE):
+        return f"{subject} may not use {op}: admin permission is required"
+    if key_owner.permissions.roles:
+        target_description = (
+            f"the key range [{key_range[0]!r}, {key_range[1]!r})"
+            if key_range
+            else f"the prefix {key}"
+            if is_prefix
+            else key
+        )
+        roles = _format_paths(tuple(key_owner.permissions.roles))
+        return f"{subject} may not {permission} {target_description}; its roles are {roles}"
+    if (
+        is_prefix
+        and key_owner.permissions.find_missing(
+            (RequiredPermission(permission, key), RequiredPermission(permission, key + "/", is_prefix=True))
+        )
+        is None
+    ):
+        return (
+            f"{subject} may {permission} {key} and the keys below it, but the prefix {key} also matches {key}2: "
+            f"use {key}/"
+        )
+    target_description = (f"the prefix {key}" if key else "all keys") if is_prefix else key
+    granted_permissions = [
+        f"{name} {_format_paths(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths
+    ]
+    return (
+        f"{subject} may not {permission} {target_description}; "
+        f"it may {' and '.join(granted_permissions) or 'not access any key'}"
+    )
+
+
+def _format_paths(paths: tuple[str, ...]) -> str:
+    truncation_note = f" and {len(paths) - MAX_LISTED_PATHS} more" if len(paths) > MAX_LISTED_PATHS else ""
+    return ", ".join(paths[:MAX_LISTED_PATHS]) + truncation_note

@@ -1,0 +1,177 @@
+"""Bounded queues of client requests.
+
+A `QueueLimit` bounds one or more queues, in total and per owner. `PendingRequests` is the queue of most services: its
+requests wait for an event or for their deadline. The storage quota is unrelated, and is in `quota.py`.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections.abc import Callable, Iterable
+from typing import Generic, Protocol, TypeVar
+
+from danube_raft.config import NEVER, Config
+from danube_raft.errors import Overloaded
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.wire.commands import ANONYMOUS
+
+OWNER_SHARE_DIVISOR = 4
+"""A single owner may use at most 1/OWNER_SHARE_DIVISOR of a queue limit."""
+LARGEST_REQUESTS_PER_OWNER = 4
+"""An owner's share grows with `max_request_bytes`, or else one large request would shut out the owner's others."""
+
+
+class RequestQueue(Protocol):
+    """A queue of pending requests that counts towards a `QueueLimit`."""
+
+    waiting_commands: int
+    waiting_bytes: int
+
+    def waiters(self) -> Iterable[ClientRequest]:
+        """Return all pending requests."""
+
+
+MAX_EXEMPT_REQUEST_BYTES = 4_096
+"""An owner with no pending request may always queue one up to this size. So may an anonymous etcd client, within the
+share that all of them have together. Such requests exceed the limits by at most one per connection, and that share."""
+
+
+class QueueLimit:
+    """Limits the requests in a set of queues, in total and per owner, so that no client can starve the others.
+
+    While the total is below one owner's share, no owner can exceed its share. Per-owner counts are therefore built only
+    above that level, and callers that never call `release` may skip `check` below it. `overloaded_message` is the error
+    message, with a placeholder for the number of pending requests.
+    """
+
+    def __init__(self, config: Config, overloaded_message: str, *queues: RequestQueue) -> None:
+        self.queues = list(queues)
+        self._overloaded_message = overloaded_message
+        self._max_commands = config.waiting_max_commands
+        self._max_bytes = (
+            config.waiting_max_bytes + OWNER_SHARE_DIVISOR * LARGEST_REQUESTS_PER_OWNER * config.added_request_bytes
+        )
+        self.max_commands_per_owner = self._max_commands // OWNER_SHARE_DIVISOR
+        """One owner's share in requests. `bytes` is its share in bytes."""
+        self.max_bytes_per_owner = self._max_bytes // OWNER_SHARE_DIVISOR
+        self._usage_by_owner: dict[str | bytes, tuple[int, int]] | None = None
+        """Request count and bytes per owner, or None while they are not tracked."""
+
+    def check(self, request: ClientRequest, reserve: bool = True) -> None:
+        """Raise Overloaded unless the request may be queued. `reserve` means that the caller queues it immediately."""
+        pending_count, total_bytes = 0, request.size
+        for queue in self.queues:
+            pending_count += queue.waiting_commands
+            total_bytes += queue.waiting_bytes
+        if self._usage_by_owner is None:
+            if self._fits_owner_limit(pending_count, total_bytes):
+                return
+            self._usage_by_owner = {}
+            for pending_request in itertools.chain.from_iterable(queue.waiters() for queue in self.queues):
+                self._add_to_owner_usage(self._usage_by_owner, pending_request)
+        owner_request_count, owner_bytes = self._usage_by_owner.get(request.owner, (0, 0))
+        # A few owners can exhaust the limit together, so an owner's first request is still admitted if it is small.
+        is_full = pending_count >= self._max_commands or total_bytes > self._max_bytes
+        if is_full and ((owner_request_count and request.key != ANONYMOUS) or request.size > MAX_EXEMPT_REQUEST_BYTES):
+            raise Overloaded(self._overloaded_message.format(pending_count))
+        # The per-owner limit does not apply to an owner's first request, however large it is.
+        if owner_request_count and not self._fits_owner_limit(owner_request_count, owner_bytes + request.size):
+            raise Overloaded(self._overloaded_message.format(f"{owner_request_count} of your"))
+        if reserve:
+            self._add_to_owner_usage(self._usage_by_owner, request)
+
+    def _fits_owner_limit(self, count: int, size: int) -> bool:
+        return count < self.max_commands_per_owner and size <= self.max_bytes_per_owner
+
+    @staticmethod
+    def _add_to_owner_usage(usage_by_owner: dict[str | bytes, tuple[int, int]], request: ClientRequest) -> None:
+        count, size = usage_by_owner.get(request.owner, (0, 0))
+        usage_by_owner[request.owner] = (count + 1, size + request.size)
+
+    def release(self, request: ClientRequest) -> None:
+        """Account for a request that has passed `check` and left its queue.
+
+        With several queues the owners are recounted, because requests move between the queues without a check.
+        """
+        if self._usage_by_owner is None or len(self.queues) > 1:
+            self._usage_by_owner = None
+            return
+        count, size = self._usage_by_owner.pop(request.owner)
+        if count > 1:
+            self._usage_by_owner[request.owner] = (count - 1, size - request.size)
+
+    def invalidate_owner_usage(self) -> None:
+        """Invalidate the per-owner counts after requests have left a queue."""
+        self._usage_by_owner = None
+
+
+K = TypeVar("K")
+
+DEADLINE_HEAP_REBUILD_MARGIN = 64
+"""The deadline heap is rebuilt when it has more entries than twice the pending requests plus this number."""
+
+
+class PendingRequests(Generic[K]):
+    """Pending requests, each with a key that identifies what it waits for. `limit` bounds their count and bytes."""
+
+    def __init__(self, limit: QueueLimit) -> None:
+        self._limit = limit
+        limit.queues.append(self)
+        self.waiting_commands = self.waiting_bytes = 0
+        self._requests: dict[int, tuple[K, ClientRequest]] = {}
+        """Requests by waiter ID, in arrival order."""
+        self._deadline_heap: list[tuple[int, int]] = []
+        """A heap of (deadline, waiter ID). Entries of removed requests are discarded lazily."""
+        self._last_waiter_id = 0
+
+    def __len__(self) -> int:
+        return len(self._requests)
+
+    def waiters(self) -> list[ClientRequest]:
+        return [request for _, request in self._requests.values()]
+
+    def add(self, key: K, request: ClientRequest) -> None:
+        """Add a request. Raises Overloaded."""
+        self._limit.check(request)
+        self.waiting_commands += 1
+        self.waiting_bytes += request.size
+        self._last_waiter_id += 1
+        self._requests[self._last_waiter_id] = (key, request)
+        if len(self._deadline_heap) > 2 * len(self._requests) + DEADLINE_HEAP_REBUILD_MARGIN:
+            self._deadline_heap = [(pending.deadline, waiter_id) for waiter_id, (_, pending) in self._requests.items()]
+            heapq.heapify(self._deadline_heap)
+        else:
+            heapq.heappush(self._deadline_heap, (request.deadline, self._last_waiter_id))
+
+    def pop_matching(self, predicate: Callable[[K], bool]) -> list[tuple[K, ClientRequest]]:
+        """Remove and return the requests whose key is ready."""
+        waiter_ids = [waiter_id for waiter_id, (key, _) in self._requests.items() if predicate(key)]
+        return [self._pop(waiter_id) for waiter_id in waiter_ids]
+
+    def _pop(self, waiter_id: int) -> tuple[K, ClientRequest]:
+        key, request = self._requests.pop(waiter_id)
+        self.waiting_commands -= 1
+        self.waiting_bytes -= request.size
+        self._limit.release(request)
+        return key, request
+
+    def pop_overdue(self, now: int) -> list[tuple[K, ClientRequest]]:
+        """Remove and return the requests whose deadline has passed."""
+        overdue_requests = []
+        while self._deadline_heap and self._deadline_heap[0][0] <= now:
+            _, waiter_id = heapq.heappop(self._deadline_heap)
+            if waiter_id in self._requests:
+                overdue_requests.append(self._pop(waiter_id))
+        return overdue_requests
+
+    def keys(self) -> list[K]:
+        """Return the distinct keys of the pending requests."""
+        return list(dict.fromkeys(key for key, _ in self._requests.values()))
+
+    @property
+    def deadline(self) -> int:
+        """The earliest deadline, or NEVER if no request is pending."""
+        while self._deadline_heap and self._deadline_heap[0][1] not in self._requests:
+            heapq.heappop(self._deadline_heap)
+        return self._deadline_heap[0][0] if self._deadline_heap else NEVER

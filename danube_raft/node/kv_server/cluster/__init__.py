@@ -1,0 +1,1 @@
+"""Services that concern all nodes: members, leadership, feature level, quota and digests."""

@@ -1,0 +1,51 @@
+"""Publishes this node's etcd client URL, so that any node can list the URLs of all members.
+
+It also announces whether this node is exposed, which prevents enabling authentication. Both values are part of the
+replicated state. The node proposes them whenever the state differs from its configuration.
+"""
+
+from __future__ import annotations
+
+from danube_raft.config import NEVER
+from danube_raft.node.kv_server.data.writes import WriteService
+from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.wire import features
+from danube_raft.wire.cluster_operations import (
+    AnnounceOp,
+)
+from danube_raft.wire.commands import build_command
+
+ETCD_URL_CHECK_INTERVAL_MS = 1_000
+"""Interval between checks until the replicated state has this node's current address."""
+
+
+class EtcdUrlAnnouncer(Service):
+    """Compares the replicated state with the configuration after each role change and installed snapshot."""
+
+    def __init__(self, replica: Replica, write_service: WriteService) -> None:
+        self._replica = replica
+        self._write_service = write_service
+        self._etcd_url = replica.config.etcd_url
+
+    def role_changed(self, now: int) -> None:
+        self.wake(now + ETCD_URL_CHECK_INTERVAL_MS)
+
+    def state_replaced(self, now: int) -> None:
+        self.wake(now + ETCD_URL_CHECK_INTERVAL_MS)
+
+    def tick(self, now: int) -> None:
+        """Propose an announcement if the state differs from the configuration."""
+        machine, role = self._replica.machine, self._replica.role
+        node_id, is_reachable_without_key = self._replica.identity.node_id, self._replica.config.is_exposed
+        is_url_announced = machine.etcd_urls.get(node_id, "") == self._etcd_url
+        if is_url_announced and (node_id in machine.users.accounts.exposed_members) == is_reachable_without_key:
+            self.wake(NEVER)
+            return
+        if role.is_member and role.leader_id:
+            if machine.feature_level >= features.ACCOUNTS:
+                self._write_service.propose_command(
+                    build_command(AnnounceOp(self._etcd_url, is_reachable_without_key), min_count=2)
+                )
+            elif machine.feature_level >= features.ETCD_PORT and not is_url_announced:
+                self._write_service.propose(AnnounceOp(self._etcd_url))
+        self.wake(now + ETCD_URL_CHECK_INTERVAL_MS)

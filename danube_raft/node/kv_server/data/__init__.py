@@ -1,0 +1,1 @@
+"""Reads, writes, locks and watches of the stored data."""

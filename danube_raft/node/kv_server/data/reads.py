@@ -1,0 +1,403 @@
+"""Serves each read as soon as the state is recent enough for its consistency level.
+
+- session: this node must have applied the last revision that the client has seen. The request carries that revision
+  and the cluster ID.
+- linearizable: the read joins a ReadIndex round that has *not been sent yet*, and waits until the index in the reply is
+  applied. A reply also confirms the reads of all earlier rounds, because they too arrived before its round was sent.
+  If the latest round has no reply within `READ_INDEX_RETRY_MS`, another round follows. The earlier rounds stay valid,
+  or no read could complete on a network with a longer round trip.
+- stale: served immediately.
+- `lease_confirm`, at any level: joins a round too, but waits only for the leader's commit index. The read index also
+  covers commit offers, which stay uncommitted while the followers' disks are stalled.
+
+The number of pending reads is bounded, and each read gets a response by its deadline.
+
+To keep event-loop iterations short, all reading requests share a per-iteration budget of keys and events visited and of
+response bytes. `ReadQueue` serves a request on arrival if budget remains and its queue is empty. Otherwise the request
+is deferred. Requests and watches each get half of the budget, so that neither starves the other.
+
+Deferred requests share the budget by fair queuing (`node/fair_queue.py`) on two levels: among users, and among the
+connections of each user. More connections therefore gain a user nothing, and a light connection does not wait for the
+queue of a heavy one. A connection without a user counts as a user of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping
+from typing import Final, NamedTuple
+
+from danube_raft.config import NEVER
+from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
+from danube_raft.kv import reads as pages
+from danube_raft.node.fair_queue import FairQueue
+from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
+from danube_raft.node.kv_server.clients.requests import (
+    STAGE_APPLY,
+    STAGE_READ_INDEX,
+    STAGE_WAITING_FOR_REVISION,
+    ClientRequest,
+)
+from danube_raft.node.kv_server.data.watch_heartbeats import WatchHeartbeats
+from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.commands import ANONYMOUS
+from danube_raft.wire.declarations import READ
+from danube_raft.wire.key_operations import GetOp
+from danube_raft.wire.lease_operations import LeaseConfirmOp
+from danube_raft.wire.limits import MAX_READ_RECORDS
+from danube_raft.wire.local import ReadIndex, ReadReady
+from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.peer import UNKNOWN_TIME
+from danube_raft.wire.status import KvStatus
+from danube_raft.wire.watch_operations import WatchHeartbeatOp
+
+READ_INDEX_RETRY_MS = 200
+
+ReadBarrier = tuple[int, int, bool]
+"""The revision and the round ID that a read waits for, each 0 if it does not apply, and whether the round's commit
+index is sufficient."""
+_BARRIER_REVISION_FIELD: Final = 0
+_BARRIER_READ_INDEX_ID_FIELD: Final = 1
+_BARRIER_SKIPS_OFFERS_FIELD: Final = 2
+
+ReadHandler = Callable[[ClientRequest, int], None]
+"""Serves a request at the given time and reports its cost to `spend_budget`.
+
+An error that it raises becomes the response.
+"""
+
+QueryHandler = Callable[[ClientRequest], tuple[WireArray, int]]
+"""Serves a read of the state outside the key space. Returns the result, and the number of items that it has visited."""
+
+WORK_UNITS_PER_REQUEST = 20
+"""Fixed cost of a request, in keys visited."""
+MAX_VISITED_KEYS_PER_ITERATION = 4_000
+"""Scans end an iteration after a few milliseconds, because each write and linearizable read needs several iterations.
+Each request that has arrived adds its fixed cost to this limit, so that scans keep their share of a long iteration."""
+_SINGLE_KEY_OPERATIONS: Final = frozenset((GetOp.declaration.name, LeaseConfirmOp.declaration.name))
+"""Any other first request of a client is expected to be a scan."""
+
+
+class ConfirmedRound(NamedTuple):
+    """A ReadIndex round with a reply. Its reads, and those of earlier rounds, wait until `read_index` is applied."""
+
+    round_id: int
+    read_index: int
+    commit_index: int
+    confirmed_at: int
+
+
+class ReadQueue(Service):
+    """Serves requests within the budget of each event-loop iteration."""
+
+    def __init__(self, replica: Replica) -> None:
+        config = replica.config
+        self._replica = replica
+        self._budget_per_iteration = (config.turn_work_max // 2, config.turn_reply_max_bytes // 2)
+        self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
+        """The remaining budget. The last request of an iteration may exceed it."""
+        self._visited_key_count = self._last_budget_reset_iteration = 0
+        self._requests_by_user: dict[Hashable, FairQueue[tuple[ClientRequest, ReadHandler]]] = {}
+        """The queued requests of each user, by connection."""
+        self._users: FairQueue[Hashable] = FairQueue()
+        """The user of each queued request."""
+        self._closed_connections: set[bytes] = set()
+        """Identities of closed connections that may still have queued requests."""
+        self.waiting_commands = self.waiting_bytes = 0
+        self.limit = QueueLimit(config, "{} reads are already pending; retry shortly", self)
+        """Shared by all pending reads, whatever they wait for."""
+
+    def waiters(self) -> list[ClientRequest]:
+        return [request for requests in self._requests_by_user.values() for request, _ in requests]
+
+    def spend_budget(self, work_units: int, size: int) -> None:
+        """Charge a request to the budget: `work_units` keys or events visited, and `size` response bytes."""
+        self._work_budget_left -= work_units + WORK_UNITS_PER_REQUEST
+        self._response_budget_bytes -= size
+        self._visited_key_count += work_units
+
+    def _is_budget_spent(self) -> bool:
+        if self._last_budget_reset_iteration != self._replica.iterations:
+            self._last_budget_reset_iteration = self._replica.iterations
+            self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
+            self._visited_key_count = 0
+        return (
+            self._work_budget_left <= 0
+            or self._response_budget_bytes <= 0
+            or self._visited_key_count
+            >= MAX_VISITED_KEYS_PER_ITERATION + WORK_UNITS_PER_REQUEST * self._replica.iteration_requests
+        )
+
+    def serve(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
+        """Serve or queue a new request. Raises Overloaded, and any error of `read_handler`."""
+        if self._requests_by_user or self._is_budget_spent():
+            self.limit.check(request)
+            self.add(request, read_handler)
+        else:
+            read_handler(request, now)
+
+    def resume(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
+        """Like `serve`, for a request that has already passed the queue limit. An error becomes its response."""
+        if self._requests_by_user or self._is_budget_spent():
+            self.add(request, read_handler)
+            return
+        try:
+            read_handler(request, now)
+        except DanubeRaftError as error:
+            self._replica.reject(request, error)
+
+    def add(self, request: ClientRequest, read_handler: ReadHandler) -> None:
+        """Queue a request without checking the queue limit. It is served in this iteration if the budget allows."""
+        self._closed_connections.discard(request.envelope[0])
+        connection = request.client_connection
+        user = connection if request.key in ("", ANONYMOUS) else request.key
+        if user not in self._requests_by_user:
+            self._requests_by_user[user] = FairQueue()
+        max_work_units, _ = self._budget_per_iteration
+        first_cost = (
+            0.0
+            if request.fields[OP] in _SINGLE_KEY_OPERATIONS
+            else min(1.0, MAX_VISITED_KEYS_PER_ITERATION / max_work_units)
+        )
+        self._requests_by_user[user].push(connection, (request, read_handler), first_cost)
+        self._users.push(user, user, first_cost)
+        self.waiting_commands += 1
+        self.waiting_bytes += request.size
+        self.wake()
+
+    def tick(self, now: int) -> None:
+        while self._requests_by_user and not self._is_budget_spent():
+            self._serve_next(now)
+        if self._requests_by_user:
+            self.wake()
+        else:
+            self._closed_connections.clear()
+
+    def connection_closed(self, identity: bytes) -> None:
+        """Drop the queued requests of a closed connection."""
+        if self._requests_by_user:
+            self._closed_connections.add(identity)
+
+    def _serve_next(self, now: int) -> None:
+        user = self._users.pop()
+        requests = self._requests_by_user[user]
+        request, read_handler = requests.pop()
+        self.waiting_commands -= 1
+        self.waiting_bytes -= request.size
+        self.limit.invalidate_owner_usage()
+        work_units_before, bytes_before = self._work_budget_left, self._response_budget_bytes
+        if request.envelope[0] not in self._closed_connections:
+            try:
+                read_handler(request, now)
+            except DanubeRaftError as error:
+                self._replica.reject(request, error)
+        # The cost is the fraction of an iteration's budget, by whichever limit the request has used more of.
+        max_work_units, max_bytes = self._budget_per_iteration
+        work_units = max(work_units_before - self._work_budget_left, WORK_UNITS_PER_REQUEST)
+        cost = max(work_units / max_work_units, (bytes_before - self._response_budget_bytes) / max_bytes)
+        requests.charge(cost)
+        self._users.charge(cost)
+        if not requests.items_by_client:
+            del self._requests_by_user[user]
+
+
+class ReadService(Service):
+    """Holds each read until its consistency level is satisfied, then serves it."""
+
+    def __init__(self, replica: Replica, read_queue: ReadQueue, query_handlers: Mapping[str, QueryHandler]) -> None:
+        config = replica.config
+        self._query_handlers = query_handlers
+        self.operations = {op: self.read for op, operation in OPERATIONS.items() if operation.kind == READ}
+        self.messages = {ReadReady: self._on_read_ready}
+        self.operations[LeaseConfirmOp.declaration.name] = self._confirm_lease
+        self.operations[WatchHeartbeatOp.declaration.name] = self._open_heartbeat_stream
+        self.heartbeats = WatchHeartbeats(replica)
+        self.leader_time_ms = UNKNOWN_TIME
+        """The leader's cluster time in the latest confirmed round. It is newer than every read of a confirmed round."""
+        self._replica = replica
+        self._read_queue = read_queue
+        self._page_limits = pages.PageLimits(config.page_max_records, config.page_max_bytes)
+        self._pending_reads: PendingRequests[ReadBarrier] = PendingRequests(read_queue.limit)
+        self._next_read_index_id = 1
+        """ID of the unsent round, which new reads join."""
+        self._is_next_round_needed = False
+        self._first_open_round_id = 1
+        """Replies to earlier rounds are ignored: they are redundant, or were requested from a previous leader."""
+        self._retry_at = NEVER
+        """When the latest round counts as lost. NEVER if it has a reply."""
+        self._confirmed_rounds: list[ConfirmedRound] = []
+        """The rounds whose reads have not been served yet, in the order of their IDs."""
+
+    def read(self, request: ClientRequest, now: int) -> None:
+        """Serve or queue a read. Raises an error if the read is rejected."""
+        consistency_level = request.fields[CONSISTENCY]
+        if consistency_level == LINEARIZABLE:
+            self._join_next_round(request, skips_offers=False)
+            return
+        min_revision = request.fields[MIN_REVISION]
+        client_seen_revision = 0 if min_revision is None else min_revision[MIN_REVISION_NUMBER]
+        if (
+            client_seen_revision
+            and consistency_level != STALE
+            and client_seen_revision > self._replica.machine.revision
+        ):
+            self._pending_reads.add((client_seen_revision, 0, False), request)
+            self.wake()
+            return
+        self._read_queue.serve(request, self._serve_read, now)
+
+    def _confirm_lease(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        self._join_next_round(request, skips_offers=True)
+
+    def _open_heartbeat_stream(self, request: ClientRequest, now: int) -> None:
+        self.heartbeats.open_stream(request, now)
+        self.wake(self.heartbeats.next_round_at)
+
+    # ---------------------------------------------------------------- rounds
+
+    def _join_next_round(self, request: ClientRequest, *, skips_offers: bool) -> None:
+        self._pending_reads.add((0, self._next_read_index_id, skips_offers), request)
+        self._is_next_round_needed = True
+        self.wake()
+
+    def _on_read_ready(self, reply: ReadReady, now: int) -> None:
+        """Handle a ReadIndex reply. Index -1 means that no leader confirmed it: retry after `READ_INDEX_RETRY_MS`."""
+        if reply.index >= 0 and self._first_open_round_id <= reply.id < self._next_read_index_id:
+            self._confirmed_rounds.append(ConfirmedRound(reply.id, reply.index, reply.commit_index, now))
+            self.leader_time_ms = reply.time_ms
+            self._first_open_round_id = reply.id + 1
+            if self._first_open_round_id == self._next_read_index_id:
+                self._retry_at = NEVER
+            self.wake()
+
+    def role_changed(self, now: int) -> None:
+        """Confirm the pending reads with the new leader.
+
+        Rounds that were sent to a previous leader are lost. The log may never reach an index that such a leader has
+        confirmed, because the index need not be committed.
+        """
+        if self._replica.role.leader_id:
+            self._confirmed_rounds.clear()
+            self._first_open_round_id, self._retry_at = self._next_read_index_id, now
+            self.wake()
+
+    def _is_confirmed(self, round_id: int) -> bool:
+        return bool(self._confirmed_rounds) and round_id <= self._confirmed_rounds[-1].round_id
+
+    def _has_unconfirmed_reads(self) -> bool:
+        barriers = self._pending_reads.keys()
+        return any(round_id and not self._is_confirmed(round_id) for _, round_id, _ in barriers)
+
+    def _send_read_index(self, now: int) -> None:
+        self._replica.send(ReadIndex(self._next_read_index_id))
+        self._next_read_index_id += 1
+        self._is_next_round_needed = False
+        self._retry_at = now + READ_INDEX_RETRY_MS
+
+    def state_replaced(self, now: int) -> None:  # noqa: ARG002
+        self.wake()
+
+    def tick(self, now: int) -> None:
+        """Fail overdue reads, serve ready reads, and send the next round if any read needs it."""
+        if overdue_reads := self._pending_reads.pop_overdue(now):
+            for barrier, request in overdue_reads:
+                self._fail_timed_out_read(barrier, request, now)
+            self._drop_rounds_without_reads()
+        self._serve_ready_reads(now)
+        heartbeats = self.heartbeats
+        if now >= heartbeats.next_round_at:
+            self._is_next_round_needed |= heartbeats.try_start_round(self._next_read_index_id, now)
+            self._drop_rounds_without_reads()
+        if self._is_next_round_needed or (now >= self._retry_at and self._has_unconfirmed_reads()):
+            self._send_read_index(now)
+        elif now >= self._retry_at:
+            self._retry_at = NEVER
+        self.subscribe_to_applied_entries(len(self._pending_reads) > 0 or heartbeats.round_id > 0)
+        self.wake(min(self._pending_reads.deadline, self._retry_at, heartbeats.next_round_at))
+
+    def _drop_rounds_without_reads(self) -> None:
+        """Bound the confirmed rounds while apply is stalled."""
+        barriers = self._pending_reads.keys()
+        oldest_round_id = min((round_id for _, round_id, _ in barriers if round_id), default=self._next_read_index_id)
+        oldest_round_id = min(oldest_round_id, self.heartbeats.round_id or oldest_round_id)
+        self._confirmed_rounds = [each for each in self._confirmed_rounds if each.round_id >= oldest_round_id]
+
+    def _serve_ready_reads(self, now: int) -> None:
+        machine, confirmed_rounds = self._replica.machine, self._confirmed_rounds
+        applied_round_id = committed_round_id = 0
+        for confirmed_round in confirmed_rounds:
+            if confirmed_round.read_index <= machine.applied_index:
+                applied_round_id = committed_round_id = confirmed_round.round_id
+            elif confirmed_round.commit_index <= machine.applied_index:
+                committed_round_id = confirmed_round.round_id
+        revision, slow_log = machine.revision, self._replica.slow_log
+        for (_, round_id, _), request in self._pending_reads.pop_matching(
+            lambda barrier: (
+                barrier[_BARRIER_REVISION_FIELD] <= revision
+                and barrier[_BARRIER_READ_INDEX_ID_FIELD]
+                <= (committed_round_id if barrier[_BARRIER_SKIPS_OFFERS_FIELD] else applied_round_id)
+            )
+        ):
+            if now - request.arrived_at >= slow_log.threshold_ms:
+                slow_log.record(request.fields[OP], request.arrived_at, now, self._list_stages(round_id, now))
+            self._read_queue.resume(request, self._serve_read, now)
+        if 0 < self.heartbeats.round_id <= applied_round_id:
+            self.heartbeats.complete_round(now)
+        if applied_round_id:
+            self._confirmed_rounds = [each for each in confirmed_rounds if each.round_id > applied_round_id]
+        if committed_round_id > applied_round_id:
+            self._drop_rounds_without_reads()
+
+    def _list_stages(self, round_id: int, now: int) -> tuple[tuple[str, int], ...]:
+        """Return the stages of a read that is served now, each with its end time."""
+        if not round_id:
+            return ((STAGE_WAITING_FOR_REVISION, now),)
+        confirmed_at = next(each.confirmed_at for each in self._confirmed_rounds if each.round_id >= round_id)
+        return (STAGE_READ_INDEX, confirmed_at), (STAGE_APPLY, now)
+
+    def _fail_timed_out_read(self, barrier: ReadBarrier, request: ClientRequest, now: int) -> None:
+        revision, round_id, _ = barrier
+        error: DanubeRaftError
+        if revision:
+            stage = STAGE_WAITING_FOR_REVISION
+            error = Timeout(f"timed out waiting for revision {revision} to reach this node; try another node")
+        elif self._is_confirmed(round_id) and self._replica.role.leader_id:
+            # A confirmed index need not be committed. Without a leader, no other node may be able to apply it either.
+            stage = STAGE_APPLY
+            error = Timeout("timed out waiting for this node to apply the committed entries; try another node")
+        else:
+            stage = STAGE_READ_INDEX
+            error = NoLeader(
+                "timed out waiting for a leader to confirm the read; check that a majority of the nodes are running"
+            )
+        self._replica.slow_log.observe_single_stage(request.fields, request.deadline, now, stage)
+        self._replica.reject(request, error)
+
+    def _serve_read(self, request: ClientRequest, now: int) -> None:
+        """Serve a read from the current state. Raises Timeout, and any error of the read."""
+        if now >= request.deadline:
+            raise Timeout("the read timed out in the queue behind other reads; retry shortly")
+        if request.fields[OP] in self._query_handlers:
+            fields, work_units = self._query_handlers[request.fields[OP]](request)
+            self._read_queue.spend_budget(work_units, 0)
+            self._replica.respond(request, fields)
+            return
+        try:
+            fields, visited_key_count, response_bytes, continue_token = pages.execute_read(
+                self._replica.machine.history, request.fields, self._page_limits
+            )
+        except DanubeRaftError:
+            if request.fields[OP] == "read_txn":
+                # Its last step may have failed after the others did all the permitted work.
+                self._read_queue.spend_budget(MAX_READ_RECORDS, 0)
+            raise
+        self._read_queue.spend_budget(visited_key_count, response_bytes)
+        if continue_token is None:
+            self._replica.respond(request, fields)
+        else:
+            continuation_request = request._replace(fields=pages.with_continue_token(request.fields, continue_token))
+            self._read_queue.add(continuation_request, self._serve_read)
+
+    def report(self) -> KvStatus:
+        return {"reads_pending": len(self._pending_reads) + self._read_queue.waiting_commands}

@@ -1,0 +1,460 @@
+"""Delivers watch events: as streamed frames to DEALER clients, and through long polls to REQ clients.
+
+A watch is identified by the connection and request ID that opened it. Its first frame is a progress mark, which
+confirms the watch and identifies its first revision. Event frames follow as the client's credit allows, with periodic
+progress marks. The client grants credit as it consumes events, which also serves as a keep-alive. The node closes a
+watch with an error if it receives no credit for too long. Closing a connection closes its watches.
+
+Each event-loop iteration sends a bounded number of bytes and scans a bounded number of past events. The remainder is
+deferred to later iterations.
+
+A node without a leader can lag indefinitely, so it withholds progress marks until it has a leader. A client that
+receives nothing fails over to another node. Exceptions are watches with the consistency level `stale`, and the etcd
+port, because etcd serves watches without a leader. Its watches always get their marks, and one extra mark when they
+catch up with the revision at which they were opened. These marks also carry the compaction revision. A node that is
+blocked by its disk is known to lag, so it closes the watches whose marks it would withhold.
+
+If a connection's send queue is full, a frame is dropped, which leaves a gap in a watch. The node then closes all
+watches of that connection, and retries the error until it is sent. The client resumes from its cursor and receives the
+missed events from the history.
+
+`kv/watches.py` selects the events for each watch. This module only sends them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from functools import partial
+from typing import cast
+
+from danube_raft.config import NEVER
+from danube_raft.errors import DanubeRaftError, InvalidArgument, NoLeader, Overloaded, Timeout
+from danube_raft.kv.events import EventOptions, Selection, check_events_retained, compacted_error, event_bytes, poll
+from danube_raft.kv.watches import Watches
+from danube_raft.node.handler import Envelope, unpack_caller
+from danube_raft.node.kv_server.clients.access import Access
+from danube_raft.node.kv_server.clients.queues import QueueLimit
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.clients.usage import RequestOrigin
+from danube_raft.node.kv_server.data.key_waiters import KeyWaiters
+from danube_raft.node.kv_server.data.reads import ReadQueue
+from danube_raft.node.kv_server.service import Replica, Service, route
+from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE
+from danube_raft.node.system.host import UNIX_PEER, Host
+from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
+from danube_raft.wire.declarations import EmptyResult
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from danube_raft.wire.permissions import shared_prefix
+from danube_raft.wire.status import KvStatus
+from danube_raft.wire.watch_operations import (
+    OpenWatchOp,
+    Prefixes,
+    WatchCancelOp,
+    WatchCreditOp,
+    WatchKeyOp,
+    WatchOp,
+    WatchPollOp,
+    WatchPollResult,
+    WatchPositionsOp,
+    WatchPositionsResult,
+    WatchProgressOp,
+    WatchRangeOp,
+)
+
+OVERFLOW_ERROR_RETRY_MS = 100
+LARGE_EVENT_TIMEOUT_MS = 2_000
+"""How long other watches wait for the clients that are receiving a large event."""
+NO_REVISION = -1
+"""A sentinel that is never a valid revision."""
+
+WatchKey = tuple[Envelope, int]
+
+
+def _as_watch_key(key: Hashable) -> WatchKey:
+    """Restore the type of a watch key, which `Watches` treats as opaque."""
+    return cast("WatchKey", key)
+
+
+def _connection_id(key: WatchKey) -> bytes:
+    """The identity of a watch's connection, which is the first frame of its envelope."""
+    envelope, _ = key
+    return envelope[0]
+
+
+def _select_events(op: OpenWatchOp | WatchPollOp) -> tuple[Prefixes, EventOptions]:
+    """Return the prefixes and options that select the events of a watch or poll."""
+    options = EventOptions(prev=op.prev, keys_only=op.keys_only, puts=op.puts, deletes=op.deletes, latest=op.latest)
+    if isinstance(op, WatchKeyOp):
+        return op.key, options._replace(exact=True)
+    if isinstance(op, WatchRangeOp):
+        prefix = shared_prefix(op.start, op.end) if op.end is not None and op.start < op.end else ""
+        return prefix, options._replace(span=(op.start, op.end))
+    return op.prefixes, options
+
+
+@dataclass(slots=True)
+class _OpenWatch:
+    request: ClientRequest
+    last_keep_alive_at: int
+    last_progress_revision: int
+    is_from_etcd_port: bool
+    """Whether the etcd port opened the watch on behalf of one of its clients."""
+    is_progress_notify_deferred: bool = False
+    """Whether a progress mark is being withheld until there is a leader."""
+
+    @property
+    def needs_leader(self) -> bool:
+        """Whether the client takes a progress mark as evidence that this node is current."""
+        return not self.is_from_etcd_port and self.request.fields[CONSISTENCY] != STALE
+
+
+class WatchService(Service):
+    """All watches on the client port of a node."""
+
+    def __init__(
+        self, replica: Replica, read_queue: ReadQueue, access: Access, spare_bytes: Callable[[], int], host: Host
+    ) -> None:
+        self.operations = {
+            **route(WatchOp, self._open_watch),
+            **route(WatchKeyOp, self._open_watch),
+            **route(WatchRangeOp, self._open_watch),
+            **route(WatchPollOp, self._serve_watch_poll),
+            **route(WatchCreditOp, self._add_flow_control_credit),
+            **route(WatchCancelOp, self._cancel),
+            **route(WatchProgressOp, self._serve_progress_request),
+            "watch_positions": self._queue_watch_positions_request,
+        }
+        self._replica = replica
+        self._read_queue = read_queue
+        self._access = access
+        self._spare_bytes = spare_bytes
+        self._host = host
+        self._config = replica.config
+        self._replies = replica.replies
+        self._watches = Watches(replica.machine.history)
+        self._open_watches: dict[WatchKey, _OpenWatch] = {}
+        self._watch_keys_by_connection: dict[bytes, set[WatchKey]] = {}
+        self._overflowed_watches: dict[WatchKey, None] = {}
+        """Watches that were closed because their send queue was full, and whose clients may not be notified yet."""
+        self._replaying_watches: dict[WatchKey, int] = {}
+        """Relayed watches that have not caught up with the revision at which they were opened, with that revision."""
+        self._watch_position_requests: list[ClientRequest] = []
+        """Requests of this iteration. They are served after its frames, when most watches have caught up."""
+        self._watches_notified_of_overflow: list[WatchKey] = []
+        self._notify_overflow_at = NEVER
+        self._pending_long_polls: KeyWaiters[int] = KeyWaiters(
+            QueueLimit(replica.config, "{} watch polls are already pending; retry shortly")
+        )
+        """Pending polls, each with the revision after which it waits for an event."""
+        self._opened_watch_count = 0
+        self._delivered_revision = 0
+        self._last_seen_users_change_count = 0
+        """Value of `Users.change_count` when the permissions of all watches were last checked."""
+        self._has_unsent_events = False
+        """Whether a watch may have events to send even though the revision has not changed."""
+        self._next_progress_check_at = NEVER
+        self._expire_large_events_at = NEVER
+
+    def discarding_state(self) -> None:
+        self._watches.detach()
+
+    def state_replaced(self, now: int) -> None:  # noqa: ARG002
+        """Resume every watch from its cursor in the new state. A watch that cannot resume fails."""
+        self._watches.attach(self._replica.machine.history)
+        self._delivered_revision = self._last_seen_users_change_count = NO_REVISION
+        self._has_unsent_events = bool(self._open_watches)
+        self.wake()
+
+    def role_changed(self, now: int) -> None:  # noqa: ARG002
+        """Send the withheld progress marks if there is a leader, or close watches if the node is blocked."""
+        if self._replica.role.is_blocked_by_disk:
+            self._retry_all_polls()
+        for key, watch in list(self._open_watches.items()):
+            if watch.is_progress_notify_deferred or (watch.needs_leader and self._replica.role.is_blocked_by_disk):
+                self._send_progress_notification(key, watch)
+
+    @property
+    def _revision(self) -> int:
+        return self._replica.machine.revision
+
+    @property
+    def count(self) -> int:
+        """Number of open watches and pending polls."""
+        return len(self._open_watches) + len(self._pending_long_polls)
+
+    def find_origin(self, envelope: Envelope, request_id: int) -> RequestOrigin | None:
+        """Return the request that opened a watch, or None if there is no such watch."""
+        watch = self._open_watches.get((envelope, request_id))
+        return None if watch is None else watch.request.origin
+
+    def requests(self) -> list[ClientRequest]:
+        """Return the requests of all open watches and pending polls."""
+        return [watch.request for watch in self._open_watches.values()] + self._pending_long_polls.waiters()
+
+    # ---------------------------------------------------------------- requests
+
+    def _open_watch(self, op: OpenWatchOp, request: ClientRequest, now: int) -> None:
+        self._access.check_token_of_new_watch(request)
+        prefixes, event_options = _select_events(op)
+        from_revision = op.from_revision
+        connection = request.envelope[0]
+        key = (request.envelope, request.fields[REQUEST_ID])
+        connection_watches = self._watch_keys_by_connection.get(connection, set())
+        is_from_etcd_port = any(unpack_caller(request.envelope))
+        # The etcd port has its own limit. A client can forge the envelope, but not the Unix socket.
+        if len(connection_watches) >= self._config.watches_per_connection_max and not (
+            is_from_etcd_port and self._host.peer_address(request.descriptor) == UNIX_PEER
+        ):
+            raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
+        initial_credit_bytes = min(op.credit_bytes, self._config.watch_credit_max_bytes)
+        if from_revision is not None and not is_from_etcd_port:
+            # Like etcd, the etcd port serves the events of its compaction revision without previous records.
+            check_events_retained(self._replica.machine.history, event_options, from_revision - 1)
+        first_revision = self._watches.add(key, prefixes, from_revision, initial_credit_bytes, event_options)
+        watch = self._open_watches[key] = _OpenWatch(
+            request, now, min(first_revision - 1, self._revision), is_from_etcd_port
+        )
+        if is_from_etcd_port and first_revision <= self._revision:
+            self._replaying_watches[key] = self._revision
+        self._watch_keys_by_connection.setdefault(connection, connection_watches).add(key)
+        self._opened_watch_count += 1
+        self._has_unsent_events = True
+        self.subscribe_to_applied_entries()
+        self._next_progress_check_at = min(self._next_progress_check_at, now + self._config.watch_progress_ms)
+        self.wake()
+        self._send_progress_notification(key, watch)
+
+    def _add_flow_control_credit(self, op: WatchCreditOp, request: ClientRequest, now: int) -> None:
+        key = (request.envelope, op.watch)
+        watch = self._open_watches.get(key)
+        if watch is not None:
+            watch.last_keep_alive_at = now
+            self._watches.add_credit(key, op.credit_bytes, self._config.watch_credit_max_bytes)
+            self._has_unsent_events = True
+            self.wake()
+
+    def _cancel(self, op: WatchCancelOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        self._drop_watch((request.envelope, op.watch))
+        self._replica.respond(request, EmptyResult())
+
+    def _serve_progress_request(self, op: WatchProgressOp, request: ClientRequest, now: int) -> None:
+        key = (request.envelope, op.watch)
+        watch = self._open_watches.get(key)
+        if watch is None:
+            raise InvalidArgument(f"there is no watch {op.watch} on this connection")
+        watch.last_keep_alive_at = now
+        self._send_progress_notification(key, watch)
+
+    def _queue_watch_positions_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        self._watch_position_requests.append(request)
+        self.wake()
+
+    def _respond_with_watch_revisions(self) -> None:
+        requests, self._watch_position_requests = self._watch_position_requests, []
+        for request in requests:
+            watch_ids = request.parse(WatchPositionsOp).watches
+            progress_revisions = [
+                self._watches.progress_revision((request.envelope, watch_id)) for watch_id in watch_ids
+            ]
+            self._replica.respond(request, WatchPositionsResult(progress_revisions))
+
+    def _drop_watch(self, key: WatchKey) -> None:
+        if self._open_watches.pop(key, None) is not None:
+            self._watches.remove(key)
+            self._replaying_watches.pop(key, None)
+            connection_watches = self._watch_keys_by_connection[_connection_id(key)]
+            connection_watches.discard(key)
+            if not connection_watches:
+                del self._watch_keys_by_connection[_connection_id(key)]
+            if not self._open_watches:
+                self.wake()
+
+    def connection_closed(self, identity: bytes) -> None:
+        """Close the watches of a closed connection."""
+        for key in list(self._watch_keys_by_connection.get(identity, ())):
+            self._drop_watch(key)
+        for key in [key for key in self._overflowed_watches if _connection_id(key) == identity]:
+            del self._overflowed_watches[key]
+        if not self._overflowed_watches:
+            self._notify_overflow_at = NEVER
+
+    def connection_full(self, identity: bytes, now: int) -> None:
+        """Close a connection's watches after its send queue dropped a message, so that no frame follows the gap."""
+        watch_keys = list(self._watch_keys_by_connection.get(identity, ()))
+        watch_keys += [key for key in self._watches_notified_of_overflow if _connection_id(key) == identity]
+        for key in watch_keys:
+            self._drop_watch(key)
+            self._overflowed_watches[key] = None
+        if self._overflowed_watches:
+            self._notify_overflow_at = min(self._notify_overflow_at, now + OVERFLOW_ERROR_RETRY_MS)
+            self.wake(self._notify_overflow_at)
+
+    def _send_overflow_errors(self, now: int) -> None:
+        """Send the error for closed watches. Those of the last iteration were sent unless reported as dropped."""
+        self._watches_notified_of_overflow = []
+        if now >= self._notify_overflow_at:
+            error = Overloaded(
+                "the watch was closed because the connection's send queue is full; resume it from its cursor"
+            )
+            for key in self._overflowed_watches:
+                self._replies.add_error(*key, self._revision, error)
+            self._watches_notified_of_overflow, self._overflowed_watches, self._notify_overflow_at = (
+                list(self._overflowed_watches),
+                {},
+                NEVER,
+            )
+
+    # ---------------------------------------------------------------- long polls
+
+    def _serve_watch_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
+        request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS))
+        self._read_queue.serve(request, partial(self._complete_or_park_long_poll, op.after_revision), now)
+
+    def _complete_or_park_long_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
+        """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
+        if self._replica.role.is_blocked_by_disk and request.fields[CONSISTENCY] != STALE:
+            raise NoLeader(BLOCKED_BY_DISK_MESSAGE)
+        event_filter = Selection(*_select_events(request.parse(WatchPollOp)))
+        events, after_revision, has_more, read_budget_cost = poll(
+            self._watches.index, event_filter, after_revision, self._config.watch_frame_max_bytes, self._spare_bytes
+        )
+        self._read_queue.spend_budget(read_budget_cost, sum(map(event_bytes, events)))
+        if events or has_more or now >= request.deadline:
+            self._replica.respond(request, WatchPollResult(events, after_revision, has_more))
+            return
+        self._replica.authorize(request)
+        self._pending_long_polls.wait(after_revision, request, event_filter.prefixes, self._revision)
+        self.subscribe_to_applied_entries()
+        self.wake(request.deadline)
+
+    def _update_polls(self, now: int) -> None:
+        """Retry the polls whose keys have changed, and complete those that have reached their deadline."""
+        scanned_revision = self._pending_long_polls.scanned_revision
+        self._retry_polls(
+            self._pending_long_polls.pop_waiters_of_changed_keys(self._replica.machine.history), scanned_revision
+        )
+        self._retry_polls(self._pending_long_polls.pop_overdue(now), self._pending_long_polls.scanned_revision)
+
+    def _retry_polls(self, polls: list[tuple[int, ClientRequest]], scanned_revision: int) -> None:
+        """Queue polls that have no events up to the revision `scanned_revision`."""
+        for after_revision, request in polls:
+            self._read_queue.add(
+                request, partial(self._complete_or_park_long_poll, max(after_revision, scanned_revision))
+            )
+
+    # ---------------------------------------------------------------- sending
+
+    def tick(self, now: int) -> None:
+        """Send new events as credit allows, complete polls, and send progress marks."""
+        self._deliver_events(now)
+        self._respond_with_watch_revisions()
+        if not self._open_watches:
+            # Timers of closed watches must not wake the process.
+            self._next_progress_check_at, self._has_unsent_events = NEVER, False
+        self.subscribe_to_applied_entries(self.count > 0)
+        self._replica.timers[self] = NEVER
+        self.wake(
+            0
+            if self._has_unsent_events
+            else min(self._next_progress_check_at, self._pending_long_polls.deadline, self._notify_overflow_at)
+        )
+        self.wake(self._expire_large_events_at)
+        if self._watches_notified_of_overflow:
+            # The next iteration shows whether the errors were sent.
+            self.wake(now + 1)
+
+    def _deliver_events(self, now: int) -> None:
+        if self._replica.machine.users.change_count != self._last_seen_users_change_count:
+            self._check_permissions()
+        has_new_revision = self._revision != self._delivered_revision
+        self._delivered_revision = self._revision
+        if len(self._pending_long_polls) and (has_new_revision or now >= self._pending_long_polls.deadline):
+            self._update_polls(now)
+        if self._overflowed_watches or self._watches_notified_of_overflow:
+            self._send_overflow_errors(now)
+        if now >= self._expire_large_events_at:
+            self._expire_large_events_at, self._has_unsent_events = NEVER, True
+            self._watches.expire_large_events()
+        if not self._open_watches:
+            return
+        if has_new_revision or self._has_unsent_events:
+            self._send_frames()
+            if self._watches.large_event_bytes_in_flight:
+                self._expire_large_events_at = min(self._expire_large_events_at, now + LARGE_EVENT_TIMEOUT_MS)
+        if now >= self._next_progress_check_at:
+            self._send_progress_and_close_idle(now)
+
+    def _check_permissions(self) -> None:
+        """After a change to users, close the watches and polls that are no longer permitted."""
+        self._last_seen_users_change_count = self._replica.machine.users.change_count
+        for key, watch in list(self._open_watches.items()):
+            try:
+                self._replica.authorize(watch.request)
+            except DanubeRaftError as error:
+                self._replica.reject(watch.request, error)
+                self._drop_watch(key)
+        # This checks the permissions before a poll waits again.
+        self._retry_all_polls()
+
+    def _retry_all_polls(self) -> None:
+        self._retry_polls(
+            self._pending_long_polls.pop_matching(lambda _: True), self._pending_long_polls.scanned_revision
+        )
+
+    def _send_frames(self) -> None:
+        config = self._config
+        # The other half is for requests; see `reads.py`.
+        collected_frames = self._watches.collect(
+            config.watch_frame_max_bytes, config.turn_reply_max_bytes // 2, config.turn_work_max // 2
+        )
+        revision = self._revision
+        for keys, frame in collected_frames.frames:
+            for key in keys:
+                self._replies.add_frame(*_as_watch_key(key), revision, frame)
+        for key in collected_frames.compacted:
+            self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
+            self._drop_watch(_as_watch_key(key))
+        for watch_key in map(_as_watch_key, self._watches.progressed_watch_ids):
+            revision_at_watch_open = self._replaying_watches.get(watch_key)
+            if (
+                revision_at_watch_open is not None
+                and (self._watches.progress_revision(watch_key) or 0) >= revision_at_watch_open
+            ):
+                del self._replaying_watches[watch_key]
+                self._send_progress_notification(watch_key, self._open_watches[watch_key])
+        self._has_unsent_events = collected_frames.has_more
+
+    def _send_progress_and_close_idle(self, now: int) -> None:
+        """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out."""
+        idle_cutoff = now - self._config.watch_keep_alive_ms
+        for key, watch in list(self._open_watches.items()):
+            if watch.last_keep_alive_at < idle_cutoff:
+                error = Timeout(
+                    f"the watch was closed because no credit or keep-alive arrived for "
+                    f"{self._config.watch_keep_alive_ms} ms"
+                )
+                self._replies.add_error(*key, self._revision, error)
+                self._drop_watch(key)
+            elif (self._watches.progress_revision(key) or 0) > watch.last_progress_revision:
+                self._send_progress_notification(key, watch)
+        self._next_progress_check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
+
+    def _send_progress_notification(self, key: WatchKey, watch: _OpenWatch) -> None:
+        watch.is_progress_notify_deferred = not self._replica.role.leader_id and watch.needs_leader
+        if not watch.is_progress_notify_deferred:
+            watch.last_progress_revision = max(self._watches.progress_revision(key) or 0, watch.last_progress_revision)
+            frame = ProgressFrame(
+                FRAME_PROGRESS, watch.last_progress_revision, self._replica.machine.history.compaction_revision
+            )
+            self._replies.add(*key, STATUS_OK, self._revision, frame if watch.is_from_etcd_port else frame[:-1])
+        elif self._replica.role.is_blocked_by_disk:
+            self._replies.add_error(*key, self._revision, NoLeader(BLOCKED_BY_DISK_MESSAGE))
+            self._drop_watch(key)
+
+    def report(self) -> KvStatus:
+        return {
+            "watchers": self.count,
+            "watches_opened": self._opened_watch_count,
+            "watches_ended": self._opened_watch_count - len(self._open_watches),
+        }

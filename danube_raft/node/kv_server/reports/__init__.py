@@ -1,0 +1,1 @@
+"""Status, diagnostics and load, of this node or of another member."""

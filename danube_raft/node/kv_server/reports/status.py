@@ -1,0 +1,198 @@
+"""Serves `status` and `diagnostics`, which describe this node and never read the key space."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, cast
+
+from danube_raft.kv.user_copies import find_user_record_copies
+from danube_raft.node.handler import KV
+from danube_raft.node.histogram import Histogram, Samples
+from danube_raft.node.kv_server.clients.access import Access
+from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.system.host import Host
+from danube_raft.version import __version__, describe_interpreter
+from danube_raft.wire import features
+from danube_raft.wire.arguments import LEGACY_USERS_PREFIX
+from danube_raft.wire.byte_key import prefix_range
+from danube_raft.wire.client import OP
+from danube_raft.wire.cluster_operations import (
+    DiagnosticsResult,
+    StatusResult,
+)
+from danube_raft.wire.local import StatusReply, StatusRequest
+from danube_raft.wire.status import (
+    ConsensusDiagnostics,
+    ConsensusStatus,
+    EtcdMemberStatus,
+    KvStatus,
+    NodeDiagnostics,
+    NodeStatus,
+    SupervisorDiagnostics,
+)
+
+DIAGNOSTICS_OP = "diagnostics"
+NON_ADMIN_STATUS_FIELDS: Final = (
+    "node_id",
+    "cluster_id",
+    "role",
+    "leader_id",
+    "term",
+    "revision",
+    "compaction_revision",
+    "history_max_events",
+    "history_max_bytes",
+    "history_retention_ms",
+    "history_retention_revisions",
+    "max_request_bytes",
+    "max_txn_ops",
+    "commit_index",
+    "applied_index",
+    "version",
+    "feature_level",
+    "alarms",
+    "auth_enabled",
+    "auth_revision",
+)
+"""The `status` fields that non-admin users receive: enough to find the leader, to see how far this node lags, to size
+requests, and to plan a restore."""
+
+
+class StatusService(Service):
+    """Part of each response comes from consensus, so requests wait for its reply.
+
+    Requests of the same event-loop iteration share a StatusRequest. They need no deadline, because consensus replies
+    in every role and state.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        pid: int,
+        kv_status: Callable[[int], KvStatus],
+        access: Access,
+        host: Host,
+    ) -> None:
+        self.operations = dict.fromkeys(("status", DIAGNOSTICS_OP), self._queue_request)
+        self.supervisor_diagnostics: SupervisorDiagnostics = {}
+        self._host = host
+        self._activity_samples = Samples()
+        self._totals_at_last_sample = (0, 0)
+        """Request and error totals at the last sample."""
+        self.messages = {StatusReply: self._on_status_reply}
+        self._replica = replica
+        self._pid = pid
+        self._get_kv_status = kv_status
+        self._access = access
+        self._pending_requests: PendingRequests[int] = PendingRequests(
+            QueueLimit(replica.config, "{} status requests are already pending; retry shortly")
+        )
+        self._next_status_request_id = 1
+        self._unsent_request_ids: set[int] = set()
+        """StatusRequest IDs to send in this iteration: the next ID for `status`, that ID plus 1 for `diagnostics`."""
+
+    def _queue_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        status_request_id = self._next_status_request_id + (request.fields[OP] == DIAGNOSTICS_OP)
+        self._pending_requests.add(status_request_id, request)
+        self._unsent_request_ids.add(status_request_id)
+        self.wake()
+
+    def tick(self, now: int) -> None:  # noqa: ARG002
+        self._replica.send(
+            *[
+                StatusRequest(status_id, status_id > self._next_status_request_id)
+                for status_id in sorted(self._unsent_request_ids)
+            ]
+        )
+        self._unsent_request_ids.clear()
+        self._next_status_request_id += 2
+
+    def record_sample(self, write_latencies: Histogram, now: int) -> None:
+        """Record the activity since the last sample, if a new sample is due."""
+        if self._activity_samples.is_due(now):
+            previous_requests, previous_errors = self._totals_at_last_sample
+            requests, errors = self._totals_at_last_sample = (
+                self._replica.requests,
+                self._replica.replies.errors.total(),
+            )
+            self._activity_samples.add(
+                now,
+                requests - previous_requests,
+                errors - previous_errors,
+                *write_latencies.summarize_recent(),
+            )
+
+    def _on_status_reply(self, message: StatusReply, now: int) -> None:
+        requests = [
+            request for _, request in self._pending_requests.pop_matching(lambda status_id: status_id == message.id)
+        ]
+        if requests and requests[0].fields[OP] == DIAGNOSTICS_OP:
+            diagnostics = self.build_diagnostics(cast("ConsensusDiagnostics", message.status), now)
+            for request in requests:
+                self._replica.respond(request, DiagnosticsResult(diagnostics))
+        else:
+            self._respond_with_status(requests, cast("ConsensusStatus", message.status), now)
+
+    def build_diagnostics(self, consensus_diagnostics: ConsensusDiagnostics, now: int) -> NodeDiagnostics:
+        """Return the result of `diagnostics`."""
+        return {
+            **consensus_diagnostics,
+            **self.supervisor_diagnostics,
+            **self._host.facts(),
+            **self._count_keys_under_users_prefix(),
+            "connections_max": self._replica.config.connections_max,
+            "requests": self._activity_samples.report(now),
+        }
+
+    def _count_keys_under_users_prefix(self) -> NodeDiagnostics:
+        """Count the keys under /users/. At feature level 1, the prefix holds the records themselves."""
+        machine = self._replica.machine
+        if machine.feature_level < features.RESERVED_KEYS:
+            return {}
+        copied_user_record_count = (
+            len(find_user_record_copies(machine.history, machine.users.by_name)) if machine.has_user_copies else 0
+        )
+        return {
+            "user_copies": copied_user_record_count,
+            "other_users_keys": machine.history.count(*prefix_range(LEGACY_USERS_PREFIX)) - copied_user_record_count,
+        }
+
+    def build_status(self, consensus_status: ConsensusStatus, now: int) -> NodeStatus:
+        """Return the result of `status` for an admin."""
+        kv_status, identity = self._get_kv_status(now), self._replica.identity
+        return {
+            "node_id": identity.node_id,
+            "cluster_id": identity.cluster_id,
+            "boot_epoch": identity.boot_epoch,
+            "version": __version__,
+            "python": describe_interpreter(),
+            **consensus_status,
+            **self._add_announced_urls(consensus_status),
+            **kv_status,
+            "pids": {**consensus_status["pids"], KV: self._pid},
+            "counters": {**consensus_status.get("counters", {}), **kv_status["counters"]},
+        }
+
+    def _add_announced_urls(self, consensus_status: ConsensusStatus) -> ConsensusStatus:
+        """Fill in the client URL of each member that has no row, which is the case below feature level 4."""
+        if "etcd_members" not in consensus_status:
+            return {}
+        urls = self._replica.machine.etcd_urls
+        members: list[EtcdMemberStatus] = [
+            member
+            if member["client_urls"] or member["node_id"] not in urls
+            else {**member, "client_urls": (urls[member["node_id"]],)}
+            for member in consensus_status["etcd_members"]
+        ]
+        return {"etcd_members": members}
+
+    def _respond_with_status(self, requests: list[ClientRequest], consensus_status: ConsensusStatus, now: int) -> None:
+        result = self.build_status(consensus_status, now)
+        # Consensus omits most fields until the log-writer has read the log.
+        non_admin_status = cast(
+            "NodeStatus", {name: result[name] for name in NON_ADMIN_STATUS_FIELDS if name in result}
+        )
+        for request in requests:
+            self._replica.respond(request, StatusResult(result if self._access.is_admin(request) else non_admin_status))
