@@ -15,6 +15,14 @@ Without such a loss, all of these conditions hold. A violation therefore proves 
 
 The leader's no-op contains a random number, so condition 1 fails even if the second leader wrote nothing else.
 Condition 3 detects a leader that was reverted together with its memory, and terms whose leader ran 0.3.0 or older.
+
+Two histories can pass all three conditions:
+
+- The follower has not recorded the write as committed, and only its own history elected a leader in that term. It lacks
+  the record if it stopped before it had synced the write or its durable mark, has lost either of them, or if only the
+  reverted node had learned of the commit. The leader then overwrites the write.
+- The leader has purged the conflicting entries, which leaves only the starts of the last 1,024 terms to compare. That
+  misses a conflict in an older term, or one that needs condition 3. The follower then loads the leader's snapshot.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ NEWEST = ETCD_VERSIONS[-1]
 CLUSTER_SIZE = 3 if is_long_run() else 2
 SHOW_REVISIONS, RENAME_BACK, SAVE_SNAPSHOT, RESTORE_SNAPSHOT, DOWNGRADE = re.findall(
     rf"```sh not run: [\w/]+/{Path(__file__).name} does it\n(.*?)```",
-    (GUIDES / "from-etcd/move.md").read_text() + (GUIDES / "operate/upgrade.md").read_text(),
+    (GUIDES / "from-etcd/move.md").read_text() + (GUIDES / "reference/upgrade-notes.md").read_text(),
     re.DOTALL,
 )
 
