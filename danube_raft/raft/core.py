@@ -7,7 +7,7 @@
 - dispatch.py dispatches each message by its term, its type and the node's role.
 - `Invariants` is checked before any output leaves the core.
 
-Each role's behavior is in its own module. The node's state is in state.py.
+Each role's behavior is in its own module. The node's state is in state.py, and the caller reads it through views.py.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from danube_raft.raft.dispatch import (
     adopt_term,
     reject_stale_term,
 )
-from danube_raft.raft.membership import ConfigurationEntry
 from danube_raft.raft.output import Output, RandomSource, ReadId, Rejection
+from danube_raft.raft.piggyback import Piggyback
 from danube_raft.raft.read_index import NOT_LEADER
-from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, ClusterMemory, PendingSnapshot, RaftState
+from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PendingSnapshot, RaftState
+from danube_raft.raft.views import DiskView, LeadershipView, LogView, MembershipView
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
@@ -35,9 +36,6 @@ from danube_raft.wire.entry import (
     Entry,
     pack_configuration,
 )
-
-MIN_DISK_LATENCY_RATIO = 4
-"""A stalled disk is this many times slower than the leader's. On equal disks, writes take 1 to 3 fsyncs."""
 
 
 class Core:
@@ -52,9 +50,17 @@ class Core:
         now: int,
         passive: bool = False,
         boot_nonce: int = 0,
+        *,
+        piggyback: Piggyback | None = None,
     ) -> None:
         assert node_id > 0
         self._state = RaftState(node_id, config, recovered, random, now, passive, boot_nonce)
+        if piggyback is not None:
+            self._state.piggyback = piggyback
+        self.log = LogView(self._state)
+        self.disk = DiskView(self._state)
+        self.membership = MembershipView(self._state)
+        self.leadership = LeadershipView(self._state)
         self._reported_role: tuple[str, int, int, bool] | None = None
         self._reported_configuration: Configuration | None = None
         """The configuration in the last output."""
@@ -62,21 +68,12 @@ class Core:
 
     # ---------------------------------------------------------------- inputs
 
-    def has_durable_entry(self, index: int, term: int) -> bool:
-        """Whether the log durably contains the entry (index, term), or is purged exactly up to it.
-
-        Only a snapshot that ends at such an entry may be loaded. If a crash interrupted a snapshot installation, the
-        snapshot file may cover entries that this log never contained.
-        """
-        state = self._state
-        return index <= state.writes.durable_index and state.log.matches(index, term)
-
     def on_state_loaded(self, index: int, now: int) -> None:
         """Report that the state machine is loaded and includes all entries up to `index`.
 
-        Either it has loaded a snapshot that passes `has_durable_entry`, or it is empty and nothing is purged. The node
-        may campaign from now on; voting and acknowledging do not wait for this call. Committed entries up to `index`
-        may already have been delivered, and the state machine does not need them.
+        Either it has loaded a snapshot that passes `log.has_durable_entry`, or it is empty and nothing is purged. The
+        node may campaign from now on; voting and acknowledging do not wait for this call. Committed entries up to
+        `index` may already have been delivered, and the state machine does not need them.
         """
         state = self._state
         state.advance_time(now)
@@ -145,7 +142,7 @@ class Core:
     def set_joining(self, node_id: int, now: int, *, is_joining: bool = True) -> None:
         """On a leader, start or stop replicating to a node that is not yet a member.
 
-        `match_indexes` shows its progress.
+        `leadership.peers` shows its progress.
         """
         state = self._state
         state.advance_time(now)
@@ -155,15 +152,15 @@ class Core:
     def transfer_leadership(self, target_id: int, now: int, cause: str = "") -> Rejection | None:
         """Transfer leadership to voter `target_id`. Returns None if the transfer has started or is already in progress.
 
-        If `target_id` is 0, the most up-to-date voter that is not low on disk space is chosen. The leader rejects
+        If `target_id` is 0, the most up-to-date voter that is fit to lead is chosen. The leader rejects
         proposals during the transfer, and aborts it after the minimum election timeout. `cause` is as in TimeoutNow.
         """
         state = self._state
         state.advance_time(now)
         if state.role != LEADER:
             return Rejection("not-leader" if state.leader_id else "no-leader", state.leader_id)
-        # A leader that is low on disk space transfers only to a voter that has reported enough space.
-        target_id = target_id or transfer.pick_target(state, include_unreported=not state.low_space)
+        # An unfit leader transfers only to a voter that has reported that it is fit.
+        target_id = target_id or transfer.pick_target(state, include_unreported=state.is_fit_to_lead)
         return transfer.start(state, target_id, cause)
 
     def step_down(self, now: int) -> None:
@@ -189,7 +186,7 @@ class Core:
         state.advance_time(now)
         if state.role == LEADER:
             leader.read_index(state, read_id, read_id[ORIGIN_NODE_ID] if requester_term == state.term else 0)
-        elif state.passive and self.was_always_sole_voter:
+        elif state.passive and self.membership.was_always_sole_voter:
             # No other node can lead, and this one commits nothing more.
             state.read_results.append((read_id, state.commit_index))
         else:
@@ -212,19 +209,6 @@ class Core:
                 commit_offer.commit_offered_entries(state)
             candidate.campaign_if_sole_voter(state)
 
-    @property
-    def is_waiting_for_peers(self) -> bool:
-        """Whether no progress is possible until a peer replies, so that the log-writer's replies can wait."""
-        state = self._state
-        leader_state = state.leader_state
-        # Sending a snapshot to a peer also requires reads from the local disk.
-        return (
-            leader_state is not None
-            and not leader_state.needs_snapshot
-            and state.pending_snapshot is None
-            and leader.is_waiting_for_peers(state)
-        )
-
     def become_passive(self, now: int) -> None:
         """Report that no further write will become durable, including the writes in flight."""
         state = self._state
@@ -232,8 +216,17 @@ class Core:
         state.passive = True
         if state.role != FOLLOWER:
             state.become_follower(state.term, 0)
-        if self.was_always_sole_voter:
+        if self.membership.was_always_sole_voter:
             state.commit_to(state.writes.durable_index)
+
+    @property
+    def is_fit_to_lead(self) -> bool:
+        """Set by the caller. An unfit node votes and campaigns, but no leader picks it as its successor."""
+        return self._state.is_fit_to_lead
+
+    @is_fit_to_lead.setter
+    def is_fit_to_lead(self, is_fit: bool) -> None:
+        self._state.is_fit_to_lead = is_fit
 
     def enable_commit_offers(self) -> None:
         """Report that every member supports commit offers (`commit_offer.py`)."""
@@ -365,24 +358,9 @@ class Core:
         return self._state.term
 
     @property
-    def vote(self) -> int:
-        """The node that this node voted for in the current term; 0: none."""
-        return self._state.vote
-
-    @property
     def leader_id(self) -> int:
         """The leader of the current term, 0 if none is known."""
         return self._state.leader_id
-
-    @property
-    def last_index(self) -> int:
-        """Index of the last entry."""
-        return self._state.log.last_index
-
-    @property
-    def durable_index(self) -> int:
-        """Index of the last entry that is on disk here."""
-        return self._state.writes.durable_index
 
     @property
     def commit_index(self) -> int:
@@ -390,227 +368,19 @@ class Core:
         return self._state.commit_index
 
     @property
-    def applied_index(self) -> int:
-        """Index of the last entry that the state machine has applied."""
-        return self._state.delivery.applied_index
-
-    @property
-    def purged_index(self) -> int:
-        """Index of the last purged entry. Entries up to here exist only in a snapshot."""
-        return self._state.log.purged_index
-
-    @property
     def configuration(self) -> Configuration:
         """The active configuration: the newest in the log."""
         return self._state.membership.configuration
-
-    @property
-    def committed_configuration(self) -> ConfigurationEntry:
-        """The newest configuration that is known to be committed, with its index."""
-        return self._state.membership.configuration_entry_at(self._state.commit_index)
-
-    @property
-    def is_changing_membership(self) -> bool:
-        """Whether a membership change is in progress."""
-        membership = self._state.membership
-        return bool(membership.outgoing) or membership.index > self._state.commit_index
-
-    @property
-    def transfer_target(self) -> int:
-        """The target of this leader's leadership transfer, or 0."""
-        leader_state = self._state.leader_state
-        return 0 if leader_state is None or leader_state.transfer is None else leader_state.transfer.target
-
-    @property
-    def recent_transfer_cause(self) -> str:
-        """Why this node has recently started a leadership transfer, as in TimeoutNow, or `peer.TAKEOVER`."""
-        recent_transfer = self._state.recent_transfer()
-        return "" if recent_transfer is None else recent_transfer.cause
 
     @property
     def can_campaign(self) -> bool:
         """Whether this node may start an election."""
         return self._state.can_campaign()
 
-    def has_stalled_disk(self, node_id: int) -> bool:
-        """On a leader: whether entries wait for a disk of `node_id` that has stalled, unlike this node's."""
-        state = self._state
-        progress = None if state.leader_state is None else state.leader_state.peers.get(node_id)
-        limit_ms = max(state.config.election_max_ms, MIN_DISK_LATENCY_RATIO * state.writes.latency_ms(state.now))
-        return (
-            progress is not None and progress.match_index < state.log.last_index and progress.disk_latency_ms > limit_ms
-        )
-
-    def successor_disk_latency_ms(self, node_id: int) -> int:
-        """On a leader: the disk latency of voter `node_id`, or of a quorum without this node if that is higher."""
-        state = self._state
-        return max(state.as_leader.peers[node_id].disk_latency_ms, transfer.disk_latency_without_leader(state))
-
-    @property
-    def has_unissued_write(self) -> bool:
-        """Whether the next output will have a write."""
-        return self._state.writes.is_dirty and not self._state.passive
-
-    @property
-    def is_using_reserve(self) -> bool:
-        """Whether this node is a follower that can run only a little further ahead of its disk."""
-        return self.role == FOLLOWER and follower.is_using_reserve(self._state)
-
-    def oldest_write_age_ms(self, now: int) -> int:
-        """How long the oldest write that is not durable yet has waited for the disk."""
-        inflight_writes = self._state.writes.inflight
-        return now - inflight_writes[0].issued_at if inflight_writes else 0
-
-    def disk_stall_ms(self, now: int) -> int:
-        """For how long the disk has completed no write, although one was due."""
-        return self._state.writes.stall_ms(now)
-
-    def disk_latency_ms(self, now: int) -> int:
-        """The duration of the last or pending write. 0 if the disk has been idle, because it may have recovered."""
-        writes = self._state.writes
-        return 0 if writes.is_idle(now, self._state.config.election_max_ms) else writes.latency_ms(now)
-
-    def unsynced_entries(self) -> tuple[Entry, ...]:
-        """The entries after the durable index, which are all in memory."""
-        writes = self._state.writes
-        return self._state.log.slice(writes.durable_index + 1, writes.unacked_bytes)
-
-    def cached_entries(self, first_index: int, max_bytes: int) -> tuple[Entry, ...]:
-        """The entries from `first_index` on, up to `max_bytes`. Empty if the first is not in memory."""
-        return self._state.log.slice(first_index, max_bytes)
-
-    def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, or None if that lies before the purged index or after the log."""
-        log = self._state.log
-        return log.term(index) if log.purged_index <= index <= log.last_index else None
-
-    def find_conflict_by_term(self, index: int, term: int) -> int:
-        """Return the last index up to `index` whose term is at most `term`, or else the purged index."""
-        log = self._state.log
-        return log.find_conflict_by_term(max(index, log.purged_index), term)
-
-    def is_awaiting_first_acks(self, now: int) -> bool:
-        """Whether this leader cannot yet distinguish a failed member from a member whose first ack is in flight."""
-        state, leader_state = self._state, self._state.leader_state
-        if leader_state is None or now - leader_state.elected_at >= state.config.election_min_ms:
-            return False
-        return any(
-            self.has_member(peer_id) and not progress.match_index for peer_id, progress in leader_state.peers.items()
-        )
-
-    def has_member(self, node_id: int) -> bool:
-        """Whether the active configuration has this node."""
-        return self._state.membership.has_member(node_id)
-
-    def configuration_at(self, index: int) -> Configuration:
-        """The configuration in force after the entry at `index`, which must not be below the purged index."""
-        return self._state.membership.configuration_at(index)
-
-    @property
-    def match_indexes(self) -> dict[int, int]:
-        """On a leader: the match index of each other member. Empty in other roles."""
-        peers = {} if self._state.leader_state is None else self._state.leader_state.peers
-        return {peer_id: progress.match_index for peer_id, progress in peers.items()}
-
-    @property
-    def progress_states(self) -> dict[int, str]:
-        """On a leader: probe, replicate or snapshot for each other member. Empty in other roles.
-
-        A member in `snapshot` receives no entries: the ones that it needs are purged.
-        """
-        leader_state = self._state.leader_state
-        return (
-            {}
-            if leader_state is None
-            else {peer_id: progress.state for peer_id, progress in leader_state.peers.items()}
-        )
-
-    @property
-    def was_always_sole_voter(self) -> bool:
-        """Whether this node is the only voter."""
-        return self._state.membership.was_always_sole_voter(self._state.node_id)
-
-    @property
-    def needs_snapshot(self) -> bool:
-        """Whether this node leads, and a member needs entries that are purged, as of the last output."""
-        leader_state = self._state.leader_state
-        return leader_state is not None and leader_state.needs_snapshot
-
-    @property
-    def is_installing_snapshot(self) -> bool:
-        """Whether a snapshot is being installed."""
-        return self._state.pending_snapshot is not None
-
-    @property
-    def low_space(self) -> bool:
-        """Whether the disk of this node is nearly full. The core reports it to the other nodes."""
-        return self._state.low_space
-
-    @low_space.setter
-    def low_space(self, is_low: bool) -> None:
-        self._state.low_space = is_low
-
-    @property
-    def peer_low_space(self) -> dict[int, bool | None]:
-        """On a leader, whether each other member last reported that its disk is nearly full. Empty in other roles.
-
-        The value is None for a member that has not reported in this term.
-        """
-        peers = {} if self._state.leader_state is None else self._state.leader_state.peers
-        return {peer_id: progress.low_space for peer_id, progress in peers.items()}
-
-    @property
-    def leader_low_space(self) -> bool:
-        """Whether another node leads, its disk is nearly full, and no voter can replace it."""
-        state = self._state
-        return state.leader_id not in (0, state.node_id) and state.leader_low_space
-
-    @property
-    def low_space_node_ids(self) -> list[int]:
-        """The running members whose disk is nearly full. Without a leader, only this node's disk is known."""
-        state = self._state
-        node_ids = set(state.low_space_node_ids if state.leader_id else ()) - {state.node_id}
-        if state.low_space:
-            node_ids.add(state.node_id)
-        # A leader of 0.4.0 sends no list.
-        if self.leader_low_space:
-            node_ids.add(state.leader_id)
-        return sorted(node_ids)
-
-    @property
-    def memory_capacity_bytes(self) -> int:
-        """The size of the largest store that fits in this node's memory. The core reports it to the leader."""
-        return self._state.memory_capacity_bytes
-
-    @memory_capacity_bytes.setter
-    def memory_capacity_bytes(self, capacity_bytes: int) -> None:
-        self._state.memory_capacity_bytes = capacity_bytes
-
-    @property
-    def cluster_memory(self) -> ClusterMemory:
-        """The lowest memory capacity among the voters. A leader sets it, and its followers receive it."""
-        return self._state.cluster_memory
-
-    @cluster_memory.setter
-    def cluster_memory(self, cluster_memory: ClusterMemory) -> None:
-        self._state.cluster_memory = cluster_memory
-
     @property
     def passive(self) -> bool:
         """Whether the disk of this node accepts no writes. It then neither votes nor acknowledges entries."""
         return self._state.passive
-
-    @property
-    def read_only_node_commit_index(self) -> int:
-        """On a passive node: the commit index, once it covers every committed entry of its log; -1 before."""
-        state = self._state
-        commit_index = state.commit_index
-        if not state.passive:
-            return -1
-        if state.membership.was_always_sole_voter(state.node_id):
-            return commit_index
-        has_caught_up = state.leader_id and 0 < min(state.leader_commit, state.log.last_index) <= commit_index
-        return commit_index if has_caught_up else -1
 
     def cluster_time(self, now: int) -> int:
         """Cluster time in ms at monotonic `now`."""

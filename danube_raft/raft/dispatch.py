@@ -112,4 +112,4 @@ def reject_stale_term(state: RaftState, header: peer.Header, message: peer.Messa
     elif isinstance(message, peer.AppendEntries):
         state.send(header.sender, peer.AppendReply(False, message.prev_index, 0, 0, False))
     elif isinstance(message, peer.Heartbeat):
-        state.send(header.sender, peer.HeartbeatReply(message.round, 0, 0, False, supports_chunks=True))
+        state.send(header.sender, state.piggyback.fill_for_outsider(peer.HeartbeatReply(message.round, 0, 0, False)))

@@ -28,7 +28,7 @@ from danube_raft.config import NEVER
 from danube_raft.errors import HistoryConflict
 from danube_raft.raft import commit_offer
 from danube_raft.raft.progress import RESERVE_FACTOR
-from danube_raft.raft.state import ClusterMemory, RaftState
+from danube_raft.raft.state import RaftState
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Entry
 
@@ -86,26 +86,19 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
     state.record_leader_contact(header.sender, message.commit_index, message.time_ms)
     state.commit_to(min(message.commit_index, state.verified_index))
     match_index = min(state.verified_index, state.writes.durable_index)
-    state.leader_low_space = message.low_space and not message.is_memory_full
-    state.low_space_node_ids = message.low_space_node_ids
-    cluster_memory = (message.memory_capacity_bytes, message.memory_node_id, message.is_memory_full)
-    if cluster_memory != state.cluster_memory:
-        state.cluster_memory = ClusterMemory(*cluster_memory)
     has_receipt = state.verified_index > match_index and len(state.writes.inflight) < MAX_PENDING_WRITES
     reply = peer.HeartbeatReply(
         message.round,
         match_index,
         state.log.term(match_index),
         not state.passive,
-        state.low_space,
+        not state.is_fit_to_lead,
         message.time_ms,
-        state.memory_capacity_bytes,
-        supports_chunks=True,
         received_index=state.verified_index if has_receipt else 0,
         disk_latency_ms=state.writes.latency_ms(state.now),
         receiver_nonce=header.boot_nonce,
     )
-    state.send(header.sender, reply)
+    state.send(header.sender, state.piggyback.exchange(message, reply))
 
 
 def follow_unverified(state: RaftState, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat) -> None:
@@ -115,11 +108,10 @@ def follow_unverified(state: RaftState, header: peer.Header, message: peer.Appen
     state.forget_leader_log()
     state.record_leader_contact(leader_id, 0, message.time_ms)
     if isinstance(message, peer.Heartbeat):
-        reply = peer.HeartbeatReply(
-            message.round, 0, 0, not state.passive, state.low_space, message.time_ms, supports_chunks=True
-        )
+        reply = peer.HeartbeatReply(message.round, 0, 0, not state.passive, not state.is_fit_to_lead, message.time_ms)
         latency_ms = state.writes.latency_ms(state.now)
-        state.send(leader_id, reply._replace(disk_latency_ms=latency_ms, receiver_nonce=header.boot_nonce))
+        reply = reply._replace(disk_latency_ms=latency_ms, receiver_nonce=header.boot_nonce)
+        state.send(leader_id, state.piggyback.fill_for_outsider(reply))
 
 
 def _append_entries(state: RaftState, entries: tuple[Entry, ...]) -> None:

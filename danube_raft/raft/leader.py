@@ -203,7 +203,8 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
     _record_peer_liveness(state, progress, message.counted)
     if message.counted:
         progress.read_round = max(progress.read_round, message.round)
-    progress.low_space, progress.disk_latency_ms = message.low_space, message.disk_latency_ms
+    # `low_space` is the name on the wire for "unfit to lead".
+    progress.is_fit_to_lead, progress.disk_latency_ms = not message.low_space, message.disk_latency_ms
     if message.match_index < state.log.purged_index or state.log.matches(message.match_index, message.match_term):
         _handle_ack(state, progress, message.match_index, message.counted)
         if 0 < message.received_index <= state.log.last_index:
@@ -447,30 +448,10 @@ def _send_append(state: RaftState, peer_id: int, progress: PeerProgress, entries
 
 
 def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Container[int]) -> None:
-    time_ms = state.clock.time_ms
-    # Report low space only if no voter can become the leader. A voter that has not reported its disk space yet might,
-    # so wait for its reply.
-    low_space = state.low_space and not transfer.pick_target(state, include_unreported=True)
-    state.low_space_node_ids = (state.node_id,) * state.low_space + tuple(
-        [
-            peer_id
-            for peer_id, progress in leader_state.peers.items()
-            # Until a member has reported in this term, the previous leader's list applies.
-            if (peer_id in state.low_space_node_ids if progress.low_space is None else progress.low_space)
-            and state.now - progress.replied_at < state.config.election_max_ms
-        ]
-    )
-    memory = state.cluster_memory
     heartbeat = peer.Heartbeat(
-        leader_state.reads.current_round,
-        state.commit_index,
-        time_ms,
-        low_space or memory.is_full,
-        state.boot_nonce,
-        *memory,
-        state.low_space_node_ids,
-        supports_chunks=True,
+        leader_state.reads.current_round, state.commit_index, state.clock.time_ms, boot_nonce=state.boot_nonce
     )
+    heartbeat = state.piggyback.fill_heartbeat(heartbeat, state.now)
     for peer_id, progress in leader_state.peers.items():
         if peer_id in receivers:
             state.send(peer_id, heartbeat)

@@ -87,9 +87,8 @@ def advance(state: RaftState, leader_state: LeaderState) -> None:
             state.commit_index,
             state.clock.time_ms,
             boot_nonce=state.boot_nonce,
-            supports_chunks=True,
         )
-        state.send(removed_id, heartbeat)
+        state.send(removed_id, state.piggyback.fill_for_outsider(heartbeat))
         del leader_state.peers[removed_id]
     if state.node_id in membership.voters:
         leader_state.has_pending_change = False

@@ -22,6 +22,7 @@ from danube_raft.raft.delivery import Delivery
 from danube_raft.raft.log import Log
 from danube_raft.raft.membership import Membership
 from danube_raft.raft.output import PeerMessage, RandomSource, ReadId
+from danube_raft.raft.piggyback import Piggyback
 from danube_raft.raft.progress import PeerProgress
 from danube_raft.raft.read_index import ReadRounds
 from danube_raft.raft.uncommitted import UncommittedSize
@@ -41,17 +42,6 @@ FOLLOWER = "follower"
 PRE_CANDIDATE = "pre-candidate"
 CANDIDATE = "candidate"
 LEADER = "leader"
-
-
-class ClusterMemory(NamedTuple):
-    """The memory fields of `peer.Heartbeat`. The core only carries them."""
-
-    capacity_bytes: int
-    node_id: int
-    is_full: bool
-
-
-UNKNOWN_CLUSTER_MEMORY = ClusterMemory(0, 0, False)
 
 
 class PendingSnapshot(NamedTuple):
@@ -167,13 +157,8 @@ class RaftState:
         self.lost_acks: list[tuple[int, int]] = []
         """(node, index) for each member that has lost acknowledged entries. Reported in the next output."""
         self.pending_snapshot: PendingSnapshot | None = None
-        # Whether this node's disk is nearly full; whether the leader's is, and no voter can replace it.
-        self.low_space = self.leader_low_space = False
-        self.low_space_node_ids: tuple[int, ...] = ()
-        """The members whose disk is nearly full, as of the last heartbeat that this node has sent or received."""
-        self.memory_capacity_bytes = 0
-        self.cluster_memory = UNKNOWN_CLUSTER_MEMORY
-        """What this node sends as the leader, or has last received from a leader."""
+        self.is_fit_to_lead = True
+        self.piggyback = Piggyback()
         # Elections. `election_at` is NEVER while no timer runs: a candidate awaits its disk, or a learner a leader.
         self.is_state_loaded = False
         self.leader_contact_at = now
@@ -302,7 +287,7 @@ class RaftState:
         self.role = FOLLOWER
         self.votes = {}
         self.leader_id = leader_id
-        self.leader_low_space = False
+        self.piggyback.forget_leader()
 
     def forget_leader_log(self) -> None:
         """Discard the verified index and the offer, because another leader may replace uncommitted entries."""

@@ -160,7 +160,7 @@ def test_follower_whose_disk_stalls_on_a_snapshot_sends_clients_away_and_queues_
 def resume_disk_and_compare_outlines(node, offset):
     """Return the outline from memory, with the chain `offset` entries after the durable index, if there is one."""
     state = node.consensus._state
-    request = local.GetOutline(0, 0, state.core.durable_index + offset)
+    request = local.GetOutline(0, 0, state.core.log.durable_index + offset)
     outline = state.log_hashes.build_outline(state.core, request)
     node.paused.clear()
     while node.step(LOG):

@@ -270,9 +270,9 @@ class Script:
         for node in self._nodes(words):
             core = node.core
             self._print(
-                f"{node.node_id}: {core.role}, term {core.term}, vote {core.vote}, leader {core.leader_id}, "
-                f"last {core.last_index}, durable {core.durable_index}, commit {core.commit_index}, "
-                f"applied {core.applied_index}, held {len(core._state.writes.held_messages)}"
+                f"{node.node_id}: {core.role}, term {core.term}, vote {core._state.vote}, leader {core.leader_id}, "
+                f"last {core.log.last_index}, durable {core.log.durable_index}, commit {core.commit_index}, "
+                f"applied {core.log.applied_index}, held {len(core._state.writes.held_messages)}"
             )
 
     def do_entries(self, words):
@@ -330,7 +330,7 @@ class Script:
         entries = fields.pop("entries", None)
         fields.pop("boot_nonce", None)
         fields.pop("receiver_nonce", None)
-        assert fields.pop("supports_chunks", True), "the receiver would raise its frame limit"
+        fields.pop("supports_chunks", None)
         # Unusual values are printed only when they occur.
         space_fields = ("low_space", "low_space_node_ids", "memory_capacity_bytes", "memory_node_id", "is_memory_full")
         for field in (*space_fields, "offer_index", "received_index", "disk_latency_ms", "cause", "is_takeover"):

@@ -12,9 +12,9 @@ from .world import CLUSTER_ID, voters
 
 def forward_write(cluster, sender):
     """Node 1 appends a batch of `sender`. Returns its index."""
-    assert cluster[1].propose((sender, 1, cluster[1].last_index), b"x", 0, cluster.now) is None
+    assert cluster[1].propose((sender, 1, cluster[1].log.last_index), b"x", 0, cluster.now) is None
     cluster.process_output(cluster.world.nodes[1])
-    return cluster[1].last_index
+    return cluster[1].log.last_index
 
 
 def step_until_idle(cluster):
@@ -86,15 +86,15 @@ def test_offer_stops_at_durable_index_of_leader():
     cluster.stalled_disks.add(1)
     forward_write(cluster, 2)
     step_until_idle(cluster)
-    assert cluster[2].commit_index == index < cluster[2].durable_index
+    assert cluster[2].commit_index == index < cluster[2].log.durable_index
 
 
 def test_leader_awaits_its_disk_only_if_an_offer_depends_on_it():
     cluster = cluster_with_leader()
     cluster.propose(1)
-    assert cluster[1].is_waiting_for_peers
+    assert cluster[1].leadership.is_waiting_for_peers
     forward_write(cluster, 2)
-    assert not cluster[1].is_waiting_for_peers
+    assert not cluster[1].leadership.is_waiting_for_peers
 
 
 def test_offer_with_five_voters_needs_ack_of_another_follower():
@@ -115,7 +115,7 @@ def test_copy_of_learner_completes_no_quorum():
     mute(cluster, 2, 3)
     index = forward_write(cluster, 4)
     cluster.settle()
-    assert cluster[4].commit_index < index == cluster[4].durable_index
+    assert cluster[4].commit_index < index == cluster[4].log.durable_index
 
 
 def test_no_offer_while_configuration_is_uncommitted():
@@ -124,7 +124,7 @@ def test_no_offer_while_configuration_is_uncommitted():
     assert cluster[1].change_membership(voters((1, 2)), 0, cluster.now) is None
     index = forward_write(cluster, 2)
     cluster.settle()
-    assert cluster[2].durable_index == index
+    assert cluster[2].log.durable_index == index
     assert offers(cluster) == []
 
 
@@ -160,7 +160,7 @@ def test_offer_is_void_in_later_term(has_campaigned):
     cluster.inject(2, 3, 3, append_entries(1, 1, entry(2, 3)))
     cluster.stalled_disks.clear()
     cluster.sync(2)
-    assert (cluster[2].durable_index, cluster[2].commit_index) == (2, 0)
+    assert (cluster[2].log.durable_index, cluster[2].commit_index) == (2, 0)
 
 
 def test_offer_is_void_once_history_check_restarts():
@@ -168,7 +168,7 @@ def test_offer_is_void_once_history_check_restarts():
     cluster[2].follow_unverified(peer.Header(CLUSTER_ID, 1, 2, 2, 1), append_entries(2, 2), cluster.now)
     cluster.stalled_disks.clear()
     cluster.inject(2, 1, 2, append_entries(2, 2))
-    assert (cluster[2].durable_index, cluster[2].commit_index) == (2, 0)
+    assert (cluster[2].log.durable_index, cluster[2].commit_index) == (2, 0)
 
 
 def test_read_at_leader_covers_write_that_only_follower_committed():
@@ -197,7 +197,7 @@ def test_next_leader_has_write_that_only_follower_committed():
     cluster.run(3_000)
     assert cluster[2].role == "leader"
     assert cluster[3].commit_index > index
-    assert cluster[3].term_at(index) == term
+    assert cluster[3].log.term_at(index) == term
 
 
 def test_follower_that_discards_offer_gets_commit_index_soon():

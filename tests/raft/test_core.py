@@ -65,7 +65,7 @@ def test_misrouted_messages_are_ignored():
     follower = Core(1, Config(), EMPTY, random.Random(1), 0)
     follower.step(peer.Header(CLUSTER_ID, 2, 3, 50, 1), vote, 0)
     follower.step(peer.Header(CLUSTER_ID, 2, 3, 50, 1), peer.Heartbeat(0, 0, 0), 0)
-    assert (follower.term, follower.vote, follower.leader_id) == (0, 0, 0)
+    assert (follower.term, follower._state.vote, follower.leader_id) == (0, 0, 0)
 
 
 def test_second_leader_in_same_term_raises_assertion():
@@ -125,9 +125,9 @@ def test_vote_request_is_ignored_while_leader_is_active():
     core.step(peer.Header(CLUSTER_ID, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 100)
     request = peer.RequestVote(9, 5, False)
     core.step(peer.Header(CLUSTER_ID, 3, 1, 6, 1), request, 1_099)
-    assert (core.term, core.vote, core.leader_id) == (5, 0, 2)
+    assert (core.term, core._state.vote, core.leader_id) == (5, 0, 2)
     core.step(peer.Header(CLUSTER_ID, 3, 1, 6, 1), request, 1_100)
-    assert (core.term, core.vote, core.leader_id) == (6, 3, 0)
+    assert (core.term, core._state.vote, core.leader_id) == (6, 3, 0)
 
 
 def test_fsync_ack_for_unknown_log_write_raises_assertion():
@@ -146,12 +146,12 @@ def test_late_fsync_ack_does_not_mark_overwritten_entries_durable():
     assert first is not None
     core.step(peer.Header(CLUSTER_ID, 3, 1, 3, 1), peer.AppendEntries(1, 1, 1, 0, (entry(2, 3),)), 0)
     core.on_durable(first.seq, 0)
-    assert (core.last_index, core.durable_index) == (2, 1)
+    assert (core.log.last_index, core.log.durable_index) == (2, 1)
     output = core.take_output()
     assert not output.messages, "nothing is acknowledged yet"
     assert output.write is not None
     core.on_durable(output.write.seq, 0)
-    assert core.durable_index == 2
+    assert core.log.durable_index == 2
     assert [outgoing.message for outgoing in core.take_output().messages] == [peer.AppendReply(True, 2, 0, 0, True)]
 
 

@@ -48,7 +48,7 @@ def test_node_stops_if_leader_lacks_its_committed_entries(new_entry_count):
     assert cluster[2].role == "leader"
     cluster.propose(2, b"later")
     cluster.run(300)
-    assert cluster[2].commit_index == cluster[3].commit_index == cluster[2].last_index, "the other nodes continue"
+    assert cluster[2].commit_index == cluster[3].commit_index == cluster[2].log.last_index, "the other nodes continue"
 
 
 @pytest.mark.parametrize("new_entry_count", [0, 20], ids=["shorter", "longer"])
@@ -64,7 +64,7 @@ def test_match_index_from_divergent_log_does_not_advance_commit(new_entry_count)
     assert (reply.match_index, reply.match_term) == (PURGED_INDEX, 2)
     cluster.inject(2, 1, cluster[2].term, reply)
     cluster.settle()
-    assert (cluster[2].role, cluster[2].match_indexes[1]) == ("leader", 0)
+    assert (cluster[2].role, cluster[2].leadership.match_indexes[1]) == ("leader", 0)
     assert cluster[2].commit_index == before, "no majority has the new entries"
 
 

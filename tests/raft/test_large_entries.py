@@ -28,9 +28,9 @@ def test_leader_has_more_time_to_write_a_large_entry():
     cluster.stalled_disks.add(1)
     cluster.propose(1, LARGE_PAYLOAD)
     cluster.run(3_000)
-    assert cluster[1].disk_stall_ms(cluster.now) < 2_000
+    assert cluster[1].disk.stall_ms(cluster.now) < 2_000
     cluster.run(1_500)
-    assert cluster[1].disk_stall_ms(cluster.now) > 2_000
+    assert cluster[1].disk.stall_ms(cluster.now) > 2_000
 
 
 def test_entry_above_the_cache_limit_is_not_read_back():

@@ -50,10 +50,10 @@ def test_membership_change_ends_with_only_the_new_members(old, new):
     for node in new:
         assert cluster[node].configuration.members == members(*new)
         assert cluster[node].configuration.outgoing == ()
-    assert set(cluster[1].match_indexes) == set(new) - {1}
+    assert set(cluster[1].leadership.match_indexes) == set(new) - {1}
     cluster.propose(1)
     cluster.settle()
-    assert {cluster[node].applied_index for node in new} == {cluster[1].last_index}
+    assert {cluster[node].log.applied_index for node in new} == {cluster[1].log.last_index}
 
 
 def test_membership_change_needs_majority_of_old_and_new_voters():
@@ -138,7 +138,7 @@ def test_learner_joins_and_is_promoted():
     assert change_members(cluster, 1, members(1, learners=(2,))) is None
     assert cluster[1].configuration.outgoing == (), "the voters are unchanged, so one entry is enough"
     cluster.settle()
-    assert cluster[2].applied_index == cluster[1].last_index
+    assert cluster[2].log.applied_index == cluster[1].log.last_index
     assert change_members(cluster, 1, members(1, 2)) is None
     cluster.settle()
     assert cluster[2].configuration.members == tuple(
@@ -170,17 +170,17 @@ def test_joining_node_catches_up_before_it_counts_for_quorum():
     cluster[1].set_joining(4, cluster.now)
     cluster.process_output(cluster.world.nodes[1])
     cluster.settle()
-    assert cluster[1].match_indexes[4] == cluster[1].last_index
+    assert cluster[1].leadership.match_indexes[4] == cluster[1].log.last_index
     assert cluster[4].configuration == cluster[1].configuration == voters((1, 2, 3))
     cluster.isolate(4)
     cluster.propose(1)
     cluster.settle()
-    assert cluster[1].commit_index == cluster[1].last_index, "the joining node is not needed for a commit"
+    assert cluster[1].commit_index == cluster[1].log.last_index, "the joining node is not needed for a commit"
     cluster.cut_links.clear()
     cluster.run(1_000)
     assert change_members(cluster, 1, members(1, 2, 3, 4)) is None
     cluster.settle()
-    assert cluster[4].commit_index == cluster[1].last_index
+    assert cluster[4].commit_index == cluster[1].log.last_index
 
 
 def test_canceled_join_stops_replication():
@@ -192,8 +192,8 @@ def test_canceled_join_stops_replication():
     cluster.process_output(cluster.world.nodes[1])
     cluster.propose(1)
     cluster.settle()
-    assert set(cluster[1].match_indexes) == {2, 3}
-    assert cluster[4].last_index < cluster[1].last_index
+    assert set(cluster[1].leadership.match_indexes) == {2, 3}
+    assert cluster[4].log.last_index < cluster[1].log.last_index
 
 
 def test_joining_nodes_do_not_count_for_commit():
@@ -204,7 +204,7 @@ def test_joining_nodes_do_not_count_for_commit():
     before = cluster[1].commit_index
     cluster.propose(1)
     cluster.settle()
-    assert cluster[1].match_indexes[4] == cluster[1].match_indexes[5] == cluster[1].last_index
+    assert cluster[1].leadership.match_indexes[4] == cluster[1].leadership.match_indexes[5] == cluster[1].log.last_index
     assert cluster[1].commit_index == before
 
 

@@ -64,7 +64,7 @@ def test_newer_term_makes_every_role_a_follower(role, message):
     cluster = cluster_in_role(role)
     cluster.inject(1, 3, 9, message)
     core = cluster[1]
-    assert (core.role, core.term, core.vote) == ("follower", 9, 0)
+    assert (core.role, core.term, core._state.vote) == ("follower", 9, 0)
     assert cluster.world.nodes[1].disk.hard_state == HardState(9, 0)
 
 
@@ -73,7 +73,7 @@ def test_request_with_older_term_is_rejected_with_current_term(role):
     """§5.1, Figure 2: "reply false if term < currentTerm"; the reply carries the newer term."""
     cluster = cluster_in_role(role)
     core = cluster[1]
-    before = (core.role, core.term, core.vote, core.leader_id, core.last_index, core.next_tick_at())
+    before = (core.role, core.term, core._state.vote, core.leader_id, core.log.last_index, core.next_tick_at())
     older_term = core.term - 1
     assert cluster.inject(1, 3, older_term, vote_request()) == [(core.term, REJECTED)]
     [(term, reply)] = cluster.inject(1, 3, older_term, peer.AppendEntries(1, 1, 9, 0, (entry(2, older_term),)))
@@ -83,9 +83,9 @@ def test_request_with_older_term_is_rejected_with_current_term(role):
     assert before == (
         core.role,
         core.term,
-        core.vote,
+        core._state.vote,
         core.leader_id,
-        core.last_index,
+        core.log.last_index,
         core.next_tick_at(),
     )
 
@@ -151,7 +151,7 @@ def test_candidate_increments_term_and_requests_votes():
     """§5.2, Figure 2 "Candidates"."""
     cluster = cluster_in_role("candidate")
     core = cluster[1]
-    assert (core.term, core.vote, core.leader_id) == (2, 1, 0)
+    assert (core.term, core._state.vote, core.leader_id) == (2, 1, 0)
     requests = [(header.receiver, header.term) for header, sent in cluster.sent if isinstance(sent, peer.RequestVote)]
     assert requests == [(2, 2), (3, 2)]
 
@@ -203,7 +203,7 @@ def test_candidate_follows_leader_only_of_current_term(message):
     cluster.inject(1, 3, 1, message)
     assert (cluster[1].role, cluster[1].leader_id) == ("candidate", 0)
     cluster.inject(1, 3, 2, message)
-    assert (cluster[1].role, cluster[1].leader_id, cluster[1].vote) == ("follower", 3, 1)
+    assert (cluster[1].role, cluster[1].leader_id, cluster[1]._state.vote) == ("follower", 3, 1)
 
 
 def test_split_vote_is_resolved_within_election_timeout():

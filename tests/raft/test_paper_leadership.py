@@ -54,8 +54,8 @@ def test_learner_receives_entries_but_never_counts_for_quorum():
     cluster.propose(1)
     cluster.read(1, 1)
     cluster.settle()
-    assert cluster[4].last_index == cluster[5].last_index == 3
-    assert cluster[1].match_indexes[4] == 3
+    assert cluster[4].log.last_index == cluster[5].log.last_index == 3
+    assert cluster[1].leadership.match_indexes[4] == 3
     assert (cluster[1].commit_index, cluster.read_result(1, 1)) == (2, None)
     cluster.run(Config().election_max_ms + 200)
     assert cluster[1].role == "follower", "check-quorum does not count them either"
@@ -76,7 +76,7 @@ def test_removed_leader_does_not_count_itself_for_quorum():
     before = cluster[1].commit_index
     cluster.read(1, 1)
     cluster.settle()
-    assert cluster[2].last_index == cluster[1].last_index > before
+    assert cluster[2].log.last_index == cluster[1].log.last_index > before
     assert (cluster[1].commit_index, cluster.read_result(1, 1)) == (before, None), (
         "only one of the new voters has the entry"
     )
@@ -93,7 +93,7 @@ def test_pre_vote_changes_no_term_or_vote():
     cluster.fire_timer(1)
     cluster.deliver()
     for node in (1, 2, 3):
-        assert (cluster[node].term, cluster[node].vote) == (1, 0)
+        assert (cluster[node].term, cluster[node]._state.vote) == (1, 0)
         assert not cluster.world.nodes[node].disk.pending
     assert cluster[2].role == cluster[3].role == "follower"
 
@@ -190,7 +190,7 @@ def test_stalled_follower_disk_does_not_depose_leader():
     for _ in range(20):
         cluster.propose(1)
         cluster.run(300)
-    assert (cluster[1].role, cluster[1].commit_index, cluster[3].durable_index) == ("leader", 22, 2)
+    assert (cluster[1].role, cluster[1].commit_index, cluster[3].log.durable_index) == ("leader", 22, 2)
     cluster.stalled_disks = set()
     cluster.run(200)
     assert cluster[3].commit_index == 22

@@ -64,7 +64,7 @@ def test_minority_commits_nothing():
     cluster.isolate(1, 2)
     cluster.propose(1)
     cluster.settle()
-    assert cluster[2].last_index == 3
+    assert cluster[2].log.last_index == 3
     assert cluster[1].commit_index == cluster[2].commit_index == 2
 
 
@@ -86,7 +86,7 @@ def test_followers_apply_entries_without_waiting_for_heartbeat():
     cluster = cluster_with_leader()
     cluster.propose(1)
     cluster.settle()
-    assert [cluster[node].applied_index for node in (1, 2, 3)] == [3, 3, 3]
+    assert [cluster[node].log.applied_index for node in (1, 2, 3)] == [3, 3, 3]
 
 
 def test_entries_are_resent_until_follower_has_them():
@@ -100,7 +100,7 @@ def test_entries_are_resent_until_follower_has_them():
     cluster.cut_links.clear()
     cluster.run(1_000)
     assert cluster.terms(3) == cluster.terms(1)
-    assert cluster[3].applied_index == 202
+    assert cluster[3].log.applied_index == 202
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_late_or_duplicate_append_truncates_nothing():
     cluster.boot(1)  # a restart resets the verified index
     cluster.inject(1, 2, 2, early)
     assert cluster.terms(1) == [1, 2, 2, 2]
-    assert cluster[1].durable_index == 4
+    assert cluster[1].log.durable_index == 4
 
 
 def test_late_or_duplicate_ack_never_lowers_match_index():
@@ -157,9 +157,9 @@ def test_late_or_duplicate_ack_never_lowers_match_index():
     cluster.sync(1)
     for match_index in (5, 3, 5, 2):
         cluster.inject(1, 2, 2, ack(match_index))
-        assert (cluster[1].match_indexes[2], cluster[1].commit_index) == (5, 5)
+        assert (cluster[1].leadership.match_indexes[2], cluster[1].commit_index) == (5, 5)
     cluster.inject(1, 2, 2, peer.AppendReply(False, 4, 1, 1, True))
-    assert (cluster[1].match_indexes[2], cluster[1].progress_states[2]) == (5, "replicate")
+    assert (cluster[1].leadership.match_indexes[2], cluster[1].leadership.progress_states[2]) == (5, "replicate")
 
 
 def test_leader_never_overwrites_its_own_entries():
@@ -285,11 +285,11 @@ def test_crashed_follower_catches_up_without_duplicates(has_acked):
         cluster.down_nodes = {3}
         cluster.settle()
     cluster.boot(3)
-    assert cluster[3].last_index == (3 if has_acked else 2)
+    assert cluster[3].log.last_index == (3 if has_acked else 2)
     cluster.run(300)
-    assert cluster[1].match_indexes[3] == 3
+    assert cluster[1].leadership.match_indexes[3] == 3
     assert [log_entry.payload for log_entry in cluster.world.nodes[3].delivered].count(b"a") == 1
-    assert cluster[3].applied_index == 3
+    assert cluster[3].log.applied_index == 3
 
 
 def test_committed_entries_survive_crash_of_all_nodes():
@@ -424,6 +424,6 @@ def test_new_leader_probes_from_end_of_own_log():
     for voter in (2, 3):
         cluster.inject(1, voter, 1, peer.PreVoteReply(2, True))
         cluster.inject(1, voter, 2, peer.VoteReply(True))
-    assert cluster[1].match_indexes == {2: 0, 3: 0}
+    assert cluster[1].leadership.match_indexes == {2: 0, 3: 0}
     probes = [sent_message for sent_message in cluster.pop_sent() if isinstance(sent_message, peer.AppendEntries)]
     assert [(sent_message.prev_index, len(sent_message.entries)) for sent_message in probes] == [(3, 1), (3, 1)]

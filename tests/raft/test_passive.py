@@ -1,5 +1,6 @@
 """A node with a full disk grants no votes, acknowledges nothing, writes nothing, and exposes only committed entries."""
 
+from danube_raft.node.consensus.faults.disk_space import read_only_index
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 
@@ -31,13 +32,13 @@ def cluster_with_leader(size=3):
 
 def test_passive_node_learns_commit_index_but_appends_nothing():
     cluster = cluster_with_leader()
-    last = cluster[3].last_index
+    last = cluster[3].log.last_index
     restart_as_passive(cluster, 3)
-    assert cluster[3].read_only_node_commit_index == -1, "it has not heard from a leader yet"
+    assert read_only_index(cluster[3]) == -1, "it has not heard from a leader yet"
     cluster.propose(1)
     cluster.run(500)
-    assert (cluster[3].last_index, cluster[3].commit_index) == (last, last)
-    assert cluster[3].read_only_node_commit_index == last
+    assert (cluster[3].log.last_index, cluster[3].commit_index) == (last, last)
+    assert read_only_index(cluster[3]) == last
     assert cluster[1].commit_index == last + 1, "the two others are a quorum"
     assert not cluster.world.nodes[3].disk.pending
 
@@ -82,13 +83,13 @@ def test_passive_node_never_applies_conflicting_log_suffix():
     cluster.run(1_000)
     assert [log_entry.term for log_entry in node.delivered] == [1, 1]
     assert cluster.terms(3) == [1, 1, 2, 2, 2]
-    assert cluster[3].read_only_node_commit_index == -1
+    assert read_only_index(cluster[3]) == -1
 
 
 def test_passive_node_commits_only_entries_known_to_match_leader():
     cluster = cluster_with_leader()
     node = restart_as_passive(cluster, 3)
-    term, last = cluster[1].term, cluster[3].last_index
+    term, last = cluster[1].term, cluster[3].log.last_index
     cluster.inject(3, 1, term, peer.Heartbeat(0, last, 0))
     assert node.core.commit_index == 0
     cluster.inject(3, 1, term, peer.AppendEntries(1, 1, last, 0, (entry(2, term),)))
@@ -103,10 +104,10 @@ def test_passive_sole_voter_commits_its_whole_log():
     cluster.settle()
     cluster.propose(1)
     cluster.settle()
-    last = cluster[1].last_index
+    last = cluster[1].log.last_index
     node = restart_as_passive(cluster, 1)
     cluster.settle()
-    assert (cluster[1].read_only_node_commit_index, cluster[1].role) == (last, "follower")
+    assert (read_only_index(cluster[1]), cluster[1].role) == (last, "follower")
     assert node.delivered[-1].index == last
 
 

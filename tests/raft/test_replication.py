@@ -97,7 +97,7 @@ def test_appends_to_slow_follower_stay_deferred_after_it_catches_up():
     cluster.run(30)
     cluster.stalled_disks.clear()
     cluster.run(30)
-    assert [cluster[node].durable_index for node in (1, 2, 3)] == [3, 3, 3]
+    assert [cluster[node].log.durable_index for node in (1, 2, 3)] == [3, 3, 3]
     cluster.pop_sent()
     cluster.propose(1)
     assert (append_sizes_to(cluster, 2), append_sizes_to(cluster, 3)) == ([], [1])
@@ -210,7 +210,7 @@ def test_new_leader_pipelines_after_one_probe_per_peer():
     """No heartbeat is needed between the first ack and a full window."""
     cluster = Cluster(3)
     cluster.elect(1)
-    assert set(cluster[1].progress_states.values()) == {"replicate"}
+    assert set(cluster[1].leadership.progress_states.values()) == {"replicate"}
     before = cluster.now
     for _ in range(20):
         cluster.propose(1)
@@ -254,8 +254,8 @@ def test_lost_message_is_recovered_within_one_heartbeat(lost_message):
     cluster.settle()
     cluster.cut_links.clear()
     cluster.run(HEARTBEAT_MS)
-    last = cluster[1].last_index
-    assert (cluster[3].commit_index, cluster[1].match_indexes[3]) == (last, last)
+    last = cluster[1].log.last_index
+    assert (cluster[3].commit_index, cluster[1].leadership.match_indexes[3]) == (last, last)
 
 
 @pytest.mark.parametrize("after_ms", [0, 10, 50, 90])
@@ -269,9 +269,9 @@ def test_unreachable_peer_recovers_within_two_heartbeats(after_ms):
     ]
     cluster[1].report_unreachable(3, cluster.now)
     cluster.process_output(cluster.world.nodes[1])
-    assert cluster[1].progress_states[3] == "probe"
+    assert cluster[1].leadership.progress_states[3] == "probe"
     cluster.run(2 * HEARTBEAT_MS)
-    assert (cluster[1].progress_states[3], cluster[3].commit_index) == ("replicate", 3)
+    assert (cluster[1].leadership.progress_states[3], cluster[3].commit_index) == ("replicate", 3)
 
 
 def test_follower_catches_up_after_losing_unsynced_entries():
@@ -285,9 +285,9 @@ def test_follower_catches_up_after_losing_unsynced_entries():
         cluster.settle()
     cluster.stalled_disks = set()
     cluster.boot(3)
-    assert cluster[3].last_index == 2
+    assert cluster[3].log.last_index == 2
     cluster.run(2 * HEARTBEAT_MS)
-    assert (cluster[3].commit_index, cluster[1].progress_states[3]) == (32, "replicate")
+    assert (cluster[3].commit_index, cluster[1].leadership.progress_states[3]) == (32, "replicate")
 
 
 @pytest.mark.slow
@@ -355,7 +355,7 @@ def test_follower_drops_appends_while_too_many_bytes_await_fsync():
     cluster.inject(1, 2, 2, peer.AppendEntries(1, 1, 1, 0, entries))
     next_append = peer.AppendEntries(5, 2, 1, 0, (entry(6, 2),))
     assert cluster.inject(1, 2, 2, next_append) == []
-    assert (cluster[1].last_index, cluster[1].leader_id) == (5, 2)
+    assert (cluster[1].log.last_index, cluster[1].leader_id) == (5, 2)
     cluster.stalled_disks = set()
     cluster.sync(1)
     assert cluster.inject(1, 2, 2, next_append) == [(2, peer.AppendReply(True, 6, 0, 0, True))]
@@ -409,12 +409,12 @@ def test_lost_acknowledged_entries_are_reported_and_resent(idle):
     assert count_by_type(cluster)["AppendEntries"] <= 8
     assert node.lost_acks == []
     assert cluster.world.nodes[1].lost_acks == [(2, 8)]
-    assert cluster[2].last_index == node.disk.last_index == cluster[1].last_index
-    assert cluster[1].match_indexes[2] == cluster[1].last_index
+    assert cluster[2].log.last_index == node.disk.last_index == cluster[1].log.last_index
+    assert cluster[1].leadership.match_indexes[2] == cluster[1].log.last_index
     cluster.down_nodes = {3}
     cluster.propose(1)
     cluster.settle()
-    assert cluster[1].commit_index == cluster[1].last_index, "with node 2"
+    assert cluster[1].commit_index == cluster[1].log.last_index, "with node 2"
 
 
 def test_lost_acknowledged_entry_does_not_count_for_commit():
@@ -422,9 +422,9 @@ def test_lost_acknowledged_entry_does_not_count_for_commit():
     cluster.stalled_disks = {1, 3}
     cluster.propose(1)
     cluster.settle()
-    assert cluster[1].match_indexes == {2: 3, 3: 2}
+    assert cluster[1].leadership.match_indexes == {2: 3, 3: 2}
     assert cluster.inject(1, 2, 2, peer.AppendReply(False, 3, 2, 2, True)) != []
-    assert cluster[1].match_indexes[2] == 0
+    assert cluster[1].leadership.match_indexes[2] == 0
     cluster.stalled_disks = {3}
     cluster.sync(1)
     assert cluster[1].commit_index == 2, "the leader alone has it"
@@ -441,7 +441,7 @@ def test_new_leader_counts_inherited_entries_toward_uncommitted_limit():
         cluster.propose(1, payload)
     cluster.settle()
     assert cluster[1].propose((1, 1, 9), payload, 0, cluster.now) == Rejection("overloaded", 0)
-    assert cluster[2].last_index == 5
+    assert cluster[2].log.last_index == 5
     cluster.down_nodes = {1}
     cluster.world.now += 2_000
     cluster.stalled_disks = set()
@@ -484,7 +484,7 @@ def test_peer_that_needs_snapshot_gets_only_heartbeats():
         del node.disk.log[index]
     cluster.boot(1)
     cluster.elect(1)
-    assert cluster[1].progress_states == {2: "replicate", 3: "snapshot"}
+    assert cluster[1].leadership.progress_states == {2: "replicate", 3: "snapshot"}
     cluster.pop_sent()
     for _ in range(5):
         cluster.propose(1)
@@ -495,10 +495,10 @@ def test_peer_that_needs_snapshot_gets_only_heartbeats():
     sent = [sent_message for sent_header, sent_message in cluster.sent if sent_header.receiver == 3]
     assert any(isinstance(sent_message, peer.Heartbeat) for sent_message in sent)
     assert not any(isinstance(sent_message, peer.AppendEntries) for sent_message in sent)
-    assert (cluster[1].role, cluster[2].commit_index) == ("leader", cluster[1].last_index)
+    assert (cluster[1].role, cluster[2].commit_index) == ("leader", cluster[1].log.last_index)
     # It got the state in another way: it is probed and replicated to again.
     cluster.inject(1, 3, 2, peer.HeartbeatReply(0, 3, 1, True))
-    assert cluster[1].progress_states[3] != "snapshot"
+    assert cluster[1].leadership.progress_states[3] != "snapshot"
 
 
 # ---------------------------------------------------------------- time
@@ -555,20 +555,20 @@ def test_simultaneous_start_elects_leader_quickly(size, is_new):
 def test_is_waiting_for_peers_only_while_commit_needs_a_follower_ack():
     cluster = cluster_with_leader()
     cluster.stalled_disks = {1}
-    assert not cluster[1].is_waiting_for_peers, "no write is in flight"
+    assert not cluster[1].leadership.is_waiting_for_peers, "no write is in flight"
     cluster.propose(1)
-    assert cluster[1].is_waiting_for_peers
+    assert cluster[1].leadership.is_waiting_for_peers
     while cluster.step_once():
         pass
-    assert not cluster[1].is_waiting_for_peers, "node 2 has the entry, so the local write commits it"
+    assert not cluster[1].leadership.is_waiting_for_peers, "node 2 has the entry, so the local write commits it"
     cluster.settle()
     assert cluster[1].commit_index == 3
-    assert not cluster[1].is_waiting_for_peers, "no peer is awaited any more"
+    assert not cluster[1].leadership.is_waiting_for_peers, "no peer is awaited any more"
     sole_voter = Cluster(1)
     sole_voter.settle()
     sole_voter.stalled_disks = {1}
     sole_voter.propose(1)
-    assert not sole_voter[1].is_waiting_for_peers
+    assert not sole_voter[1].leadership.is_waiting_for_peers
 
 
 def test_is_waiting_for_peers_is_false_while_leader_reads_log_from_disk():
@@ -582,8 +582,8 @@ def test_is_waiting_for_peers_is_false_while_leader_reads_log_from_disk():
     cluster.propose(1)
     node = cluster.world.nodes[1]
     node.core.report_unreachable(3, cluster.now)
-    assert node.core.is_waiting_for_peers
+    assert node.core.leadership.is_waiting_for_peers
     cluster.world.now += HEARTBEAT_MS
     cluster.inject(1, 3, 2, peer.HeartbeatReply(0, 2, 2, True))
     assert node.log_reads
-    assert not node.core.is_waiting_for_peers
+    assert not node.core.leadership.is_waiting_for_peers

@@ -52,7 +52,7 @@ def test_ack_for_an_earlier_boot_commits_nothing(kind, lost_count):
     cluster, replies = revert_leader(lost_count)
     propose_without_quorum(cluster, 3)
     deliver(cluster, replies, kind)
-    assert (cluster[1].role, cluster[1].commit_index, cluster[1].match_indexes[2]) == ("leader", 2, 0)
+    assert (cluster[1].role, cluster[1].commit_index, cluster[1].leadership.match_indexes[2]) == ("leader", 2, 0)
 
 
 def test_heartbeat_reply_for_an_earlier_boot_confirms_no_read():
@@ -78,5 +78,5 @@ def test_ack_without_a_nonce_counts_only_within_the_log(excess, commit_index):
     cluster, _ = revert_leader(0)
     propose_without_quorum(cluster, 1)
     leader = cluster[1]
-    cluster.inject(1, 3, leader.term, peer.AppendReply(True, leader.last_index + excess, 0, 0, True))
+    cluster.inject(1, 3, leader.term, peer.AppendReply(True, leader.log.last_index + excess, 0, 0, True))
     assert (leader.role, leader.commit_index) == ("leader", commit_index)

@@ -35,8 +35,8 @@ def cluster_with_lagging_follower():
         cluster.propose(1)
     cluster.run(2 * HEARTBEAT_MS)
     leader = cluster.world.nodes[1]
-    leader.disk.snapshots.append(leader.snapshot_at(cluster[1].applied_index))
-    leader.purge(cluster[1].applied_index)
+    leader.disk.snapshots.append(leader.snapshot_at(cluster[1].log.applied_index))
+    leader.purge(cluster[1].log.applied_index)
     cluster.cut_links.clear()
     cluster.run(5 * HEARTBEAT_MS)
     return cluster
@@ -125,7 +125,7 @@ def test_snapshot_install_drops_configurations_of_discarded_entries():
     assert seq is not None
     core.take_output()
     core.on_durable(seq, 3)
-    assert (core.last_index, core.configuration) == (10, snapshot_configuration)
+    assert (core.log.last_index, core.configuration) == (10, snapshot_configuration)
 
 
 def test_stamps_of_discarded_entries_do_not_advance_cluster_time():
@@ -150,8 +150,8 @@ def test_stamps_of_discarded_entries_do_not_advance_cluster_time():
 
 def test_follower_behind_purged_index_needs_snapshot():
     cluster = cluster_with_lagging_follower()
-    assert cluster[1].progress_states == {2: "replicate", 3: "snapshot"}
-    assert cluster[3].last_index < cluster[1].purged_index
+    assert cluster[1].leadership.progress_states == {2: "replicate", 3: "snapshot"}
+    assert cluster[3].log.last_index < cluster[1].log.purged_index
 
 
 def test_purge_of_unapplied_entries_raises_assertion():
@@ -159,7 +159,7 @@ def test_purge_of_unapplied_entries_raises_assertion():
     cluster.stalled_disks = {2, 3}
     cluster.propose(1)
     with pytest.raises(AssertionError, match="only applied entries"):
-        cluster[1].purge(cluster[1].last_index, cluster.now)
+        cluster[1].purge(cluster[1].log.last_index, cluster.now)
 
 
 def test_leader_survives_purge_with_appends_in_flight():
@@ -168,14 +168,14 @@ def test_leader_survives_purge_with_appends_in_flight():
     cluster.isolate(3)
     cluster.propose(1)
     cluster.settle()
-    assert cluster[1].progress_states[3] == "replicate"
+    assert cluster[1].leadership.progress_states[3] == "replicate"
     for _ in range(3):
         cluster.propose(1)
         cluster.settle()
     leader = cluster.world.nodes[1]
-    leader.purge(cluster[1].applied_index)
+    leader.purge(cluster[1].log.applied_index)
     cluster.inject(1, 3, cluster[1].term, peer.HeartbeatReply(0, 0, 0, True))
-    cluster.inject(1, 3, cluster[1].term, peer.AppendReply(False, cluster[1].last_index, 3, 1, True))
+    cluster.inject(1, 3, cluster[1].term, peer.AppendReply(False, cluster[1].log.last_index, 3, 1, True))
     cluster.run(5 * HEARTBEAT_MS)
     assert cluster[1].role == "leader"
 
@@ -189,11 +189,11 @@ def test_purge_with_full_inflight_window_switches_peer_to_snapshot():
     for _ in range(4):
         cluster.propose(1)
         cluster.settle()
-    cluster.world.nodes[1].purge(cluster[1].applied_index)
+    cluster.world.nodes[1].purge(cluster[1].log.applied_index)
     cluster.run(HEARTBEAT_MS)
-    assert cluster[1].progress_states[3] == "replicate"
+    assert cluster[1].leadership.progress_states[3] == "replicate"
     cluster.inject(1, 3, cluster[1].term, peer.HeartbeatReply(0, 2, 1, True))
-    assert cluster[1].progress_states[3] == "snapshot"
+    assert cluster[1].leadership.progress_states[3] == "snapshot"
 
 
 # ---------------------------------------------------------------- a follower that installs
@@ -203,14 +203,14 @@ def test_replication_resumes_after_installed_snapshot():
     cluster = cluster_with_lagging_follower()
     snapshot, node = newest_snapshot(cluster.world.nodes[1]), cluster.world.nodes[3]
     assert node.install(snapshot)
-    assert cluster[3].is_installing_snapshot
+    assert cluster[3].log.is_installing_snapshot
     cluster.settle()
-    assert not cluster[3].is_installing_snapshot
-    assert cluster[3].applied_index >= snapshot.index
+    assert not cluster[3].log.is_installing_snapshot
+    assert cluster[3].log.applied_index >= snapshot.index
     cluster.propose(1)
     cluster.run(3 * HEARTBEAT_MS)
-    assert cluster[1].progress_states[3] == "replicate"
-    assert cluster[3].commit_index == cluster[1].commit_index == cluster[3].applied_index
+    assert cluster[1].leadership.progress_states[3] == "replicate"
+    assert cluster[3].commit_index == cluster[1].commit_index == cluster[3].log.applied_index
     assert cluster[3].configuration == cluster[1].configuration
     assert node.delivered[0].index == snapshot.index + 1
 
@@ -220,11 +220,11 @@ def test_node_neither_appends_nor_campaigns_during_snapshot_install():
     node = cluster.world.nodes[3]
     cluster.stalled_disks = {3}
     assert node.install(newest_snapshot(cluster.world.nodes[1]))
-    before = cluster[3].last_index
+    before = cluster[3].log.last_index
     prev, term = before, cluster[3]._state.log.last_term
     append = peer.AppendEntries(prev, term, 0, 0, (entry(prev + 1, cluster[3].term),))
     assert cluster.inject(3, 1, cluster[3].term, append) == []
-    assert cluster[3].last_index == before
+    assert cluster[3].log.last_index == before
     cluster.isolate(3)
     cluster.run(10_000)
     assert (cluster[3].role, cluster[3].term) == ("follower", cluster[1].term)
@@ -268,9 +268,9 @@ def test_snapshot_install_keeps_log_suffix_only_if_last_entry_matches(matches):
     cluster.inject(1, 2, 2, peer.Heartbeat(0, 0, 0))
     assert node.install(snapshot)
     cluster.sync(1)
-    assert (cluster[1].purged_index, cluster[1].last_index) == ((3, 5) if matches else (3, 3))
+    assert (cluster[1].log.purged_index, cluster[1].log.last_index) == ((3, 5) if matches else (3, 3))
     assert sorted(node.disk.log) == ([4, 5] if matches else [])
-    assert (cluster[1].durable_index, cluster[1].commit_index) == (cluster[1].last_index, 3)
+    assert (cluster[1].log.durable_index, cluster[1].commit_index) == (cluster[1].log.last_index, 3)
 
 
 def test_empty_node_gets_configuration_from_snapshot():
@@ -308,7 +308,7 @@ def test_vote_during_snapshot_install_is_persisted():
     cluster.process_output(node)
     cluster.stalled_disks.clear()
     cluster.sync(1)
-    assert (cluster[1].last_index, cluster[1].durable_index, cluster[1].vote) == (9, 9, 3)
+    assert (cluster[1].log.last_index, cluster[1].log.durable_index, cluster[1]._state.vote) == (9, 9, 3)
     assert cluster[1].cluster_time(cluster.now) >= 50, "cluster time never goes back"
 
 
@@ -321,15 +321,15 @@ def test_crash_during_snapshot_install_leaves_old_or_new_log(synced):
     cluster = cluster_with_lagging_follower()
     snapshot, node = newest_snapshot(cluster.world.nodes[1]), cluster.world.nodes[3]
     cluster.stalled_disks = {3}
-    before = cluster[3].last_index
+    before = cluster[3].log.last_index
     assert node.install(snapshot)
     if synced:
         while node.disk.pending:
             node.disk.sync()
     cluster.stalled_disks.clear()
     cluster.boot(3)
-    assert cluster[3].last_index == (snapshot.index if synced else before)
-    assert cluster[3].applied_index == (snapshot.index if synced else 0)
+    assert cluster[3].log.last_index == (snapshot.index if synced else before)
+    assert cluster[3].log.applied_index == (snapshot.index if synced else 0)
     cluster.run(1_000)
     node.install(snapshot)
     cluster.run(1_000)
@@ -342,20 +342,20 @@ def test_snapshot_of_interrupted_install_is_not_loaded():
     node = cluster.world.nodes[1]
     node.disk.snapshots.append(node.snapshot_at(4)._replace(term=3))
     cluster.boot(1)
-    assert cluster[1].applied_index == 0
-    assert not cluster[1].has_durable_entry(4, 3)
-    assert cluster[1].has_durable_entry(4, 2)
-    assert not cluster[1].has_durable_entry(6, 2)
+    assert cluster[1].log.applied_index == 0
+    assert not cluster[1].log.has_durable_entry(4, 3)
+    assert cluster[1].log.has_durable_entry(4, 2)
+    assert not cluster[1].log.has_durable_entry(6, 2)
 
 
 def test_restart_delivers_only_entries_after_snapshot():
     cluster = cluster_with_leader()
     node = cluster.world.nodes[2]
-    index = cluster[2].applied_index
+    index = cluster[2].log.applied_index
     node.disk.snapshots.append(node.snapshot_at(index))
     node.purge(index - 2)
     cluster.boot(2)
-    assert (cluster[2].purged_index, cluster[2].applied_index) == (index - 2, index)
+    assert (cluster[2].log.purged_index, cluster[2].log.applied_index) == (index - 2, index)
     cluster.propose(1)
     cluster.run(3 * HEARTBEAT_MS)
     assert [log_entry.index for log_entry in node.delivered] == [index + 1]
@@ -365,7 +365,7 @@ def test_gap_between_snapshot_and_log_raises_assertion():
     """A gap between the snapshot and the log would lose entries."""
     cluster = cluster_with_leader()
     node = cluster.world.nodes[2]
-    index = cluster[2].applied_index
+    index = cluster[2].log.applied_index
     node.disk.snapshots.append(node.snapshot_at(index))
     node.purge(index)
     node.start()

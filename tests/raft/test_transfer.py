@@ -2,6 +2,7 @@
 
 import pytest
 
+from danube_raft.node.consensus.peers.heartbeat_fields import HeartbeatFields
 from danube_raft.raft.output import Rejection
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, Member
@@ -73,7 +74,7 @@ def test_leadership_transfer_to_learner_is_rejected():
 def test_leadership_transfer_to_passive_peer_is_rejected():
     """A passive peer would not campaign, because its disk is full."""
     cluster = cluster_with_leader()
-    term, last = cluster[1].term, cluster[1].last_index
+    term, last = cluster[1].term, cluster[1].log.last_index
     cluster.inject(1, 2, term, peer.HeartbeatReply(1, last, 2, counted=False))
     assert transfer(cluster, 2) == UNFIT
     cluster.inject(1, 3, term, peer.HeartbeatReply(1, last, 2, counted=False))
@@ -97,7 +98,7 @@ def test_transfer_target_that_becomes_passive_gets_no_timeout_now():
     cluster.propose(1)
     assert transfer(cluster, 2) is None
     cluster.settle()
-    cluster.inject(1, 2, cluster[1].term, peer.AppendReply(True, cluster[1].last_index, 0, 0, counted=False))
+    cluster.inject(1, 2, cluster[1].term, peer.AppendReply(True, cluster[1].log.last_index, 0, 0, counted=False))
     cluster.isolate(2)
     cluster.run(1_200)
     assert count_timeout_now(cluster) == 0
@@ -218,13 +219,13 @@ def test_repeated_leadership_transfers_lose_no_entries():
         cluster.run(200)
         leader = to
     assert len({tuple(cluster.terms(node_id)) for node_id in cluster.world.nodes}) == 1
-    assert cluster[3].commit_index == cluster[3].last_index
+    assert cluster[3].commit_index == cluster[3].log.last_index
 
 
 def test_peer_low_on_disk_space_is_transfer_target_only_if_requested():
     """Leadership would only move on again, but an administrator's explicit choice is respected."""
     cluster = cluster_with_leader()
-    cluster[2].low_space = True
+    cluster[2].is_fit_to_lead = False
     cluster.run(200)
     assert transfer(cluster, 0) is None
     cluster.settle()
@@ -255,13 +256,13 @@ def test_leadership_is_not_transferred_if_all_nodes_are_low_on_disk_space():
     """
     cluster = Cluster(3)
     for node_id in cluster.world.nodes:
-        cluster[node_id].low_space = True
+        cluster[node_id].is_fit_to_lead = False
     cluster.elect(1)
     cluster.settle()
     assert transfer(cluster, 0) == UNFIT, "the peers have not reported their disk space yet"
     cluster.run(300)
     assert transfer(cluster, 0) == UNFIT
-    cluster[3].low_space = False
+    cluster[3].is_fit_to_lead = True
     cluster.run(200)
     assert transfer(cluster, 0) is None
     cluster.settle()
@@ -279,17 +280,21 @@ def test_requested_transfer_does_not_wait_for_disk_space_reports():
 def test_leader_reports_low_space_only_if_no_peer_has_space():
     """Otherwise the other nodes would reject their clients' writes for the duration of the transfer."""
     cluster = cluster_with_leader()
-    cluster[1].low_space = True
+    fields = {}
+    for node in (1, 2, 3):
+        state = cluster[node]._state
+        fields[node] = state.piggyback = HeartbeatFields(node, state.config, lambda node=node: cluster[node])
+    cluster[1].is_fit_to_lead = False
     cluster.run(200)
-    assert [cluster[node].leader_low_space for node in (2, 3)] == [False, False]
-    cluster[2].low_space = cluster[3].low_space = True
+    assert [fields[node].leader_low_space for node in (2, 3)] == [False, False]
+    cluster[2].is_fit_to_lead = cluster[3].is_fit_to_lead = False
     cluster.run(300)
-    assert [cluster[node].leader_low_space for node in (2, 3)] == [True, True]
-    cluster[1].low_space = False
+    assert [fields[node].leader_low_space for node in (2, 3)] == [True, True]
+    cluster[1].is_fit_to_lead = True
     cluster.run(200)
-    assert [cluster[node].leader_low_space for node in (2, 3)] == [False, False]
-    cluster[1].low_space = True
+    assert [fields[node].leader_low_space for node in (2, 3)] == [False, False]
+    cluster[1].is_fit_to_lead = False
     cluster.run(200)
     cluster.elect(2)
-    assert not cluster[3].leader_low_space
-    assert not cluster[2].leader_low_space, "the previous leader's report no longer applies"
+    assert not fields[3].leader_low_space
+    assert not fields[2].leader_low_space, "the previous leader's report no longer applies"

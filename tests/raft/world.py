@@ -171,7 +171,9 @@ class Node:
     def load(self):
         """Load the newest snapshot that matches the log, and discard the others."""
         usable_snapshots = [
-            snapshot for snapshot in self.disk.snapshots if self.core.has_durable_entry(snapshot.index, snapshot.term)
+            snapshot
+            for snapshot in self.disk.snapshots
+            if self.core.log.has_durable_entry(snapshot.index, snapshot.term)
         ]
         self.disk.snapshots = usable_snapshots
         index = max([snapshot.index for snapshot in usable_snapshots], default=self.disk.purged[0])
@@ -231,7 +233,7 @@ class Node:
     def on_synced(self, seq):
         """Complete the disk writes up to `seq`."""
         self.core.on_durable(seq, self.world.now)
-        if not self.core.is_installing_snapshot:
+        if not self.core.log.is_installing_snapshot:
             self.skip_to(self.disk.purged[0])
 
     def serve_log_read(self):
@@ -242,7 +244,7 @@ class Node:
         """Serve a log read, or else apply delivered entries. Returns False if neither is pending."""
         if self.log_reads:
             self.serve_log_read()
-        elif self.delivered and self.core.applied_index < self.delivered[-1].index:
+        elif self.delivered and self.core.log.applied_index < self.delivered[-1].index:
             self.core.on_applied(self.delivered[-1].index)
         else:
             return False

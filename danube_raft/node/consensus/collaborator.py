@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 from danube_raft.config import NEVER
 from danube_raft.node.boot import Boot
 from danube_raft.node.consensus.history.log_hashes import LogHashes
+from danube_raft.node.consensus.peers.heartbeat_fields import HeartbeatFields
 from danube_raft.node.handler import LINKS, FromPeer, ToPeer
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, local, peer
@@ -82,6 +83,7 @@ class ConsensusState:
         self.counters = counters
         self.core: Core | None = None
         """None until the log-writer has reported the recovered log."""
+        self.heartbeats = HeartbeatFields(self.identity.node_id, self.config, self.require_core)
         self.is_kv_state_loaded = False
         self.feature_level = features.BASE
         """The cluster's feature level, as last reported by the kv-server."""

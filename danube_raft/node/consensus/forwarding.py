@@ -148,7 +148,7 @@ class Forwarding(Collaborator):
             else:
                 self._reject_batch(origin, "not-leader" if core.leader_id else "no-leader", core.leader_id)
             return
-        if not core.has_member(node_id):
+        if not core.membership.has_member(node_id):
             self._reject_batch(origin, "not-leader", 0)
             return
         if self._last_append_term != core.term:

@@ -160,7 +160,7 @@ class Consensus(Handler):
             Succession(state, link_monitor, self._random, nodes, elections.record_takeover),
             link_monitor,
             ChunkSupport(state),
-            MemoryCapacities(state.identity.node_id),
+            MemoryCapacities(state.identity.node_id, state.heartbeats),
             # Must follow `MemoryCapacities`, whose result it passes to the kv-server.
             DiskSpace(state, elections.record_leader_transfer),
             LostFiles(state),
@@ -246,7 +246,7 @@ class Consensus(Handler):
             self._history_check.tick(core, now)
             # A check that has passed has given its deferred appends to the core.
             peer_messages += self._dispatch_raft_output(core, now)
-        if now >= state.housekeeping_due_at or core.needs_snapshot:
+        if now >= state.housekeeping_due_at or core.leadership.needs_snapshot:
             self._run_housekeeping(core, now)
         # Send to the kv-server before the peers, because clients are waiting for its responses.
         if (
@@ -261,12 +261,14 @@ class Consensus(Handler):
         for receiver, term, message in peer_messages:
             state.send_with_term(receiver, term, message)
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
-        self.muted_edge = LOG if core.is_waiting_for_peers and not self._history_responder.has_pending_requests else ""
+        self.muted_edge = (
+            LOG if core.leadership.is_waiting_for_peers and not self._history_responder.has_pending_requests else ""
+        )
 
     def _run_housekeeping(self, core: Core, now: int) -> None:
         """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging."""
         state = self._state
-        assert not core.has_unissued_write, "a commit index, purge or installation must not overtake a write"
+        assert not core.disk.has_unissued_write, "a commit index, purge or installation must not overtake a write"
         if state.feature_level >= features.COMMIT_OFFERS:
             core.enable_commit_offers()
         for collaborator in self._collaborators:
@@ -297,7 +299,14 @@ class Consensus(Handler):
         self._pids[LOG] = recovered_log.pid
         state.log_hashes = LogHashes(recovered_log.last_index, recovered_log.chain, recovered_log.term_starts)
         core = state.core = Core(
-            state.identity.node_id, state.config, recovered_log, self._random, now, read_only, self._boot_nonce
+            state.identity.node_id,
+            state.config,
+            recovered_log,
+            self._random,
+            now,
+            read_only,
+            self._boot_nonce,
+            piggyback=state.heartbeats,
         )
         if recovered_log.last_index == 0 and not read_only:
             self._bootstrap(core, now)
@@ -395,10 +404,10 @@ class Consensus(Handler):
             "role": core.role,
             "leader_id": core.leader_id,
             "term": core.term,
-            "last_index": core.last_index,
-            "durable_index": core.durable_index,
+            "last_index": core.log.last_index,
+            "durable_index": core.log.durable_index,
             "commit_index": core.commit_index,
-            "purged_index": core.purged_index,
+            "purged_index": core.log.purged_index,
             "proposals_committed": self._committed_entry_count,
             "cluster_time_ms": core.cluster_time(now),
             "pids": dict(self._pids),

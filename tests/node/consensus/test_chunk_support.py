@@ -62,3 +62,13 @@ def test_leader_lowers_the_limit_after_its_followers():
     assert node.pop_sent(SetFrameLimit) == []
     node.advance_as_leader(CONFIG.election_max_ms, match=2)
     assert node.pop_sent(SetFrameLimit) == [SMALL_LIMIT]
+
+
+def test_replies_to_current_and_stale_leaders_announce_chunks():
+    node = SteppedConsensus()
+    node.follow(1, term=3)
+    node.pop_peer_messages(peer.HeartbeatReply)
+    node.receive_from_peer(1, NEW_HEARTBEAT, term=3)
+    node.receive_from_peer(3, NEW_HEARTBEAT, term=2)
+    replies = node.pop_peer_messages(peer.HeartbeatReply)
+    assert [(receiver, reply.supports_chunks) for receiver, reply in replies] == [(1, True), (3, True)]

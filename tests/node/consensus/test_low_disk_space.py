@@ -217,7 +217,7 @@ def test_follower_reports_leaders_low_space_to_kv_server():
     assert node.handler.report(node.now)["low_space"] is False, "its own disk is fine"
     node.follow(3, term=3)
     node.receive(KV, local.StatusRequest(1))
-    assert not node.handler._state.core.leader_low_space, "a new leader reports its own disk space"
+    assert not node.handler._state.heartbeats.leader_low_space, "a new leader reports its own disk space"
 
 
 def test_follower_reports_low_space_in_heartbeat_replies():

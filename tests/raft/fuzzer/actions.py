@@ -27,12 +27,12 @@ def action(rate):
 @action(70)
 def propose(run, node):
     """The client's node gets commit offers. The wall clock is arbitrary, because nothing may depend on it."""
-    last_index = node.core.last_index
+    last_index = node.core.log.last_index
     for _ in range(run.rng.choice((1, 1, 4))):
         serial = next(run.serials)
         origin = (run.rng.choice(list(run.nodes)), 1, serial)
         node.core.propose(origin, b"%d" % serial, run.rng.randrange(1 << 40), run.now)
-    return node.core.last_index > last_index
+    return node.core.log.last_index > last_index
 
 
 @action(70)
@@ -71,10 +71,10 @@ def change_membership(run, node):
 @action(10)
 def purge_log(run, node):
     core = node.core
-    last_index = min(core.applied_index, core.durable_index)
-    if last_index <= core.purged_index or core.is_installing_snapshot or core.passive:
+    last_index = min(core.log.applied_index, core.log.durable_index)
+    if last_index <= core.log.purged_index or core.log.is_installing_snapshot or core.passive:
         return False
-    index = run.rng.randint(core.purged_index + 1, last_index)
+    index = run.rng.randint(core.log.purged_index + 1, last_index)
     node.disk.snapshots.append(node.snapshot_at(index))
     node.purge(index)
     return True
@@ -157,7 +157,7 @@ def fill_disk(run, node):
 def cut_power(run, node):
     for victim in run.running_nodes() if run.rng.random() < 0.2 else [node]:
         run.power_off(victim, run.rng.randrange(run.rng.choice((10, 300))))
-        run.counts["applied entries lost from a disk"] += victim.core.applied_index > victim.disk.last_index
+        run.counts["applied entries lost from a disk"] += victim.core.log.applied_index > victim.disk.last_index
     return True
 
 

@@ -175,7 +175,7 @@ class Run:
                 node.serve_log_read()
                 self.counts["log reads"] += 1
                 yield
-        if node.delivered and core.applied_index < node.delivered[-1].index and rng.random() < 0.7:
+        if node.delivered and core.log.applied_index < node.delivered[-1].index and rng.random() < 0.7:
             core.on_applied(node.delivered[-1].index)
             yield
         if core.next_tick_at() <= now:
@@ -199,7 +199,7 @@ class Run:
                     self.take_output(node)
             if is_output_due:
                 self.take_output(node)
-            if node.core.needs_snapshot and self.rng.random() < 0.1:
+            if node.core.leadership.needs_snapshot and self.rng.random() < 0.1:
                 self._send_snapshots(node)
 
     def _add_stale_reply(self, arrivals):
@@ -212,7 +212,7 @@ class Run:
     def _send_snapshots(self, leader):
         for node in self.running_nodes():
             if (
-                leader.core.progress_states.get(node.node_id) == "snapshot"
+                leader.core.leadership.progress_states.get(node.node_id) == "snapshot"
                 and (leader.node_id, node.node_id) not in self.network.cut_links
                 and (node.core.term, node.core.leader_id) == (leader.core.term, leader.node_id)
             ):
@@ -230,11 +230,11 @@ class Run:
         while not any(self._have_members_applied(leader, new_index) for leader in self.leaders()):
             assert self.now < deadline, "the cluster does not recover after the faults have ended"
             for leader in self.leaders():
-                if leader.core.last_index < new_index:
+                if leader.core.log.last_index < new_index:
                     leader.core.propose((leader.node_id, leader.boot_epoch, next(self.serials)), b"", 0, self.now)
                     self.take_output(leader)
             self._step()
 
     def _have_members_applied(self, leader, index):
         members = leader.core.configuration.members
-        return all(self.nodes[member.node_id].core.applied_index >= index for member in members)
+        return all(self.nodes[member.node_id].core.log.applied_index >= index for member in members)

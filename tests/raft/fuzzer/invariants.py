@@ -62,7 +62,7 @@ def is_quorum(configuration, node_ids):
 
 def is_leaders_quorum(node, log, node_ids):
     """A leader uses its newest configuration, but may append another one between a decision and its output."""
-    indexes = (node.core.commit_index, node.core.last_index)
+    indexes = (node.core.commit_index, node.core.log.last_index)
     return any(is_quorum(configuration_at(node, log, index), node_ids) for index in indexes)
 
 

@@ -53,7 +53,7 @@ class DiskLag(Collaborator):
         self._send_role(role)
 
     def run_housekeeping(self, core: Core, now: int) -> None:
-        if core.commit_index > self._commit_index or core.commit_index == core.last_index:
+        if core.commit_index > self._commit_index or core.commit_index == core.log.last_index:
             self._commit_index, self._commit_progress_at = core.commit_index, now
         timeout_ms = self._state.config.election_min_ms
         self._update_draining(core, now)
@@ -70,9 +70,9 @@ class DiskLag(Collaborator):
             self._set_blocked(core, now, is_blocked=True)
 
     def _update_draining(self, core: Core, now: int) -> None:
-        is_stalled = core.disk_stall_ms(now) >= self._state.config.election_min_ms
-        is_at_limit = is_stalled and core.is_using_reserve and core.leader_id and not core.passive
-        self._reserve_index = (self._reserve_index or core.last_index) if is_at_limit else 0
+        is_stalled = core.disk.stall_ms(now) >= self._state.config.election_min_ms
+        is_at_limit = is_stalled and core.disk.is_using_reserve and core.leader_id and not core.passive
+        self._reserve_index = (self._reserve_index or core.log.last_index) if is_at_limit else 0
         is_draining = 0 < self._reserve_index <= core.commit_index
         if is_draining != self._is_draining:
             self._is_draining, self._drain_ends_at = is_draining, now + self._state.config.election_min_ms
@@ -81,7 +81,7 @@ class DiskLag(Collaborator):
             self._resend_role(core, now)
 
     def _disk_wait_ms(self, core: Core, now: int) -> int:
-        return max(core.oldest_write_age_ms(now), self._oldest_chunk_age_ms(now))
+        return max(core.disk.oldest_write_age_ms(now), self._oldest_chunk_age_ms(now))
 
     def _set_blocked(self, core: Core, now: int, *, is_blocked: bool) -> None:
         if is_blocked == self._is_blocked or self._role is None:
@@ -104,5 +104,5 @@ class DiskLag(Collaborator):
     def report(self, core: Core, now: int) -> ConsensusStatus:
         if self._is_blocked or self._is_draining:
             return {"blocked_by_disk": True}
-        stall_ms = min(core.oldest_write_age_ms(now), now - self._commit_progress_at)
+        stall_ms = min(core.disk.oldest_write_age_ms(now), now - self._commit_progress_at)
         return {"writes_stalled": True} if stall_ms > self._state.config.election_max_ms and not core.passive else {}

@@ -10,7 +10,7 @@ A node is low on space if it has less than `low_space_bytes` free, or less than 
   every node rejects those commands.
 - A node that is low on space still acknowledges entries and votes. Otherwise a few full disks would stop the cluster.
 - A node whose disk was full at startup is passive: it writes nothing, and serves the part of its log that is known to
-  be committed (`Core.read_only_node_commit_index`).
+  be committed (`read_only_index`).
 - Heartbeats tell every node which members are low on space, so that each etcd port shows their alarms.
 - To prevent flapping, the condition clears only when free space exceeds the threshold by one eighth.
 
@@ -65,7 +65,7 @@ class DiskSpace(Collaborator):
         self.record_free_space(message.free_bytes)
         self._fsync_samples.add(now, *message.syncs)
         if self._state.core is not None:
-            self._log_peer_changes(set(self._state.core.low_space_node_ids) - {self._state.identity.node_id})
+            self._log_peer_changes(set(self._state.heartbeats.low_space_node_ids) - {self._state.identity.node_id})
 
     def _log_peer_changes(self, peer_ids: set[int]) -> None:
         for node_id in sorted(peer_ids - self._logged_peer_ids):
@@ -103,7 +103,8 @@ class DiskSpace(Collaborator):
 
     def before_output(self, core: Core, now: int) -> None:
         """Transfer leadership if necessary, and notify the kv-server if the space status has changed."""
-        is_own_disk_low = core.low_space = self.is_low or self._state.boot.read_only
+        is_own_disk_low = self.is_low or self._state.boot.read_only
+        core.is_fit_to_lead = not is_own_disk_low
         if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:
             rejection = core.transfer_leadership(0, now)
             self._next_leader_transfer_at = now + (
@@ -112,9 +113,9 @@ class DiskSpace(Collaborator):
             if rejection is None:
                 log.info("transferring leadership: this node's disk is nearly full")
                 self._on_leader_transfer("because its disk is nearly full", now)
-        is_low = is_own_disk_low or core.passive or core.leader_low_space
+        is_low = is_own_disk_low or core.passive or self._state.heartbeats.leader_low_space
         space_status = SpaceStatus(
-            is_low, core.read_only_node_commit_index, *core.cluster_memory, *self._free_and_spare_bytes
+            is_low, read_only_index(core), *self._state.heartbeats.cluster_memory, *self._free_and_spare_bytes
         )
         if space_status != self._last_reported_status:
             self._last_reported_status = space_status
@@ -123,7 +124,7 @@ class DiskSpace(Collaborator):
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
         return {
             "low_space": self.is_low,
-            "low_space_node_ids": core.low_space_node_ids,
+            "low_space_node_ids": self._state.heartbeats.low_space_node_ids,
             "read_only": core.passive,
             "disk_free_bytes": self.free_bytes,
         }
@@ -132,5 +133,13 @@ class DiskSpace(Collaborator):
         core = self._state.core
         return {
             "syncs": self._fsync_samples.report(now),
-            "sync_waits_ms": 0 if core is None else core.oldest_write_age_ms(now),
+            "sync_waits_ms": 0 if core is None else core.disk.oldest_write_age_ms(now),
         }
+
+
+def read_only_index(core: Core) -> int:
+    """On a passive node: the commit index, once it covers every committed entry of its log. Otherwise -1."""
+    if not core.passive:
+        return -1
+    has_caught_up = core.leader_id and 0 < min(core.log.leader_commit_index, core.log.last_index) <= core.commit_index
+    return core.commit_index if has_caught_up or core.membership.was_always_sole_voter else -1

@@ -13,8 +13,8 @@ the lowest one in heartbeats, and each kv-server rejects growth beyond it (`kv_s
 from __future__ import annotations
 
 from danube_raft.node.consensus.collaborator import Collaborator
+from danube_raft.node.consensus.peers.heartbeat_fields import UNKNOWN_CLUSTER_MEMORY, ClusterMemory, HeartbeatFields
 from danube_raft.raft.core import Core
-from danube_raft.raft.state import UNKNOWN_CLUSTER_MEMORY, ClusterMemory
 from danube_raft.wire import peer
 from danube_raft.wire.local import MemoryCapacity
 
@@ -24,7 +24,8 @@ REPORT_LIFETIME_MS = 10_000
 class MemoryCapacities(Collaborator):
     """The memory capacities that this node and its peers have reported."""
 
-    def __init__(self, node_id: int) -> None:
+    def __init__(self, node_id: int, heartbeats: HeartbeatFields) -> None:
+        self._heartbeats = heartbeats
         self.local_messages = {MemoryCapacity: self._on_own_report}
         self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
         self._node_id = node_id
@@ -44,14 +45,15 @@ class MemoryCapacities(Collaborator):
             self._capacity_and_expiry_by_peer[node_id] = (capacity_bytes, now + REPORT_LIFETIME_MS)
 
     def before_output(self, core: Core, now: int) -> None:
-        """Update the capacities that `core` sends to the other nodes."""
-        core.memory_capacity_bytes = self._own_report.capacity_bytes
+        """Update the capacities that this node sends to the other nodes."""
+        heartbeats = self._heartbeats
+        heartbeats.memory_capacity_bytes = self._own_report.capacity_bytes
         if core.role == "leader":
-            core.cluster_memory = self._find_lowest_capacity(core, now)
+            heartbeats.cluster_memory = self._find_lowest_capacity(core, now)
         elif core.leader_id:
             # If this node becomes the leader, the capacity applies until its owner reports again.
             self._capacity_and_expiry_by_peer.clear()
-            self._record_peer_capacity(core.cluster_memory.node_id, core.cluster_memory.capacity_bytes, now)
+            self._record_peer_capacity(heartbeats.cluster_memory.node_id, heartbeats.cluster_memory.capacity_bytes, now)
 
     def _find_lowest_capacity(self, core: Core, now: int) -> ClusterMemory:
         voters = core.configuration.voters

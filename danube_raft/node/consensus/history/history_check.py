@@ -99,7 +99,7 @@ class HistoryCheck(Collaborator):
         self._leader_contact_at = now
         self._state.leader_commit_index = message.commit_index
         # With an old leader, a log without entries has nothing to compare.
-        if self._has_passed or (not message.boot_nonce and core.last_index == core.purged_index):
+        if self._has_passed or (not message.boot_nonce and core.log.last_index == core.log.purged_index):
             self._has_passed = True
             return True
         if core.role == "leader" and header.term == core.term:
@@ -159,12 +159,12 @@ class HistoryCheck(Collaborator):
         again after it, because the check may pass and process the deferred messages.
         """
         self.is_due = False
-        if not self._is_check_pending(core) or self._is_awaiting_log_writer or core.is_installing_snapshot:
+        if not self._is_check_pending(core) or self._is_awaiting_log_writer or core.log.is_installing_snapshot:
             return
         if not self._leader_nonce:
             self._compare_with_legacy_leader(core, now)
         elif self._compare_log_request is None:
-            self._request_log_outline(core, core.last_index, now)
+            self._request_log_outline(core, core.log.last_index, now)
         elif now >= self._retry_at:
             self._send_request(self._compare_log_request, now)
 
@@ -230,16 +230,16 @@ class HistoryCheck(Collaborator):
         shared_entries = [
             entry
             for entry in append_entries.entries
-            if entry.index > core.purged_index and core.term_at(entry.index) == entry.term
+            if entry.index > core.log.purged_index and core.log.term_at(entry.index) == entry.term
         ]
-        index = core.find_conflict_by_term(append_entries.prev_index, append_entries.prev_term)
+        index = core.log.find_conflict_by_term(append_entries.prev_index, append_entries.prev_term)
         if shared_entries:
             self._is_awaiting_log_writer, self._compared_entry_index = True, shared_entries[-1].index
             self._outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))
-        elif index > core.purged_index:
+        elif index > core.log.purged_index:
             self._request_entry_resend(core, index, now)
         else:
-            self._finish_check_or_request_resend(core, core.purged_index, now)
+            self._finish_check_or_request_resend(core, core.log.purged_index, now)
 
     def _on_entry_compared(self, result: local.EntryCompared, now: int) -> None:
         """Evaluate the comparison of an old leader's entry with the local entry. Raises HistoryConflict."""
@@ -254,8 +254,8 @@ class HistoryCheck(Collaborator):
 
     def _finish_check_or_request_resend(self, core: Core, matching_index: int, now: int) -> None:
         """Pass the check, unless later entries have the leader's own term. The leader must have all of those."""
-        if matching_index < core.last_index and core.term_at(core.last_index) == core.term:
-            self._request_entry_resend(core, core.last_index, now)
+        if matching_index < core.log.last_index and core.log.term_at(core.log.last_index) == core.term:
+            self._request_entry_resend(core, core.log.last_index, now)
         else:
             self._mark_check_passed(core, now)
 
@@ -263,7 +263,7 @@ class HistoryCheck(Collaborator):
         """Reject the last AppendEntries, so that the leader resends its entries from `index` on."""
         if self._last_append_entries is not None and now >= self._retry_at:
             # The reply is not counted, so the leader does not conclude that this node has lost entries.
-            conflict_hint = (index - 1, core.term_at(index - 1) or 0)
+            conflict_hint = (index - 1, core.log.term_at(index - 1) or 0)
             self._send(
                 self._leader_id, peer.AppendReply(False, self._last_append_entries.prev_index, *conflict_hint, False)
             )

@@ -27,7 +27,7 @@ MAX_REHASHED_BYTES = 4 << 20
 def extend_chain(core: Core, durable_chain: bytes) -> Iterator[local.Chain]:
     """Yield the chain of each entry after the durable index, given the chain at that index."""
     chain = durable_chain
-    for entry in core.unsynced_entries():
+    for entry in core.log.unsynced_entries():
         chain = entry_format.chain_hash(entry_format.encode(entry, chain))
         yield local.Chain(entry.index, entry.term, chain)
 
@@ -49,7 +49,7 @@ class LogHashes:
     def build_outline(self, core: Core, request: local.GetOutline) -> local.Outline | None:
         """Return the reply to `request`, or None if only the log-writer can."""
         # The indexes differ while a truncation of entries on disk is pending.
-        if not self.term_starts or self.last_index != core.durable_index:
+        if not self.term_starts or self.last_index != core.log.durable_index:
             return None
         chain = self.chain if request.index == self.last_index else b""
         if request.index < self.last_index and not (chain := self._rehash_durable_entry(core, request.index)):
@@ -60,15 +60,15 @@ class LogHashes:
                 term_starts.append(TermStart(*position))
             if position.index == request.index:
                 chain = position.chain
-        return local.Outline(*request, pack_term_starts(term_starts), core.last_index, chain)
+        return local.Outline(*request, pack_term_starts(term_starts), core.log.last_index, chain)
 
     def _rehash_durable_entry(self, core: Core, index: int) -> bytes:
         """Return the chain at `index`, or nothing. An earlier report is valid if it leads to the current chain."""
         start_index, chain = next((report for report in self.earlier_reports if report[0] <= index), (0, b""))
-        if not chain or start_index < core.purged_index:
+        if not chain or start_index < core.log.purged_index:
             return b""
         requested_chain = chain
-        for entry in core.cached_entries(start_index + 1, MAX_REHASHED_BYTES)[: self.last_index - start_index]:
+        for entry in core.log.cached_entries(start_index + 1, MAX_REHASHED_BYTES)[: self.last_index - start_index]:
             chain = entry_format.chain_hash(entry_format.encode(entry, chain))
             if entry.index == index:
                 requested_chain = chain

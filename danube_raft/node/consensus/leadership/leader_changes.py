@@ -172,8 +172,8 @@ class LeaderChanges(Collaborator):
         was_leader = self._leader_id == self._node_id
         # A transfer ends with a newer term. A voter that steps down within its term has another reason.
         has_transfer_failed = was_leader and core.term == self._term and self._node_id in core.configuration.voters
-        if was_leader and core.recent_transfer_cause in _SLOW_LEADER_REASONS and not has_transfer_failed:
-            return f"it handed over leadership{_SLOW_LEADER_REASONS[core.recent_transfer_cause]}"
+        if was_leader and core.leadership.recent_transfer_cause in _SLOW_LEADER_REASONS and not has_transfer_failed:
+            return f"it handed over leadership{_SLOW_LEADER_REASONS[core.leadership.recent_transfer_cause]}"
         if now - self._last_leader_transfer.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS and not has_transfer_failed:
             return self._last_leader_transfer.description
         was_paused = now - self._last_process_pause.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS
@@ -187,7 +187,7 @@ class LeaderChanges(Collaborator):
         """Explain why this node is no longer the leader."""
         if core.passive:
             return "files of its data directory were removed"
-        fsync_wait_ms = core.oldest_write_age_ms(now)
+        fsync_wait_ms = core.disk.oldest_write_age_ms(now)
         if fsync_wait_ms > self._config.election_min_ms:
             return f"an fsync on its disk has been pending for {_format_seconds(fsync_wait_ms)}"
         voters = core.configuration.voters

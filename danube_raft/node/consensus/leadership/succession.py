@@ -101,7 +101,7 @@ class Succession(Collaborator):
         self._leader_silent_at = -NEVER
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
-        if self._leadership is not None and core.recent_transfer_cause in peer.FAULT_CAUSES:
+        if self._leadership is not None and core.leadership.recent_transfer_cause in peer.FAULT_CAUSES:
             self._monitor.record_replacement(commit_latency_ms(core.configuration, self._leadership.link_ms, {}), now)
         self.configuration_changed(core, core.configuration, now)
 
@@ -151,7 +151,7 @@ class Succession(Collaborator):
             leadership.lowest_distance_ms = min(leadership.lowest_distance_ms, distance_ms)
         if monitor.next_round_at == NEVER:
             leadership.was_paused = False
-        if max(core.disk_stall_ms(now), *current_ms.values()) > MIN_GAIN_MS:
+        if max(core.disk.stall_ms(now), *current_ms.values()) > MIN_GAIN_MS:
             monitor.request_measurement(now)
         if now < monitor.next_round_at:
             return
@@ -161,7 +161,7 @@ class Succession(Collaborator):
             leadership.link_ms = {key: max(each, ping_ms.get(key, 0)) for key, each in times.lasting_ms().items()}
             if max(ping_ms.values(), default=0) > MIN_GAIN_MS or self._patience.has_evidence:
                 monitor.request_measurement(now)
-            if not core.transfer_target:
+            if not core.leadership.transfer_target:
                 self._transfer_if_outranked(core, leadership, reports, now)
 
     def _margin_ms(self, core: Core, leadership: _Leadership) -> int:
@@ -174,14 +174,14 @@ class Succession(Collaborator):
     def _transfer_if_outranked(
         self, core: Core, leadership: _Leadership, reports: dict[int, Latencies], now: int
     ) -> None:
-        stall_ms = core.disk_stall_ms(now)
+        stall_ms = core.disk.stall_ms(now)
         stall_ms = stall_ms if stall_ms > self._state.config.election_max_ms else 0
         if stall_ms and self._state.feature_level < features.LATENCY_REPORTS:
             # Nodes before 0.6.0 send no reports, so only the disks can be compared.
             reports = dict.fromkeys(leadership.link_ms, Latencies(0)) | reports
         # A report of 0.6.0 omits the disks, which the heartbeat replies show.
         reports = reports | {
-            node_id: Latencies(reports[node_id].commit_ms + core.successor_disk_latency_ms(node_id))
+            node_id: Latencies(reports[node_id].commit_ms + core.leadership.successor_disk_latency_ms(node_id))
             for node_id in leadership.link_ms
             if node_id in reports and not reports[node_id].worst_ms
         }
@@ -191,12 +191,12 @@ class Succession(Collaborator):
         successor_ids = list(filter(ranking.commits_faster, rival_ids))
         cause = peer.STALLED_DISK if stall_ms else _diagnose_slow_commits(leadership, core.configuration)
         if not successor_ids:
-            rival_ids = [] if core.is_changing_membership else rival_ids
+            rival_ids = [] if core.membership.is_changing else rival_ids
             successor_ids, cause = self._patience.choose_successors(ranking, rival_ids, now), peer.UNREACHED_VOTER
-        match_indexes = core.match_indexes
+        match_indexes = core.leadership.match_indexes
         successor_ids.sort(key=lambda voter: (ranking.count_served_voters(voter), match_indexes[voter]), reverse=True)
         # A transfer is impossible if its target needs anything from the stalled disk.
-        has_failed = cause == core.recent_transfer_cause == peer.STALLED_DISK
+        has_failed = cause == core.leadership.recent_transfer_cause == peer.STALLED_DISK
         for successor_id in () if has_failed else successor_ids:
             if core.transfer_leadership(successor_id, now, cause) is None:
                 self._log_transfer(ranking, leadership, successor_id, cause)

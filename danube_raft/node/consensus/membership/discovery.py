@@ -151,7 +151,9 @@ class Discovery(Collaborator):
     def _latest_configuration(self, core: Core) -> Configuration:
         """Return the last configuration in the log, committed or not, unless another node has reported a later one."""
         index, remote_configuration = self._nodes.remote_configuration
-        is_remote_later = index > core.committed_configuration[0] and core.configuration_at(index) == core.configuration
+        is_remote_later = (
+            index > core.membership.committed[0] and core.membership.configuration_at(index) == core.configuration
+        )
         return remote_configuration if is_remote_later else core.configuration
 
     def _move_to(self, core: Core, address: str, now: int) -> None:
@@ -233,7 +235,7 @@ class Discovery(Collaborator):
 
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
         """Report the committed table of etcd members, or the newest table while no entry is known to be committed."""
-        index, configuration = core.committed_configuration
+        index, configuration = core.membership.committed
         configuration = configuration if index else core.configuration
         members, node_id = etcd_members.list_members(configuration), self._identity.node_id
         own_member = configuration.member(node_id)
@@ -378,14 +380,14 @@ class Discovery(Collaborator):
         return True
 
     def _node_info(self, core: Core | None, nonce: int) -> peer.NodeInfo:
-        index, configuration = (0, Configuration()) if core is None else core.committed_configuration
+        index, configuration = (0, Configuration()) if core is None else core.membership.committed
         return peer.NodeInfo(
             self._identity.node_id,
             self._identity.cluster_id,
             self._address,
             self._config.client_address,
             self._config.seed_nodes,
-            core is not None and core.last_index > 0,
+            core is not None and core.log.last_index > 0,
             0 if core is None else core.leader_id,
             nonce,
             pack_configuration(configuration),
@@ -397,7 +399,7 @@ class Discovery(Collaborator):
 
     def _newest_configuration(self, core: Core) -> Configuration:
         """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""
-        _, newest_configuration = max(core.committed_configuration, self._nodes.remote_configuration)
+        _, newest_configuration = max(core.membership.committed, self._nodes.remote_configuration)
         return newest_configuration
 
     def _is_about_to_exit(self, core: Core, now: int) -> bool:
@@ -418,7 +420,7 @@ class Discovery(Collaborator):
         if newest_configuration.member(node_id) is not None:
             return
         # Just after a start, the node may not yet have learned that any of its log is committed.
-        _, committed_configuration = core.committed_configuration
+        _, committed_configuration = core.membership.committed
         if committed_configuration.member(node_id) is None and not was_removed(node_id, newest_configuration):
             return  # it is not a member yet
         replacement_member = next(

@@ -75,7 +75,7 @@ class EtcdMemberRequests:
         """Return the progress of a change of the table, or the native request that changes the Raft member."""
         if not etcd_members.can_store_rows(core.configuration, self._state.feature_level):
             raise NoLeader(LEADER_NOT_READY_MESSAGE)
-        if core.is_changing_membership and op.action != "transfer":
+        if core.membership.is_changing and op.action != "transfer":
             # The newest configuration may still be lost, so no result may depend on it.
             if not op.is_repeat:
                 raise MembersChanging(CHANGE_IN_PROGRESS_MESSAGE)
@@ -95,7 +95,7 @@ class EtcdMemberRequests:
                 if not op.is_repeat:
                     raise Rejected(cluster_operations.NOT_A_LEARNER)
             elif not self._nodes.is_reachable(member["node_id"], now):
-                return build_progress(member["node_id"], "", WAITING_FOR_CATCH_UP_MESSAGE, core.last_index)
+                return build_progress(member["node_id"], "", WAITING_FOR_CATCH_UP_MESSAGE, core.log.last_index)
         if not member["node_id"]:
             return self.remove_reservation(core, EtcdMember(op.member_id, peer_urls=tuple(member["peer_urls"])), now)
         return ChangeMembersOp(action=op.action, node=str(member["node_id"]))

@@ -40,6 +40,8 @@ from danube_raft.wire.entry import (
     MemberChangeRecord,
 )
 
+MIN_DISK_LATENCY_RATIO = 4
+"""A stalled disk is this many times slower than the leader's. On equal disks, writes take 1 to 3 fsyncs."""
 MAX_JOINING_NODES = 8
 """The maximum number of nodes that catch up concurrently. Each needs its own connections."""
 JOIN_TIMEOUT_MS = 3_000
@@ -163,7 +165,7 @@ class MemberChanges(Collaborator):
             return  # the node will retry
         if node is None or node.member != member:
             log.info("%s (node %d) is joining and catching up", join.raft_addr, sender)
-            node = self.joining_nodes[sender] = JoiningNode(member, join, replaced_node_ids, core.last_index, now)
+            node = self.joining_nodes[sender] = JoiningNode(member, join, replaced_node_ids, core.log.last_index, now)
             self._connect_joining_nodes()
         # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
         # before `before_output` has seen the change.
@@ -199,7 +201,7 @@ class MemberChanges(Collaborator):
         if core.configuration.etcd_members:
             required_level = max(required_level, features.ETCD_MEMBERS)
         for node_id, node in list(self.joining_nodes.items()):
-            is_member = core.has_member(node_id)
+            is_member = core.membership.has_member(node_id)
             is_cancelled = now - node.last_join_at > JOIN_TIMEOUT_MS or not self._has_consent(core, node_id, node.join)
             if core.role != "leader" or is_member or is_cancelled:
                 del self.joining_nodes[node_id]
@@ -220,7 +222,7 @@ class MemberChanges(Collaborator):
                     f"but the cluster is at level {required_level}: install the version that the other nodes run",
                 )
             elif node.is_caught_up(
-                core.match_indexes.get(node_id, 0), core.last_index, self._config.election_min_ms, now
+                core.leadership.match_indexes.get(node_id, 0), core.log.last_index, self._config.election_min_ms, now
             ):
                 self._add_to_configuration(core, node, now)
         self._connect_joining_nodes()
@@ -244,7 +246,7 @@ class MemberChanges(Collaborator):
         new_member = node.member
         replaced_members = node.replaced_members(core)
         if replaced_members:
-            if core.is_awaiting_first_acks(now):
+            if core.leadership.is_awaiting_first_acks(now):
                 return  # followers send each other nothing, so every member may seem silent to a new leader
             new_member = new_member._replace(kind=replaced_members[0].kind)
         elif reservation := find_reservation(core.configuration, new_member.raft_addr):
@@ -278,7 +280,7 @@ class MemberChanges(Collaborator):
         rows = configuration.etcd_members
         if etcd_members.can_store_rows(configuration, self._state.feature_level):
             rows = etcd_members.rows_after_publication(configuration, old_member, join)
-        if (new_member, rows) == (old_member, configuration.etcd_members) or core.is_changing_membership:
+        if (new_member, rows) == (old_member, configuration.etcd_members) or core.membership.is_changing:
             return
         members = tuple([new_member if member == old_member else member for member in configuration.members])
         move = MemberChangeRecord(
@@ -325,6 +327,14 @@ class MemberChanges(Collaborator):
                 extra={"fields": change._asdict()},
             )  # fmt: skip
 
+    def _has_stalled_disk(self, core: Core, node_id: int) -> bool:
+        """Whether entries wait for a disk of `node_id` that has stalled, unlike this leader's."""
+        progress = core.leadership.peers.get(node_id)
+        limit_ms = max(self._state.config.election_max_ms, MIN_DISK_LATENCY_RATIO * core.disk.latency_ms())
+        return (
+            progress is not None and progress.match_index < core.log.last_index and progress.disk_latency_ms > limit_ms
+        )
+
     def _check_quorum_reachable(self, core: Core, members: tuple[Member, ...], now: int) -> None:
         """Reject a change after which the reachable voters would not form a quorum."""
         voters = [member for member in members if member.kind == VOTER]
@@ -333,7 +343,7 @@ class MemberChanges(Collaborator):
         reachable_voters = [member for member in voters if self._is_healthy(core, member.node_id, now)]
         quorum = len(voters) // 2 + 1
         if len(reachable_voters) < quorum:
-            if core.is_awaiting_first_acks(now):
+            if core.leadership.is_awaiting_first_acks(now):
                 raise NoLeader(LEADER_NOT_READY_MESSAGE)
             unreachable_names = [
                 self._nodes.describe_node(voter.node_id) for voter in voters if voter not in reachable_voters
@@ -344,7 +354,7 @@ class MemberChanges(Collaborator):
                 f"but {' and '.join(unreachable_names)} {verb}. Start {pronoun}, or remove {pronoun} first. "
                 "With --force the cluster may lose quorum permanently"
             )
-        stalled_ids = [voter.node_id for voter in reachable_voters if core.has_stalled_disk(voter.node_id)]
+        stalled_ids = [voter.node_id for voter in reachable_voters if self._has_stalled_disk(core, voter.node_id)]
         if len(reachable_voters) - len(stalled_ids) < quorum:
             raise Rejected(
                 f"after this change, writes would wait for the stalled disk of "
@@ -356,7 +366,7 @@ class MemberChanges(Collaborator):
         if node_id in self.joining_nodes:
             return True
         # A failover can take less than an election timeout, so the crashed leader may still count as reachable.
-        if core.is_awaiting_first_acks(now) and core.match_indexes.get(node_id) == 0:
+        if core.leadership.is_awaiting_first_acks(now) and core.leadership.match_indexes.get(node_id) == 0:
             return False
         return self._nodes.is_reachable(node_id, now)
 

@@ -93,9 +93,9 @@ class MemberRequests(Collaborator):
     def serve(self, core: Core, request: WireArray, now: int) -> tuple[int, Any]:
         """Serve a request from any node. Returns (0, result), or an error's code and message."""
         self._state.housekeeping_due_at = now
-        previous_transfer_target = core.transfer_target
+        previous_transfer_target = core.leadership.transfer_target
         response = self._build_response(core, request, now)
-        if core.transfer_target != previous_transfer_target:
+        if core.leadership.transfer_target != previous_transfer_target:
             self._on_leader_transfer("at an operator's request", now)
         return response
 
@@ -110,7 +110,7 @@ class MemberRequests(Collaborator):
         except DanubeRaftError as error:
             return error.code, error.message
         assert isinstance(op, MemberHistoryOp)
-        _, committed_configuration = core.committed_configuration
+        _, committed_configuration = core.membership.committed
         return 0, committed_configuration.history
 
     def _serve_membership_change(
@@ -152,15 +152,15 @@ class MemberRequests(Collaborator):
                 return build_progress(
                     removal_record.node_id,
                     removal_record.raft_addr,
-                    WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else "",
+                    WAITING_FOR_COMMIT_MESSAGE if core.membership.is_changing else "",
                 )
             raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
         target_member_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
         if member.kind == target_member_kind:
             return build_progress(
-                member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE if core.is_changing_membership else ""
+                member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE if core.membership.is_changing else ""
             )
-        lag_entries = core.last_index - core.match_indexes.get(member.node_id, core.last_index)
+        lag_entries = core.log.last_index - core.leadership.match_indexes.get(member.node_id, core.log.last_index)
         if action == "promote" and lag_entries > self._state.config.snapshot_tail_entries:
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_CATCH_UP_MESSAGE, lag_entries)
         new_members = [other_member for other_member in core.configuration.members if other_member != member]
@@ -189,14 +189,16 @@ class MemberRequests(Collaborator):
                 f"a leadership transfer to {target_name} is in progress; try again when it has finished"
             )
         if rejection is not None:
-            if core.is_awaiting_first_acks(now):
+            if core.leadership.is_awaiting_first_acks(now):
                 raise NoLeader(LEADER_NOT_READY_MESSAGE)
             message_prefix = f"{node} cannot" if node else "no other member can"
             raise Rejected(
                 f"{message_prefix} become leader now: the target must be a voter that is reachable and nearly caught up"
             )
         return build_progress(
-            core.transfer_target, self._nodes.addresses.get(core.transfer_target, ""), "waiting for it to become leader"
+            core.leadership.transfer_target,
+            self._nodes.addresses.get(core.leadership.transfer_target, ""),
+            "waiting for it to become leader",
         )
 
     # ---------------------------------------------------------------- adding a node
@@ -214,7 +216,7 @@ class MemberRequests(Collaborator):
         node = next((candidate for candidate in joining_nodes if _has_id_or_address(candidate.member, address)), None)
         if node is not None:
             node_id = node.member.node_id
-            lag_entries = core.last_index - core.match_indexes.get(node_id, 0)
+            lag_entries = core.log.last_index - core.leadership.match_indexes.get(node_id, 0)
             wait_reason = node.blocked_reason or "catching up"
             response = build_progress(node_id, node.member.raft_addr, wait_reason, lag_entries)
             return response | {"bytes": self._snapshot_coordinator.bytes_left_to_send(node_id)}
@@ -273,7 +275,7 @@ class MemberRequests(Collaborator):
                 f"{address} is the client address of {member.raft_addr} (node {member.node_id}), "
                 "which is already a member"
             )
-        if core.is_changing_membership:
+        if core.membership.is_changing:
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
         if member_to_replace and self._find_member(core, member_to_replace) is not None:
             return self._change_member(core, "remove", member_to_replace, force=force, now=now) | {"done": False}

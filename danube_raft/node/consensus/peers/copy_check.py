@@ -47,7 +47,7 @@ class CopyCheck(Collaborator):
         has_peers = any(member.node_id not in self._own_ids for member in nodes.configuration.members)
         if not nodes.are_links_open:
             self._open_links_at = min(self._open_links_at, now + self._state.config.election_max_ms)
-            may_be_copy = has_peers and stored_address and core.last_index
+            may_be_copy = has_peers and stored_address and core.log.last_index
             if not may_be_copy or nodes.admitted_boots or now >= self._open_links_at:
                 nodes.open_links()
         addresses: set[str] = set()

@@ -189,7 +189,7 @@ class KnownNodes(Collaborator):
 
     def run_housekeeping(self, core: Core, now: int) -> None:
         """Send the peers to the links if any address has changed."""
-        committed_index, committed_configuration = core.committed_configuration
+        committed_index, committed_configuration = core.membership.committed
         if 0 < self.remote_configuration.entry_index <= committed_index:
             self.remote_configuration = RemoteConfiguration(0, Configuration())
             self._have_peers_changed = True
@@ -282,7 +282,7 @@ class KnownNodes(Collaborator):
 
         A removed leader keeps leading until its removal is committed. After that it may only transfer leadership.
         """
-        sender, (index, committed_configuration) = incoming.header.sender, core.committed_configuration
+        sender, (index, committed_configuration) = incoming.header.sender, core.membership.committed
         return (
             not index
             or committed_configuration.member(sender) is not None
@@ -362,7 +362,9 @@ class KnownNodes(Collaborator):
     def _member_status(self, core: Core, member: Member, now: int) -> MemberStatus:
         node_id = member.node_id
         is_self = node_id == self._identity.node_id
-        match_index = core.durable_index if is_self else core.match_indexes.get(node_id)
+        match_index = core.log.durable_index if is_self else core.leadership.match_indexes.get(node_id)
+        reporter = core if is_self else core.leadership.peers.get(node_id)
+        is_fit = None if reporter is None else reporter.is_fit_to_lead
         # Followers exchange no messages.
         is_reachability_known = is_self or core.role == "leader" or node_id == core.leader_id
         return {
@@ -373,9 +375,9 @@ class KnownNodes(Collaborator):
             "is_leader": node_id == core.leader_id,
             "reachable": self.is_reachable(node_id, now) if is_reachability_known else None,
             "match_index": match_index,
-            "progress": core.progress_states.get(node_id),
-            "low_space": core.low_space if is_self else core.peer_low_space.get(node_id),
-            "lag_entries": None if match_index is None else max(core.last_index - match_index, 0),
+            "progress": core.leadership.progress_states.get(node_id),
+            "low_space": None if is_fit is None else not is_fit,
+            "lag_entries": None if match_index is None else max(core.log.last_index - match_index, 0),
         }
 
 

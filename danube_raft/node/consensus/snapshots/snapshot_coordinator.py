@@ -114,7 +114,11 @@ class SnapshotCoordinator(Collaborator):
         if snapshot_install_request is not None:
             self._outbox.append((LOG, snapshot_install_request._replace(term_starts=leader_term_starts)))
         self._sender.tick(
-            core.progress_states, core.match_indexes, self._log_retention.newest_snapshot, core.purged_index, now
+            core.leadership.progress_states,
+            core.leadership.match_indexes,
+            self._log_retention.newest_snapshot,
+            core.log.purged_index,
+            now,
         )
         pinned_index = self._sender.pinned_index(now)
         if self._should_purge_log or pinned_index != self._log_pin_index:
@@ -124,7 +128,7 @@ class SnapshotCoordinator(Collaborator):
     def is_idle(self, core: Core) -> bool:
         """Whether `run_housekeeping` has nothing to do."""
         return not (
-            core.needs_snapshot
+            core.leadership.needs_snapshot
             or self._should_purge_log
             or self._log_pin_index is not None
             or self._local_snapshots is not None
@@ -150,7 +154,7 @@ class SnapshotCoordinator(Collaborator):
         elif isinstance(message, local.SnapshotDone):
             assert core is not None, "the kv-server must load a snapshot first"
             # A snapshot from before an installation is stale, because the log now starts after it.
-            if message.index >= core.purged_index and self._log_retention.add_snapshot(message):
+            if message.index >= core.log.purged_index and self._log_retention.add_snapshot(message):
                 self._should_purge_log = True
         elif isinstance(message, local.SnapshotUnusable):
             self._log_retention.discard_snapshot(message.index, message.term)
@@ -160,17 +164,17 @@ class SnapshotCoordinator(Collaborator):
 
     def _request_chains(self, core: Core) -> None:
         for index in sorted(self._awaited_chain_indexes):
-            if core.is_installing_snapshot or index < core.purged_index:
+            if core.log.is_installing_snapshot or index < core.log.purged_index:
                 self._awaited_chain_indexes.remove(index)
-            elif index <= core.durable_index:
+            elif index <= core.log.durable_index:
                 self._awaited_chain_indexes.remove(index)
                 self._outbox.append((LOG, local.GetChain(index)))
             elif core.passive:
-                self._outbox.append((LOG, local.GetChain(core.durable_index)))
+                self._outbox.append((LOG, local.GetChain(core.log.durable_index)))
 
     def _on_chain(self, core: Core, message: local.Chain) -> None:
         self._outbox.append((KV, message))
-        if core.passive and message.index == core.durable_index:
+        if core.passive and message.index == core.log.durable_index:
             for position in extend_chain(core, message.chain):
                 if position.index in self._awaited_chain_indexes:
                     self._awaited_chain_indexes.remove(position.index)
@@ -186,7 +190,7 @@ class SnapshotCoordinator(Collaborator):
         if local_snapshots is None:
             return
         if local_snapshots.diverged_index:
-            if core.was_always_sole_voter:
+            if core.membership.was_always_sole_voter:
                 raise Corrupt(SOLE_VOTER_DIVERGED_MESSAGE.format(index=local_snapshots.diverged_index))
             log.warning(
                 "the state of this node diverged at or before entry %d: this node serves no clients until it has "
@@ -196,24 +200,30 @@ class SnapshotCoordinator(Collaborator):
             self._has_kv_state, self._diverged_index = False, local_snapshots.diverged_index
             return
         matching_snapshot = next(
-            (index_and_term for index_and_term in local_snapshots.points if core.has_durable_entry(*index_and_term)),
+            (
+                index_and_term
+                for index_and_term in local_snapshots.points
+                if core.log.has_durable_entry(*index_and_term)
+            ),
             None,
         )
-        if matching_snapshot is None and core.purged_index:
+        if matching_snapshot is None and core.log.purged_index:
             if local_snapshots.unreadable_name:
                 raise DiskFailed(
-                    UNREADABLE_SNAPSHOT_MESSAGE.format(index=core.purged_index, name=local_snapshots.unreadable_name)
+                    UNREADABLE_SNAPSHOT_MESSAGE.format(
+                        index=core.log.purged_index, name=local_snapshots.unreadable_name
+                    )
                 )
             if local_snapshots.newer_format_name:
                 raise NewerFormat(
-                    NEWER_SNAPSHOT_MESSAGE.format(index=core.purged_index, newer=local_snapshots.newer_format_name)
+                    NEWER_SNAPSHOT_MESSAGE.format(index=core.log.purged_index, newer=local_snapshots.newer_format_name)
                 )
-            if core.was_always_sole_voter:
-                raise Corrupt(NO_SNAPSHOT_MESSAGE.format(index=core.purged_index))
+            if core.membership.was_always_sole_voter:
+                raise Corrupt(NO_SNAPSHOT_MESSAGE.format(index=core.log.purged_index))
             log.warning(
                 "the log is purged up to entry %d and no local snapshot matches it: "
                 "this node serves no clients until it has loaded a snapshot from the leader",
-                core.purged_index,
+                core.log.purged_index,
             )
             self._has_kv_state = False
             return
@@ -241,7 +251,7 @@ class SnapshotCoordinator(Collaborator):
 
     def _min_snapshot_index(self, core: Core) -> int:
         """The index that the leader's snapshot must reach, for a node without a state."""
-        return max(core.purged_index, self._diverged_index)
+        return max(core.log.purged_index, self._diverged_index)
 
     def _load_initial_snapshot(self, snapshot: local.SnapshotInstalled) -> None:
         self._has_kv_state = True
@@ -285,12 +295,12 @@ class SnapshotCoordinator(Collaborator):
         if core.passive:
             return
         target_index = self._log_retention.purge_target_index(pinned_index)
-        index = min(target_index, core.applied_index)
+        index = min(target_index, core.log.applied_index)
         # The kv-server may report a snapshot before it reports the matching applied index. Purge the rest later.
         self._should_purge_log = index < target_index
-        if index <= core.purged_index:
+        if index <= core.log.purged_index:
             return
-        configuration = pack_configuration(core.configuration_at(index))
+        configuration = pack_configuration(core.membership.configuration_at(index))
         self._outbox.append((LOG, local.Purge(index, self._log_retention.cluster_time_at(index), configuration)))
         core.purge(index, now)
         self._log_retention.record_purge(index)

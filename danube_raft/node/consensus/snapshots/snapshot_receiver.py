@@ -59,11 +59,11 @@ class SnapshotReceiver:
             # The disk is full, and a reply would imply that the snapshot has been written to it.
             return None
         if chunk.index <= core.commit_index and (required_index is None or chunk.index < required_index):
-            if chunk.index > core.durable_index:
+            if chunk.index > core.log.durable_index:
                 # Its last entry is committed, but not durable here yet. The ack of that entry follows.
                 return None
             return peer.SnapshotChunkReply(chunk.index, chunk.last_term, chunk.size_bytes, installed=True)
-        if core.is_installing_snapshot:
+        if core.log.is_installing_snapshot:
             return None
         snapshot = SnapshotDone(
             index=chunk.index,
@@ -113,8 +113,8 @@ class SnapshotReceiver:
         if (
             snapshot is None
             or not self.is_complete
-            or core.is_installing_snapshot
-            or not core.has_durable_entry(snapshot.index, snapshot.term)
+            or core.log.is_installing_snapshot
+            or not core.log.has_durable_entry(snapshot.index, snapshot.term)
         ):
             return None
         self._incoming_snapshot, self.is_complete = None, False
@@ -123,7 +123,7 @@ class SnapshotReceiver:
     def install(self, core: Core, now: int) -> local.InstallPoint | None:
         """Install a complete snapshot if it is still needed. The caller has taken the core's output."""
         snapshot = self._incoming_snapshot
-        if snapshot is None or not self.is_complete or core.is_installing_snapshot:
+        if snapshot is None or not self.is_complete or core.log.is_installing_snapshot:
             return None
         self._incoming_snapshot, self.is_complete = None, False
         configuration = unpack_configuration(snapshot.configuration)
@@ -140,7 +140,7 @@ class SnapshotReceiver:
     def finish_install(self, core: Core) -> peer.SnapshotChunkReply | None:
         """Handle a durable write. Returns the reply to the leader if that write installed the snapshot."""
         snapshot = self._installing_snapshot
-        if snapshot is None or core.is_installing_snapshot:
+        if snapshot is None or core.log.is_installing_snapshot:
             return None
         self._installing_snapshot = None
         log.info("installed the snapshot at index %d: the log now starts after that index", snapshot.index)

@@ -159,7 +159,7 @@ class SnapshotSender:
     ) -> None:
         """Start, retry and end transfers, and request the chunks to send from the log-writer.
 
-        `progress_states` is `Core.progress_states` and `match_indexes` is `Core.match_indexes`. `newest_snapshot` is
+        `progress_states` is `progress_states` and `match_indexes` is `match_indexes`. `newest_snapshot` is
         the snapshot to send, if any.
         """
         if newest_snapshot is None:
