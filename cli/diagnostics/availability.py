@@ -14,20 +14,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from danube_raft.config.thresholds import FSYNC_STUCK_MS
+from danube_raft.node.condition import LOST_FILE, Condition
 from danube_raft.node.readiness import (
-    NOT_CAUGHT_UP_MESSAGE,
+    NOT_CAUGHT_UP_FINDING,
     OUT_OF_MEMORY_REMEDY,
-    fault_reasons,
+    Reason,
     missing_member_reasons,
+    parse_reason,
 )
 
 from .connections import CONNECTION_LIMIT_ADVICE
 from .data_loss import find_log_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
 from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, NO_ROUTE_PROBES, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
-
-FSYNC_STUCK_MS = 5_000
-"""A voter whose fsync has taken this long does not count towards the quorum."""
 
 _READINESS_HINT = "its log shows what it is waiting for"
 _ADVERTISE_ADVICE = "check that its client_advertise address routes to its client_listen address"
@@ -77,7 +77,7 @@ def _is_down(node: SurveyedNode) -> bool:
 def _loses_large_packets(node: SurveyedNode, survey: Survey) -> bool:
     """Whether a voter responds to the leader's heartbeats, but not to its larger pings. A read-only node never does."""
     unresponsive_ids = survey.leader.diagnostics.get("unresponsive_voters", ()) if survey.leader else ()
-    is_reachable = bool(node.member.get("reachable")) and not node.status.get("read_only")
+    is_reachable = bool(node.member.get("reachable")) and Condition(node.status).can_vote
     return is_reachable and node.member.get("node_id") in unresponsive_ids
 
 
@@ -145,14 +145,12 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     return Finding(PROBLEM, f"{node.name} is not responding: {cause}", advice)
 
 
-def _reason_to_finding(node: SurveyedNode, reason: str) -> Finding:
-    """Split a /ready reason at its last semicolon into a finding and advice."""
-    text, separator, advice = reason.rpartition("; ")
-    return Finding(PROBLEM, f"{node.name}: {text if separator else advice}", advice if separator else "")
+def _reason_to_finding(node: SurveyedNode, reason: Reason) -> Finding:
+    return Finding(PROBLEM, f"{node.name}: {reason.finding}", reason.remedy)
 
 
 def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
-    first_reason, *other_reasons = missing_member_reasons(node.status) or ["no leader"]
+    first_reason, *other_reasons = missing_member_reasons(node.status) or [Reason("no leader")]
     if survey.leader_name:
         yield Finding(
             PROBLEM,
@@ -163,7 +161,7 @@ def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding
     else:
         yield Finding(
             PROBLEM,
-            f"{node.name}: {first_reason}",
+            f"{node.name}: {first_reason.text}",
             f"start the missing nodes, or repair the network between the hosts. {_SEED_ADVICE}",
         )
     yield from (_reason_to_finding(node, reason) for reason in other_reasons)
@@ -171,7 +169,8 @@ def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding
 
 def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     status = node.status
-    if status.get("lost_file"):
+    condition = Condition(status)
+    if condition.has(LOST_FILE):
         pass  # this explains the other symptoms, whose advice to restart the node would discard its data
     elif node.is_empty and not node.member and not status.get("leader_id"):
         yield Finding(
@@ -185,7 +184,7 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     elif status.get("serves") is False:
         yield Finding(
             PROBLEM,
-            f"{node.name}: {NOT_CAUGHT_UP_MESSAGE.partition(':')[0]}",
+            f"{node.name}: {NOT_CAUGHT_UP_FINDING}",
             "wait for it to catch up; its log shows the progress",
         )
     elif node.member.get("reachable") is False:
@@ -200,9 +199,9 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
             f"{node.name} responds to the leader's heartbeats, but not to large messages",
             "check the network between the two hosts for packet loss, and its MTU with `ping -M do -s 1472`",
         )
-    yield from (_reason_to_finding(node, reason) for reason in fault_reasons(status))
+    yield from (_reason_to_finding(node, condition.reason(fault)) for fault in condition.faults)
     if etcd_unready_reason := node.diagnostics.get("etcd_unready"):
-        finding = _reason_to_finding(node, etcd_unready_reason)
+        finding = _reason_to_finding(node, parse_reason(etcd_unready_reason))
         yield finding._replace(advice=finding.advice or "check its log; the node retries automatically")
 
 
@@ -238,7 +237,7 @@ def check_nodes(survey: Survey) -> list[Finding]:
 
 def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
     """Whether a voter is part of the quorum, or could be; None if neither the voter nor a leader has reported on it."""
-    if node.status.get("read_only") or node.diagnostics.get("sync_waits_ms", 0) > FSYNC_STUCK_MS:
+    if not Condition(node.status).can_vote or node.diagnostics.get("sync_waits_ms", 0) > FSYNC_STUCK_MS:
         return False
     if survey.leader_name and node.member.get("reachable") is not None:
         return bool(node.member["reachable"]) and not _loses_large_packets(node, survey)
@@ -258,7 +257,7 @@ def _diagnose_quorum_loss(
         "start the voters that are down, or repair the network between the hosts; the cluster then resumes "
         f"automatically. {_SEED_ADVICE}. {_SNAPSHOT_ADVICE}"
     )
-    if any(node.status.get("lost_file") for node in survey.nodes):
+    if any(Condition(node.status).has(LOST_FILE) for node in survey.nodes):
         advice = f"keep the nodes that have lost files running, and start any voter that is down. {_SNAPSHOT_ADVICE}"
     elif survey.nodes_with_state and any(node.is_replaced_by_empty_node for node in survey.nodes):
         newest_node = max(survey.nodes_with_state, key=lambda node: node.status.get("applied_index", 0))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from danube_raft.config.thresholds import FSYNC_STALL_MS
 from danube_raft.wire.codec import as_named_tuple
 
 from ..output import format_duration
@@ -13,7 +14,6 @@ from .survey import Survey
 
 SAMPLE_WINDOW_MS = 30_000
 """Latency checks use the samples from this most recent period, if it has any."""
-FSYNC_STALL_MS = 1_000
 
 
 class _LatencyThresholds(NamedTuple):

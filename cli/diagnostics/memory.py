@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from danube_raft.config import MIB
+from danube_raft.node.condition import LOW_MEMORY, Condition
 from danube_raft.node.memory_budget import describe_oversized_quota, memory_per_quota_byte, required_memory_bytes
 from danube_raft.wire.limits import MAX_QUOTA_BYTES
 from danube_raft.wire.status import NodeStatus
@@ -58,7 +59,7 @@ def check_quota_fits_cluster(status: NodeStatus, quota_bytes: int) -> list[Findi
 def _check_capacity(survey: Survey) -> list[Finding]:
     """Warn before the store fills the memory. The `nodes` check reports a store that has filled it."""
     statuses = [node.status for node in survey.nodes_with_state if "memory_capacity_bytes" in node.status]
-    if not statuses or any(status["low_memory"] for status in statuses):
+    if not statuses or any(Condition(status).has(LOW_MEMORY) for status in statuses):
         return []
     status = min(statuses, key=lambda status: status["memory_capacity_bytes"])
     state_bytes, capacity_bytes = status["state_bytes"], status["memory_capacity_bytes"]

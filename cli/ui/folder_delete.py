@@ -19,6 +19,7 @@ from danube_raft.client.transaction import Prefix, when
 from danube_raft.errors import Compacted, InvalidArgument, Uncertain
 from danube_raft.kv.limits import QUOTA_BYTES_PER_VERSION
 from danube_raft.kv.record import RECORD_OVERHEAD_BYTES
+from danube_raft.node.condition import FULL_DISK, FULL_STORE, LOW_MEMORY, LOW_SPACE, Condition
 from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, RESERVED_PREFIXES
 from danube_raft.wire.byte_key import key_bytes, to_key
@@ -75,7 +76,8 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
         "caveats": key_groups_json(caveats),
         "exceeds_history": UndoObstacle.HISTORY in undo_obstacles,
         "exceeds_quota": _would_undo_exceed_quota(scope, revision),
-        "is_out_of_space": any(map(scope.status.get, ("full", "low_space", "low_memory", "read_only", "alarms"))),
+        "is_out_of_space": Condition(scope.status).has(FULL_STORE, LOW_SPACE, LOW_MEMORY, FULL_DISK)
+        or bool(scope.status.get("alarms")),
     }
 
 

@@ -6,6 +6,7 @@ member that lacks the space. Such an alarm is derived from the status, so it las
 
 from __future__ import annotations
 
+from danube_raft.node.condition import FULL_STORE, LOST_FILE, LOW_MEMORY, Condition
 from danube_raft.wire.arguments import NO_SPACE_ALARM
 from danube_raft.wire.status import CoreStatus
 
@@ -22,12 +23,13 @@ def find_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
     A full store is an alarm of the member with the lowest node ID, so that all members report the same alarm.
     """
     full_node_ids = list(status.get("low_space_node_ids", ()))
-    if status.get("lost_file"):
+    condition = Condition(status)
+    if condition.has(LOST_FILE):
         # Liveness probes exclude NOSPACE. With CORRUPT, they would restart the node and so discard its data.
         full_node_ids.append(node_id)
-    if status.get("full"):
+    if condition.has(FULL_STORE):
         full_node_ids.append(min((member["node_id"] for member in status.get("members", ())), default=node_id))
-    if status.get("low_memory"):
+    if condition.has(LOW_MEMORY):
         full_node_ids.append(status.get("memory_node_id", node_id))
     return sorted(
         {(member_id, kind) for member_id, kind in status.get("alarms", ())}

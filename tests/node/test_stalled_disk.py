@@ -6,9 +6,9 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader
+from danube_raft.node.condition import BLOCKED_BY_DISK, WRITES_STALLED, fault_reasons
 from danube_raft.node.consensus.snapshots import snapshot_coordinator
 from danube_raft.node.handler import LOG
-from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE, WRITES_STALLED_MESSAGE, fault_reasons
 from danube_raft.raft import follower
 from danube_raft.wire import local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_STATUS, STALE
@@ -61,7 +61,7 @@ def test_receipts_do_not_complete_a_quorum():
     request_id = stalled.send("put", "/a", b"v")
     cluster.advance(3_000)
     assert not stalled.pop_replies(request_id)
-    assert fault_reasons(stalled.status()) == [WRITES_STALLED_MESSAGE]
+    assert fault_reasons(stalled.status()) == [WRITES_STALLED.describe().text]
 
 
 def test_snapshot_waits_until_its_last_entry_is_durable():
@@ -87,13 +87,13 @@ def test_follower_at_its_limit_sends_clients_away_until_it_catches_up(limit, mon
 
     status = stalled.status()
     assert 4 <= status["last_index"] - status["durable_index"] <= 13
-    assert fault_reasons(status) == [BLOCKED_BY_DISK_MESSAGE]
+    assert fault_reasons(status) == [BLOCKED_BY_DISK.describe().text]
     assert stalled.kv.replica.role.leader_id == 0
     last_replies = [stalled.pop_replies(request_id)[-1] for request_id in (watch_id, poll_id, stale_watch_id)]
     assert [reply[REPLY_STATUS] for reply in last_replies] == [NoLeader.code, NoLeader.code, 0]
     for request in (("put", "/a", b"v"), ("get", "/0"), ("watch", "/")):
         code, _, message, *_ = cluster.call(stalled, *request)
-        assert (code, message) == (NoLeader.code, BLOCKED_BY_DISK_MESSAGE)
+        assert (code, message) == (NoLeader.code, BLOCKED_BY_DISK.describe().text)
     assert cluster.call(stalled, "get", "/0", consistency=STALE)[0] == 0
 
     stalled.paused.clear()
@@ -115,7 +115,7 @@ def test_follower_reports_its_limit_while_writes_still_complete(limit, monkeypat
     poll_id = stalled.send("leadership_poll", role.term, role.leader_id, 30_000)
     put_keys(cluster, stalled, 6, LARGE_VALUE)
     assert stalled.pop_replies(poll_id)
-    assert fault_reasons(stalled.status()) == [BLOCKED_BY_DISK_MESSAGE]
+    assert fault_reasons(stalled.status()) == [BLOCKED_BY_DISK.describe().text]
     put_keys(cluster, stalled, 2, LARGE_VALUE)
     cluster.advance(1_100)
     assert cluster.call(stalled, "put", "/a", b"v")[0] == NoLeader.code
@@ -148,7 +148,7 @@ def test_follower_whose_disk_stalls_on_a_snapshot_sends_clients_away_and_queues_
     cluster.partitioned.clear()
     cluster.advance(6_000)
     assert stalled.status()["arriving_snapshot_index"]
-    assert fault_reasons(stalled.status()) == [BLOCKED_BY_DISK_MESSAGE]
+    assert fault_reasons(stalled.status()) == [BLOCKED_BY_DISK.describe().text]
     assert sum(isinstance(message, local.StageChunk) for _, message in stalled._queues[LOG]) == 2
 
     stalled.paused.clear()

@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 import pytest
 
 from danube_raft.errors import DanubeRaftError
-from danube_raft.node.readiness import WRITES_STALLED_MESSAGE
+from danube_raft.node.condition import WRITES_STALLED
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import WAIT_S, RealNode, until
@@ -51,7 +51,7 @@ def test_probes_name_the_disk_while_it_stops_all_writes(tmp_path):
         def is_stall_reported():
             with suppress(DanubeRaftError), node.store(timeout_ms=500) as store:
                 store.put("/a", 1)
-            return all(WRITES_STALLED_MESSAGE in probe(port, path)[1] for path in ("/health", "/readyz"))
+            return all(WRITES_STALLED.describe().text in probe(port, path)[1] for path in ("/health", "/readyz"))
 
         until(is_stall_reported, "the probes to fail")
         assert [probe(port, path)[0] for path in ("/health", "/readyz", "/livez")] == [503, 503, 200]

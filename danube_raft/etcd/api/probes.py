@@ -22,7 +22,7 @@ from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.service import Client, NodeRequest, parse_status
 from danube_raft.etcd.grpc.exchange import Exchange
 from danube_raft.node.alarms import find_blocking_alarms
-from danube_raft.node.readiness import describe_disk_stall, describe_lost_file
+from danube_raft.node.condition import LOST_FILE, Condition
 from danube_raft.wire.client import LINEARIZABLE, REPLY_NODE_ID, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.key_operations import GetOp
@@ -59,7 +59,7 @@ def _is_read_only_sole_voter(status_reply: WireReply) -> bool:
     """Whether the node serves linearizable reads although its disk keeps it from leading."""
     status = parse_status(status_reply)
     voter_ids = [member["node_id"] for member in status.get("members", ()) if member["kind"] != "learner"]
-    return bool(status.get("read_only")) and voter_ids == [status["node_id"]]
+    return not Condition(status).can_vote and voter_ids == [status["node_id"]]
 
 
 def _linearizable_read(has_leader: bool) -> Check:
@@ -67,8 +67,10 @@ def _linearizable_read(has_leader: bool) -> Check:
 
 
 def _read_if_available(status_reply: WireReply, has_leader: bool, no_leader_reason: str) -> Check:
-    if stall_reason := describe_disk_stall(parse_status(status_reply)):
-        return stall_reason
+    condition = Condition(parse_status(status_reply))
+    for fault in condition.faults:
+        if fault.strands_clients:
+            return condition.reason(fault).text
     if not has_leader and not _is_read_only_sole_voter(status_reply):
         return no_leader_reason
     yield NodeRequest(GetOp(key=_PROBE_KEY), LINEARIZABLE)
@@ -77,8 +79,9 @@ def _read_if_available(status_reply: WireReply, has_leader: bool, no_leader_reas
 
 def _check_no_corruption_alarm(has_leader: bool) -> Check:  # noqa: ARG001
     status_reply = yield NodeRequest(StatusOp())
-    if lost_file := parse_status(status_reply).get("lost_file"):
-        return describe_lost_file(lost_file)
+    condition = Condition(parse_status(status_reply))
+    if condition.has(LOST_FILE):
+        return condition.reason(LOST_FILE).text
     alarms = active_alarms(status_reply)
     return "alarm activated: CORRUPT" if any(alarm_kind == "corrupt" for _, alarm_kind in alarms) else ""
 
@@ -156,7 +159,8 @@ def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) 
     # A load balancer must keep the members that still accept writes.
     for _, kind in find_blocking_alarms(status, node_id):
         if kind.upper() not in excluded:
-            cause = f": {describe_lost_file(status['lost_file'])}" if status.get("lost_file") else ""
+            condition = Condition(status)
+            cause = f": {condition.reason(LOST_FILE).text}" if condition.has(LOST_FILE) else ""
             return f"ALARM {kind.upper()}{cause}"
     if is_serializable:
         return (yield from _liveness_read(has_leader))

@@ -26,6 +26,7 @@ from danube_raft.etcd.api.tls import Certificates, certificate_user
 from danube_raft.etcd.grpc.exchange import RequestHandler
 from danube_raft.etcd.grpc.port import GrpcPort
 from danube_raft.node.boot import Boot
+from danube_raft.node.condition import Condition
 from danube_raft.node.handler import ETCD, SUPERVISOR
 from danube_raft.node.system.allocation_failure import exit_if_out_of_memory
 from danube_raft.node.system.descriptors import max_etcd_connections, read_descriptor_limit
@@ -217,14 +218,14 @@ class _EtcdProcess:
         self._leader_poll_event.set()
 
     async def _follow_node_status(self) -> None:
-        """Follow whether the node has caught up or is blocked by its disk, and its member ID.
+        """Follow whether the node has caught up or is blocked by a fault, and its member ID.
 
         The ID is provisional until the node is listed, and may change if the node rejoins.
         """
         while True:
             self._leader_poll_event.clear()
             status = await self._query_node_status()
-            if status.get("etcd_member_pending", True) or not status.get("serves") or status.get("blocked_by_disk"):
+            if status.get("etcd_member_pending", True) or not status.get("serves") or not Condition(status).can_read:
                 await asyncio.sleep(RETRY_DELAY_S)
             else:
                 await self._leader_poll_event.wait()

@@ -31,6 +31,7 @@ from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRe
 from danube_raft.etcd.api.watches.stream import GO_CLIENT_HEADER, WatchStream
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
+from danube_raft.node.condition import Condition
 from danube_raft.wire.client import LINEARIZABLE, STALE
 from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.status import NodeStatus
@@ -109,7 +110,8 @@ class Redirects:
         self.is_active = False
         """Whether unary calls must go through `serve`."""
         self._has_leader = True
-        self._is_starting = self._is_read_only = self._is_blocked_by_disk = False
+        self._is_starting = False
+        self._condition = Condition({})
         self._election_ends_at = 0.0
         self._held_calls: dict[Rpc, _HeldCall] = {}
         self._held_bytes = 0
@@ -126,10 +128,10 @@ class Redirects:
 
     def status_changed(self, status: NodeStatus) -> None:
         """Record the node's status, which is empty if the node does not respond."""
-        self._is_starting, self._is_read_only = not status.get("serves"), bool(status.get("read_only"))
-        was_blocked, self._is_blocked_by_disk = self._is_blocked_by_disk, bool(status.get("blocked_by_disk"))
+        self._is_starting = not status.get("serves")
+        could_read, self._condition = self._condition.can_read, Condition(status)
         self._update()
-        if self._is_blocked_by_disk and not was_blocked:
+        if could_read and self._is_blocked:
             self._prune_streams()
             for call, watches in self._streams.items():
                 if watches is None:
@@ -138,10 +140,14 @@ class Redirects:
                     watches.close()
                     _redirect(call)
 
+    @property
+    def _is_blocked(self) -> bool:
+        return not self._condition.can_read
+
     def _update(self) -> None:
         # A read-only node responds without a leader: it rejects writes, and as the sole voter it serves all reads.
-        is_unavailable = self._is_starting or self._is_blocked_by_disk or not self._has_leader
-        self.is_active = is_unavailable and not self._is_read_only
+        is_unavailable = self._is_starting or self._is_blocked or not self._has_leader
+        self.is_active = is_unavailable and self._condition.can_vote
         if not self.is_active:
             self._retries = Retries()
             for call in list(self._held_calls):
@@ -150,13 +156,13 @@ class Redirects:
 
     @property
     def _election_left_ms(self) -> float:
-        return 0 if self._is_blocked_by_disk else 1_000 * (self._election_ends_at - monotonic())
+        return 0 if self._is_blocked else 1_000 * (self._election_ends_at - monotonic())
 
     # ---------------------------------------------------------------- unary calls
 
     def should_defer_leader_check(self, call: Rpc) -> bool:
         """Whether a call that requires a leader goes to `serve` although the node reports none."""
-        return self._is_blocked_by_disk and _is_write(call) and _is_go_client(call.exchange.headers.fields)
+        return self._is_blocked and _is_write(call) and _is_go_client(call.exchange.headers.fields)
 
     def serve(
         self, serve: Callable[[Rpc, Client], None], needs_leader: Callable[[Any], bool], call: Rpc, client: Client
@@ -189,7 +195,7 @@ class Redirects:
         if self._is_starting:
             return False
         requires_leader = call.exchange.headers.fields.get(REQUIRE_LEADER_HEADER) == "true"
-        return requires_leader or (self._is_blocked_by_disk and attempt.first_timeout_ms > NODE_REQUEST_TIMEOUT_MS)
+        return requires_leader or (self._is_blocked and attempt.first_timeout_ms > NODE_REQUEST_TIMEOUT_MS)
 
     def _time_to_failure_ms(self, call: Rpc, attempt: Attempt) -> float:
         """The time until the call fails with `no leader`."""
@@ -212,7 +218,7 @@ class Redirects:
         wait_ms = max(self._choose_wait_ms(call, attempt), self._election_left_ms)
         wait_ms = max(0, min(wait_ms, self._time_to_failure_ms(call, attempt)))
         spare_ms = attempt.timeout_ms - 1_000 * (monotonic() - attempt.arrived_at) - MIN_RETRY_TIME_MS
-        if (self._is_starting or self._is_blocked_by_disk) and spare_ms > MIN_WAIT_MS:
+        if (self._is_starting or self._is_blocked) and spare_ms > MIN_WAIT_MS:
             # Unlike a node that only lacks a leader, this node would reject the call without waiting.
             wait_ms = min(wait_ms, spare_ms)
         if wait_ms > spare_ms:
@@ -250,7 +256,7 @@ class Redirects:
     def admit_stream(self, call: Rpc) -> bool:
         """Admit a new watch or keep-alive stream, or redirect it and return False."""
         fields = call.exchange.headers.fields
-        if not self._is_blocked_by_disk or not _is_go_client(fields):
+        if not self._is_blocked or not _is_go_client(fields):
             return True
         max_redirects, gap_s = STREAM_RETRY_LIMITS.get(fields[":path"], (0, 0))
         attempt = self._retries.identify(call.exchange)

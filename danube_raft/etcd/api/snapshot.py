@@ -37,6 +37,7 @@ from danube_raft.etcd.api.service import (
 from danube_raft.etcd.api.turns import LONG_LANE
 from danube_raft.etcd.files.bolt_pages import SHA256_BYTES
 from danube_raft.etcd.grpc.call import Rpc, Status
+from danube_raft.node.condition import Condition
 from danube_raft.node.readiness import NO_SPACE_FOR_SNAPSHOT_MESSAGE
 from danube_raft.node.system.child_process import child_command
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
@@ -142,7 +143,7 @@ async def _catch_up_with_leader(client: Client) -> bool:
             if error.code not in (NoLeader.code, Timeout.code):
                 raise
             if error.code == Timeout.code or await _has_leader(client):
-                if error.code == Timeout.code and (await _read_status(client)).get("read_only"):
+                if error.code == Timeout.code and not Condition(await _read_status(client)).can_vote:
                     raise server_error(Status.RESOURCE_EXHAUSTED, _READ_ONLY_MESSAGE) from None
                 barrier, leader_seen_at = READ_BARRIER, monotonic()
                 if leader_seen_at - started_at >= NODE_REQUEST_TIMEOUT_MS / 1_000:

@@ -40,6 +40,7 @@ from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE, limit_error
+from danube_raft.node.condition import BLOCKED_BY_DISK, LOST_FILE
 from danube_raft.node.handler import CLIENTS, OpenPort, unpack_caller
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
@@ -47,12 +48,11 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.reads import READ_INDEX_RETRY_MS
 from danube_raft.node.kv_server.data.writes import BatchQueue
 from danube_raft.node.kv_server.service import Replica, Service
-from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE, NOT_CAUGHT_UP_MESSAGE, describe_lost_file
+from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import feature_gate, features
 from danube_raft.wire.client import (
     CONSISTENCY,
-    LOST_FILE,
     MIN_REVISION,
     MIN_REVISION_CLUSTER_ID,
     OP,
@@ -172,7 +172,7 @@ class Admission(Service):
         if self._replica.role.is_blocked_by_disk and (
             op_kind == WRITE or (op_kind == READ and request.fields[CONSISTENCY] != STALE)
         ):
-            raise NoLeader(BLOCKED_BY_DISK_MESSAGE)
+            raise NoLeader(BLOCKED_BY_DISK.describe().text)
         rejection = None
         if op_declaration.name in _TXN_OPERATIONS or (op_kind == WRITE and request.size > self._max_request_bytes):
             rejection = self._find_exceeded_limit(request, op_kind == WRITE)
@@ -222,7 +222,7 @@ class Admission(Service):
     def check_not_read_only(self) -> None:
         """Raise NoSpace if this node cannot write its log, because it could never apply what it proposes."""
         if self._lost_file:
-            raise NoSpace(describe_lost_file(self._lost_file), LOST_FILE)
+            raise LOST_FILE.error(LOST_FILE.describe(self._lost_file).text)
         if self._space_status.read_only_index >= 0:
             raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
 

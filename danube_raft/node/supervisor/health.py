@@ -22,8 +22,13 @@ from __future__ import annotations
 from typing import Any
 
 from danube_raft.errors import Overloaded, Rejected
+from danube_raft.node.condition import (
+    LOW_MEMORY,
+    Ability,
+    Condition,
+)
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.node.readiness import fault_reasons, missing_member_reasons
+from danube_raft.node.readiness import missing_member_reasons
 from danube_raft.node.supervisor.view import BOOTSTRAPPING, DOWN, STOPPING, NodeView
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire import client
@@ -68,15 +73,18 @@ def unready_reasons(view: NodeView, now: int, *, excludes_no_space: bool = False
     reasons = unhealthy_reasons(view, now) or _startup_unready_reasons(view) or _failed_read_reasons(view.loopback)
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
-    if status.get("memory_node_id") != view.identity.node_id:
-        status["low_memory"] = False
-    if excludes_no_space:
-        status["full"] = status["low_memory"] = status["low_space"] = False
+    condition = Condition(status)
+    fault_texts = [
+        condition.reason(fault).text
+        for fault in condition.faults
+        if not (excludes_no_space and fault.prevents == Ability.GROW)
+        and (fault is not LOW_MEMORY or status.get("memory_node_id") == view.identity.node_id)
+    ]
     if reasons:
-        reasons += missing_member_reasons(status)
+        reasons += [reason.text for reason in missing_member_reasons(status)]
     elif etcd_unready_reason := view.etcd_unready_reason:
         reasons = [etcd_unready_reason]
-    return reasons + fault_reasons(status)
+    return reasons + fault_texts
 
 
 def _startup_unready_reasons(view: NodeView) -> list[str]:

@@ -22,6 +22,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from danube_raft.node.condition import FAULTS, Condition
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
 from danube_raft.node.histogram import BUCKET_BOUNDS_S
 from danube_raft.node.supervisor.etcd_metrics import derive_etcd_metrics, etcd_alarm_metric, etcd_member_metrics
@@ -199,6 +200,7 @@ class NodeCollector(Collector):
         for name, count in reports.get(KV, {}).get("request_errors", {}).items():
             errors_metric.add_metric([name], count)
         yield errors_metric
+        yield _fault_metric(Condition({**reports.get(CONSENSUS, {}), **reports.get(KV, {})}))
         yield from self._process_metrics()
 
     def _leadership_metrics(self, report: ProcessStatus) -> Iterator[Metric]:
@@ -269,6 +271,15 @@ def _read_resident_bytes(pid: int) -> int:
     """Return the PSS, or the RSS if the kernel withholds the PSS, as it does from a process with capabilities."""
     pss_kib = read_counters(Path(f"/proc/{pid}/smaps_rollup")).get("Pss")
     return 1_024 * pss_kib if pss_kib else read_process_memory_bytes("VmRSS", pid)
+
+
+def _fault_metric(condition: Condition) -> Metric:
+    metric_family = GaugeMetricFamily(
+        METRIC_PREFIX + "fault_active", "1 if the fault affects this node, otherwise 0.", labels=["fault"]
+    )
+    for fault in FAULTS:
+        metric_family.add_metric([fault.code], int(condition.has(fault)))
+    return metric_family
 
 
 def _alarm_metric(report: ProcessStatus) -> Metric:

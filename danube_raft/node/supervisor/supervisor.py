@@ -29,8 +29,9 @@ from danube_raft import errors
 from danube_raft.config import Config, scale_snapshot_limit
 from danube_raft.config.addresses import RUN_DIR
 from danube_raft.node.boot import Boot, next_boot
+from danube_raft.node.condition import fault_reasons
 from danube_raft.node.handler import CONSENSUS, KV, PROCESSES, SUPERVISOR
-from danube_raft.node.readiness import fault_reasons, missing_member_reasons
+from danube_raft.node.readiness import missing_member_reasons
 from danube_raft.node.rejoin import assign_new_id
 from danube_raft.node.supervisor.child import (
     ERROR_REPORT_WAIT_MS,
@@ -393,7 +394,8 @@ class Supervisor:
         view = self._view
         status = view.report(CONSENSUS) | view.report(KV)
         long_operation_descriptions = [f"{name} is {activity}" for name, activity in view.long_operations().items()]
-        status_messages = long_operation_descriptions + missing_member_reasons(status) + fault_reasons(status)
+        missing_members = [reason.text for reason in missing_member_reasons(status)]
+        status_messages = long_operation_descriptions + missing_members + fault_reasons(status)
         self._systemd.notify_status(
             "; ".join(status_messages) or view.etcd_unready_reason or status.get("role", "starting")
         )

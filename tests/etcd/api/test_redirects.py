@@ -198,7 +198,7 @@ class GoCall:
         self.exchange = SimpleNamespace(headers=headers, connection=endpoint, message_bytes=1, caller=Caller())
         endpoint.serve(front.HANDLERS[self._path], lambda _: True, self, Client(self.link, b""))
         self.on_message(METHODS[self._path].request(key=self._key))
-        if self.link.requests and endpoint._is_blocked_by_disk:
+        if self.link.requests and endpoint._is_blocked:
             self.link.requests.pop()[2](error_reply(NoLeader))
 
     def finish(self, text, status=None):

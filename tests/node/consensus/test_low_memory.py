@@ -7,9 +7,9 @@ import pytest
 
 from danube_raft.config import MIB, Config
 from danube_raft.errors import LeaseExists, NoSpace, Overloaded
+from danube_raft.node.condition import fault_reasons
 from danube_raft.node.consensus.faults.memory_capacity import REPORT_LIFETIME_MS
 from danube_raft.node.kv_server.cleanup import retention
-from danube_raft.node.readiness import fault_reasons
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire import peer
 from danube_raft.wire.client import REPLY_STATUS

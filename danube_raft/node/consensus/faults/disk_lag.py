@@ -22,8 +22,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from danube_raft.node.condition import BLOCKED_BY_DISK
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
-from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE
 from danube_raft.raft.core import Core
 from danube_raft.wire import local
 from danube_raft.wire.status import ConsensusStatus
@@ -88,7 +88,7 @@ class DiskLag(Collaborator):
             return
         self._is_blocked = is_blocked
         if is_blocked:
-            log.warning("%s", BLOCKED_BY_DISK_MESSAGE)
+            log.warning("%s", BLOCKED_BY_DISK.describe().text)
         else:
             log.info("this node no longer waits for its disk, and serves clients again")
         self._resend_role(core, now)

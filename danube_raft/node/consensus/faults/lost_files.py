@@ -13,9 +13,9 @@ import logging
 
 from danube_raft.config import NEVER
 from danube_raft.errors import RaftStateLost
+from danube_raft.node.condition import LOST_FILE
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.handler import KV
-from danube_raft.node.readiness import describe_lost_file
 from danube_raft.raft.core import Core
 from danube_raft.wire.local import FILE_CHECK_INTERVAL_MS, FileCheck, Role
 from danube_raft.wire.status import ConsensusStatus
@@ -39,7 +39,7 @@ class LostFiles(Collaborator):
             state.outbox.append((KV, message))
         if message.lost_file and not self._lost_file:
             self._lost_file = message.lost_file
-            log.error("%s: %s", state.config.data_dir, describe_lost_file(self._lost_file))
+            log.error("%s: %s", state.config.data_dir, LOST_FILE.describe(self._lost_file).text)
             core.become_passive(now)
             self._schedule_rejoin(core, now)
 

@@ -19,6 +19,7 @@ from collections.abc import Callable
 
 from danube_raft.config import MIB, NEVER
 from danube_raft.errors import NoSpace, Overloaded
+from danube_raft.node.condition import LOW_MEMORY
 from danube_raft.node.kv_server.background.jobs import JobService
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.memory_budget import (
@@ -30,7 +31,6 @@ from danube_raft.node.memory_budget import (
     memory_per_quota_byte,
     spare_memory_bytes,
 )
-from danube_raft.node.readiness import describe_low_memory
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.entry import LARGE_ENTRY_BYTES
@@ -103,7 +103,7 @@ class MemoryMonitor(Service):
     def check_growth(self, pending_write_bytes: int, write_bytes: int = 0) -> None:
         """Raise NoSpace or Overloaded if a write that needs space and exceeds the window cannot be admitted."""
         if self._replica.machine.memory_bytes >= self.capacity_bytes or self._space_status.is_memory_full:
-            raise NoSpace(describe_low_memory(self._limiting_node_id, self._reported_capacity_bytes))
+            raise NoSpace(LOW_MEMORY.describe(self._limiting_node_id, self._reported_capacity_bytes / MIB).text)
         if write_bytes > max(self.write_window_bytes, LARGE_ENTRY_BYTES):
             raise NoSpace(
                 f"node {self._limiting_node_id} has too little free memory to replicate a write of this size: send "
@@ -193,7 +193,7 @@ class MemoryMonitor(Service):
             self._logged_quota_finding = finding
         if self._is_full:
             if self._log_recovery_at == NEVER:
-                log.warning("%s", describe_low_memory(self._limiting_node_id, self._reported_capacity_bytes))
+                log.warning("%s", LOW_MEMORY.describe(self._limiting_node_id, self._reported_capacity_bytes / MIB).text)
             self._log_recovery_at = now + RECOVERY_LOG_DELAY_MS
         elif now >= self._log_recovery_at:
             self._log_recovery_at = NEVER

@@ -32,6 +32,7 @@ from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, InvalidArgument, NoLeader, Overloaded, Timeout
 from danube_raft.kv.events import EventOptions, Selection, check_events_retained, compacted_error, event_bytes, poll
 from danube_raft.kv.watches import Watches
+from danube_raft.node.condition import BLOCKED_BY_DISK
 from danube_raft.node.handler import Envelope, unpack_caller
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.queues import QueueLimit
@@ -40,7 +41,6 @@ from danube_raft.node.kv_server.clients.usage import RequestOrigin
 from danube_raft.node.kv_server.data.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.service import Replica, Service, route
-from danube_raft.node.readiness import BLOCKED_BY_DISK_MESSAGE
 from danube_raft.node.system.host import UNIX_PEER, Host
 from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
 from danube_raft.wire.declarations import EmptyResult
@@ -314,7 +314,7 @@ class WatchService(Service):
     def _complete_or_park_long_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
         if self._replica.role.is_blocked_by_disk and request.fields[CONSISTENCY] != STALE:
-            raise NoLeader(BLOCKED_BY_DISK_MESSAGE)
+            raise NoLeader(BLOCKED_BY_DISK.describe().text)
         event_filter = Selection(*_select_events(request.parse(WatchPollOp)))
         events, after_revision, has_more, read_budget_cost = poll(
             self._watches.index, event_filter, after_revision, self._config.watch_frame_max_bytes, self._spare_bytes
@@ -449,7 +449,7 @@ class WatchService(Service):
             )
             self._replies.add(*key, STATUS_OK, self._revision, frame if watch.is_from_etcd_port else frame[:-1])
         elif self._replica.role.is_blocked_by_disk:
-            self._replies.add_error(*key, self._revision, NoLeader(BLOCKED_BY_DISK_MESSAGE))
+            self._replies.add_error(*key, self._revision, NoLeader(BLOCKED_BY_DISK.describe().text))
             self._drop_watch(key)
 
     def report(self) -> KvStatus:

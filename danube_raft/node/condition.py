@@ -1,0 +1,163 @@
+"""The condition of a node: what it can do now, and why not.
+
+`FAULTS` has one row for each kind of fault. A detector only reports that its fault is active, under the fault's code,
+which is also a field of `status`. Admission, the probes, the redirects of the etcd port, the metrics and `doctor` build
+a `Condition` from those fields, and ask it for an ability. This works with the status of every release.
+
+To add a kind of fault, add a row, and report it from a detector in `consensus/faults/`. The thresholds of the detectors
+are in `config/thresholds.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from enum import Flag, auto
+from typing import Any, Final, NamedTuple
+
+from danube_raft.config import MIB
+from danube_raft.errors import NoLeader, NoSpace, Rejected
+from danube_raft.node.readiness import Reason, first_sentence
+from danube_raft.wire import client
+
+
+class Ability(Flag):
+    """Something that a healthy node does."""
+
+    VOTE = auto()
+    """Take part in elections and quorums."""
+    PERSIST = auto()
+    """Make log entries durable."""
+    WRITE = auto()
+    """Accept writes."""
+    GROW = auto()
+    """Accept writes that need more space."""
+    READ = auto()
+    """Serve current reads and watches. Without it, a node acts as if it had no leader, so that its clients move."""
+
+
+class Fault(NamedTuple):
+    """One kind of fault."""
+
+    code: str
+    prevents: Ability
+    finding: str
+    """A template for `str.format`, which `details` fills from the status."""
+    remedy: str
+    details: Callable[[Mapping[str, Any]], tuple[object, ...]] = lambda _: ()
+    error: Callable[[str], Rejected] = NoLeader
+    """Builds the error for a rejected request from the text of the reason."""
+    explains: tuple[str, ...] = ()
+    """The codes of faults that are not reported together with this one."""
+
+    def describe(self, *details: object) -> Reason:
+        return Reason(self.finding.format(*details), self.remedy)
+
+    @property
+    def strands_clients(self) -> bool:
+        """Whether the node serves no current reads, or accepts writes that it cannot persist."""
+        return Ability.READ in self.prevents or self.prevents & (Ability.PERSIST | Ability.WRITE) == Ability.PERSIST
+
+
+FAULTS: Final = (
+    Fault(
+        "other_cluster",
+        Ability(0),
+        "{}",
+        "check seed_nodes, which must list the nodes of one cluster only",
+        details=lambda status: (first_sentence(status["other_cluster"]),),
+    ),
+    LOST_FILE := Fault(
+        "lost_file",
+        Ability.VOTE | Ability.PERSIST | Ability.WRITE | Ability.GROW,
+        "files of the data directory were removed or replaced (such as {}), so the node rejects all writes, and its "
+        "memory may hold the last copy of the data",
+        "before you stop it, run `danube-raft snapshot save FILE --consistency stale` or `etcdctl snapshot save FILE`, "
+        'and see "Files were removed" in docs/operate/troubleshoot.md',
+        details=lambda status: (status["lost_file"],),
+        error=lambda text: NoSpace(text, client.LOST_FILE),
+        explains=("read_only", "low_space"),
+    ),
+    FULL_DISK := Fault(
+        "read_only",
+        Ability.VOTE | Ability.PERSIST | Ability.WRITE | Ability.GROW,
+        "no space: the disk is full, and the node rejects all writes",
+        "free disk space, and the node resumes accepting writes automatically",
+        error=lambda _: NoSpace(
+            "this node rejects writes because its disk is full: free disk space, or try another node"
+        ),
+        explains=("low_space",),
+    ),
+    LOW_SPACE := Fault(
+        "low_space",
+        Ability.GROW,
+        "no space: the disk of the data directory has {} MiB free, too little for writes that need space",
+        "free disk space",
+        details=lambda status: ((status.get("disk_free_bytes") or 0) // MIB,),
+        error=lambda _: NoSpace("the disk is nearly full: delete keys or free disk space"),
+    ),
+    BLOCKED_BY_DISK := Fault(
+        "blocked_by_disk",
+        Ability.PERSIST | Ability.WRITE | Ability.GROW | Ability.READ,
+        "this node has fallen behind the leader because its disk has stalled",
+        "use another node, and check the disk",
+        explains=("writes_stalled",),
+    ),
+    WRITES_STALLED := Fault(
+        "writes_stalled",
+        Ability.PERSIST,
+        "no write commits, and the disk of this node has stalled",
+        "check the disks of all nodes",
+    ),
+    LOW_MEMORY := Fault(
+        "low_memory",
+        Ability.GROW,
+        "not enough memory: node {} cannot hold a store of more than {:.0f} MiB, so writes that need more space are "
+        "rejected",
+        "delete keys, or give that node more memory",
+        details=lambda status: (status["memory_node_id"], status["memory_capacity_bytes"] / MIB),
+        error=NoSpace,
+    ),
+    FULL_STORE := Fault(
+        "full",
+        Ability.GROW,
+        "the store is full and rejects writes that increase its size",
+        "delete keys and compact the history, or raise the quota with `danube-raft quota set`",
+        error=NoSpace,
+    ),
+)
+"""All kinds of faults, in the order in which they are reported."""
+
+
+class Condition:
+    """The faults in a node's status, and the abilities that they leave. Never modified, and cheap to query."""
+
+    def __init__(self, status: Mapping[str, Any]) -> None:
+        self._status = status
+        active = [fault for fault in FAULTS if status.get(fault.code)]
+        self.faults = [fault for fault in active if not any(fault.code in other.explains for other in active)]
+        self.can_vote = self._can(Ability.VOTE)
+        self.can_persist = self._can(Ability.PERSIST)
+        self.can_write = self._can(Ability.WRITE)
+        self.can_grow = self._can(Ability.GROW)
+        self.can_read = self._can(Ability.READ)
+
+    def _can(self, ability: Ability) -> bool:
+        return not any(ability in fault.prevents for fault in self.faults)
+
+    def has(self, *faults: Fault) -> bool:
+        """Whether any of these faults is active, even if another fault explains it."""
+        return any(self._status.get(fault.code) for fault in faults)
+
+    def reason(self, fault: Fault) -> Reason:
+        return fault.describe(*fault.details(self._status))
+
+    def error(self, ability: Ability) -> Rejected:
+        """Return the error for a request that needs an ability which the node lacks."""
+        fault = next(fault for fault in self.faults if ability in fault.prevents)
+        return fault.error(self.reason(fault).text)
+
+
+def fault_reasons(status: Mapping[str, Any]) -> list[str]:
+    """Describe each fault in a status."""
+    condition = Condition(status)
+    return [condition.reason(fault).text for fault in condition.faults]
