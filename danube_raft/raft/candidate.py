@@ -29,6 +29,7 @@ No timeout has to cover an fsync:
 from __future__ import annotations
 
 from danube_raft.config import NEVER
+from danube_raft.config.thresholds import long_stall_ms
 from danube_raft.raft import follower, leader, quorum
 from danube_raft.raft.state import CANDIDATE, FOLLOWER, PRE_CANDIDATE, RaftState
 from danube_raft.wire import peer
@@ -43,7 +44,7 @@ def tick_follower(state: RaftState) -> None:
     state.leader_id = 0
     if not state.can_campaign():
         state.election_at = NEVER  # restarted by a leader's message, or when this node may campaign
-    elif state.is_voting or state.writes.is_stalled(state.now, state.config.election_max_ms):
+    elif state.is_voting or state.writes.is_stalled(state.now, long_stall_ms(state.config)):
         state.election_at = state.now + state.random_election_backoff_ms()
     else:
         become_pre_candidate(state)
@@ -53,7 +54,7 @@ def tick_candidate(state: RaftState) -> None:
     """Start a new round with Pre-Vote, because the previous round was lost or split."""
     if state.now < state.election_at:
         return
-    if state.writes.is_stalled(state.now, state.config.election_max_ms):
+    if state.writes.is_stalled(state.now, long_stall_ms(state.config)):
         state.election_at = state.now + state.random_election_backoff_ms()
         return
     if state.role == CANDIDATE and False not in state.votes.values():
@@ -84,7 +85,7 @@ def campaign_if_sole_voter(state: RaftState) -> None:
         state.role == FOLLOWER
         and state.membership.is_sole_voter(state.node_id)
         and state.can_campaign()
-        and not state.writes.is_stalled(state.now, state.config.election_max_ms)
+        and not state.writes.is_stalled(state.now, long_stall_ms(state.config))
     ):
         become_pre_candidate(state)
 
@@ -96,7 +97,7 @@ def on_timeout_now(state: RaftState, _header: peer.Header, _message: peer.Timeou
 
 def campaign_against_leader(state: RaftState, *, is_takeover: bool) -> None:
     """Start an election in which the voters take part although they are in contact with the leader."""
-    if state.can_campaign() and not state.writes.is_stalled(state.now, state.config.election_max_ms):
+    if state.can_campaign() and not state.writes.is_stalled(state.now, long_stall_ms(state.config)):
         become_candidate(state, is_transfer=True, is_takeover=is_takeover)
 
 

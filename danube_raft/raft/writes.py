@@ -17,13 +17,11 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
+from danube_raft.config.thresholds import MIN_DISK_BYTES_PER_MS
 from danube_raft.raft.output import PeerMessage
 from danube_raft.wire import local
 from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, LARGE_ENTRY_BYTES, Entry, HardState
 from danube_raft.wire.peer import AppendReply
-
-MIN_DISK_BYTES_PER_MS = 4_000
-"""A disk that writes a large entry at this rate does not count as stalled."""
 
 
 class InflightWrite(NamedTuple):

@@ -22,6 +22,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from danube_raft.config.thresholds import long_stall_ms, short_stall_ms
 from danube_raft.node.condition import BLOCKED_BY_DISK
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.raft.core import Core
@@ -55,7 +56,7 @@ class DiskLag(Collaborator):
     def run_housekeeping(self, core: Core, now: int) -> None:
         if core.commit_index > self._commit_index or core.commit_index == core.log.last_index:
             self._commit_index, self._commit_progress_at = core.commit_index, now
-        timeout_ms = self._state.config.election_min_ms
+        timeout_ms = short_stall_ms(self._state.config)
         self._update_draining(core, now)
         is_overdue = now >= self._target_deadline and core.commit_index < self._state.leader_commit_index
         if core.passive or not core.leader_id:
@@ -70,12 +71,12 @@ class DiskLag(Collaborator):
             self._set_blocked(core, now, is_blocked=True)
 
     def _update_draining(self, core: Core, now: int) -> None:
-        is_stalled = core.disk.stall_ms(now) >= self._state.config.election_min_ms
+        is_stalled = core.disk.stall_ms(now) >= short_stall_ms(self._state.config)
         is_at_limit = is_stalled and core.disk.is_using_reserve and core.leader_id and not core.passive
         self._reserve_index = (self._reserve_index or core.log.last_index) if is_at_limit else 0
         is_draining = 0 < self._reserve_index <= core.commit_index
         if is_draining != self._is_draining:
-            self._is_draining, self._drain_ends_at = is_draining, now + self._state.config.election_min_ms
+            self._is_draining, self._drain_ends_at = is_draining, now + short_stall_ms(self._state.config)
             if is_draining and not self._is_blocked:
                 log.warning("this node is moving its clients to other nodes because its disk has stalled")
             self._resend_role(core, now)
@@ -105,4 +106,4 @@ class DiskLag(Collaborator):
         if self._is_blocked or self._is_draining:
             return {"blocked_by_disk": True}
         stall_ms = min(core.disk.oldest_write_age_ms(now), now - self._commit_progress_at)
-        return {"writes_stalled": True} if stall_ms > self._state.config.election_max_ms and not core.passive else {}
+        return {"writes_stalled": True} if stall_ms > long_stall_ms(self._state.config) and not core.passive else {}

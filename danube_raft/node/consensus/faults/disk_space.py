@@ -24,6 +24,7 @@ import logging
 from collections.abc import Callable
 
 from danube_raft.config import MIB
+from danube_raft.config.thresholds import AMPLE_SPACE_FACTOR
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.histogram import Samples
 from danube_raft.raft.core import Core
@@ -33,8 +34,6 @@ from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 LEADER_TRANSFER_INTERVAL_MS = 60_000
 LEADER_TRANSFER_RETRY_MS = 1_000
 """The retry delay when no voter could take over leadership."""
-AMPLE_SPACE_FACTOR = 16
-"""Space is ample from this multiple of the threshold."""
 
 log = logging.getLogger("danube_raft.space")
 

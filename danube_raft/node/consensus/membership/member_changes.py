@@ -21,6 +21,7 @@ from contextlib import suppress
 
 from danube_raft.config import NEVER, are_member_addresses, is_address, is_same_address, normalize_addresses
 from danube_raft.config.peer_urls import find_reservation
+from danube_raft.config.thresholds import peer_stall_ms
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
@@ -40,8 +41,6 @@ from danube_raft.wire.entry import (
     MemberChangeRecord,
 )
 
-MIN_DISK_LATENCY_RATIO = 4
-"""A stalled disk is this many times slower than the leader's. On equal disks, writes take 1 to 3 fsyncs."""
 MAX_JOINING_NODES = 8
 """The maximum number of nodes that catch up concurrently. Each needs its own connections."""
 JOIN_TIMEOUT_MS = 3_000
@@ -330,7 +329,7 @@ class MemberChanges(Collaborator):
     def _has_stalled_disk(self, core: Core, node_id: int) -> bool:
         """Whether entries wait for a disk of `node_id` that has stalled, unlike this leader's."""
         progress = core.leadership.peers.get(node_id)
-        limit_ms = max(self._state.config.election_max_ms, MIN_DISK_LATENCY_RATIO * core.disk.latency_ms())
+        limit_ms = peer_stall_ms(self._state.config, core.disk.latency_ms())
         return (
             progress is not None and progress.match_index < core.log.last_index and progress.disk_latency_ms > limit_ms
         )
