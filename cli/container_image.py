@@ -32,6 +32,7 @@ from danube_raft.config.etcd_urls import LISTEN_SETTINGS
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.variables import setting_for_variable
 from danube_raft.errors import ConfigInvalid, Fatal
+from danube_raft.net import split_host_port
 
 from .output import warn
 
@@ -90,7 +91,7 @@ def _derive_defaults(volume: str, is_default_command: bool, specified: Mapping[s
     with suppress(ConfigInvalid):
         host, port = split_address("", {**defaults, **specified}.get("client_listen", _DECLARED.client_listen))
         if host in WILDCARD_HOSTS:
-            raft_host = config.raft_advertise.rpartition(":")[0] if is_address(config.raft_advertise) else ""
+            raft_host = split_host_port(config.raft_advertise).host if is_address(config.raft_advertise) else ""
             defaults["client_advertise"] = f"{raft_host or LOOPBACK_HOST}:{port}"
     return defaults | {"data_dir": data_dir}
 
@@ -99,7 +100,7 @@ def _find_restricted_setting(specified: Mapping[str, Any]) -> str | None:
     """Return a listen setting that was specified without a wildcard. A Unix socket counts, a disabled port does not."""
     for name in ("raft_listen", "client_listen", "health_listen", *LISTEN_SETTINGS):
         if addresses := specified.get(name):
-            hosts = (address.strip().split("://")[-1].rpartition(":")[0] for address in addresses.split(","))
+            hosts = (split_host_port(address.strip().split("://")[-1]).host for address in addresses.split(","))
             if not any(normalize_host(host) in WILDCARD_HOSTS for host in hosts):
                 return name
     return None
@@ -117,7 +118,7 @@ def _choose_restricted_address(listen_setting: str, specified: Mapping[str, Any]
     """Return the default port on the host that is advertised for it, or else on loopback."""
     loopback_address: str = getattr(_DECLARED, listen_setting)
     advertised_address = specified.get(listen_setting.replace("_listen", "_advertise"), "")
-    host = advertised_address.rpartition(":")[0]
+    host = split_host_port(advertised_address).host
     if is_on_this_host(advertised_address) or not is_address(advertised_address) or _is_other_host(host):
         return loopback_address
     return loopback_address.replace(LOOPBACK_HOST, host)

@@ -26,7 +26,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import zmq
 
@@ -81,6 +81,19 @@ def enable_keepalive(zmq_socket: zmq.Socket[Any], timeout_ms: int) -> None:
     zmq_socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, interval_s)
     zmq_socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, 2)
     zmq_socket.setsockopt(zmq.TCP_MAXRT, timeout_ms)
+
+
+class HostPort(NamedTuple):
+    """The parts of `host:port` as written, so an IPv6 host keeps its brackets."""
+
+    host: str
+    port: str
+
+
+def split_host_port(address: str) -> HostPort:
+    """Split `address` at its last colon, without validation. If it has no colon, the host is empty."""
+    host, _, port = address.rpartition(":")
+    return HostPort(host, port)
 
 
 def is_unix_endpoint(endpoint: str) -> bool:
@@ -257,7 +270,7 @@ def lookup(address: str) -> Candidates:
 
 
 def _query_resolver(address: str) -> Candidates:
-    host, port = parse_host(address), address.rpartition(":")[2]
+    host, port = parse_host(address), split_host_port(address).port
     try:
         address_infos = socket.getaddrinfo(resolvable_host(host), port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError, OverflowError) as error:
@@ -350,4 +363,4 @@ def _find_first_responder(candidates: Candidates) -> str:
 
 def parse_host(address: str) -> str:
     """Return the host of `host:port`, without the brackets of an IPv6 address."""
-    return address.rpartition(":")[0].strip("[]")
+    return split_host_port(address).host.strip("[]")

@@ -19,6 +19,7 @@ import psutil
 
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, Unauthenticated
+from danube_raft.net import split_host_port
 
 from ..commands.node import query_statuses
 
@@ -85,7 +86,7 @@ def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
 
 def _is_local_address(address: str) -> bool:
     """Whether `host:port` is a local address, which is the case if a socket can be bound to the host."""
-    host = address.rpartition(":")[0].strip("[]")
+    host = split_host_port(address).host.strip("[]")
     try:
         family, socket_type, protocol, _, bind_address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, socket_type, protocol) as probe_socket:

@@ -25,7 +25,7 @@ from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
-from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve
+from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve, split_host_port
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 
@@ -143,7 +143,7 @@ def map_concurrently(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
 
 def _probe_port(endpoint: str) -> str:
     """Probe a port with a TCP connection, to distinguish an exited process, a hung process and an unreachable host."""
-    host, _, port = endpoint.rpartition(":")
+    host, port = split_host_port(endpoint)
     try:
         socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S).close()
     except ConnectionRefusedError:

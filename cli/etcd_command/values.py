@@ -11,6 +11,7 @@ from fractions import Fraction
 from typing import Any, NamedTuple
 
 from danube_raft.config.addresses import decode_zone, normalize_host
+from danube_raft.net import split_host_port
 
 NS_PER_MS = 1_000_000
 NS_PER_HOUR = 3_600_000 * NS_PER_MS
@@ -53,11 +54,11 @@ class Url(NamedTuple):
     @property
     def host(self) -> str:
         """The host in its normal form."""
-        return normalize_host(self.address.rpartition(":")[0])
+        return normalize_host(split_host_port(self.address).host)
 
     @property
     def port(self) -> str:
-        return self.address.rpartition(":")[2]
+        return split_host_port(self.address).port
 
 
 def parse_bool(text: str) -> bool:

@@ -17,6 +17,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
+from danube_raft.net import split_host_port
 
 WILDCARD_HOSTS = ("0.0.0.0", "*", "[::]")  # noqa: S104 -- listed in order to be recognized
 LOOPBACK_HOST = "127.0.0.1"
@@ -45,8 +46,8 @@ def normalize_host(host: str) -> str:
 
 def normalize_address(address: str) -> str:
     """Return the normal form of `host:port`. Text without a colon stays as it is."""
-    host, colon, port = address.removesuffix("/").rpartition(":")
-    return f"{normalize_host(host)}:{port.lstrip('0') or '0'}" if colon else address
+    host, port = split_host_port(address.removesuffix("/"))
+    return f"{normalize_host(host)}:{port.lstrip('0') or '0'}" if ":" in address else address
 
 
 def normalize_addresses(addresses: Iterable[str]) -> set[str]:
@@ -61,7 +62,7 @@ def is_same_address(address: str, other_address: str) -> bool:
 
 def certificate_name(address: str) -> str:
     """Return the name or IP address for which the certificate at `host:port` must be valid."""
-    return normalize_host(address.rpartition(":")[0]).strip("[]").partition("%")[0]
+    return normalize_host(split_host_port(address).host).strip("[]").partition("%")[0]
 
 
 def decode_zone(url_address: str) -> str:
@@ -80,7 +81,7 @@ def is_loopback(host: str) -> bool:
 
 def is_on_this_host(address: str) -> bool:
     """Whether the host of `host:port` is a loopback address or a wildcard."""
-    host = normalize_host(address.rpartition(":")[0])
+    host = normalize_host(split_host_port(address).host)
     return host in WILDCARD_HOSTS or is_loopback(host)
 
 
@@ -104,7 +105,7 @@ def local_socket_path(data_dir: str | Path) -> Path:
 
 def split_listen_address(setting_name: str, address: str) -> tuple[str, int]:
     """Split `host:port`, where port 0 means any free port. Raises ConfigInvalid."""
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     if port == "0" and (normalize_host(host) in WILDCARD_HOSTS or is_address(f"{host}:1")):
         return split_address(setting_name, f"{host}:1")[0], 0
     return split_address(setting_name, address)
@@ -112,10 +113,10 @@ def split_listen_address(setting_name: str, address: str) -> tuple[str, int]:
 
 def split_address(setting_name: str, address: str) -> tuple[str, int]:
     """Split `host:port`. The host is in its normal form, except for a trailing dot. Raises ConfigInvalid."""
-    host, colon, port = address.rpartition(":")
+    host, port = split_host_port(address)
     is_malformed = (
         not host.isascii() or not _INVALID_HOST_CHARS.isdisjoint(host) or (":" in host and not host.startswith("["))
     )
-    if not colon or not host or is_malformed or not (port.isascii() and port.isdigit()) or not 1 <= int(port) <= 65535:
+    if not host or is_malformed or not (port.isascii() and port.isdigit()) or not 1 <= int(port) <= 65535:
         raise ConfigInvalid(f"{setting_name} = {address!r}: expected host:port with a port from 1 to 65535")
     return host.lower() if host.endswith(".") else normalize_host(host), int(port)

@@ -28,6 +28,7 @@ from danube_raft.config.addresses import (
 from danube_raft.config.problems import Problems
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
+from danube_raft.net import split_host_port
 
 BLOCK_NAME = "meta_store"
 BROKER_SECTIONS = frozenset(
@@ -55,7 +56,7 @@ def read_broker(section: Any, endpoints: Any) -> Broker:
     return Broker(
         str(_look_up(section, "host") or LOOPBACK_HOST),
         str(_look_up(section, "ports", "raft") or _DEFAULT_RAFT_PORT),
-        url.rpartition("://")[2].rpartition(":")[0],
+        split_host_port(url.rpartition("://")[2]).host,
         len(endpoints) if isinstance(endpoints, list) else len(str(endpoints).split(",")) if endpoints else 0,
     )
 

@@ -19,6 +19,7 @@ from urllib.parse import quote, unquote
 
 from danube_raft.config.addresses import WILDCARD_HOSTS, decode_zone, is_loopback, split_listen_address
 from danube_raft.errors import ConfigInvalid
+from danube_raft.net import split_host_port
 
 LISTEN_SETTINGS = ("etcd_listen", "etcd_http_listen", "etcd_metrics_listen")
 
@@ -51,11 +52,11 @@ class EtcdUrl(NamedTuple):
     @property
     def is_local(self) -> bool:
         """Whether only this host can connect."""
-        return self.is_unix or is_loopback(self.address.rpartition(":")[0])
+        return self.is_unix or is_loopback(split_host_port(self.address).host)
 
     @property
     def is_wildcard(self) -> bool:
-        return not self.is_unix and self.address.rpartition(":")[0] in WILDCARD_HOSTS
+        return not self.is_unix and split_host_port(self.address).host in WILDCARD_HOSTS
 
     @property
     def advertised_form(self) -> str:

@@ -21,6 +21,7 @@ from danube_raft.config.addresses import (
 from danube_raft.config.problems import Problems, Undecidable
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
+from danube_raft.net import split_host_port
 
 
 def has_other_seeds(config: Config) -> bool:
@@ -38,7 +39,7 @@ def resolve_wildcard_seeds(config: Config) -> tuple[str, ...]:
         return config.seed_nodes
     seeds = []
     for seed in config.seed_nodes:
-        host, _, port = seed.rpartition(":")
+        host, port = split_host_port(seed)
         seeds.append(f"{LOOPBACK_HOST}:{port}" if normalize_host(host) in WILDCARD_HOSTS else seed)
     return tuple(seeds)
 

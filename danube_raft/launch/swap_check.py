@@ -31,7 +31,7 @@ from danube_raft.etcd.swap import forecast
 from danube_raft.etcd.swap.handler import list_member_urls
 from danube_raft.etcd.swap.phase import list_other_addresses
 from danube_raft.launch.start import check_port_is_free, check_prerequisites, resolve_config
-from danube_raft.net import has_valid_host, lookup
+from danube_raft.net import has_valid_host, lookup, split_host_port
 from danube_raft.node.boot import read_cluster_keys
 from danube_raft.node.certificate_check import find_certificate_obstacles
 from danube_raft.node.key_delivery.channel import NotListening, connect, is_local_connection
@@ -419,7 +419,7 @@ def _check_open_files(config: Config, occupant: _Occupant | None, findings: Find
         pid, limit = occupant.pid, limits[1]
     capacity, etcd_capacity = max_etcd_connections(limit, config.connections_max), limit - ETCD_RESERVED_DESCRIPTORS
     findings.facts.append(f"open files: {capacity} etcd clients fit the limit of {limit} for {_name_limit_origin(pid)}")
-    ports = {url.address.rpartition(":")[2] for url in config.parse_etcd_urls("etcd_listen") if not url.is_unix}
+    ports = {split_host_port(url.address).port for url in config.parse_etcd_urls("etcd_listen") if not url.is_unix}
     remedy = "raise connections_max" if capacity < etcd_capacity else "raise the launcher's limit on open files"
     if occupant and (client_count := occupant.count_clients(ports)) > capacity:
         findings.obstacles.append(f"etcd has {client_count} clients, but the node would serve {capacity}: {remedy}")

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from danube_raft.client.core.hedging import Hedging
 from danube_raft.client.core.watch_group import WatchGroup
 from danube_raft.errors import InvalidArgument
-from danube_raft.net import is_unix_endpoint
+from danube_raft.net import is_unix_endpoint, split_host_port
 
 CONNECT_TIMEOUT_MS = 200
 """If a connection is neither established nor refused within this time, the request tries the next endpoint."""
@@ -211,7 +211,7 @@ class Endpoints:
 
 
 def _is_address(address: str) -> bool:
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     if not host or not address.isascii() or any(char in host for char in ",/ "):
         return False
     return port.isdecimal() and len(port) <= 5 and 1 <= int(port) <= 65535

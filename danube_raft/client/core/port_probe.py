@@ -24,6 +24,7 @@ import zmq
 
 from danube_raft.client.core.poller import new_poller
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
+from danube_raft.net import split_host_port
 
 PROBE_TIMEOUT_S = 0.2
 """How long to wait for each response. It can be short, because the port has just accepted a connection."""
@@ -51,7 +52,7 @@ class PortState(enum.Enum):
 
 def probe_client_port(address: str, server_key: bytes | None) -> PortState:
     """Probe a port at which a handshake has failed. `server_key` is None if the client has no access key."""
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     started_at = time.monotonic()
     with (
         contextlib.suppress(OSError),

@@ -48,6 +48,7 @@ from danube_raft.etcd.api.websocket_gateway import WebSocketCall, serve_websocke
 from danube_raft.etcd.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange
 from danube_raft.etcd.grpc.http1 import is_websocket_request
+from danube_raft.net import split_host_port
 from danube_raft.version import ETCD_VERSION
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp
@@ -206,7 +207,7 @@ class EtcdRouter:
             return True
         fields = exchange.headers.fields
         authority = fields.get(":authority") or fields.get("host", "")
-        host, _, port = authority.rpartition(":")
+        host, port = split_host_port(authority)
         return (host.strip("[]") if port.isdigit() else authority) in self._allowed_hosts
 
     def _serve_non_grpc_path(self, exchange: Exchange, path: str) -> None:

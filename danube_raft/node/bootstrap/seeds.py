@@ -25,7 +25,7 @@ from danube_raft.config import (
     normalize_addresses,
 )
 from danube_raft.config.peer_urls import MemberUrls, list_dial_addresses
-from danube_raft.net import describe_dns_failures, is_ipv6_only
+from danube_raft.net import describe_dns_failures, is_ipv6_only, split_host_port
 from danube_raft.node.handler import SEED
 from danube_raft.wire import features
 from danube_raft.wire.entry import VOTER, EtcdMember, Member
@@ -210,7 +210,7 @@ class Seeds:
 
     def _describe_family_mismatch(self, silent_addresses: list[str]) -> str:
         """Explain that nodes which listen as this node does cannot reach each other over IPv6; empty if they can."""
-        host, _, port = self._listen_address.rpartition(":")
+        host, port = split_host_port(self._listen_address)
         ipv6_address = next(filter(is_ipv6_only, (self._own_member.raft_addr, *silent_addresses)), None)
         if host not in WILDCARD_HOSTS or host == "[::]" or ipv6_address is None:
             return ""

@@ -34,7 +34,7 @@ from danube_raft.config.tls.x509 import (
     read_common_name,
 )
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import parse_host, resolvable_host
+from danube_raft.net import parse_host, resolvable_host, split_host_port
 from danube_raft.node.key_delivery.tls_stream import TlsStream
 from danube_raft.wire import key_delivery
 from danube_raft.wire.codec import Malformed
@@ -105,7 +105,7 @@ class PeerChannel:
 def connect(address: str, source_host: str = "") -> socket.socket:
     """Open a TCP connection to a Raft address. By default, the kernel selects the source. Raises NotListening."""
     try:
-        host, port = parse_host(address), int(address.rpartition(":")[2])
+        host, port = parse_host(address), int(split_host_port(address).port)
         source = (resolvable_host(source_host), 0) if source_host else None
         connection = socket.create_connection((resolvable_host(host), port), CONNECT_TIMEOUT_S, source)
     except (OSError, ValueError) as error:

@@ -30,6 +30,7 @@ from zmq.utils import z85
 
 from danube_raft.errors import Fatal
 from danube_raft.log_rate_limiter import LogRateLimiter
+from danube_raft.net import split_host_port
 from danube_raft.node.system.descriptors import max_client_port_descriptors, read_descriptor_limit
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.credentials import JOINING_NODE_KEY_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
@@ -98,7 +99,7 @@ def connect(
     written with a leading zero.
     """
     socket.ipv6 = address.startswith("[")
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     endpoints = [f"tcp://{host}:{'0' * key_index}{port}" for key_index in range(len(keys.cluster) if keys else 1)]
     for key_index, endpoint in enumerate(endpoints):
         if keys is not None:
