@@ -41,7 +41,7 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE, limit_error
 from danube_raft.node.condition import BLOCKED_BY_DISK, LOST_FILE
-from danube_raft.node.handler import CLIENTS, OpenPort, unpack_caller
+from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
@@ -200,8 +200,8 @@ class Admission(Service):
         else:
             return None
         # The etcd port has applied the limits in etcd's terms.
-        is_from_etcd_port = any(unpack_caller(request.envelope)) and self._access.can_forward_client_host(request.key)
-        return None if is_from_etcd_port and request.size <= MAX_COMMAND_BYTES else rejection
+        is_exempt = request.is_from_etcd_port and self._access.can_forward_client_host(request.key)
+        return None if is_exempt and request.size <= MAX_COMMAND_BYTES else rejection
 
     def _check_can_enable_auth(self, has_serial: bool) -> None:
         """Raise an error if this node is exposed, unless the state machine already rejects `auth_enable` for that."""

@@ -13,7 +13,14 @@ from typing import Any, NamedTuple
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists, code_name
 from danube_raft.log_rate_limiter import LogRateLimiter
-from danube_raft.node.handler import CLIENTS, INTERNAL_CLIENTS, INTERNAL_IDENTITY_PREFIX, Envelope, is_from_superuser
+from danube_raft.node.handler import (
+    CLIENTS,
+    INTERNAL_CLIENTS,
+    INTERNAL_IDENTITY_PREFIX,
+    Envelope,
+    is_from_superuser,
+    unpack_caller,
+)
 from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
@@ -64,6 +71,11 @@ class ClientRequest(NamedTuple):
     def client_connection(self) -> tuple[bytes, int | None]:
         """The identity of the client's connection. The etcd port names its connections in the client ID of a read."""
         return self.envelope[0], self.fields[CLIENT_ID] if self.key else None
+
+    @property
+    def is_from_etcd_port(self) -> bool:
+        """Whether the envelope names a client of the etcd port. Any sender can forge this."""
+        return any(unpack_caller(self.envelope))
 
     @property
     def origin(self) -> RequestOrigin:

@@ -33,7 +33,7 @@ from danube_raft.errors import DanubeRaftError, InvalidArgument, NoLeader, Overl
 from danube_raft.kv.events import EventOptions, Selection, check_events_retained, compacted_error, event_bytes, poll
 from danube_raft.kv.watches import Watches
 from danube_raft.node.condition import BLOCKED_BY_DISK
-from danube_raft.node.handler import Envelope, unpack_caller
+from danube_raft.node.handler import Envelope
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.queues import QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
@@ -201,7 +201,7 @@ class WatchService(Service):
         connection = request.envelope[0]
         key = (request.envelope, request.fields[REQUEST_ID])
         connection_watches = self._watch_keys_by_connection.get(connection, set())
-        is_from_etcd_port = any(unpack_caller(request.envelope))
+        is_from_etcd_port = request.is_from_etcd_port
         # The etcd port has its own limit. A client can forge the envelope, but not the Unix socket.
         if len(connection_watches) >= self._config.watches_per_connection_max and not (
             is_from_etcd_port and self._host.peer_address(request.descriptor) == UNIX_PEER

@@ -33,7 +33,6 @@ from danube_raft.errors import (
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, error_message, tuple_fields_size_bytes
 from danube_raft.kv.transaction import estimate_visited_records
-from danube_raft.node.handler import unpack_caller
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.queues import QueueLimit
@@ -394,7 +393,7 @@ def _trim_lease_page_for_old_clients(request: ClientRequest, page: LeaseListResu
 
     Clients of releases 0.1.0 and 0.2.0 request the next page from the last ID plus one, and fail beyond those limits.
     """
-    if any(unpack_caller(request.envelope)):
+    if request.is_from_etcd_port:
         return page
     first_id = request.parse(LeaseListOp).first
     id_limit = next((id_limit for id_limit in (MAX_INTEGER, FIRST_NEGATIVE_LEASE_ID) if first_id < id_limit), None)
