@@ -233,6 +233,25 @@ def test_cli_packages_have_no_import_cycles():
     TopologicalSorter(graph).prepare()
 
 
+def test_rust_modules_have_no_import_cycles():
+    """Each directory of the library counts as a whole. Comments and unit tests may refer to any module."""
+    source = ROOT / "clients/rust/src"
+    exports = re.findall(r"^pub use (\w+)::([^;]+);", (source / "lib.rs").read_text(), re.MULTILINE)
+    module_by_export = {name: module for module, names in exports for name in re.findall(r"\w+", names)}
+    graph = {}
+    for path in source.rglob("*.rs"):
+        importer = path.relative_to(source).parts[0].removesuffix(".rs")
+        if importer == "bin" or path.name == "tests.rs":
+            continue
+        code = re.sub(r"(?ms)^ *//.*?$|^(?:pub\S* )?mod tests \{.*?^\}", "", path.read_text())
+        root = "(?:crate|super)" if path.parent == source or path.name == "mod.rs" else "(?:crate|super::super)"
+        assert not re.search(rf"\b{root}::[{{*]", code), f"{path}: write one `use` per module"
+        imported = {module_by_export.get(name, name) for name in re.findall(rf"\b{root}::(\w+)", code)}
+        graph.setdefault(importer, set()).update(imported - {importer})
+    assert "dispatcher" in graph["client"]
+    TopologicalSorter(graph).prepare()
+
+
 def test_source_never_catches_failed_assertion():
     """A bug is an AssertionError and must stop the process. ruff rejects the broader handlers."""
     assert [

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{timeout_at, Instant};
 
-use crate::session::lock_mutex;
+use crate::mutex::lock_mutex;
 use crate::wire::MAX_FRAME_REQUESTS;
 
 /// The longest time that a message waits for others to share its frame.

@@ -20,7 +20,7 @@ use crate::batching::Batching;
 use crate::inbox::Sender;
 use crate::io_thread::IoThread;
 use crate::key::Keyring;
-use crate::session::lock_mutex;
+use crate::mutex::lock_mutex;
 use crate::wire::zmtp::{perform_handshake, Failure, Reader, Writer};
 use crate::wire::{Response, MAX_FRAME_BYTES, MAX_FRAME_REQUESTS};
 

@@ -14,15 +14,16 @@ use tokio::time::{sleep, timeout_at, Instant};
 
 use crate::batching::Batching;
 use crate::call::{Attempt, Call, Reply, Request, CONNECT_TIMEOUT};
+use crate::check_state::WatchChecks;
 use crate::connection::{Connection, ExpectedResponses, Message, Notification, SendToken};
 use crate::endpoints::{choose_cluster, EndpointStatus, Endpoints};
 use crate::error::{Error, Reason, Result};
 use crate::inbox::Inbox;
 use crate::io_thread::{receive_until, IoThread};
 use crate::key::Keyring;
-use crate::session::{lock_mutex, InFlightWrite, Session};
+use crate::mutex::lock_mutex;
+use crate::session::{InFlightWrite, Session};
 use crate::state;
-use crate::watch::WatchChecks;
 use crate::wire::zmtp::Failure;
 use crate::wire::{payload_bytes, Arguments};
 use crate::write_order::{QueuePosition, WriteOrder};

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Reason, Result};
 use crate::hedging::{Hedging, LatencyClass};
-use crate::session::{lock_mutex, Session};
+use crate::mutex::lock_mutex;
+use crate::session::Session;
 
 /// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
 const PROBE_BACKOFF_MIN: Duration = Duration::from_millis(20);

@@ -10,7 +10,7 @@ use std::task::{ready, Poll, Waker};
 
 use tokio::task::coop::poll_proceed;
 
-use crate::session::lock_mutex;
+use crate::mutex::lock_mutex;
 
 #[derive(Debug)]
 struct Queue<T> {

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::URL_SAFE;
 use base64::Engine as _;
 
 use crate::error::{Error, Result};
-use crate::session::lock_mutex;
+use crate::mutex::lock_mutex;
 
 const KEY_BYTES: usize = 32;
 const ACCESS_KEY_PREFIX: &str = "danube-user:";

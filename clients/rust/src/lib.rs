@@ -35,6 +35,7 @@
 
 mod batching;
 mod call;
+mod check_state;
 mod client;
 mod connection;
 #[cfg(feature = "danube")]
@@ -49,6 +50,7 @@ mod key;
 mod lease;
 mod members;
 mod mirror;
+mod mutex;
 mod record;
 mod session;
 mod state;

@@ -2,22 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use crypto_box::aead::rand_core::RngCore as _;
 use crypto_box::aead::OsRng;
 
 use tokio::sync::{Semaphore, SetOnce};
 
+use crate::mutex::lock_mutex;
 use crate::wire::SERIAL_WINDOW_SIZE;
 
 /// The largest integer that every language can represent exactly, including those with only 64-bit floats.
 const MAX_SAFE_INTEGER: u64 = 1 << 53;
-
-/// Locks a mutex, ignoring poisoning. No code in this crate panics while it holds a lock.
-pub(crate) fn lock_mutex<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// A random number below `bound`.
 pub(crate) fn random_below(bound: u64) -> u64 {

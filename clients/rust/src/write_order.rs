@@ -15,7 +15,7 @@ use std::task::{Poll, Waker};
 
 use crate::endpoints::Endpoints;
 use crate::hedging::MAX_HEDGED_REQUEST_BYTES;
-use crate::session::lock_mutex;
+use crate::mutex::lock_mutex;
 
 /// While the bulk writes in the queue are larger, a write waits for those ahead of it instead of having them hedged.
 const MAX_MOVABLE_BYTES: usize = 8 << 20;

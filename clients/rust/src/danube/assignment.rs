@@ -29,8 +29,8 @@ use super::keys::{
 use super::registration::Registration;
 use super::writer::ConditionalWrite;
 use crate::mirror::Mirror;
+use crate::mutex::lock_mutex;
 use crate::record::{Event, Kind, Record};
-use crate::session::lock_mutex;
 use crate::transaction::{Condition, Step};
 
 /// The interval at which the leading broker repeats events.

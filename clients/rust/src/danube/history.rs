@@ -26,7 +26,7 @@ use super::receipt::{receipt_serial, Receipt};
 use crate::client::{Client, Consistency};
 use crate::error::{Error, Result};
 use crate::mirror::Mirror;
-use crate::session::lock_mutex;
+use crate::mutex::lock_mutex;
 
 /// The exit code of a broker that was stopped by [`super::Store::open`]. It is `EX_DATAERR` in `sysexits.h`.
 pub const STALE_BROKER_EXIT_CODE: i32 = 65;

@@ -13,8 +13,8 @@ use tokio::time::{sleep, timeout};
 use super::Store;
 use crate::lease::{find_holder, Lock};
 use crate::mirror::Mirror;
+use crate::mutex::lock_mutex;
 use crate::record::Record;
-use crate::session::lock_mutex;
 use crate::state::State;
 
 /// The name of the election's lock. It is outside the prefixes that Danube uses.

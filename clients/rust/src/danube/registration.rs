@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::keys::REGISTRATION_PREFIX;
 use crate::mirror::Mirror;
-use crate::session::lock_mutex;
+use crate::mutex::lock_mutex;
 
 #[derive(Debug)]
 pub(super) struct Registration {

@@ -36,8 +36,8 @@ use super::receipt::receipt_serial;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::mirror::Mirror;
+use crate::mutex::lock_mutex;
 use crate::record::Record;
-use crate::session::lock_mutex;
 use crate::transaction::{Condition, Output, Step, Transaction};
 
 /// The number of queued writes. Further callers wait for a slot.

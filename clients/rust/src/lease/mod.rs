@@ -32,7 +32,7 @@ use tokio::time::{sleep, sleep_until, timeout, Instant};
 use crate::call::Request;
 use crate::client::{check_renewal_reply, milliseconds, Client};
 use crate::error::{Error, Reason, Result};
-use crate::session::lock_mutex;
+use crate::mutex::lock_mutex;
 use crate::state::{deadline_after, uptime, State};
 use crate::wire::Arguments;
 

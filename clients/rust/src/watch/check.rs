@@ -13,7 +13,6 @@
 //!   while the cluster has no quorum.
 //! - Before it moves, each watch reads its own position at the faster node, which may have compacted that revision.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -21,11 +20,12 @@ use tokio::sync::{watch, Notify};
 use tokio::time::{sleep, sleep_until, timeout, Instant};
 
 use super::{encode_request, MAX_TRANSFER_TIMEOUT};
+use crate::check_state::{CheckState, FasterNode, Schedule};
 use crate::connection::{ExpectedResponses, Message, Notification, SendToken};
 use crate::dispatcher::{empty_range_arguments, Dispatcher};
 use crate::inbox::{Inbox, Sender};
 use crate::io_thread::receive_until;
-use crate::session::lock_mutex;
+use crate::mutex::lock_mutex;
 use crate::wire::{encode, nil_or, Header, Response};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,31 +40,12 @@ const HEARTBEAT_STREAM_DURATION: Duration = Duration::from_secs(30);
 /// The index of the revision in the arguments of `range`.
 const REVISION_ARGUMENT_INDEX: usize = 3;
 
-/// A node that has completed a check before the node of a watch.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct FasterNode {
-    pub endpoint_index: usize,
-    /// The minimum hedge delay of the next check there.
-    pub hedge_delay: Duration,
-}
-
-/// The running checks of a client, by endpoint.
-#[derive(Debug, Default)]
-pub(crate) struct WatchChecks(Mutex<HashMap<Arc<str>, Weak<NodeCheck>>>);
-
 /// The checks of one node.
 #[derive(Debug)]
 struct NodeCheck {
     dispatcher: Arc<Dispatcher>,
     endpoint: Arc<str>,
-    schedule: Mutex<Schedule>,
-    faster_node: watch::Sender<FasterNode>,
-}
-
-#[derive(Debug)]
-struct Schedule {
-    last_check_at: Instant,
-    hedge_delay: Duration,
+    state: Arc<CheckState>,
 }
 
 /// Returns a channel that changes whenever `endpoint` lags. The node is checked while it has a receiver.
@@ -75,29 +56,32 @@ pub(super) fn subscribe(
     endpoint: &Arc<str>,
     arrival: Option<FasterNode>,
 ) -> watch::Receiver<FasterNode> {
-    let mut checks = lock_mutex(&dispatcher.watch_checks.0);
-    let check = checks.get(endpoint).and_then(Weak::upgrade).unwrap_or_else(|| {
-        let check = Arc::new(NodeCheck {
-            dispatcher: dispatcher.clone(),
-            endpoint: endpoint.clone(),
+    let mut checks = lock_mutex(&dispatcher.watch_checks);
+    let state = checks.get(endpoint).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let state = Arc::new(CheckState {
             schedule: Mutex::new(Schedule {
                 last_check_at: Instant::now(),
                 hedge_delay: HEDGE_DELAY_MIN,
             }),
             faster_node: watch::Sender::default(),
         });
-        checks.retain(|_, check| check.strong_count() > 0);
-        checks.insert(endpoint.clone(), Arc::downgrade(&check));
+        checks.retain(|_, state| state.strong_count() > 0);
+        checks.insert(endpoint.clone(), Arc::downgrade(&state));
+        let check = NodeCheck {
+            dispatcher: dispatcher.clone(),
+            endpoint: endpoint.clone(),
+            state: state.clone(),
+        };
         // The task starts after the subscription below, because both run on the I/O thread.
-        tokio::spawn(check.clone().run());
-        check
+        tokio::spawn(check.run());
+        state
     });
     if let Some(arrival) = arrival {
-        let mut schedule = lock_mutex(&check.schedule);
+        let mut schedule = lock_mutex(&state.schedule);
         schedule.last_check_at = Instant::now();
         schedule.hedge_delay = schedule.hedge_delay.max(arrival.hedge_delay);
     }
-    check.faster_node.subscribe()
+    state.faster_node.subscribe()
 }
 
 /// Sends a check, and returns its request ID. With a `revision`, it also fails if the node has compacted that revision.
@@ -133,7 +117,7 @@ pub(super) fn is_success(response: &Response, cluster_id: u64) -> bool {
 }
 
 impl NodeCheck {
-    async fn run(self: Arc<Self>) {
+    async fn run(self) {
         let check_signal = Notify::new();
         let request_heartbeats = async {
             loop {
@@ -148,7 +132,7 @@ impl NodeCheck {
                 while self.next_check_at() > Instant::now() {
                     sleep_until(self.next_check_at()).await;
                 }
-                lock_mutex(&self.schedule).last_check_at = Instant::now();
+                lock_mutex(&self.state.schedule).last_check_at = Instant::now();
                 if self.dispatcher.endpoints.count() > 1 {
                     check_signal.notify_waiters();
                     self.check(&mut hedge_count).await;
@@ -156,7 +140,7 @@ impl NodeCheck {
             }
         };
         tokio::select! {
-            () = self.faster_node.closed() => {}
+            () = self.state.faster_node.closed() => {}
             () = check_periodically => {}
             () = request_heartbeats => {}
         }
@@ -177,7 +161,7 @@ impl NodeCheck {
                 Notification::Response(response) if is_success(&response, self.dispatcher.session.cluster_id()) => {
                     let elapsed_ms = response.result.ok().and_then(|result| result.peek(0).as_u64());
                     let elapsed = Duration::from_millis(elapsed_ms.unwrap_or(0)).min(requested_at.elapsed());
-                    let mut schedule = lock_mutex(&self.schedule);
+                    let mut schedule = lock_mutex(&self.state.schedule);
                     schedule.last_check_at = schedule.last_check_at.max(requested_at + elapsed);
                 }
                 Notification::Lost(..) => return,
@@ -187,7 +171,7 @@ impl NodeCheck {
     }
 
     fn next_check_at(&self) -> Instant {
-        let last_check_at = lock_mutex(&self.schedule).last_check_at;
+        let last_check_at = lock_mutex(&self.state.schedule).last_check_at;
         let last_write_at = self.dispatcher.endpoints.last_write_at(&self.endpoint);
         last_write_at.unwrap_or(last_check_at).max(last_check_at) + CHECK_INTERVAL
     }
@@ -195,7 +179,7 @@ impl NodeCheck {
     /// Runs one check, until this node or another completes it.
     async fn check(&self, hedge_count: &mut usize) {
         let (mut inbox, started_at) = (Inbox::new(), Instant::now());
-        let (notifier, hedge_delay) = (inbox.sender(), lock_mutex(&self.schedule).hedge_delay);
+        let (notifier, hedge_delay) = (inbox.sender(), lock_mutex(&self.state.schedule).hedge_delay);
         send_check(&self.dispatcher, &self.endpoint, None, notifier.clone());
         let find_faster_node = async {
             sleep(hedge_delay).await;
@@ -207,14 +191,14 @@ impl NodeCheck {
                 }
             }
         };
-        lock_mutex(&self.schedule).hedge_delay = tokio::select! {
+        lock_mutex(&self.state.schedule).hedge_delay = tokio::select! {
             biased;
             () = self.wait_for_success(&mut inbox) => (2 * started_at.elapsed()).clamp(HEDGE_DELAY_MIN, CHECK_TIMEOUT),
             endpoint_index = find_faster_node => {
                 let hedge_delay = MAX_TRANSFER_TIMEOUT.min(MOVE_BACKOFF_FACTOR * hedge_delay);
                 // The watches need time to leave.
-                lock_mutex(&self.schedule).last_check_at = Instant::now();
-                self.faster_node.send_replace(FasterNode { endpoint_index, hedge_delay });
+                lock_mutex(&self.state.schedule).last_check_at = Instant::now();
+                self.state.faster_node.send_replace(FasterNode { endpoint_index, hedge_delay });
                 hedge_delay
             }
         };

@@ -23,6 +23,7 @@ use tokio::task::coop::poll_proceed;
 use tokio::time::{sleep_until, Instant};
 
 use crate::call::{CONNECT_TIMEOUT, MAX_AUTH_FAILURES};
+use crate::check_state::FasterNode;
 use crate::client::Client;
 use crate::connection::{Connection, ExpectedResponses, Message, Notification, SendToken};
 use crate::dispatcher::{empty_range_arguments, Dispatcher};
@@ -32,9 +33,6 @@ use crate::io_thread::{receive_until, task_panic_error};
 use crate::record::{BinaryKeys, Event};
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, unexpected_response, Arguments, Fields, Header, Response};
-
-use check::FasterNode;
-pub(crate) use check::WatchChecks;
 
 /// The flow-control window: how many bytes the node may send ahead of the consumer.
 const CREDIT_WINDOW_BYTES: u64 = 1 << 20;
