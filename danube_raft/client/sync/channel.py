@@ -11,7 +11,7 @@ an interrupt, the state of its links is unknown, so its next user closes them fi
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from types import CoroutineType
 from typing import Any, TypeAlias, TypeVar
 
@@ -19,7 +19,7 @@ import zmq
 
 from danube_raft.client.core.call import Attempt, Call
 from danube_raft.client.core.claim_lock import ClaimLock
-from danube_raft.client.core.keyring import UNKNOWN_FAILURE
+from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import Connector, Link, now_ms, poll_timeout_ms
 from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.core.pipeline import Pipeline
@@ -123,12 +123,8 @@ class Channel:
         """
         is_wake_fd_readable = False
         if should_wait:
-            poller = new_poller()
-            if self._wake_fd is not None:
-                poller.register(self._wake_fd, zmq.POLLIN)
-            for endpoint, link in self._links.items():
-                poller.register(link.socket, zmq.POLLIN | (zmq.POLLOUT if multiplexer.queues.get(endpoint) else 0))
-                poller.register(link.monitor, zmq.POLLIN)
+            sending_endpoints = [endpoint for endpoint, queue in multiplexer.queues.items() if queue]
+            poller = self._build_poller(self._links, sending_endpoints)
             remaining_ms = poll_timeout_ms(multiplexer.wake_at - now_ms())
             if poller.sockets:
                 is_wake_fd_readable = self._wake_fd in dict(poller.poll(remaining_ms))
@@ -139,12 +135,8 @@ class Channel:
             is_lost = link.is_lost
             multiplexer.flush(link)
             if multiplexer.receive(link) and is_lost:
-                diagnose_handshake = link.prepare_diagnosis()
-                self._close_link(link.endpoint)
-                multiplexer.resume(
-                    multiplexer.park(link.endpoint),
-                    run_shielded(diagnose_handshake) if diagnose_handshake else UNKNOWN_FAILURE,
-                )
+                failure = self._close_lost_link(link)
+                multiplexer.resume(multiplexer.park(link.endpoint), failure)
         multiplexer.expire(now)
         return is_wake_fd_readable
 
@@ -175,7 +167,7 @@ class Channel:
             if link.is_connected and link.send(hedge.body):
                 call.on_hedge_sent(now_ms())
                 return
-            self._poll_replies(call, self._build_poller(self._links, connecting_link=link))
+            self._poll_replies(call, self._build_poller(self._links, [hedge.endpoint]))
 
     def _send(self, attempt: Attempt) -> bool:
         """Send a request. Returns False if the connection is refused, or not established in time."""
@@ -204,15 +196,21 @@ class Channel:
             )
             link.close()
 
+    def _close_lost_link(self, link: Link) -> HandshakeFailure:
+        """Close a link whose connection was refused or lost. Returns why the handshake failed, if it did."""
+        diagnose_handshake = link.prepare_diagnosis()
+        self._close_link(link.endpoint)
+        return run_shielded(diagnose_handshake) if diagnose_handshake else UNKNOWN_FAILURE
+
     def _set_links(self, links: dict[str, Link]) -> None:
         self._links, self._poller = links, self._build_poller(links)
 
-    def _build_poller(self, links: dict[str, Link], connecting_link: Link | None = None) -> zmq.Poller:
+    def _build_poller(self, links: dict[str, Link], sending_endpoints: Container[str] = ()) -> zmq.Poller:
         poller = new_poller()
         if self._wake_fd is not None:
             poller.register(self._wake_fd, zmq.POLLIN)
-        for link in links.values():
-            poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if link is connecting_link else zmq.POLLIN)
+        for endpoint, link in links.items():
+            poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if endpoint in sending_endpoints else zmq.POLLIN)
             poller.register(link.monitor, zmq.POLLIN)
         return poller
 
@@ -234,11 +232,8 @@ class Channel:
 
     def _on_unreachable(self, endpoint: str, call: Call) -> None:
         """Report an unreachable endpoint to the call. If the connection was refused or lost, close the link."""
-        link, diagnose_handshake = self._links[endpoint], None
-        if link.is_lost:
-            diagnose_handshake = link.prepare_diagnosis()
-            self._close_link(endpoint)
-        failure = run_shielded(diagnose_handshake) if diagnose_handshake else UNKNOWN_FAILURE
+        link = self._links[endpoint]
+        failure = self._close_lost_link(link) if link.is_lost else UNKNOWN_FAILURE
         call.on_unreachable(endpoint, now_ms(), *failure)
 
     def _receive(self, link: Link, call: Call, is_readable: bool) -> None:
