@@ -4,8 +4,8 @@
 which is also a field of `status`. Admission, the probes, the redirects of the etcd port, the metrics and `doctor` build
 a `Condition` from those fields, and ask it for an ability. This works with the status of every release.
 
-To add a kind of fault, add a row, and report it from a detector in `consensus/faults/`. The thresholds of the detectors
-are in `config/thresholds.py`.
+To add a kind of fault, add a row, and call `ConsensusState.set_fault` from a detector in `consensus/faults/`. The
+thresholds of the detectors are in `config/thresholds.py`.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class Condition:
         self.can_vote = self._can(Ability.VOTE)
         self.can_persist = self._can(Ability.PERSIST)
         self.can_write = self._can(Ability.WRITE)
-        self.can_grow = self._can(Ability.GROW)
+        self.can_grow = self.can_write and self._can(Ability.GROW)
         self.can_read = self._can(Ability.READ)
 
     def _can(self, ability: Ability) -> bool:

@@ -195,9 +195,9 @@ class ReadReady(NamedTuple):
 class Role(NamedTuple):
     """This node's role, term and leader (0: none), and the cluster time `time_base_ms` at monotonic `time_at_ms`.
 
-    `is_member` is true once this node is a member of the cluster. Until then it forwards nothing. While
-    `is_blocked_by_disk`, the node cannot keep up with its leader, and `leader_id` is 0
-    (`consensus/faults/disk_lag.py`). While `is_draining`, it is about to be blocked, but still serves.
+    `is_member` is true once this node is a member of the cluster. Until then it forwards nothing. `faults` has the
+    codes of the faults that detectors have set (`node/condition.py`), so that role and condition change together. While
+    `is_draining`, the node is about to be blocked by its disk, but still serves (`consensus/faults/disk_lag.py`).
     """
 
     role: str
@@ -207,7 +207,7 @@ class Role(NamedTuple):
     time_at_ms: int
     commit_index: int
     is_member: bool = True
-    is_blocked_by_disk: bool = False
+    faults: tuple[str, ...] = ()
     is_draining: bool = False
 
 

@@ -88,7 +88,8 @@ def test_follower_at_its_limit_sends_clients_away_until_it_catches_up(limit, mon
     status = stalled.status()
     assert 4 <= status["last_index"] - status["durable_index"] <= 13
     assert fault_reasons(status) == [BLOCKED_BY_DISK.describe().text]
-    assert stalled.kv.replica.role.leader_id == 0
+    assert stalled.kv.replica.leader_id == 0
+    assert stalled.kv.replica.role.leader_id == leader.node_id
     last_replies = [stalled.pop_replies(request_id)[-1] for request_id in (watch_id, poll_id, stale_watch_id)]
     assert [reply[REPLY_STATUS] for reply in last_replies] == [NoLeader.code, NoLeader.code, 0]
     for request in (("put", "/a", b"v"), ("get", "/0"), ("watch", "/")):

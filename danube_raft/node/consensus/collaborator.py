@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 
 from danube_raft.config import NEVER
 from danube_raft.node.boot import Boot
+from danube_raft.node.condition import Fault
 from danube_raft.node.consensus.history.log_hashes import LogHashes
 from danube_raft.node.consensus.peers.heartbeat_fields import HeartbeatFields
 from danube_raft.node.handler import LINKS, FromPeer, ToPeer
@@ -96,6 +97,27 @@ class ConsensusState:
         self.kv_outbox: list[local.Message] = []
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""
         self.housekeeping_due_at = 0
+        self.faults: tuple[str, ...] = ()
+        """The codes of the faults that are active (`set_fault`)."""
+        self.is_draining = False
+        """As in `local.Role`."""
+        self._role: local.Role | None = None
+
+    def set_fault(self, fault: Fault, *, is_active: bool) -> None:
+        """Record the result of a detector. It reaches the status, and the kv-server's condition."""
+        if is_active != (fault.code in self.faults):
+            self.faults = tuple(sorted({*self.faults} ^ {fault.code}))
+
+    def send_role(self, role: local.Role) -> None:
+        """Send a role to the kv-server, together with the faults."""
+        self._role = role._replace(faults=self.faults, is_draining=self.is_draining)
+        self.kv_outbox.append(self._role)
+
+    def send_fault_changes(self, now: int) -> None:
+        """Send the role again if the faults have changed since it was sent."""
+        role = self._role
+        if role is not None and (role.faults, role.is_draining) != (self.faults, self.is_draining):
+            self.send_role(role._replace(time_base_ms=self.require_core().cluster_time(now), time_at_ms=now))
 
     def require_core(self) -> Core:
         assert self.core is not None, "the log-writer has not reported the recovered log yet"

@@ -23,7 +23,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from danube_raft.config import NEVER
 from danube_raft.config.peer_urls import configured_etcd_member
@@ -273,6 +273,7 @@ class Consensus(Handler):
             core.enable_commit_offers()
         for collaborator in self._collaborators:
             collaborator.run_housekeeping(core, now)
+        state.send_fault_changes(now)
         self._housekeeping_deadline = min([collaborator.next_timer(core) for collaborator in self._collaborators])
         is_busy = state.boot.read_only or not self._snapshot_coordinator.is_idle(core)
         state.housekeeping_due_at = (
@@ -391,6 +392,7 @@ class Consensus(Handler):
         log.info("role=%s term=%d leader=%d", *log_fields.values(), extra={"fields": log_fields})
         for collaborator in self._collaborators:
             collaborator.role_changed(core, role, now)
+        self._state.send_role(role)
 
     # ---------------------------------------------------------------- reports
 
@@ -417,6 +419,7 @@ class Consensus(Handler):
         }
         for collaborator in self._collaborators:
             status.update(collaborator.report(core, now))
+        status.update(cast("ConsensusStatus", dict.fromkeys(self._state.faults, True)))
         return status
 
     def _diagnostics(self, now: int) -> ConsensusDiagnostics:

@@ -13,7 +13,7 @@
   `RejectOp` with that serial instead, and whichever command is applied first decides for all attempts.
 - A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
 - A node that is not yet a member immediately rejects every request that depends on the state.
-- A node that is blocked by its disk (`consensus/faults/disk_lag.py`) rejects writes, and all reads but stale reads.
+- A node that cannot serve current reads (`node/condition.py`) rejects writes, and all reads but stale reads.
 - A node that is shutting down rejects all new requests, so that clients fail over. It exits when it has responded to
   the writes that it accepted and another node is leader. Otherwise the cluster would have no leader until the next
   election timeout.
@@ -33,14 +33,13 @@ from danube_raft.errors import (
     DiskFailed,
     InvalidArgument,
     NoLeader,
-    NoSpace,
     Timeout,
 )
 from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE, limit_error
-from danube_raft.node.condition import BLOCKED_BY_DISK, LOST_FILE
+from danube_raft.node.condition import Ability
 from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
@@ -69,7 +68,6 @@ from danube_raft.wire.local import (
     FileCheck,
     ReadIndex,
     ReadReady,
-    SpaceStatus,
     TransferLeadership,
     TransferLeadershipReply,
 )
@@ -126,10 +124,8 @@ class Admission(Service):
         self.messages = {
             FileCheck: self._on_file_check,
             ReadReady: self._on_read_ready,
-            SpaceStatus: self._on_space_status,
             TransferLeadershipReply: self._on_leadership_transfer_reply,
         }
-        self.caught_up = False
         self._replica = replica
         self._access = access
         self._memory = memory
@@ -145,8 +141,6 @@ class Admission(Service):
         self._initial_commit_index = UNKNOWN_INDEX
         """Stale reads are served once everything that was known to be committed at the start is applied."""
         self._client_port_open_deadline = NEVER
-        self._space_status = SpaceStatus(low=False)
-        self._lost_file = ""
         self._shutdown_deadline = NEVER
         self._leadership_transfer_reply: TransferLeadershipReply | None = None
 
@@ -169,10 +163,10 @@ class Admission(Service):
         op_kind = READ if op_declaration.name in _OPERATIONS_ADMITTED_AS_READS else op_declaration.kind
         if not self._replica.role.is_member and op_kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
-        if self._replica.role.is_blocked_by_disk and (
+        if not self._replica.condition.can_read and (
             op_kind == WRITE or (op_kind == READ and request.fields[CONSISTENCY] != STALE)
         ):
-            raise NoLeader(BLOCKED_BY_DISK.describe().text)
+            raise self._replica.condition.error(Ability.READ)
         rejection = None
         if op_declaration.name in _TXN_OPERATIONS or (op_kind == WRITE and request.size > self._max_request_bytes):
             rejection = self._find_exceeded_limit(request, op_kind == WRITE)
@@ -183,7 +177,7 @@ class Admission(Service):
                 self._check_feature_level(request)
             if request.fields[OP] == "auth_enable":
                 self._check_can_enable_auth(request.fields[SERIAL] is not None)
-        if self.caught_up or op_kind not in (READ, WATCH, WRITE):
+        if self._replica.caught_up or op_kind not in (READ, WATCH, WRITE):
             return rejection
         can_serve_stale = UNKNOWN_INDEX < self._initial_commit_index <= self._replica.machine.applied_index
         if not (can_serve_stale and op_kind != WRITE and request.fields[CONSISTENCY] == STALE):
@@ -219,12 +213,10 @@ class Admission(Service):
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
         feature_gate.check_write(request.fields, machine.feature_level, request.size)
 
-    def check_not_read_only(self) -> None:
-        """Raise NoSpace if this node cannot write its log, because it could never apply what it proposes."""
-        if self._lost_file:
-            raise LOST_FILE.error(LOST_FILE.describe(self._lost_file).text)
-        if self._space_status.read_only_index >= 0:
-            raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
+    def check_can_write(self) -> None:
+        """Raise an error if this node accepts no writes, not even those that free space."""
+        if not self._replica.condition.can_write:
+            raise self._replica.condition.error(Ability.WRITE)
 
     def check_space(self, request: ClientRequest) -> None:
         """Raise NoSpace if there is not enough disk space or memory for this write. May also raise Overloaded.
@@ -237,14 +229,14 @@ class Admission(Service):
             pending_write_bytes *= _estimate_expansion(request)
         write_bytes = request.size if request.size < MIN_LARGE_TXN_BYTES else _weigh_write(request)
         fits_window = pending_write_bytes + write_bytes <= self._memory.write_window_bytes
-        if (fits_window and not self._space_status.low) or OPERATIONS[request.fields[OP]].kind != WRITE:
+        if (fits_window and self._replica.condition.can_grow) or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
-        self.check_not_read_only()
+        self.check_can_write()
         machine = self._replica.machine
         if not needs_space(machine.history, machine.leases, op := parse_operation(request.fields)):
             return
-        if self._space_status.low:
-            raise NoSpace("the disk is nearly full: delete keys or free disk space")
+        if not self._replica.condition.can_grow:
+            raise self._replica.condition.error(Ability.GROW)
         # At most one backup lease exists, and a store that fills the memory needs its backups.
         if not (isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID):
             self._memory.check_growth(pending_write_bytes, write_bytes)
@@ -255,9 +247,9 @@ class Admission(Service):
         """Request a read index from each new leader, because the log may never reach a failed leader's read index."""
         if self._initial_commit_index == UNKNOWN_INDEX:
             self._initial_commit_index = self._replica.role.commit_index
-        if not self.caught_up and self._space_status.read_only_index < 0:
+        if not self._replica.caught_up and self._replica.space.read_only_index < 0:
             self._first_valid_read_index_id = self._next_read_index_id
-            self._send_read_index_at = now if self._replica.role.leader_id else NEVER
+            self._send_read_index_at = now if self._replica.leader_id else NEVER
             self.wake()
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
@@ -273,28 +265,27 @@ class Admission(Service):
         self.wake()
 
     def _on_file_check(self, message: FileCheck, now: int) -> None:  # noqa: ARG002
-        self._lost_file = message.lost_file
         if self._client_port_open_deadline == NEVER:
             self._replica.outbox.append((CLIENTS, OpenPort()))
 
-    def _on_space_status(self, space_status: SpaceStatus, now: int) -> None:  # noqa: ARG002
-        self._space_status = space_status
+    def condition_changed(self, now: int) -> None:  # noqa: ARG002
+        space_status = self._replica.space
         if space_status.read_only_index >= 0:
             # This node never stores anything after that index.
             self._catch_up_target_index, self._send_read_index_at = space_status.read_only_index, NEVER
             self.wake()
 
     def tick(self, now: int) -> None:
-        if self.caught_up:
+        if self._replica.caught_up:
             return
         if now >= self._send_read_index_at:
             self._send_read_index_at = now + READ_INDEX_RETRY_MS
             self._replica.send(ReadIndex(self._next_read_index_id))
             self._next_read_index_id += 1
         if UNKNOWN_INDEX < self._catch_up_target_index <= self._replica.machine.applied_index:
-            self.caught_up = True
+            self._replica.caught_up = True
             self.subscribe_to_applied_entries(False)
-        if self.caught_up or now >= self._client_port_open_deadline:
+        if self._replica.caught_up or now >= self._client_port_open_deadline:
             if self._client_port_open_deadline != NEVER:
                 self._replica.outbox.append((CLIENTS, OpenPort()))
             self._client_port_open_deadline = NEVER
@@ -310,7 +301,7 @@ class Admission(Service):
         self.wake(self._shutdown_deadline)
         if self._leadership_transfer_reply is None or waiting_writes:
             return False
-        return not self._leadership_transfer_reply.started or self._replica.role.leader_id not in (
+        return not self._leadership_transfer_reply.started or self._replica.leader_id not in (
             0,
             self._replica.identity.node_id,
         )
@@ -325,9 +316,8 @@ class AuthGuard:
     Both wait until the node has caught up, because a later entry of the log may disable authentication again.
     """
 
-    def __init__(self, replica: Replica, admission: Admission, auth_marker: AuthMarker) -> None:
+    def __init__(self, replica: Replica, auth_marker: AuthMarker) -> None:
         self._replica = replica
-        self._admission = admission
         self._auth_marker = auth_marker
         self._is_auth_marked_on_disk = auth_marker.read()
         self._is_reachable_without_key = replica.config.is_exposed
@@ -338,12 +328,12 @@ class AuthGuard:
     def can_respond(self) -> bool:
         """Whether the responses of this iteration may be sent. Raises ConfigInvalid if the node must exit."""
         is_auth_enabled = self._replica.machine.users.accounts.is_enabled
-        if is_auth_enabled != self._is_auth_marked_on_disk and self._admission.caught_up:
+        if is_auth_enabled != self._is_auth_marked_on_disk and self._replica.caught_up:
             self._is_auth_marked_on_disk = is_auth_enabled
             wait([self._marker_writer.submit(self._write_marker, is_auth_enabled)], MAX_AUTH_MARKER_WAIT_S)
         if not (is_auth_enabled and self._is_reachable_without_key):
             return True
-        if self._admission.caught_up:
+        if self._replica.caught_up:
             self.close()
             raise self._auth_marker.exposed_without_auth_error()
         return False

@@ -129,25 +129,25 @@ class KvServer(Handler):
         self._is_on_container_layer = host.is_on_container_layer(config.data_dir)
         self._applied_index_reporter = AppliedIndexReporter(config)
         self._create_services(boot, files, create_job, host)
-        self._auth_guard = None if auth_marker is None else AuthGuard(replica, self.admission, auth_marker)
+        self._auth_guard = None if auth_marker is None else AuthGuard(replica, auth_marker)
         self._build_dispatch_tables()
 
     def _create_services(self, boot: Boot, files: SnapshotFiles, create_job: CreateJob, host: Host) -> None:
         replica = self.replica
         read_queue = self._read_queue = ReadQueue(replica)
         jobs = self.jobs = JobService(replica, create_job, self._stopwatch, boot.pid)
-        self._memory = MemoryMonitor(replica, host.memory_limit, lambda: self.admission.caught_up, jobs)
+        self._memory = MemoryMonitor(replica, host.memory_limit, jobs)
         memory_snapshot = MemorySnapshot(replica, jobs, self._memory.spare_bytes)
         self.snapshots = SnapshotService(
             replica, read_queue, files, jobs, memory_snapshot, self._discard_state, self._replace_state
         )
-        self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
+        self.access = Access(replica, boot.keys)
         self.watches = WatchService(replica, read_queue, self.access, self._memory.spare_bytes, host)
         self.writes = WriteService(replica, self.access, read_queue)
         self.admission: Admission = Admission(replica, self.access, self._memory, self.writes.batches)
-        quota_service = QuotaService(replica, self.admission, self.writes)
+        quota_service = QuotaService(replica, self.writes)
         self.deletes = DeleteService(replica, self.writes)
-        self._housekeeping = Housekeeping(replica, self.writes, lambda: self.admission.caught_up, self._memory)
+        self._housekeeping = Housekeeping(replica, self.writes, self._memory)
         lock_service = LockService(replica, self.writes, read_queue)
         query_handlers = {
             **UserQueries(replica, self.access).handlers,
@@ -159,15 +159,13 @@ class KvServer(Handler):
         self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
-        level_confirmation = LevelConfirmation(replica, self.admission, self.writes)
+        level_confirmation = LevelConfirmation(replica, self.writes)
         self._services: tuple[Service, ...] = (
             self.admission,
             self._memory,
             # Must precede the services that own jobs.
             jobs,
-            DigestService(
-                replica, self.admission, self.writes, files.store, jobs, self._level_raiser, level_confirmation
-            ),
+            DigestService(replica, self.writes, files.store, jobs, self._level_raiser, level_confirmation),
             self._level_raiser,
             quota_service,
             level_confirmation,
@@ -206,11 +204,13 @@ class KvServer(Handler):
         self.replica.timers.update(dict.fromkeys(self._services, NEVER))
         self._message_handlers[local.Committed] = [self._apply_committed]
         self._message_handlers[local.Role] = [self._on_role_changed]
+        self._message_handlers[local.SpaceStatus] = [self._on_storage_report]
+        self._message_handlers[local.FileCheck].insert(0, self._on_storage_report)
 
     @property
     def ready(self) -> bool:
         """Whether the node has caught up and, in a new cluster, has reached the members' feature level."""
-        return self.admission.caught_up and not self._level_raiser.is_waiting
+        return self.replica.caught_up and not self._level_raiser.is_waiting
 
     def start(self, now: int) -> None:
         """Find the snapshots and start all services. Raises DiskFailed."""
@@ -277,9 +277,7 @@ class KvServer(Handler):
         """See Handler. A node that does not serve yet has no clients to wait for."""
         self.deletes.fail_queued_deletes()
         self._housekeeping.client_compactions.fail_all()
-        return not self.admission.caught_up or self.admission.advance_shutdown(
-            self.writes.batches.waiting_commands, now
-        )
+        return not self.replica.caught_up or self.admission.advance_shutdown(self.writes.batches.waiting_commands, now)
 
     def close(self) -> None:
         """Stop all background jobs."""
@@ -367,7 +365,7 @@ class KvServer(Handler):
             if request.key:
                 self.access.check(request)
             if rejection is not None:
-                self.admission.check_not_read_only()
+                self.admission.check_can_write()
                 self.writes.propose_rejection(request, rejection)
                 return
             if request.size >= MIN_LARGE_TXN_BYTES:
@@ -444,8 +442,14 @@ class KvServer(Handler):
             service.state_replaced(now)
         self.snapshots.files.on_state_loaded()
 
+    def _on_storage_report(self, message: local.SpaceStatus | local.FileCheck, now: int) -> None:
+        if isinstance(message, local.SpaceStatus) or message.lost_file:
+            self.replica.update_condition(message)
+            for service in self._services:
+                service.condition_changed(now)
+
     def _on_role_changed(self, role: local.Role, now: int) -> None:
-        self.replica.role = role
+        self.replica.update_condition(role)
         self.replica.replies.term = role.term
         for service in self._services:
             service.role_changed(now)
@@ -477,7 +481,7 @@ class KvServer(Handler):
             "proposals_applied": self._applied_entry_count,
             "apply_seconds": self._apply_durations.report(),
             "slow_requests": replica.slow_log.total,
-            "serves": self.admission.caught_up,
+            "serves": self.replica.caught_up,
             "requests": replica.requests,
             "answers": max(0, replica.replies.count - replica.replies.frames - replica.replies.errors.total()),
             "request_errors": dict(replica.replies.errors),

@@ -19,6 +19,7 @@ from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Identity
+from danube_raft.node.condition import FULL_DISK, LOST_FILE, LOW_SPACE, Condition
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.clients.requests import ClientRequest, Replies, SlowRequestLog
 from danube_raft.wire import local
@@ -66,6 +67,9 @@ class Service:
     def role_changed(self, now: int) -> None:
         """Called when consensus has reported a role, which is in `Replica.role`."""
 
+    def condition_changed(self, now: int) -> None:
+        """Called when `Replica.space` has changed, or a file is lost. Other faults arrive with `role_changed`."""
+
     def entry_applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
         """Called after each applied entry while this service is listening."""
         self.wake()
@@ -91,7 +95,7 @@ class Service:
 
 
 class Replica:
-    """State shared by all services: the state machine, the Raft role and outgoing messages."""
+    """State shared by all services: the state machine, the Raft role, the condition and outgoing messages."""
 
     def __init__(self, config: Config, identity: Identity, counters: Counter[str]) -> None:
         self.config = config
@@ -101,6 +105,14 @@ class Replica:
         """An installed snapshot replaces it: never keep a reference to it or to its parts."""
         self.role = local.Role("starting", 0, 0, 0, 0, 0)
         """The last role that consensus has reported."""
+        self.space = local.SpaceStatus(low=False)
+        self._lost_file = ""
+        self.condition = Condition({})
+        """The faults that consensus has reported. Memory and quota are checked for each write instead."""
+        self.leader_id = 0
+        """The leader through which this node can serve clients; 0 if there is none, or if a fault prevents it."""
+        self.caught_up = False
+        """Whether the state has been current at some time since the start (`admission.py`)."""
         self.outbox: list[tuple[str, Any]] = []
         self.replies = Replies(identity.cluster_id, identity.node_id)
         self.slow_log = SlowRequestLog(config)
@@ -119,6 +131,24 @@ class Replica:
         """The listening services, as an ordered set."""
         self.authorize: Callable[[ClientRequest], None] = lambda _: None
         """Raises an error if the sender has lost the permission for a request (`access.py`)."""
+
+    def update_condition(self, message: local.Role | local.SpaceStatus | local.FileCheck) -> None:
+        """Record a report of consensus."""
+        if isinstance(message, local.Role):
+            self.role = message
+        elif isinstance(message, local.SpaceStatus):
+            self.space = message
+        else:
+            self._lost_file = message.lost_file
+        self.condition = Condition(
+            {
+                LOST_FILE.code: self._lost_file,
+                FULL_DISK.code: self.space.read_only_index >= 0,
+                LOW_SPACE.code: self.space.low,
+                **dict.fromkeys(self.role.faults, True),
+            }
+        )
+        self.leader_id = self.role.leader_id if self.condition.can_read else 0
 
     def send(self, *messages: local.Message) -> None:
         """Send messages to consensus at the end of this event-loop iteration."""

@@ -18,7 +18,7 @@ def test_node_responds_while_the_marker_is_being_written(tmp_path):
 
     AuthMarker(tmp_path).write(True)
     kv, marker = SteppedNode().kv, StalledMarker(tmp_path)
-    with closing(AuthGuard(kv.replica, kv.admission, marker)) as guard:
+    with closing(AuthGuard(kv.replica, marker)) as guard:
         assert guard.can_respond()
         assert marker.read()
         is_released.set()

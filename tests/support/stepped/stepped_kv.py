@@ -106,7 +106,7 @@ class SteppedKv(SteppedHandler):
         """Load the snapshot that consensus chooses, then report a leader that has committed no further."""
         self.receive_from_consensus(local.LoadSnapshot(index, term), FOLLOWER)
         self.receive_from_consensus(local.ReadReady(FIRST_READ_INDEX_ID, index))
-        assert self.kv.admission.caught_up
+        assert self.kv.replica.caught_up
         self.pop_sent(local.ReadIndex)
 
     def complete_snapshot(self, term=1):

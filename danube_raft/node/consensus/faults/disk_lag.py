@@ -33,13 +33,11 @@ log = logging.getLogger("danube_raft.consensus")
 
 
 class DiskLag(Collaborator):
-    """Sends the node's role to the kv-server, without the leader while the node is blocked."""
+    """Detects the faults `BLOCKED_BY_DISK` and `WRITES_STALLED`."""
 
     def __init__(self, state: ConsensusState, oldest_chunk_age_ms: Callable[[int], int]) -> None:
         self._state = state
         self._oldest_chunk_age_ms = oldest_chunk_age_ms
-        self._role: local.Role | None = None
-        self._is_blocked = self._is_draining = False
         self._drain_ends_at = 0
         self._reserve_index = 0
         """The last index when the node started to use its reserve, or 0."""
@@ -48,10 +46,13 @@ class DiskLag(Collaborator):
         self._commit_index = self._commit_progress_at = 0
         """The commit index, and when it last advanced or was at the end of the log."""
 
+    @property
+    def _is_blocked(self) -> bool:
+        return BLOCKED_BY_DISK.code in self._state.faults
+
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
-        self._role = role
-        self._is_blocked = self._is_blocked and role.role != "leader"
-        self._send_role(role)
+        if role.role == "leader":
+            self._state.set_fault(BLOCKED_BY_DISK, is_active=False)
 
     def run_housekeeping(self, core: Core, now: int) -> None:
         if core.commit_index > self._commit_index or core.commit_index == core.log.last_index:
@@ -60,50 +61,40 @@ class DiskLag(Collaborator):
         self._update_draining(core, now)
         is_overdue = now >= self._target_deadline and core.commit_index < self._state.leader_commit_index
         if core.passive or not core.leader_id:
-            self._set_blocked(core, now, is_blocked=False)
-        elif self._is_draining and (self._is_blocked or now >= self._drain_ends_at):
-            self._set_blocked(core, now, is_blocked=True)
+            self._set_blocked(is_blocked=False)
+        elif self._state.is_draining and (self._is_blocked or now >= self._drain_ends_at):
+            self._set_blocked(is_blocked=True)
         elif core.commit_index >= self._target_index:
             if not is_overdue:
-                self._set_blocked(core, now, is_blocked=False)
+                self._set_blocked(is_blocked=False)
             self._target_index, self._target_deadline = self._state.leader_commit_index, now + timeout_ms // 2
         elif is_overdue and core.role == "follower" and self._disk_wait_ms(core, now) >= timeout_ms:
-            self._set_blocked(core, now, is_blocked=True)
+            self._set_blocked(is_blocked=True)
 
     def _update_draining(self, core: Core, now: int) -> None:
         is_stalled = core.disk.stall_ms(now) >= short_stall_ms(self._state.config)
         is_at_limit = is_stalled and core.disk.is_using_reserve and core.leader_id and not core.passive
         self._reserve_index = (self._reserve_index or core.log.last_index) if is_at_limit else 0
         is_draining = 0 < self._reserve_index <= core.commit_index
-        if is_draining != self._is_draining:
-            self._is_draining, self._drain_ends_at = is_draining, now + short_stall_ms(self._state.config)
+        if is_draining != self._state.is_draining:
+            self._state.is_draining, self._drain_ends_at = is_draining, now + short_stall_ms(self._state.config)
             if is_draining and not self._is_blocked:
                 log.warning("this node is moving its clients to other nodes because its disk has stalled")
-            self._resend_role(core, now)
 
     def _disk_wait_ms(self, core: Core, now: int) -> int:
         return max(core.disk.oldest_write_age_ms(now), self._oldest_chunk_age_ms(now))
 
-    def _set_blocked(self, core: Core, now: int, *, is_blocked: bool) -> None:
-        if is_blocked == self._is_blocked or self._role is None:
+    def _set_blocked(self, *, is_blocked: bool) -> None:
+        if is_blocked == self._is_blocked:
             return
-        self._is_blocked = is_blocked
+        self._state.set_fault(BLOCKED_BY_DISK, is_active=is_blocked)
         if is_blocked:
             log.warning("%s", BLOCKED_BY_DISK.describe().text)
         else:
             log.info("this node no longer waits for its disk, and serves clients again")
-        self._resend_role(core, now)
-
-    def _resend_role(self, core: Core, now: int) -> None:
-        if self._role is not None:
-            self._send_role(self._role._replace(time_base_ms=core.cluster_time(now), time_at_ms=now))
-
-    def _send_role(self, role: local.Role) -> None:
-        role = role._replace(is_draining=self._is_draining)
-        self._state.kv_outbox.append(role._replace(leader_id=0, is_blocked_by_disk=True) if self._is_blocked else role)
 
     def report(self, core: Core, now: int) -> ConsensusStatus:
-        if self._is_blocked or self._is_draining:
+        if self._is_blocked or self._state.is_draining:
             return {"blocked_by_disk": True}
         stall_ms = min(core.disk.oldest_write_age_ms(now), now - self._commit_progress_at)
         return {"writes_stalled": True} if stall_ms > long_stall_ms(self._state.config) and not core.passive else {}

@@ -44,6 +44,7 @@ from danube_raft.errors import Corrupt, DiskFailed, NewerFormat, NoLeader
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import SnapshotHeader
+from danube_raft.node.condition import LOST_FILE
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.background.job_worker import ABANDONED, JobFailure, JobSteps, Outcome
 from danube_raft.node.kv_server.background.jobs import Job, JobService
@@ -130,7 +131,6 @@ class SnapshotService(Service):
             local.RequestSnapshot: self._on_snapshot_request,
             local.CheckSnapshot: self._start_verification,
             Chain: self._on_chain_hash,
-            local.SpaceStatus: self._on_space_status,
             local.FileCheck: self._on_file_check,
         }
         self.files = files
@@ -140,7 +140,6 @@ class SnapshotService(Service):
         self._discard_state = discard_state
         self._jobs = jobs
         self._memory_snapshot = memory_snapshot
-        self._space_status = local.SpaceStatus(low=False)
         self._state_bytes_at_last_snapshot = 0
         self._job: Job | None = None
         self._job_created_at = 0
@@ -207,13 +206,13 @@ class SnapshotService(Service):
         self._shrink_detector.observe(before_bytes, self._replica.machine.history.state_bytes)
         if self._shrink_detector.has_shrunk:
             self.wake(self._backoff_ends_at)
-        if self._space_status.low:
+        if self._replica.space.low:
             self.wake()
 
     # ---------------------------------------------------------------- removed files
 
-    def _on_file_check(self, message: local.FileCheck, now: int) -> None:
-        if message.lost_file:
+    def _on_file_check(self, message: local.FileCheck, now: int) -> None:  # noqa: ARG002
+        if self._replica.condition.has(LOST_FILE):
             self.files.read_only = True
             self._jobs.abandon(self._job)
             while (meta := self.files.newest) is not None:
@@ -235,9 +234,8 @@ class SnapshotService(Service):
 
     # ---------------------------------------------------------------- disk space
 
-    def _on_space_status(self, status: local.SpaceStatus, now: int) -> None:  # noqa: ARG002
-        self._space_status = status
-        if status.free_bytes >= 0:
+    def condition_changed(self, now: int) -> None:  # noqa: ARG002
+        if self._replica.space.free_bytes >= 0:
             self.wake()
 
     @property
@@ -251,11 +249,11 @@ class SnapshotService(Service):
         state_bytes, newest = self._replica.machine.state_bytes, self.files.newest
         growth_bytes = max(0, state_bytes - self._state_bytes_at_last_snapshot)
         estimated_bytes = state_bytes if newest is None else min(state_bytes, newest.size + growth_bytes)
-        return not 0 <= self._space_status.free_bytes < estimated_bytes + LOG_HEADROOM_BYTES
+        return not 0 <= self._replica.space.free_bytes < estimated_bytes + LOG_HEADROOM_BYTES
 
     def _should_reclaim_space(self, now: int) -> bool:
         """Whether disk space is short, and a snapshot would free some."""
-        status = self._space_status
+        status = self._replica.space
         if status.free_bytes < 0 or not self._can_write_snapshot(now):
             return False
         usual_log_bytes = self._applied_bytes_threshold - self._applied_bytes_at_last_snapshot

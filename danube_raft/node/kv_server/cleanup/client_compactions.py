@@ -94,7 +94,7 @@ class ClientCompactions:
     def propose_next(self) -> bool:
         """Propose the next command of the first request, if possible. Returns whether it did."""
         compaction = self._queue[0]
-        if compaction.is_command_in_flight or not self._replica.role.leader_id:
+        if compaction.is_command_in_flight or not self._replica.leader_id:
             return False
         step_revision = self._next_step(compaction)
         is_future = compaction.revision > self._replica.machine.revision
@@ -140,7 +140,7 @@ class ClientCompactions:
     def expire(self, now: int) -> None:
         """Fail the requests whose deadline has passed."""
         for compaction, _ in self._unanswered.pop_overdue(now):
-            error_type = Timeout if self._replica.role.leader_id else NoLeader
+            error_type = Timeout if self._replica.leader_id else NoLeader
             self._fail(compaction, "the deadline passed", error_type)
         while self._queue and now >= self._queue[0].abandon_at:
             self._queue.popleft()

@@ -23,7 +23,6 @@ or lets a full store accept writes again.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 
 from danube_raft.config import MIB, NEVER
 from danube_raft.log_rate_limiter import LogRateLimiter
@@ -55,9 +54,7 @@ log = logging.getLogger("danube_raft.kv_server")
 class Housekeeping(Service):
     """Proposes lease expiries and compactions when they are due."""
 
-    def __init__(
-        self, replica: Replica, write_service: WriteService, is_caught_up: Callable[[], bool], memory: MemoryMonitor
-    ) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService, memory: MemoryMonitor) -> None:
         self.operations = {CompactOp.declaration.name: self._on_compact_request}
         self.client_compactions = ClientCompactions(replica, write_service, self._on_compaction_applied)
         self._memory = memory
@@ -65,7 +62,6 @@ class Housekeeping(Service):
         self._memory_warning_limiter = LogRateLimiter(log, max_lines=1, window_ms=MEMORY_WARNING_INTERVAL_MS)
         self._replica = replica
         self._write_service = write_service
-        self._is_caught_up = is_caught_up
         self._retention = HistoryRetention(replica.config)
         self._delete_grace = DeleteGrace(replica.machine.history)
         self._last_seen_cluster_time_ms = 0
@@ -116,7 +112,7 @@ class Housekeeping(Service):
             self._memory_releaser.release(self._replica.machine)
             self._compaction_pacer.ready_at = max(self._compaction_pacer.ready_at, now + HOUSEKEEPING_DELAY_MS)
         self.wake(self._memory_release_at)
-        self._retention.maybe_check(self._replica.machine.revision, self._is_caught_up(), now)
+        self._retention.maybe_check(self._replica.machine.revision, self._replica.caught_up, now)
         self.wake(self._retention.next_check_at)
         self.client_compactions.expire(now)
         self.wake(self.client_compactions.deadline)

@@ -34,7 +34,7 @@ from danube_raft.node.memory_budget import (
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.memory import MemoryLimit
 from danube_raft.wire.entry import LARGE_ENTRY_BYTES
-from danube_raft.wire.local import MemoryCapacity, SpaceStatus
+from danube_raft.wire.local import MemoryCapacity
 from danube_raft.wire.status import KvStatus
 
 MEASURE_INTERVAL_MS = 1_000
@@ -61,10 +61,8 @@ class MemoryMonitor(Service):
         self,
         replica: Replica,
         read_limit: Callable[[], MemoryLimit | None],
-        is_caught_up: Callable[[], bool],
         jobs: JobService,
     ) -> None:
-        self.messages = {SpaceStatus: self._on_space_status}
         self.capacity_bytes = UNLIMITED_BYTES
         """The size in memory at which the store stops growing."""
         self.write_window_bytes = UNLIMITED_BYTES
@@ -74,13 +72,11 @@ class MemoryMonitor(Service):
         """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
         self._replica = replica
         self._read_limit = read_limit
-        self._is_caught_up = is_caught_up
         self._jobs = jobs
         self._limit: MemoryLimit | None = None
         self._measured_at = -MEASURE_INTERVAL_MS
         self._next_trim_at = 0
         self._own_capacity_bytes = UNLIMITED_BYTES
-        self._space_status = SpaceStatus(low=False)
         self._limiting_node_id = 0
         self._last_report = MemoryCapacity(0, 0)
         self._logged_quota_finding: str | None = None
@@ -102,7 +98,7 @@ class MemoryMonitor(Service):
 
     def check_growth(self, pending_write_bytes: int, write_bytes: int = 0) -> None:
         """Raise NoSpace or Overloaded if a write that needs space and exceeds the window cannot be admitted."""
-        if self._replica.machine.memory_bytes >= self.capacity_bytes or self._space_status.is_memory_full:
+        if self._replica.machine.memory_bytes >= self.capacity_bytes or self._replica.space.is_memory_full:
             raise NoSpace(LOW_MEMORY.describe(self._limiting_node_id, self._reported_capacity_bytes / MIB).text)
         if write_bytes > max(self.write_window_bytes, LARGE_ENTRY_BYTES):
             raise NoSpace(
@@ -120,8 +116,7 @@ class MemoryMonitor(Service):
         machine = self._replica.machine
         return spare_memory_bytes(limit, machine.memory_bytes, machine.delete_reserve_bytes)
 
-    def _on_space_status(self, status: SpaceStatus, now: int) -> None:  # noqa: ARG002
-        self._space_status = status
+    def condition_changed(self, now: int) -> None:  # noqa: ARG002
         self.wake()
 
     def state_shrunk(self, before_bytes: int, now: int) -> None:  # noqa: ARG002
@@ -133,7 +128,7 @@ class MemoryMonitor(Service):
     def tick(self, now: int) -> None:
         if now >= self._measured_at + MIN_MEASURE_INTERVAL_MS:
             self._measure(now)
-        replica, status = self._replica, self._space_status
+        replica, status = self._replica, self._replica.space
         self.capacity_bytes, self._limiting_node_id = self._own_capacity_bytes, replica.identity.node_id
         if 0 < status.memory_capacity_bytes <= self.capacity_bytes:
             self.capacity_bytes, self._limiting_node_id = status.memory_capacity_bytes, status.memory_node_id
@@ -144,7 +139,7 @@ class MemoryMonitor(Service):
         self.write_window_bytes = remaining_bytes // WRITE_WINDOW_DIVISOR
         self.wakeup_applied_bytes_threshold = replica.applied_bytes + remaining_bytes // UPDATE_DIVISOR
         self._is_full = not remaining_bytes
-        if self._is_caught_up():
+        if self._replica.caught_up:
             self._report_to_consensus()
             self._log_changes(now)
             self.wake(self._measured_at + MEASURE_INTERVAL_MS)

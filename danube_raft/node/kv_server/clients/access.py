@@ -20,7 +20,6 @@ returns NoLeader in place of an authentication or permission error, so that the 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
@@ -77,13 +76,12 @@ log = logging.getLogger("danube_raft.kv_server")
 class Access(Service):
     """Identifies the sender of a request and enforces its permissions."""
 
-    def __init__(self, replica: Replica, keys: NodeKeys | None, is_caught_up: Callable[[], bool]) -> None:
+    def __init__(self, replica: Replica, keys: NodeKeys | None) -> None:
         self.operations = {"whoami": self._whoami}
         self._replica = replica
         self.has_cluster_key = keys is not None
         self._admin_keys = frozenset[str]() if keys is None else keys.admin_keys
         self._client_port_keys = () if keys is None else keys.client_port_keys
-        self._is_caught_up = is_caught_up
         self._denial_messages: list[str] = []
         """Rejections to log in this event-loop iteration."""
         self._unlogged_denial_count = 0
@@ -168,7 +166,7 @@ class Access(Service):
 
         A node that has not caught up cannot decide, so it accepts every connection and rejects its requests instead.
         """
-        return not self.has_cluster_key or not self._is_caught_up() or self.find_key_owner(key) is not None
+        return not self.has_cluster_key or not self._replica.caught_up or self.find_key_owner(key) is not None
 
     def authenticate(self, key: str) -> UserCredential:
         """Return the owner of a public key. Raises Unauthenticated."""
@@ -276,7 +274,7 @@ class Access(Service):
     def _record_denial(
         self, reason: str, error: DanubeRaftError, key_owner: UserCredential = ADMIN_CREDENTIAL
     ) -> DanubeRaftError:
-        if not self._is_caught_up():
+        if not self._replica.caught_up:
             return NoLeader(NOT_CAUGHT_UP_MESSAGE)
         self._replica.counters[reason] += 1
         if len(self._denial_messages) < MAX_LINES_PER_WINDOW:

@@ -30,7 +30,6 @@ from danube_raft.errors import Corrupt, DiskFailed, Overloaded, Rejected, StateL
 from danube_raft.kv import limits
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS, Verdict, compare_reports
 from danube_raft.kv.snapshot import FORMAT
-from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.background.job_worker import ABANDONED, JobFailure, JobSteps, Outcome
 from danube_raft.node.kv_server.background.jobs import Job, JobService
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
@@ -76,7 +75,6 @@ class DigestService(Service):
     def __init__(
         self,
         replica: Replica,
-        admission: Admission,
         write_service: WriteService,
         snapshot_dir: SnapshotDir,
         jobs: JobService,
@@ -85,7 +83,6 @@ class DigestService(Service):
     ) -> None:
         self.operations = {"digest": self._request_digest, **route(DigestReportsOp, self._serve_digest_reports)}
         self._replica = replica
-        self._admission = admission
         self._write_service = write_service
         self._level_raiser = level_raiser
         self._level_confirmation = level_confirmation
@@ -129,7 +126,7 @@ class DigestService(Service):
         if machine.digests.requested_index != index:
             return
         self._last_digest_request_at = now
-        if not self._admission.caught_up:
+        if not self._replica.caught_up:
             # A new cluster's readiness waits for this digest, so request another immediately.
             self._has_requested_digest = False
             return

@@ -41,7 +41,7 @@ class EtcdUrlAnnouncer(Service):
         if is_url_announced and (node_id in machine.users.accounts.exposed_members) == is_reachable_without_key:
             self.wake(NEVER)
             return
-        if role.is_member and role.leader_id:
+        if role.is_member and self._replica.leader_id:
             if machine.feature_level >= features.ACCOUNTS:
                 self._write_service.propose_command(
                     build_command(AnnounceOp(self._etcd_url, is_reachable_without_key), min_count=2)

@@ -29,7 +29,7 @@ class LeadershipService(Service):
 
     @property
     def _term_and_leader(self) -> tuple[int, int]:
-        return self._replica.role.term, self._replica.role.leader_id
+        return self._replica.role.term, self._replica.leader_id
 
     def _serve_poll(self, op: LeadershipPollOp, request: ClientRequest, now: int) -> None:
         request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS))
@@ -53,4 +53,6 @@ class LeadershipService(Service):
 
     def _respond(self, request: ClientRequest) -> None:
         role = self._replica.role
-        self._replica.respond(request, LeadershipPollResult(leader_id=role.leader_id, term=role.term, role=role.role))
+        self._replica.respond(
+            request, LeadershipPollResult(leader_id=self._replica.leader_id, term=role.term, role=role.role)
+        )

@@ -19,7 +19,6 @@ The rejection is `Timeout`, which clients retry until their deadline.
 from __future__ import annotations
 
 from danube_raft.errors import Timeout
-from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.cluster.level_raiser import describe_members
 from danube_raft.node.kv_server.data.writes import Batch, WriteService
@@ -39,10 +38,9 @@ MIN_DIGEST_INTERVAL_MS = 1_000
 class LevelConfirmation(Service):
     """Confirms the feature level for this node, and serves `auth_enable`."""
 
-    def __init__(self, replica: Replica, admission: Admission, write_service: WriteService) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService) -> None:
         self.operations = {"auth_enable": self._enable_auth}
         self._replica = replica
-        self._admission = admission
         self._write_service = write_service
         self._auth_level_reached_index: int | None = None
         """The applied index at which this process first had a state at `features.ACCOUNTS` or higher."""
@@ -84,7 +82,7 @@ class LevelConfirmation(Service):
         self.subscribe_to_applied_entries(must_confirm_feature_level)
         if not must_confirm_feature_level:
             return
-        if now >= self._next_confirmation_at and self._admission.caught_up and not self._has_writes_from_before_raise():
+        if now >= self._next_confirmation_at and self._replica.caught_up and not self._has_writes_from_before_raise():
             self._next_confirmation_at = now + MAX_REQUEST_DURATION_MS
             self._write_service.propose(ConfirmFeatureLevelOp())
         self.wake(now + CONFIRMATION_CHECK_INTERVAL_MS)

@@ -84,7 +84,7 @@ class LevelRaiser(Service):
 
     def role_changed(self, now: int) -> None:
         """Start the wait when a leader is first known."""
-        if self._readiness_deadline == NEVER and self._replica.role.leader_id:
+        if self._readiness_deadline == NEVER and self._replica.leader_id:
             self._readiness_deadline = now + MAX_READINESS_WAIT_MS
             self.wake(self._readiness_deadline)
 
@@ -108,7 +108,9 @@ class LevelRaiser(Service):
         machine, role, interval_ms = self._replica.machine, self._replica.role, self._replica.config.digest_ms
         if role.role != "leader":
             return (
-                FOLLOWER_DIGEST_INTERVAL_MS if role.leader_id and role.is_member and self._is_bootstrapping() else None
+                FOLLOWER_DIGEST_INTERVAL_MS
+                if self._replica.leader_id and role.is_member and self._is_bootstrapping()
+                else None
             )
         is_new_cluster = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < MAX_NEW_CLUSTER_AGE_MS
         if is_new_cluster and (interval_ms or self._is_bootstrapping()):

@@ -20,7 +20,6 @@ from collections.abc import Callable
 
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.quota import clamp_quota
-from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.cleanup.memory_monitor import FEATURE_LEVEL_WAIT_MS
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.writes import WriteService
@@ -46,9 +45,8 @@ def should_init_quota(machine: Machine, configured_quota_bytes: int) -> bool:
 class QuotaService(Service):
     """Proposes the setting `quota_bytes`, and compares it with the cluster's quota."""
 
-    def __init__(self, replica: Replica, admission: Admission, write_service: WriteService) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService) -> None:
         self._replica = replica
-        self._admission = admission
         self._write_service = write_service
         self._configured_quota_bytes = replica.config.quota_bytes
         """The setting, as far as the feature level allows it."""
@@ -77,7 +75,7 @@ class QuotaService(Service):
         machine = self._replica.machine
         self.wake(now + CHECK_INTERVAL_MS)
         # A node that still replays its log sees quotas that have since been replaced.
-        if not self._admission.caught_up or not self._replica.role.is_member:
+        if not self._replica.caught_up or not self._replica.role.is_member:
             return
         config = self._replica.config
         if (quota_bytes := clamp_quota(config.quota_bytes, machine.feature_level)) != self._configured_quota_bytes:

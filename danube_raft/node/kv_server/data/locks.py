@@ -135,7 +135,7 @@ class LockService(Service):
 
         This node may be partitioned, and the cluster could grant the lock to a client that is never notified.
         """
-        if not self._replica.role.leader_id:
+        if not self._replica.leader_id:
             for _, request in self._waiting_requests.pop_matching(lambda _: True):
                 self._replica.reject(
                     request,

@@ -277,7 +277,7 @@ class ReadService(Service):
         Rounds that were sent to a previous leader are lost. The log may never reach an index that such a leader has
         confirmed, because the index need not be committed.
         """
-        if self._replica.role.leader_id:
+        if self._replica.leader_id:
             self._confirmed_rounds.clear()
             self._first_open_round_id, self._retry_at = self._next_read_index_id, now
             self.wake()
@@ -362,7 +362,7 @@ class ReadService(Service):
         if revision:
             stage = STAGE_WAITING_FOR_REVISION
             error = Timeout(f"timed out waiting for revision {revision} to reach this node; try another node")
-        elif self._is_confirmed(round_id) and self._replica.role.leader_id:
+        elif self._is_confirmed(round_id) and self._replica.leader_id:
             # A confirmed index need not be committed. Without a leader, no other node may be able to apply it either.
             stage = STAGE_APPLY
             error = Timeout("timed out waiting for this node to apply the committed entries; try another node")

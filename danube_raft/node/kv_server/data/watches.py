@@ -29,10 +29,10 @@ from functools import partial
 from typing import cast
 
 from danube_raft.config import NEVER
-from danube_raft.errors import DanubeRaftError, InvalidArgument, NoLeader, Overloaded, Timeout
+from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
 from danube_raft.kv.events import EventOptions, Selection, check_events_retained, compacted_error, event_bytes, poll
 from danube_raft.kv.watches import Watches
-from danube_raft.node.condition import BLOCKED_BY_DISK
+from danube_raft.node.condition import Ability
 from danube_raft.node.handler import Envelope
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.queues import QueueLimit
@@ -168,10 +168,10 @@ class WatchService(Service):
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         """Send the withheld progress marks if there is a leader, or close watches if the node is blocked."""
-        if self._replica.role.is_blocked_by_disk:
+        if not self._replica.condition.can_read:
             self._retry_all_polls()
         for key, watch in list(self._open_watches.items()):
-            if watch.is_progress_notify_deferred or (watch.needs_leader and self._replica.role.is_blocked_by_disk):
+            if watch.is_progress_notify_deferred or (watch.needs_leader and not self._replica.condition.can_read):
                 self._send_progress_notification(key, watch)
 
     @property
@@ -313,8 +313,8 @@ class WatchService(Service):
 
     def _complete_or_park_long_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
-        if self._replica.role.is_blocked_by_disk and request.fields[CONSISTENCY] != STALE:
-            raise NoLeader(BLOCKED_BY_DISK.describe().text)
+        if not self._replica.condition.can_read and request.fields[CONSISTENCY] != STALE:
+            raise self._replica.condition.error(Ability.READ)
         event_filter = Selection(*_select_events(request.parse(WatchPollOp)))
         events, after_revision, has_more, read_budget_cost = poll(
             self._watches.index, event_filter, after_revision, self._config.watch_frame_max_bytes, self._spare_bytes
@@ -441,15 +441,15 @@ class WatchService(Service):
         self._next_progress_check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
 
     def _send_progress_notification(self, key: WatchKey, watch: _OpenWatch) -> None:
-        watch.is_progress_notify_deferred = not self._replica.role.leader_id and watch.needs_leader
+        watch.is_progress_notify_deferred = not self._replica.leader_id and watch.needs_leader
         if not watch.is_progress_notify_deferred:
             watch.last_progress_revision = max(self._watches.progress_revision(key) or 0, watch.last_progress_revision)
             frame = ProgressFrame(
                 FRAME_PROGRESS, watch.last_progress_revision, self._replica.machine.history.compaction_revision
             )
             self._replies.add(*key, STATUS_OK, self._revision, frame if watch.is_from_etcd_port else frame[:-1])
-        elif self._replica.role.is_blocked_by_disk:
-            self._replies.add_error(*key, self._revision, NoLeader(BLOCKED_BY_DISK.describe().text))
+        elif not self._replica.condition.can_read:
+            self._replies.add_error(*key, self._revision, self._replica.condition.error(Ability.READ))
             self._drop_watch(key)
 
     def report(self) -> KvStatus:

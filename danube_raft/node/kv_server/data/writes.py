@@ -33,6 +33,7 @@ from danube_raft.errors import (
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, error_message, tuple_fields_size_bytes
 from danube_raft.kv.transaction import estimate_visited_records
+from danube_raft.node.condition import LOST_FILE
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.queues import QueueLimit
@@ -54,7 +55,7 @@ from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.lease_operations import LeaseListOp, LeaseListResult, LeaseRow
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER, MAX_REQUEST_DURATION_MS
-from danube_raft.wire.local import FileCheck, Propose, ProposeRejected
+from danube_raft.wire.local import Propose, ProposeRejected
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.transactions import TXN, TxnOp
 
@@ -406,7 +407,7 @@ class WriteService(Service):
     """Proposes client writes and this node's own commands, applies committed entries, and sends the responses."""
 
     def __init__(self, replica: Replica, access: Access, read_queue: ReadQueue) -> None:
-        self.messages = {ProposeRejected: self._on_proposal_rejected, FileCheck: self._on_file_check}
+        self.messages = {ProposeRejected: self._on_proposal_rejected}
         self.operations = dict.fromkeys(("lease_list", "compare_and_swap"), self.propose_read_heavy_write)
         self.batches = BatchQueue(replica.config, replica.slow_log)
         self._replica = replica
@@ -493,11 +494,11 @@ class WriteService(Service):
         self.wake(batches.next_tick_at)
 
     def role_changed(self, now: int) -> None:
-        self._replica.send(*self.batches.leader_changed(self._replica.role.leader_id != 0, now))
+        self._replica.send(*self.batches.leader_changed(self._replica.leader_id != 0, now))
         self.wake(self.batches.next_tick_at)
 
-    def _on_file_check(self, message: FileCheck, now: int) -> None:
-        if message.lost_file:
+    def condition_changed(self, now: int) -> None:
+        if self._replica.condition.has(LOST_FILE):
             self.batches.expire_all(now)
             self.wake()
 
