@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
+from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY, parse_reason
 from danube_raft.wire.status import SLOW_LEADER_PHRASE
 
 from ..output import format_duration
@@ -67,8 +67,8 @@ def check_restarts(survey: Survey) -> list[Finding]:
                 f"{node.name} has restarted a process {restart_count_text}, most recently "
                 f"{format_duration(age_ms)} ago: {diagnostics['restart_reason']}"
             )
-            if text.endswith(OUT_OF_MEMORY_REMEDY):
-                findings.append(Finding(WARNING, text.removesuffix(f"; {OUT_OF_MEMORY_REMEDY}"), OUT_OF_MEMORY_REMEDY))
+            if (reason := parse_reason(text)).remedy == OUT_OF_MEMORY_REMEDY:
+                findings.append(Finding(WARNING, *reason))
                 continue
             was_sigkilled = "SIGKILL" in diagnostics["restart_reason"]
             findings.append(

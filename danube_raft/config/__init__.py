@@ -7,6 +7,7 @@ broker_file.py   interprets the file of a Danube broker
 broker_dir.py    rejects the directory of a Danube broker
 values.py        parses a single value: `10s`, `64MiB`, `~/data`
 volume.py        scales defaults to a small volume
+thresholds.py    the thresholds of the fault detectors
 variables.py     detects unrecognized environment variables
 checks.py        validates constraints that span several settings
 problems.py      collects all errors, without those that follow from another

@@ -18,6 +18,7 @@ from collections import deque
 from typing import NamedTuple
 
 from danube_raft.config import Config
+from danube_raft.config.thresholds import short_stall_ms
 from danube_raft.node.consensus.collaborator import Collaborator
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
 from danube_raft.node.histogram import Histogram
@@ -188,7 +189,7 @@ class LeaderChanges(Collaborator):
         if core.passive:
             return "files of its data directory were removed"
         fsync_wait_ms = core.disk.oldest_write_age_ms(now)
-        if fsync_wait_ms > self._config.election_min_ms:
+        if fsync_wait_ms > short_stall_ms(self._config):
             return f"an fsync on its disk has been pending for {_format_seconds(fsync_wait_ms)}"
         voters = core.configuration.voters
         if self._node_id not in voters:
