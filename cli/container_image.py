@@ -32,7 +32,7 @@ from danube_raft.config.etcd_urls import LISTEN_SETTINGS
 from danube_raft.config.file import FileSettings, read_config_file
 from danube_raft.config.variables import setting_for_variable
 from danube_raft.errors import ConfigInvalid, Fatal
-from danube_raft.net import split_host_port
+from danube_raft.wire.address import split_host_port
 
 from .output import warn
 

@@ -26,11 +26,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 import zmq
 
 from danube_raft.greenlets import start_worker
+from danube_raft.wire.address import split_host_port
 
 PROBE_TIMEOUT_S = 2.0
 """How long to wait for any of a name's addresses to respond."""
@@ -81,19 +82,6 @@ def enable_keepalive(zmq_socket: zmq.Socket[Any], timeout_ms: int) -> None:
     zmq_socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, interval_s)
     zmq_socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, 2)
     zmq_socket.setsockopt(zmq.TCP_MAXRT, timeout_ms)
-
-
-class HostPort(NamedTuple):
-    """The parts of `host:port` as written, so an IPv6 host keeps its brackets."""
-
-    host: str
-    port: str
-
-
-def split_host_port(address: str) -> HostPort:
-    """Split `address` at its last colon, without validation. If it has no colon, the host is empty."""
-    host, _, port = address.rpartition(":")
-    return HostPort(host, port)
 
 
 def is_unix_endpoint(endpoint: str) -> bool:

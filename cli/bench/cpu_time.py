@@ -19,7 +19,7 @@ import psutil
 
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, Unauthenticated
-from danube_raft.net import split_host_port
+from danube_raft.wire.address import split_host_port
 
 from ..commands.node import query_statuses
 

@@ -25,7 +25,8 @@ from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
-from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve, split_host_port
+from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve
+from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 

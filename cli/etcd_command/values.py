@@ -11,7 +11,7 @@ from fractions import Fraction
 from typing import Any, NamedTuple
 
 from danube_raft.config.addresses import decode_zone, normalize_host
-from danube_raft.net import split_host_port
+from danube_raft.wire.address import split_host_port
 
 NS_PER_MS = 1_000_000
 NS_PER_HOUR = 3_600_000 * NS_PER_MS

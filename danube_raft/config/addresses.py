@@ -17,7 +17,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import split_host_port
+from danube_raft.wire.address import split_host_port
 
 WILDCARD_HOSTS = ("0.0.0.0", "*", "[::]")  # noqa: S104 -- listed in order to be recognized
 LOOPBACK_HOST = "127.0.0.1"

@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote
 
 from danube_raft.config.addresses import WILDCARD_HOSTS, decode_zone, is_loopback, split_listen_address
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import split_host_port
+from danube_raft.wire.address import split_host_port
 
 LISTEN_SETTINGS = ("etcd_listen", "etcd_http_listen", "etcd_metrics_listen")
 

@@ -21,7 +21,7 @@ from danube_raft.config.addresses import (
 from danube_raft.config.problems import Problems, Undecidable
 from danube_raft.config.settings import Config
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import split_host_port
+from danube_raft.wire.address import split_host_port
 
 
 def has_other_seeds(config: Config) -> bool:

@@ -31,7 +31,7 @@ from danube_raft.etcd.swap import forecast
 from danube_raft.etcd.swap.handler import list_member_urls
 from danube_raft.etcd.swap.phase import list_other_addresses
 from danube_raft.launch.start import check_port_is_free, check_prerequisites, resolve_config
-from danube_raft.net import has_valid_host, lookup, split_host_port
+from danube_raft.net import has_valid_host, lookup
 from danube_raft.node.boot import read_cluster_keys
 from danube_raft.node.certificate_check import find_certificate_obstacles
 from danube_raft.node.key_delivery.channel import NotListening, connect, is_local_connection
@@ -48,6 +48,7 @@ from danube_raft.storage.data_dir import DataDir, locate_store
 from danube_raft.storage.etcd_fence import DATABASE, has_etcd_data
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.ownership import user_name
+from danube_raft.wire.address import split_host_port
 
 ETCD_RESERVED_DESCRIPTORS = 150
 """Each listener of etcd accepts this many clients fewer than the limit on open files."""

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from danube_raft.client.core.hedging import Hedging
 from danube_raft.client.core.watch_group import WatchGroup
 from danube_raft.errors import InvalidArgument
-from danube_raft.net import is_unix_endpoint, split_host_port
+from danube_raft.net import is_unix_endpoint
+from danube_raft.wire.address import split_host_port
 
 CONNECT_TIMEOUT_MS = 200
 """If a connection is neither established nor refused within this time, the request tries the next endpoint."""

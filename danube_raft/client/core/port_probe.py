@@ -24,7 +24,7 @@ import zmq
 
 from danube_raft.client.core.poller import new_poller
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
-from danube_raft.net import split_host_port
+from danube_raft.wire.address import split_host_port
 
 PROBE_TIMEOUT_S = 0.2
 """How long to wait for each response. It can be short, because the port has just accepted a connection."""

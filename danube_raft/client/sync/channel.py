@@ -2,7 +2,8 @@
 
 A ZeroMQ socket must not be used by two threads at the same time. A thread therefore normally takes a whole channel from
 the pool (`pool.py`), sends and waits on it, and returns it. This is the fastest path, because there is no background
-thread and no reply is passed between threads.
+thread and no reply is passed between threads. A single call also bypasses `Multiplexer`, which would cost a tenth more
+CPU time.
 
 A channel can be reused after any request, because late replies are recognised by their request ID and dropped. After
 an interrupt, the state of its links is unknown, so its next user closes them first.

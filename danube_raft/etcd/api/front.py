@@ -48,8 +48,8 @@ from danube_raft.etcd.api.websocket_gateway import WebSocketCall, serve_websocke
 from danube_raft.etcd.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange
 from danube_raft.etcd.grpc.http1 import is_websocket_request
-from danube_raft.net import split_host_port
 from danube_raft.version import ETCD_VERSION
+from danube_raft.wire.address import split_host_port
 from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp
 

@@ -25,9 +25,10 @@ from danube_raft.config import (
     normalize_addresses,
 )
 from danube_raft.config.peer_urls import MemberUrls, list_dial_addresses
-from danube_raft.net import describe_dns_failures, is_ipv6_only, split_host_port
+from danube_raft.net import describe_dns_failures, is_ipv6_only
 from danube_raft.node.handler import SEED
 from danube_raft.wire import features
+from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import VOTER, EtcdMember, Member
 from danube_raft.wire.peer import NodeInfo
 

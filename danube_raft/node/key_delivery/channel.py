@@ -34,9 +34,10 @@ from danube_raft.config.tls.x509 import (
     read_common_name,
 )
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import parse_host, resolvable_host, split_host_port
+from danube_raft.net import parse_host, resolvable_host
 from danube_raft.node.key_delivery.tls_stream import TlsStream
 from danube_raft.wire import key_delivery
+from danube_raft.wire.address import split_host_port
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.key_delivery import (
     ALPN_PROTOCOL,
