@@ -21,7 +21,7 @@ from danube_raft.node.readiness import (
     OUT_OF_MEMORY_REMEDY,
     Reason,
     missing_member_reasons,
-    parse_reason,
+    separate_remedy,
 )
 
 from .connections import CONNECTION_LIMIT_ADVICE
@@ -118,9 +118,8 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
         return Finding(PROBLEM, text, CONNECTION_LIMIT_ADVICE)
     if node.member.get("client_addr") == "":
         return _diagnose_member_without_client_port(node)
-    if OUT_OF_MEMORY_REMEDY in node.error:
-        cause, _, _ = node.error.partition(f"; {OUT_OF_MEMORY_REMEDY}")
-        return Finding(PROBLEM, f"{node.name} is not serving: {cause}", OUT_OF_MEMORY_REMEDY)
+    if node.is_out_of_memory:
+        return Finding(PROBLEM, *separate_remedy(f"{node.name} is not serving: {node.error}", OUT_OF_MEMORY_REMEDY))
     is_reachable_by_leader = node.member.get("reachable")
     if node.is_replaced_by_empty_node and not is_reachable_by_leader:
         return Finding(PROBLEM, f"{node.name} is not serving: {node.error}, and that node is empty", _VOLUME_ADVICE)
@@ -201,8 +200,8 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
         )
     yield from (_reason_to_finding(node, condition.reason(fault)) for fault in condition.faults)
     if etcd_unready_reason := node.diagnostics.get("etcd_unready"):
-        finding = _reason_to_finding(node, parse_reason(etcd_unready_reason))
-        yield finding._replace(advice=finding.advice or "check its log; the node retries automatically")
+        remedy = node.diagnostics.get("etcd_unready_remedy") or "check its log; the node retries automatically"
+        yield _reason_to_finding(node, separate_remedy(etcd_unready_reason, remedy))
 
 
 def _diagnose_advertised_address(node: SurveyedNode) -> Iterator[Finding]:

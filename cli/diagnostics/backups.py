@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from danube_raft.wire.status import RETENTION_ERROR_PREFIX
-
 from ..output import format_bytes, format_duration
 from .finding import NOTE, WARNING, Finding, findings_or_ok
 from .survey import Survey
@@ -21,7 +19,7 @@ def check_backups(survey: Survey) -> list[Finding]:
             latest_backups.append(
                 (age_ms := max(0, diagnostics["wall_ms"] - diagnostics["backup_at_ms"]), diagnostics["backup_bytes"])
             )
-        if diagnostics["backup_error"].startswith(RETENTION_ERROR_PREFIX):
+        if diagnostics.get("backup_retention_failed"):
             findings.append(
                 Finding(
                     WARNING,

@@ -15,6 +15,7 @@ class ElectionEvent(NamedTuple):
     term: int
     event: str
     text: str
+    cause_code: str
 
 
 def _substitute_client_addresses(text: str, node: SurveyedNode, survey: Survey) -> str:
@@ -32,12 +33,13 @@ def merge_election_events(survey: Survey) -> list[ElectionEvent]:
     """
     deduplicated_events: dict[tuple[int, str, str], tuple[bool, ElectionEvent]] = {}
     for node in survey.nodes:
-        for age_ms, term, event, text in node.diagnostics.get("elections", ()):
+        rows, codes = node.diagnostics.get("elections", ()), node.diagnostics.get("election_codes", ())
+        for (age_ms, term, event, text), (cause_code, is_own_leadership) in zip(rows, codes, strict=True):
             if event != "found":
                 election_event = ElectionEvent(
-                    age_ms, node.name, term, event, _substitute_client_addresses(text, node, survey)
+                    age_ms, node.name, term, event, _substitute_client_addresses(text, node, survey), cause_code
                 )
                 dedup_key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
-                ranked_event = text.startswith("this node"), election_event
+                ranked_event = is_own_leadership, election_event
                 deduplicated_events[dedup_key] = max(ranked_event, deduplicated_events.get(dedup_key, ranked_event))
     return sorted(election_event for _, election_event in deduplicated_events.values())

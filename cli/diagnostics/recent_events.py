@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY, parse_reason
-from danube_raft.wire.status import SLOW_LEADER_PHRASE
+from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY, separate_remedy
+from danube_raft.wire.status import KILLED, OUT_OF_MEMORY, PLANNED_TRANSFER
 
 from ..output import format_duration
 from .election_log import merge_election_events
@@ -14,6 +14,10 @@ RECENT_EVENT_WINDOW_MS = 900_000
 """How long an election or a restart is reported as a warning."""
 ELECTION_CAUSE_WINDOW_MS = 30_000
 """A loss of leadership at most this long before an election is reported as its cause."""
+_ADVICE_BY_RESTART_CODE = {
+    OUT_OF_MEMORY: OUT_OF_MEMORY_REMEDY,
+    KILLED: "unless an operator killed the process, check `dmesg` for an out-of-memory kill",
+}
 
 
 def check_elections(survey: Survey) -> list[Finding]:
@@ -44,7 +48,7 @@ def check_elections(survey: Survey) -> list[Finding]:
         else ""
     )
     text = f"{format_duration(cause.age_ms)} ago, {cause.text}{count_text}"
-    if "handed over" in cause.text and SLOW_LEADER_PHRASE not in cause.text:
+    if cause.cause_code == PLANNED_TRANSFER:
         return [Finding(NOTE, text)]
     return [
         Finding(
@@ -67,19 +71,8 @@ def check_restarts(survey: Survey) -> list[Finding]:
                 f"{node.name} has restarted a process {restart_count_text}, most recently "
                 f"{format_duration(age_ms)} ago: {diagnostics['restart_reason']}"
             )
-            if (reason := parse_reason(text)).remedy == OUT_OF_MEMORY_REMEDY:
-                findings.append(Finding(WARNING, *reason))
-                continue
-            was_sigkilled = "SIGKILL" in diagnostics["restart_reason"]
-            findings.append(
-                Finding(
-                    WARNING,
-                    text,
-                    "unless an operator killed the process, check `dmesg` for an out-of-memory kill"
-                    if was_sigkilled
-                    else "check its log",
-                )
-            )
+            advice = _ADVICE_BY_RESTART_CODE.get(diagnostics["restart_code"], "check its log")
+            findings.append(Finding(WARNING, *separate_remedy(text, advice)))
     return (
         findings_or_ok(findings, f"no restarts in the last {format_duration(RECENT_EVENT_WINDOW_MS)}")
         if survey.nodes_with_diagnostics

@@ -30,6 +30,8 @@ from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 
+from .legacy_texts import add_missing_codes, is_out_of_memory_rejection
+
 T = TypeVar("T")
 R = TypeVar("R")
 
@@ -53,6 +55,8 @@ class SurveyedNode:
     """The node's status response; empty if it did not respond."""
     diagnostics: NodeDiagnostics = field(default_factory=NodeDiagnostics)
     error: str = ""
+    is_out_of_memory: bool = False
+    """Whether `error` reports that the core processes ran out of memory."""
     relayed_node_id: int = 0
     """The node's ID if another node relays the queries; otherwise 0."""
     client_port_probe: str = ""
@@ -352,12 +356,13 @@ class Surveyor:
             node.status = node.fetch_report(self._store, "status")
         except DanubeRaftError as error:
             node.error = error.message
+            node.is_out_of_memory = is_out_of_memory_rejection(error)
             return error
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and "counters" in node.status and "version" in node.status:
             started_at = time.time()
             with suppress(DanubeRaftError):
-                node.diagnostics = node.fetch_report(self._store, "diagnostics")
+                node.diagnostics = add_missing_codes(node.fetch_report(self._store, "diagnostics"))
                 finished_at = time.time()
                 node.round_trip_ms = 1_000 * (finished_at - started_at)
                 node.clock_offset_ms = node.diagnostics["wall_ms"] - 500 * (started_at + finished_at)

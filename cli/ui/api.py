@@ -206,7 +206,10 @@ class UiApi:
             "endpoints": self._endpoints,
             "checks": [result._asdict() for result in sorted(run_checks(survey), key=_severity_sort_key)],
             "nodes": [_node_json(node) for node in survey.nodes],
-            "elections": [election_event._asdict() for election_event in merge_election_events(survey)[:10]],
+            "elections": [
+                {"age_ms": line.age_ms, "node": line.node, "term": line.term, "event": line.event, "text": line.text}
+                for line in merge_election_events(survey)[:10]
+            ],
         }
 
     def whoami(self, _: Query) -> dict[str, Any]:

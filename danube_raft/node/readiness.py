@@ -18,10 +18,9 @@ class Reason(NamedTuple):
         return f"{self.finding}; {self.remedy}" if self.remedy else self.finding
 
 
-def parse_reason(text: str) -> Reason:
-    """Split a reason that a node has sent only as text."""
-    finding, separator, remedy = text.rpartition("; ")
-    return Reason(finding, remedy) if separator else Reason(text)
+def separate_remedy(text: str, remedy: str) -> Reason:
+    """Pair a message with its known remedy, without repeating the remedy if the message ends with it."""
+    return Reason(text.removesuffix(f"; {remedy}"), remedy)
 
 
 NOT_CAUGHT_UP_FINDING = "this node has not caught up with a leader since it started"
@@ -32,7 +31,7 @@ NO_SPACE_FOR_SNAPSHOT_MESSAGE = (
     "or try another node"
 )
 OUT_OF_MEMORY_REMEDY = "raise the memory limit and restart the node, then delete keys or keep the higher limit"
-"""Ends the description of a process that ran out of memory."""
+"""Ends the description of a process that ran out of memory. `doctor` up to 0.6.0 matches this text."""
 
 
 def first_sentence(report: str) -> str:

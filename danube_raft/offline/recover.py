@@ -36,7 +36,7 @@ _TRY_OTHER_BACKUP_HINT = "Use the data directory of another node, or a snapshot 
 
 def removal_hint(state: SurvivingState) -> str:
     """`shortened_key_hint` for the omissions."""
-    return shortened_key_hint(state.omissions)
+    return shortened_key_hint(state.omitted_keys)
 
 
 def read_snapshot(
@@ -57,6 +57,7 @@ def read_snapshot(
         snapshot.machine.stored_quota_bytes = configured_quota_bytes
     return _state_from_snapshot(snapshot)._replace(
         omissions=snapshot.unsupported,
+        omitted_keys=snapshot.unsupported_keys,
         warnings=snapshot.list_warnings(max_request_bytes),
         continues_revisions=snapshot.is_from_etcd and not bump_revision,
         has_native_origin=snapshot.has_native_origin,

@@ -376,8 +376,14 @@ class QuotaStatus(TypedDict):
 # ---------------------------------------------------------------- diagnostics
 
 
-SLOW_LEADER_PHRASE = "because it was slow"
-"""Marks a line in `elections` about a transfer that a fault has caused."""
+PLANNED_TRANSFER = "planned_transfer"
+"""The code of an election whose leader transferred leadership, for a reason other than being slow."""
+OUT_OF_MEMORY = "out_of_memory"
+"""The code of a restart for lack of memory, and the `details` of the node's rejections until it restarts."""
+KILLED = "killed"
+"""The code of any other restart of a process that exited with SIGKILL."""
+OTHER_CAUSE = "other"
+"""The code of all other elections and restarts. A reader treats an unknown code like this code."""
 
 
 class ConsensusDiagnostics(TypedDict, total=False):
@@ -385,6 +391,8 @@ class ConsensusDiagnostics(TypedDict, total=False):
 
     elections: Sequence[tuple[int, int, str, str]]
     """Rows of age in ms, term, event and text."""
+    election_codes: Sequence[tuple[str, bool]]
+    """For each row of `elections`: `planned_transfer` or `other`, and whether it concerns this node's leadership."""
     round_trips: Sequence[tuple[int, int]]
     """The node ID and median round-trip time in ms of each peer."""
     unresponsive_voters: Sequence[int]
@@ -397,10 +405,6 @@ class ConsensusDiagnostics(TypedDict, total=False):
     """Rows of age in ms, node ID and entry index, for members that lost entries which they had acknowledged."""
     history_conflicts: Sequence[tuple[int, int, int]]
     """Rows of age in ms, node ID and entry index, for members whose log belongs to another history."""
-
-
-RETENTION_ERROR_PREFIX = "cannot delete old backups: "
-"""The start of a `backup_error` if the backup was written, but its retention failed."""
 
 
 class BackupStatus(TypedDict, total=False):
@@ -418,6 +422,8 @@ class BackupStatus(TypedDict, total=False):
     """Number of this cluster's backups that are dated in the future, according to the node's clock."""
     backup_error: str
     """Why the last backup or its retention failed; empty if both succeeded."""
+    backup_retention_failed: bool
+    """Whether `backup_error` concerns only the deletion of old backups."""
 
 
 class JobFailures(TypedDict, total=False):
@@ -456,10 +462,14 @@ class SupervisorDiagnostics(
     """Number of restarts of the node's core processes (counted together) or of its etcd process."""
     restart_reason: str
     """Human-readable text about the cause of the last restart; empty if there was none."""
+    restart_code: str
+    """The cause of the last restart: `out_of_memory`, `killed` (by SIGKILL), or else `other`."""
     restart_at_ms: int
     """Unix time in milliseconds of the last restart; 0 if there was none."""
     etcd_unready: str
     """Why the etcd port keeps the node from being ready; empty if it does not."""
+    etcd_unready_remedy: str
+    """The advice with which `etcd_unready` ends; empty if it has none."""
 
 
 class HostDiagnostics(TypedDict, total=False):

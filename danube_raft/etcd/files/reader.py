@@ -37,7 +37,7 @@ from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.user_copies import user_record_keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
-from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range, quote_name
+from danube_raft.wire.byte_key import MAX_QUOTED_BYTES, AnyKey, key_bytes, prefix_range, quote_name
 from danube_raft.wire.limits import MAX_ETCD_TTL_S, MAX_INTEGER
 from danube_raft.wire.passwords import MAX_BCRYPT_COST, is_usable
 from danube_raft.wire.records import LEASE, VALUE
@@ -122,9 +122,9 @@ def list_large_value_warnings(machine: Machine, max_request_bytes: int) -> list[
     return warnings
 
 
-def shortened_key_hint(unsupported: Iterable[str]) -> str:
-    """A sentence to append to a message that lists these items; empty unless `quote_name` has shortened a key."""
-    if not any(text.startswith("key ") and "…" in text for text in unsupported):
+def shortened_key_hint(keys: Iterable[bytes]) -> str:
+    """A sentence to append to a message that lists these keys; empty unless `quote_name` has shortened a key."""
+    if all(len(key) <= MAX_QUOTED_BYTES for key in keys):
         return ""
     return (
         ". For a key that is shortened with …, `etcdctl get --prefix --keys-only` with the quoted part prints the "

@@ -138,7 +138,8 @@ def list_serving_obstacles(task: ConversionTask, etcd_file: EtcdFile) -> Iterato
         yield ConfigInvalid(
             f"danube-raft cannot store {len(unsupported)} of etcd's items: "
             f"{'; '.join(unsupported[:MAX_LISTED_UNSUPPORTED_ITEMS])}. "
-            f"Remove {'it' if len(unsupported) == 1 else 'them'} while etcd runs{shortened_key_hint(unsupported)}"
+            f"Remove {'it' if len(unsupported) == 1 else 'them'} while etcd runs"
+            f"{shortened_key_hint(etcd_file.unsupported_keys)}"
         )
     if machine.users.accounts.is_enabled and task.exposed_member_name:
         yield ConfigInvalid(

@@ -53,6 +53,8 @@ class SurvivingState(NamedTuple):
     """Whether the new cluster continues at the revision of this state, with its history."""
     has_native_origin: bool = True
     """False: the state has only ever been in etcd, so no cluster has issued IDs from it."""
+    omitted_keys: frozenset[bytes] = frozenset()
+    """The keys among `omissions`."""
 
     def describe(self) -> list[str]:
         """Describe the state for an operator who has to decide whether it is good enough."""

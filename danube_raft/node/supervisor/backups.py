@@ -41,7 +41,7 @@ from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseKeepAliveOp, LeaseRevokeOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID
-from danube_raft.wire.status import RETENTION_ERROR_PREFIX, BackupStatus
+from danube_raft.wire.status import BackupStatus
 
 LEASE_TTL_MS = 60_000
 """The TTL of the backup lease: how long the other nodes wait if a node dies during a backup."""
@@ -80,7 +80,12 @@ class BackupScheduler:
         self._renew_lease_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""
         self._update_status(
-            backup_ms=config.backup_ms, backup_at_ms=0, backup_bytes=0, backups_failed=0, backup_error=""
+            backup_ms=config.backup_ms,
+            backup_at_ms=0,
+            backup_bytes=0,
+            backups_failed=0,
+            backup_error="",
+            backup_retention_failed=False,
         )
         self._thread = threading.Thread(target=self._run, name="danube-raft-backups", daemon=True)
         self._thread.start()
@@ -125,15 +130,21 @@ class BackupScheduler:
         try:
             self._apply_pending_retention()
         except errors.DanubeRaftError as error:
-            log.warning("%s%s", RETENTION_ERROR_PREFIX, error.message)
-            return self._record_failure(RETENTION_ERROR_PREFIX + error.message)
-        self._update_status(backup_error="")
+            # `doctor` up to 0.6.0 matches the start of this message.
+            message = f"cannot delete old backups: {error.message}"
+            log.warning("%s", message)
+            return self._record_failure(message, is_retention=True)
+        self._update_status(backup_error="", backup_retention_failed=False)
         return min(delay_s, MAX_CHECK_INTERVAL_S)
 
-    def _record_failure(self, message: str) -> float:
+    def _record_failure(self, message: str, *, is_retention: bool = False) -> float:
         """Report a failure in the status and the metrics. Returns the delay in seconds until the retry."""
         self._worker.close()
-        self._update_status(backups_failed=self._view.backup["backups_failed"] + 1, backup_error=message)
+        self._update_status(
+            backups_failed=self._view.backup["backups_failed"] + 1,
+            backup_error=message,
+            backup_retention_failed=is_retention,
+        )
         # A name has whole seconds. An earlier retry would replace the leftover, and could leave a copy of it.
         return min(RETRY_DELAY_S, max(1.0, self._interval_s / 4))
 

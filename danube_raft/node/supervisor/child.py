@@ -16,12 +16,13 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 
-from danube_raft.errors import DanubeRaftError, Fatal, code_name
+from danube_raft.errors import DanubeRaftError, Fatal, OutOfMemory, code_name
 from danube_raft.node.supervisor.view import ProcessView
 from danube_raft.node.system.fork_server import ChildProcess
 from danube_raft.node.transport.local_edge import CONNECTION_LOST_MESSAGE, LocalEdge
 from danube_raft.node.transport.loop import drain
 from danube_raft.wire.local import Message
+from danube_raft.wire.status import KILLED, OTHER_CAUSE, OUT_OF_MEMORY
 
 EXIT_CODE_WAIT_S = 0.5
 """How long to wait for the exit code, which becomes available shortly after the child's stdin closes."""
@@ -92,13 +93,19 @@ class Child:
         return f"{self.name} (pid {self.process.pid}) terminated: {exit_status}{error_suffix}"
 
     def failure_cause(self) -> str:
-        """Return `Restart.find_root_cause` for a process that has exited or is stuck."""
+        """Return `Restart.cause` for a process that has exited or is stuck."""
         exit_code = self.process.returncode
         if exit_code is None:
             return "stuck"
         if self.error is not None:
             return code_name(type(self.error))
         return signal.Signals(-exit_code).name if exit_code < 0 else "crash" if exit_code else "exit"
+
+    def restart_code(self) -> str:
+        """Return `Restart.code` for a process that has exited or is stuck."""
+        if isinstance(self.error, OutOfMemory):
+            return OUT_OF_MEMORY
+        return KILLED if self.process.returncode == -signal.SIGKILL else OTHER_CAUSE
 
     def stop(self) -> None:
         """Request a graceful shutdown."""

@@ -19,6 +19,7 @@ from typing import cast
 from danube_raft import errors
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD
+from danube_raft.node.readiness import Reason
 from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child
 from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
@@ -68,15 +69,16 @@ class EtcdProcess:
         """The edges that `monitor` reads."""
         return () if self._child is None else (self._child.edge,)
 
-    def unready_reason(self, feature_level: int) -> str:
+    def unready_reason(self, feature_level: int) -> Reason:
         """Why the port keeps the node from being ready; empty if it does not."""
         if not self._url or self._ready_at:
-            return ""
+            return Reason("")
         # Below features.ETCD_PORT the port does not listen anyway, so a process that runs again has recovered.
         is_last_failure_obsolete = feature_level < features.ETCD_PORT and any(view.report for view in self.view)
         if self.failure and not is_last_failure_obsolete:
-            return f"the etcd port is not listening: {self.failure}"
-        return "the etcd port is not listening yet" if feature_level >= features.ETCD_PORT else ""
+            # Errors have no field for their remedy, which follows the last semicolon of the message.
+            return Reason(*f"the etcd port is not listening: {self.failure}".rsplit("; ", 1))
+        return Reason("the etcd port is not listening yet" if feature_level >= features.ETCD_PORT else "")
 
     def monitor(self, now: int, start_child: Callable[[str, Boot, int], Child]) -> Restart | None:
         """Start the process if it is not running, and check it for failure. Called about once a second.
@@ -102,7 +104,7 @@ class EtcdProcess:
             reason = f"{ETCD} (pid {child.process.pid}) made no progress for {now - child.view.last_progress_at} ms"
         if reason is None:
             return None
-        restart = Restart(reason, process=ETCD, cause=child.failure_cause())
+        restart = Restart(reason, process=ETCD, cause=child.failure_cause(), code=child.restart_code())
         self._schedule_restart(child, reason, now)
         return restart
 

@@ -82,7 +82,7 @@ def unready_reasons(view: NodeView, now: int, *, excludes_no_space: bool = False
     ]
     if reasons:
         reasons += [reason.text for reason in missing_member_reasons(status)]
-    elif etcd_unready_reason := view.etcd_unready_reason:
+    elif etcd_unready_reason := view.etcd_unready_reason.text:
         reasons = [etcd_unready_reason]
     return reasons + fault_texts
 

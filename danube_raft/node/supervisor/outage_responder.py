@@ -1,4 +1,4 @@
-"""Explains to clients why the core processes are down.
+"""Explains to clients that the core processes are down for lack of memory.
 
 A store that does not fit ends every start before the client port opens. Between the starts, the supervisor therefore
 listens on that port itself, and rejects every request with the cause. Like a node that has not caught up, it accepts
@@ -24,6 +24,7 @@ from danube_raft.node.transport.loop import Endpoint, Loop, monotonic_ms
 from danube_raft.wire import codec
 from danube_raft.wire.client import REQUEST_ID, VERSION, is_request
 from danube_raft.wire.credentials import NodeKeys
+from danube_raft.wire.status import OUT_OF_MEMORY
 
 TICK_INTERVAL_MS = 1_000
 MAX_ARRAY_ITEMS = 1_024
@@ -41,7 +42,15 @@ class _OutageResponder(Handler):
         super().__init__()
         self._max_requests = config.body_max_requests
         term = revision = 0
-        self._reply_fields = (NoLeader.code, identity.cluster_id, identity.node_id, term, revision, reason, None)
+        self._reply_fields = (
+            NoLeader.code,
+            identity.cluster_id,
+            identity.node_id,
+            term,
+            revision,
+            reason,
+            OUT_OF_MEMORY,
+        )
         self._deadline = deadline
         self._on_tick = on_tick
         self._next_tick_at = 0

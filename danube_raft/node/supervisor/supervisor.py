@@ -62,7 +62,7 @@ from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import features
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, KeyRecipients, ProgressReport, Ready, StatusReport, SupervisorReport
-from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
+from danube_raft.wire.status import OTHER_CAUSE, ProcessStatus, SupervisorDiagnostics
 
 STACK_DUMP_WAIT_MS = 200
 """Time for a stuck process to print its stacks before it is killed."""
@@ -116,8 +116,8 @@ class Supervisor:
         self._stop_descriptors = stop_descriptors
         self._children: list[Child] = []
         self._error: errors.DanubeRaftError | None = None
-        self._failed_process_and_cause = ("", "")
-        """The process that ended this boot epoch, and the cause, as in `Restart`."""
+        self._failure = ("", "", OTHER_CAUSE)
+        """The process that ended this boot epoch, the cause and its code, as in `Restart`."""
         self._data_loss_reason = ""
         """Describes the vote or entries that the disk has lost. If set, the next start assigns a new node ID."""
         self._has_printed_ready_line = self._has_notified_systemd_ready = False
@@ -144,7 +144,7 @@ class Supervisor:
     def _run_boot_epochs(self) -> int:
         try:
             while (outcome := self._start_and_monitor_processes()) is not None:
-                self._view.record_exit(outcome.reason, _wall_ms(), *self._failed_process_and_cause)
+                self._view.record_exit(outcome.reason, _wall_ms(), *self._failure)
                 self._systemd.notify_status(f"restarting: {outcome.reason}")
                 self._kill_children()
                 if self._data_dir.is_gone():
@@ -201,7 +201,7 @@ class Supervisor:
         """Start and monitor the processes. Returns how the boot failed, or None on a shutdown request."""
         started_at, has_spawned = monotonic_ms(), False
         self._error = None
-        self._failed_process_and_cause = ("", "")
+        self._failure = ("", "", OTHER_CAUSE)
         self._ready_at = 0
         self._sent_diagnostics = {}
         try:
@@ -214,7 +214,7 @@ class Supervisor:
             reason = self._monitor()
         except errors.Fatal as error:
             self._error = error
-            self._failed_process_and_cause = (SUPERVISOR, errors.code_name(type(error)))
+            self._failure = (SUPERVISOR, errors.code_name(type(error)), OTHER_CAUSE)
             reason = error.message
         if reason is None:
             return None
@@ -296,7 +296,7 @@ class Supervisor:
                 return SPACE_AVAILABLE_REASON
             stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck_child is not None:
-                self._failed_process_and_cause = (stuck_child.name, stuck_child.failure_cause())
+                self._failure = (stuck_child.name, stuck_child.failure_cause(), OTHER_CAUSE)
                 return self._dump_stacks(stuck_child, now)
 
     def _can_leave_read_only(self, now: int) -> bool:
@@ -342,7 +342,7 @@ class Supervisor:
                 )
                 if is_lost_connection_the_only_failure(self._children):
                     failed_child.error = self._out_of_memory_detector.diagnose_lost_connection() or failed_child.error
-                self._failed_process_and_cause = (failed_child.name, failed_child.failure_cause())
+                self._failure = (failed_child.name, failed_child.failure_cause(), failed_child.restart_code())
                 if isinstance(failed_child.error, errors.OutOfMemory):
                     self._error = failed_child.error
                 return f"{failed_child.describe_exit()}"
@@ -397,7 +397,7 @@ class Supervisor:
         missing_members = [reason.text for reason in missing_member_reasons(status)]
         status_messages = long_operation_descriptions + missing_members + fault_reasons(status)
         self._systemd.notify_status(
-            "; ".join(status_messages) or view.etcd_unready_reason or status.get("role", "starting")
+            "; ".join(status_messages) or view.etcd_unready_reason.text or status.get("role", "starting")
         )
         # This end of the edge can send only after it has received a message.
         if view.report(KV) and self._sent_diagnostics != (diagnostics := view.diagnostics()):
@@ -436,7 +436,8 @@ class Supervisor:
         if not self._config.has_client_port:
             # The node has no other clients, so it is never ready without its etcd port.
             feature_level = max(feature_level, features.ETCD_PORT)
-        unready_reason = self._view.etcd_unready_reason = self._etcd_process.unready_reason(feature_level)
+        self._view.etcd_unready_reason = self._etcd_process.unready_reason(feature_level)
+        unready_reason = self._view.etcd_unready_reason.text
         if not self._ready_at:
             return
         if not unready_reason and not self._has_notified_systemd_ready:

@@ -11,10 +11,12 @@ from typing import NamedTuple
 
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, KV
+from danube_raft.node.readiness import Reason
 from danube_raft.node.system.output import OutputRelay
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.status import (
+    OTHER_CAUSE,
     BackupStatus,
     CertificateStatus,
     DroppedLogLines,
@@ -46,6 +48,8 @@ class Restart(NamedTuple):
     """The process that failed; empty if none did."""
     cause: str = ""
     """One word from a small set, for a metric label: an error class, a signal, "stuck", "crash" or "exit"."""
+    code: str = OTHER_CAUSE
+    """The `restart_code` in `diagnostics`."""
 
 
 class ProcessView:
@@ -110,7 +114,7 @@ class NodeView:
         self.processes: tuple[ProcessView, ...] = ()
         self.etcd: tuple[ProcessView, ...] = ()
         """The etcd process, if it is running. It does not affect /health."""
-        self.etcd_unready_reason = ""
+        self.etcd_unready_reason = Reason("")
         """Why the etcd port keeps the node from being ready; empty if it does not."""
         self.has_etcd_port = False
         self.is_supervisor_waiting_for_disk = False
@@ -141,10 +145,12 @@ class NodeView:
         self.processes = processes
         self.phase = RUNNING
 
-    def record_exit(self, reason: str, wall_ms: int = 0, process: str = "", cause: str = "") -> None:
+    def record_exit(
+        self, reason: str, wall_ms: int = 0, process: str = "", cause: str = "", code: str = OTHER_CAUSE
+    ) -> None:
         """Record that the core processes have exited and will be restarted."""
         self.exit_reason = reason
-        self.count_restart(Restart(reason, wall_ms, process, cause))
+        self.count_restart(Restart(reason, wall_ms, process, cause, code))
         self.phase = DOWN
         self.processes = ()
 
@@ -183,8 +189,10 @@ class NodeView:
         return {
             "restarts": self.restarts,
             "restart_reason": self.last_restart.reason,
+            "restart_code": self.last_restart.code,
             "restart_at_ms": self.last_restart.wall_ms,
-            "etcd_unready": self.etcd_unready_reason,
+            "etcd_unready": self.etcd_unready_reason.text,
+            "etcd_unready_remedy": self.etcd_unready_reason.remedy,
             **self.key_delivery_status(),
             **self._last_job_failure_times,
             **self.backup,

@@ -11,6 +11,7 @@ import pytest
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection
 from danube_raft_cli.diagnostics import availability, checks, top
+from danube_raft_cli.diagnostics.legacy_texts import add_missing_codes
 from danube_raft_cli.diagnostics.survey import (
     CONNECTION_REFUSED,
     DNS_LOOKUP_FAILED,
@@ -213,13 +214,13 @@ def test_doctor_warns_of_learner_not_promoted_within_an_hour(healthy_survey, age
 
 
 def test_doctor_uses_election_cause_reported_by_previous_leader(healthy_survey):
-    healthy_survey.nodes[0].diagnostics["elections"] = [
-        (4_000, 3, "elected", "this node was elected: host2:7650 (node 2) was silent")
-    ]
+    healthy_survey.nodes[0].diagnostics |= add_missing_codes(
+        {"elections": [(4_000, 3, "elected", "this node was elected: host2:7650 (node 2) was silent")]}
+    )
     assert "host1:7750 was elected: host2:7750 was silent" in problems_and_warnings(healthy_survey)[0].text
-    healthy_survey.nodes[1].diagnostics["elections"] = [
-        (5_000, 2, "lost", "this node lost the leadership: a sync took 1.4 s")
-    ]
+    healthy_survey.nodes[1].diagnostics |= add_missing_codes(
+        {"elections": [(5_000, 2, "lost", "this node lost the leadership: a sync took 1.4 s")]}
+    )
     assert "host2:7750 lost the leadership: a sync took 1.4 s" in problems_and_warnings(healthy_survey)[0].text
 
 
@@ -269,19 +270,23 @@ def test_top_ranks_busiest_prefix_and_escapes_keys(run_live, live_node, monkeypa
 
 
 def test_crash_after_leadership_transfer_is_reported_as_election_cause(healthy_survey):
-    healthy_survey.nodes[0].diagnostics["elections"] = [
-        (9_000, 2, "lost", "this node lost the leadership: it handed over")
-    ]
-    healthy_survey.nodes[2].diagnostics["elections"] = [
-        (8_900, 3, "elected", "host2:7650 (node 2) was elected"),
-        (1_000, 4, "elected", "this node was elected: the connection was closed"),
-    ]
+    healthy_survey.nodes[0].diagnostics |= add_missing_codes(
+        {"elections": [(9_000, 2, "lost", "this node lost the leadership: it handed over")]}
+    )
+    healthy_survey.nodes[2].diagnostics |= add_missing_codes(
+        {
+            "elections": [
+                (8_900, 3, "elected", "host2:7650 (node 2) was elected"),
+                (1_000, 4, "elected", "this node was elected: the connection was closed"),
+            ]
+        }
+    )
     assert "the connection was closed (2 elections" in problems_and_warnings(healthy_survey)[0].text
 
 
 def test_transfer_by_slow_leader_is_a_warning_with_node_and_cause(healthy_survey):
     text = "lost leadership in term 2: it handed over leadership because it was slow: its disk has stalled"
-    healthy_survey.nodes[0].diagnostics["elections"] = [(1_000, 2, "lost", f"this node {text}")]
+    healthy_survey.nodes[0].diagnostics |= add_missing_codes({"elections": [(1_000, 2, "lost", f"this node {text}")]})
     (finding,) = problems_and_warnings(healthy_survey)
     assert finding.text.endswith(f"{healthy_survey.nodes[0].name} {text}")
 

@@ -176,7 +176,7 @@ def test_unsupported_keys_users_and_roles_are_listed(tmp_path):
         "its name is not UTF-8 or is longer than 512 bytes",
     ]
     assert "reserved keys: 1 in all" in loaded.warnings[-1]
-    assert [bool(shortened_key_hint([text])) for text in loaded.unsupported] == [True, False, False, False]
+    assert [bool(shortened_key_hint([key])) for key in sorted(loaded.unsupported_keys)] == [False, True]
     assert loaded.machine.users.names() == ["alice", "cert", "root"]
     assert (loaded.machine.revision, len(loaded.machine.history.records)) == (16, 124)
     assert load_native_or_etcd_snapshot(write_snapshot_file(tmp_path, loaded.machine)).machine.revision == 16

@@ -6,6 +6,7 @@ import pytest
 
 from danube_raft.node.handler import KV, LINKS, LinkDown
 from danube_raft.wire import local, peer
+from danube_raft_cli.diagnostics.legacy_texts import add_missing_codes
 from tests.support.stepped.stepped_consensus import SteppedConsensus
 
 HEARTBEAT = peer.Heartbeat(0, 0, 0)
@@ -15,6 +16,9 @@ def election_lines(node):
     """The last `diagnostics` line for each event, with node names shortened to N1, N2 and N3."""
     node.receive(KV, local.StatusRequest(1, True))
     (reply,) = node.pop_sent(local.StatusReply)
+    # `doctor` up to 0.6.0 reads only the texts, so in every scenario they must imply the codes.
+    parsed = add_missing_codes({"elections": reply.status["elections"]})
+    assert parsed["election_codes"] == list(reply.status["election_codes"])
     return {
         event: re.sub(r"127\.0\.0\.1:(\d)( \(node \d\))?", r"N\1", text)
         for _, _, event, text in reply.status["elections"]

@@ -6,9 +6,8 @@ A follower can only see that its leader went silent, closed its connection or tr
 reason, such as a slow disk, a pause or unreachable peers, is in the leader's own line. `danube-raft doctor` merges the
 lines of all nodes.
 
-Every release of `doctor` matches two phrases in these lines, so the phrases must not change: "handed
-over" marks a deliberate transfer, and "this node" is replaced with the node's name and starts the winner's line.
-Since 0.6.0, it also matches `SLOW_LEADER_PHRASE`.
+`doctor` decides by the codes of each line, and displays the node's name in place of "this node". Its releases up to
+0.6.0 match the phrases in `cli/diagnostics/legacy_texts.py` instead, so the lines keep those phrases.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from danube_raft.node.histogram import Histogram
 from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration
-from danube_raft.wire.status import SLOW_LEADER_PHRASE, ConsensusDiagnostics, ConsensusStatus
+from danube_raft.wire.status import OTHER_CAUSE, PLANNED_TRANSFER, ConsensusDiagnostics, ConsensusStatus
 
 MAX_RECENT_EVENTS = 20
 """The number of lines that `diagnostics` returns."""
@@ -34,10 +33,10 @@ MAX_LEADER_CHANGE_CAUSE_AGE_MS = 3_000
 MAX_ROUND_TRIP_SAMPLES = 20
 """The number of round-trip times kept per peer, which covers the last three seconds."""
 _SLOW_LEADER_REASONS = {
-    peer.STALLED_DISK: f" {SLOW_LEADER_PHRASE}: its disk has stalled",
-    peer.SLOW_NETWORK: f" {SLOW_LEADER_PHRASE}: its network delays or loses packets",
-    peer.SLOW_CPU: f" {SLOW_LEADER_PHRASE}: its process was paused or starved of CPU",
-    peer.UNREACHED_VOTER: f" {SLOW_LEADER_PHRASE}: its link to a voter is cut or slow",
+    peer.STALLED_DISK: " because it was slow: its disk has stalled",
+    peer.SLOW_NETWORK: " because it was slow: its network delays or loses packets",
+    peer.SLOW_CPU: " because it was slow: its process was paused or starved of CPU",
+    peer.UNREACHED_VOTER: " because it was slow: its link to a voter is cut or slow",
 }
 
 log = logging.getLogger("danube_raft.consensus")
@@ -48,6 +47,19 @@ class _LeaderChangeCause(NamedTuple):
 
     time_ms: int
     description: str
+    code: str = OTHER_CAUSE
+
+
+class _LoggedEvent(NamedTuple):
+    """A line that `diagnostics` returns."""
+
+    time_ms: int
+    term: int
+    event: str
+    text: str
+    cause_code: str
+    leader_id: int
+    """The node that gained, kept or lost leadership."""
 
 
 _NO_LEADER_CHANGE_CAUSE = _LeaderChangeCause(-MAX_LEADER_CHANGE_CAUSE_AGE_MS, "")
@@ -78,7 +90,7 @@ class LeaderChanges(Collaborator):
         """The time and description of the last pause and of the last transfer."""
         self._leader_disconnected_at = -1
         """When the connection to the leader was last closed."""
-        self._recent_events: deque[tuple[int, int, str, str]] = deque(maxlen=MAX_RECENT_EVENTS)
+        self._recent_events: deque[_LoggedEvent] = deque(maxlen=MAX_RECENT_EVENTS)
 
     # ---------------------------------------------------------------- possible causes
 
@@ -95,14 +107,14 @@ class LeaderChanges(Collaborator):
 
     def record_leader_transfer(self, reason: str, now: int) -> None:
         """Record that this leader has started a leadership transfer."""
-        self._last_leader_transfer = _LeaderChangeCause(now, f"it handed over leadership {reason}")
+        self._last_leader_transfer = _LeaderChangeCause(now, f"it handed over leadership {reason}", PLANNED_TRANSFER)
 
     def record_takeover(self, successor_id: int, now: int) -> None:
         """Record that a follower has started an election, because the leader is too slow for a quorum."""
         successor = "this node" if successor_id == self._node_id else self._nodes.describe_node(successor_id)
         leader = "it" if self._leader_id == self._node_id else self._nodes.describe_node(self._leader_id)
         self._last_leader_transfer = _LeaderChangeCause(
-            now, f"{leader} was replaced by {successor} {SLOW_LEADER_PHRASE}: writes did not reach a quorum in time"
+            now, f"{leader} was replaced by {successor} because it was slow: writes did not reach a quorum in time"
         )
 
     def _on_election_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:  # noqa: ARG002
@@ -115,12 +127,14 @@ class LeaderChanges(Collaborator):
         elif is_transfer and self._leader_id != self._node_id:
             reason = _SLOW_LEADER_REASONS.get(message.cause, "") if isinstance(message, peer.TimeoutNow) else ""
             self._last_leader_transfer = _LeaderChangeCause(
-                now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership{reason}"
+                now,
+                f"{self._nodes.describe_node(self._leader_id)} handed over leadership{reason}",
+                OTHER_CAUSE if reason else PLANNED_TRANSFER,
             )
+        elif is_transfer and self._last_leader_transfer is _NO_LEADER_CHANGE_CAUSE:
+            self._last_leader_transfer = _LeaderChangeCause(now, "it handed over leadership", PLANNED_TRANSFER)
         elif is_transfer:
-            self._last_leader_transfer = _LeaderChangeCause(
-                now, self._last_leader_transfer.description or "it handed over leadership"
-            )
+            self._last_leader_transfer = self._last_leader_transfer._replace(time_ms=now)
 
     def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:  # noqa: ARG002
         """Record a heartbeat reply. Unless it was queued during the last pause, that pause was harmless."""
@@ -134,51 +148,52 @@ class LeaderChanges(Collaborator):
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:
         if self._leader_loss_cause is None and (role.leader_id, role.term) != (self._leader_id, self._term):
-            self._leader_loss_cause = _LeaderChangeCause(now, self._explain_leader_change(core, now))
+            self._leader_loss_cause = self._explain_leader_change(core, now)
             if self._leader_id == self._node_id:
-                self._log_event(
-                    "lost",
-                    self._term,
-                    f"this node lost leadership in term {self._term}: {self._leader_loss_cause.description}",
-                    now,
-                )
+                _, cause, code = self._leader_loss_cause
+                text = f"this node lost leadership in term {self._term}: {cause}"
+                self._log_event(_LoggedEvent(now, self._term, "lost", text, code, self._node_id))
         if not role.leader_id or self._leader_loss_cause is None:
             return
-        (leader_lost_at, cause), self._leader_loss_cause = self._leader_loss_cause, None
+        (leader_lost_at, cause, code), self._leader_loss_cause = self._leader_loss_cause, None
         leader_name = "this node" if role.leader_id == self._node_id else self._nodes.describe_node(role.leader_id)
         if not self._leader_id:
-            self._log_event("found", role.term, f"{leader_name} is the leader in term {role.term}: {cause}", now)
+            event = "found"
+            text = f"{leader_name} is the leader in term {role.term}: {cause}"
         elif role.term == self._term:
-            self._log_event(
-                "kept",
-                role.term,
+            event = "kept"
+            text = (
                 f"{leader_name} is still the leader, after {_format_seconds(now - leader_lost_at)} "
-                f"without a known leader: {cause}",
-                now,
+                f"without a known leader: {cause}"
             )
         else:
+            event = "elected"
             prefix = "this node lost leadership: " if self._leader_id == self._node_id else ""
             text = (
                 f"{leader_name} was elected for term {role.term} within {_format_seconds(now - leader_lost_at)}: "
                 f"{prefix}{cause}"
             )
-            self._log_event("elected", role.term, text, now)
+        self._log_event(_LoggedEvent(now, role.term, event, text, code, role.leader_id))
         self._leader_change_count += role.leader_id != self._leader_id
         self._leader_id, self._term = role.leader_id, role.term
         self._last_leader_transfer = self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
 
-    def _explain_leader_change(self, core: Core, now: int) -> str:
+    def _explain_leader_change(self, core: Core, now: int) -> _LeaderChangeCause:
         if not self._leader_id:
-            return "it is the first leader that this node has seen since it started"
+            return _LeaderChangeCause(now, "it is the first leader that this node has seen since it started")
         was_leader = self._leader_id == self._node_id
         # A transfer ends with a newer term. A voter that steps down within its term has another reason.
         has_transfer_failed = was_leader and core.term == self._term and self._node_id in core.configuration.voters
         if was_leader and core.leadership.recent_transfer_cause in _SLOW_LEADER_REASONS and not has_transfer_failed:
-            return f"it handed over leadership{_SLOW_LEADER_REASONS[core.leadership.recent_transfer_cause]}"
+            reason = _SLOW_LEADER_REASONS[core.leadership.recent_transfer_cause]
+            return _LeaderChangeCause(now, f"it handed over leadership{reason}")
         if now - self._last_leader_transfer.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS and not has_transfer_failed:
-            return self._last_leader_transfer.description
+            return self._last_leader_transfer._replace(time_ms=now)
+        return _LeaderChangeCause(now, self._explain_change_without_transfer(core, now))
+
+    def _explain_change_without_transfer(self, core: Core, now: int) -> str:
         was_paused = now - self._last_process_pause.time_ms < MAX_LEADER_CHANGE_CAUSE_AGE_MS
-        if was_leader:
+        if self._leader_id == self._node_id:
             return self._last_process_pause.description if was_paused else self._explain_step_down(core, now)
         if was_paused and not self._is_after_process_pause(now - (self._nodes.silent_ms(self._leader_id, now) or 0)):
             return f"this node missed the leader's heartbeats because {self._last_process_pause.description}"
@@ -225,17 +240,18 @@ class LeaderChanges(Collaborator):
             "" if silent_ms is None else f" for {_format_seconds(silent_ms)}"
         )
 
-    def _log_event(self, event: str, term: int, text: str, now: int) -> None:
-        self._recent_events.append((now, term, event, text))
-        log.info("%s", text, extra={"fields": {"election": event, "term": term}})
+    def _log_event(self, line: _LoggedEvent) -> None:
+        self._recent_events.append(line)
+        log.info("%s", line.text, extra={"fields": {"election": line.event, "term": line.term}})
 
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
         return {"leader_changes": self._leader_change_count}
 
     def diagnostics(self, now: int) -> ConsensusDiagnostics:
-        """Return the recent lines, oldest first: age in ms, term, event (found, lost, elected or kept), text."""
+        """Return the recent lines and their codes, oldest first. The events are found, lost, elected and kept."""
         return {
-            "elections": [(now - logged_at, term, event, text) for logged_at, term, event, text in self._recent_events]
+            "elections": [(now - line.time_ms, line.term, line.event, line.text) for line in self._recent_events],
+            "election_codes": [(line.cause_code, line.leader_id == self._node_id) for line in self._recent_events],
         }
 
 
