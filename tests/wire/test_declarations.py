@@ -18,7 +18,6 @@ from danube_raft.wire.transactions import STEPS, TXN, PutStep, TxnOp, parse_step
 from tests.support.compatibility.compatibility_fixtures import fixture_dirs, released_versions
 from tests.support.compatibility.wire_samples import REQUESTS
 from tests.support.kv.kv_driver import Driver
-from tests.support.stepped.stepped_node import SteppedNode
 
 CLIENT_WRITES = [name for name, declaration in OPERATIONS.items() if declaration.kind == WRITE]
 
@@ -39,16 +38,6 @@ def test_every_write_operation_and_txn_step_has_a_handler():
     writes = {name for name, declaration in OPERATIONS.items() if declaration.kind in (WRITE, INTERNAL)}
     assert writes == Machine._handlers.keys(), "add a handler to kv/machine.py"
     assert {*STEPS, TXN} == TxnDraft._handlers.keys(), "add a handler to kv/transaction.py"
-
-
-@pytest.mark.slow
-def test_every_client_operation_is_routed_to_a_service():
-    client_operations = {name for name, declaration in OPERATIONS.items() if declaration.kind != INTERNAL}
-    node = SteppedNode()
-    assert client_operations == node.kv._request_handlers.keys(), (
-        "add it to `operations` of a service in node/kv_server/"
-    )
-    node.close()
 
 
 def test_every_operation_has_sample_request_and_documents_its_result():

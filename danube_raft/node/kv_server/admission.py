@@ -65,7 +65,6 @@ from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.lease_operations import LeaseGrantOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_COMMAND_BYTES
 from danube_raft.wire.local import (
-    FileCheck,
     ReadIndex,
     ReadReady,
     TransferLeadership,
@@ -122,7 +121,6 @@ class Admission(Service):
 
     def __init__(self, replica: Replica, access: Access, memory: MemoryMonitor, batches: BatchQueue) -> None:
         self.messages = {
-            FileCheck: self._on_file_check,
             ReadReady: self._on_read_ready,
             TransferLeadershipReply: self._on_leadership_transfer_reply,
         }
@@ -264,7 +262,8 @@ class Admission(Service):
             self._send_read_index_at = now + UNCONFIRMED_READ_INDEX_RETRY_MS
         self.wake()
 
-    def _on_file_check(self, message: FileCheck, now: int) -> None:  # noqa: ARG002
+    def restore_client_port(self) -> None:
+        """Restore the client port's Unix sockets if they were removed after the port opened."""
         if self._client_port_open_deadline == NEVER:
             self._replica.outbox.append((CLIENTS, OpenPort()))
 

@@ -1,7 +1,8 @@
 """The handler of the kv-server process, which owns the state machine and serves this node's clients.
 
 It splits client message bodies into requests, and routes requests and consensus messages to services (`service.py`).
-Feature logic belongs in a service. To add a service, put it in the list in `KvServer`.
+Feature logic belongs in a service. To add a service, put it in the list in `KvServer`, and its operations in
+`routes.py`.
 
 Invariants:
 - A write gets its response after its entry is applied on this node, or fails with an error whose type says whether it
@@ -40,7 +41,7 @@ from danube_raft.node.kv_server.background.jobs import CreateJob, Job, JobServic
 from danube_raft.node.kv_server.background.memory_snapshot import MemorySnapshot
 from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.background.snapshot_scheduler import SnapshotService
-from danube_raft.node.kv_server.cleanup.deletes import DeleteService
+from danube_raft.node.kv_server.cleanup.deletes import DeletePacer
 from danube_raft.node.kv_server.cleanup.housekeeping import Housekeeping
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
@@ -54,15 +55,14 @@ from danube_raft.node.kv_server.cluster.level_confirmation import LevelConfirmat
 from danube_raft.node.kv_server.cluster.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.cluster.members import MemberService
 from danube_raft.node.kv_server.cluster.quota import QuotaService
-from danube_raft.node.kv_server.data.lease_confirmation import LeaseConfirmation
 from danube_raft.node.kv_server.data.locks import LockService
 from danube_raft.node.kv_server.data.reads import ReadQueue, ReadService
-from danube_raft.node.kv_server.data.user_queries import UserQueries
 from danube_raft.node.kv_server.data.watches import WatchService
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.reports.member_reports import MemberReportService
 from danube_raft.node.kv_server.reports.status import StatusService
 from danube_raft.node.kv_server.reports.usage_service import UsageService
+from danube_raft.node.kv_server.routes import build_routes
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import NO_HOST, Host
@@ -70,10 +70,8 @@ from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
 from danube_raft.wire.client import OP, REQUEST_ID, TIMEOUT_MS, Request, check
 from danube_raft.wire.codec import new_tuple
-from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
-from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.transactions import MIN_LARGE_TXN_BYTES, reporting_validation_progress
 from danube_raft.wire.watch_operations import STREAM_OPERATIONS
@@ -130,7 +128,12 @@ class KvServer(Handler):
         self._applied_index_reporter = AppliedIndexReporter(config)
         self._create_services(boot, files, create_job, host)
         self._auth_guard = None if auth_marker is None else AuthGuard(replica, auth_marker)
-        self._build_dispatch_tables()
+        replica.timers.update(dict.fromkeys(self._services, NEVER))
+        routes = build_routes(replica, self._services)
+        self._request_handlers = {route.operation: route.handler for route in routes}
+        assert len(self._request_handlers) == len(routes), "an operation has only one route"
+        self.reads.query_handlers = {route.operation: route.query for route in routes if route.query is not None}
+        self._message_handlers = self._collect_message_handlers()
 
     def _create_services(self, boot: Boot, files: SnapshotFiles, create_job: CreateJob, host: Host) -> None:
         replica = self.replica
@@ -145,17 +148,9 @@ class KvServer(Handler):
         self.watches = WatchService(replica, read_queue, self.access, self._memory.spare_bytes, host)
         self.writes = WriteService(replica, self.access, read_queue)
         self.admission: Admission = Admission(replica, self.access, self._memory, self.writes.batches)
-        quota_service = QuotaService(replica, self.writes)
-        self.deletes = DeleteService(replica, self.writes)
+        self.deletes = DeletePacer(replica, self.writes)
         self._housekeeping = Housekeeping(replica, self.writes, self._memory)
-        lock_service = LockService(replica, self.writes, read_queue)
-        query_handlers = {
-            **UserQueries(replica, self.access).handlers,
-            "quota": quota_service.read_quota,
-            "lock_waiter": lock_service.find_waiter,
-            "lease_confirm": LeaseConfirmation(replica, self.access, lambda: self.reads.leader_time_ms).confirm,
-        }
-        self.reads: ReadService = ReadService(replica, read_queue, query_handlers)
+        self.reads = ReadService(replica, read_queue)
         self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
@@ -167,13 +162,13 @@ class KvServer(Handler):
             jobs,
             DigestService(replica, self.writes, files.store, jobs, self._level_raiser, level_confirmation),
             self._level_raiser,
-            quota_service,
+            QuotaService(replica, self.writes),
             level_confirmation,
             self._housekeeping,
             self.deletes,
             # Must follow the services that propose commands in their `tick`.
             self.writes,
-            lock_service,
+            LockService(replica, self.writes, read_queue),
             self.reads,
             self.snapshots,
             memory_snapshot,
@@ -190,22 +185,18 @@ class KvServer(Handler):
             self.access,
         )
 
-    def _build_dispatch_tables(self) -> None:
-        """Build the tables that route operations, messages and timers to the services."""
-        self._request_handlers = {
-            op: self.writes.write for op, op_declaration in OPERATIONS.items() if op_declaration.kind == WRITE
+    def _collect_message_handlers(self) -> dict[type, list[Callable[[Any, int], None]]]:
+        """Return the handlers of each consensus message. All handlers of a message are called, in this order."""
+        handlers: dict[type, list[Callable[[Any, int], None]]] = {
+            local.Committed: [self._apply_committed],
+            local.Role: [self._on_role_changed],
+            local.SpaceStatus: [self._update_condition],
+            local.FileCheck: [self._on_file_check],
         }
-        """Writes go to `WriteService` by default. Another service can intercept a write and forward it."""
-        self._message_handlers: dict[type, list[Callable[[Any, int], None]]] = {}
         for service in self._services:
-            self._request_handlers.update(service.operations)
             for message_type, handler in service.messages.items():
-                self._message_handlers.setdefault(message_type, []).append(handler)
-        self.replica.timers.update(dict.fromkeys(self._services, NEVER))
-        self._message_handlers[local.Committed] = [self._apply_committed]
-        self._message_handlers[local.Role] = [self._on_role_changed]
-        self._message_handlers[local.SpaceStatus] = [self._on_storage_report]
-        self._message_handlers[local.FileCheck].insert(0, self._on_storage_report)
+                handlers.setdefault(message_type, []).append(handler)
+        return handlers
 
     @property
     def ready(self) -> bool:
@@ -442,11 +433,16 @@ class KvServer(Handler):
             service.state_replaced(now)
         self.snapshots.files.on_state_loaded()
 
-    def _on_storage_report(self, message: local.SpaceStatus | local.FileCheck, now: int) -> None:
-        if isinstance(message, local.SpaceStatus) or message.lost_file:
-            self.replica.update_condition(message)
-            for service in self._services:
-                service.condition_changed(now)
+    def _on_file_check(self, message: local.FileCheck, now: int) -> None:
+        if message.lost_file:
+            self._update_condition(message, now)
+        self.admission.restore_client_port()
+        self.snapshots.check_files(now)
+
+    def _update_condition(self, message: local.SpaceStatus | local.FileCheck, now: int) -> None:
+        self.replica.update_condition(message)
+        for service in self._services:
+            service.condition_changed(now)
 
     def _on_role_changed(self, role: local.Role, now: int) -> None:
         self.replica.update_condition(role)

@@ -1,7 +1,8 @@
 """Building blocks of the kv-server: the `Service` base class and the shared `Replica`.
 
-A service implements one feature of the kv-server. It declares the client operations and consensus messages that it
-handles, and overrides the hooks that it needs. `handler.py` calls these hooks through a list of services.
+A service implements one feature of the kv-server. It declares the consensus messages that it handles, and overrides
+the hooks that it needs. `handler.py` calls these hooks through a list of services. `routes.py` assigns the client
+operations to their methods.
 
 **An idle service costs nothing.** Its `tick` runs only after it has called `wake`, which it does when a request, a
 message or an applied entry creates work, and at the end of each `tick` for its next timer. `entry_applied` is called
@@ -25,25 +26,16 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest, Replies, 
 from danube_raft.wire import local
 from danube_raft.wire.client import REQUEST_ID, STATUS_OK
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.declarations import OperationT
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.status import KvStatus
 
 RequestHandler = Callable[[ClientRequest, int], None]
-
-
-def route(
-    operation_type: type[OperationT], handler: Callable[[OperationT, ClientRequest, int], None]
-) -> dict[str, RequestHandler]:
-    """Return the item of `Service.operations` for a handler that takes the operation's named arguments."""
-    return {operation_type.declaration.name: lambda request, now: handler(request.parse(operation_type), request, now)}
+"""Serves or queues a request, given the current time. An error that it raises becomes the response."""
 
 
 class Service:
     """One feature of the kv-server. Subclasses override the hooks that they need."""
 
-    operations: Mapping[str, RequestHandler] = {}
-    """Request handlers by operation name (see `route`). An error that a handler raises becomes the response."""
     messages: Mapping[type, Callable[[Any, int], None]] = {}
     """Handlers for consensus messages, by message type."""
     _replica: Replica

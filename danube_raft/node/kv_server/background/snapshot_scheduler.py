@@ -53,7 +53,7 @@ from danube_raft.node.kv_server.background.memory_snapshot import MemorySnapshot
 from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles, decode_snapshot_meta, write_snapshot
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.reads import ReadQueue
-from danube_raft.node.kv_server.service import Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.storage.disk_space import LOG_HEADROOM_BYTES
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
@@ -121,17 +121,12 @@ class SnapshotService(Service):
         discard_state: Callable[[], None],
         replace_state: Callable[[Machine, int], None],
     ) -> None:
-        self.operations = {
-            **route(SnapshotTakeOp, self._serve_take_snapshot_request),
-            "snapshot_chunk": lambda request, now: read_queue.serve(request, self._serve_snapshot_chunk, now),
-        }
         self.messages = {
             local.LoadSnapshot: self._load,
             local.SnapshotInstalled: self._install,
             local.RequestSnapshot: self._on_snapshot_request,
             local.CheckSnapshot: self._start_verification,
             Chain: self._on_chain_hash,
-            local.FileCheck: self._on_file_check,
         }
         self.files = files
         self._replica = replica
@@ -211,7 +206,8 @@ class SnapshotService(Service):
 
     # ---------------------------------------------------------------- removed files
 
-    def _on_file_check(self, message: local.FileCheck, now: int) -> None:  # noqa: ARG002
+    def check_files(self, now: int) -> None:
+        """Replace snapshots that were removed, or stop using all snapshots if a file of the store is lost."""
         if self._replica.condition.has(LOST_FILE):
             self.files.read_only = True
             self._jobs.abandon(self._job)
@@ -422,7 +418,7 @@ class SnapshotService(Service):
 
     # ---------------------------------------------------------------- operators
 
-    def _serve_take_snapshot_request(self, op: SnapshotTakeOp, request: ClientRequest, now: int) -> None:
+    def take_for_client(self, op: SnapshotTakeOp, request: ClientRequest, now: int) -> None:
         """Serve `snapshot_take`, whose argument is the index that the snapshot must cover (0: the applied index).
 
         The request never waits. The response has the newest snapshot if that covers the index. Otherwise the node takes
@@ -452,7 +448,7 @@ class SnapshotService(Service):
                 self._memory_snapshot.take(now)
         self._replica.respond(request, SnapshotTakeResult(index, None))
 
-    def _serve_snapshot_chunk(self, request: ClientRequest, now: int) -> None:
+    def serve_chunk(self, request: ClientRequest, now: int) -> None:
         """Serve `snapshot_chunk`, which returns raw bytes of a snapshot file. The file contains its own checksum.
 
         The chunk is None if the snapshot has been replaced or never existed.

@@ -35,7 +35,7 @@ from danube_raft.node.kv_server.cleanup.retention import effective_max_events
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.writes import WriteService
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica, RequestHandler, Service
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
 from danube_raft.wire.codec import WireArray
@@ -114,8 +114,12 @@ def _count_deleted_keys(chunk_result: Result) -> int:
 class LargeDelete:
     """A queued request. `key_count` is the number of keys that it deletes, according to this node's state."""
 
-    def __init__(self, request: ClientRequest, key_count: int, chunks: DeleteChunks | None) -> None:
+    def __init__(
+        self, request: ClientRequest, write: RequestHandler, key_count: int, chunks: DeleteChunks | None
+    ) -> None:
         self.request = request
+        self.write = write
+        """Proposes the request as a single command."""
         self.key_count = key_count
         self.chunks = chunks
         """None if the request is proposed as a single command."""
@@ -124,18 +128,12 @@ class LargeDelete:
         self.is_finished = False
 
 
-class DeleteService(Service):
-    """Queues requests that may delete many keys, and proposes them in order."""
+class DeletePacer(Service):
+    """A stage of the write path that queues requests that may delete many keys, and proposes them in order."""
 
     def __init__(self, replica: Replica, write_service: WriteService) -> None:
         self._replica = replica
         self._write_service = write_service
-        self._write_handlers = {
-            DELETE_PREFIX_OP: write_service.write,
-            "lease_revoke": write_service.write,
-            "txn": write_service.propose_read_heavy_write,
-        }
-        self.operations = dict.fromkeys(self._write_handlers, self._route_request)
         self._max_unchunked_keys = replica.config.delete_max_keys
         self._max_keys_per_chunk = max(1, self._max_unchunked_keys // CHUNK_SIZE_DIVISOR)
         self._pending_deletes: PendingRequests[LargeDelete] = PendingRequests(
@@ -148,7 +146,11 @@ class DeleteService(Service):
 
     # ---------------------------------------------------------------- requests
 
-    def _route_request(self, request: ClientRequest, now: int) -> None:
+    def pace(self, write: RequestHandler) -> RequestHandler:
+        """Return a handler that passes a request to `write` at once, or queues it if it deletes many keys."""
+        return partial(self._write_or_queue, write)
+
+    def _write_or_queue(self, write: RequestHandler, request: ClientRequest, now: int) -> None:
         key_count, chunks = self._count_affected_keys(request), None
         if request.fields[OP] == DELETE_PREFIX_OP:
             chunks = self._create_chunk_tracker(request)
@@ -157,9 +159,9 @@ class DeleteService(Service):
             if key_count <= self._max_unchunked_keys and not chunks.deleted_keys:
                 chunks = None
         if key_count <= MAX_QUEUE_BYPASS_KEYS and chunks is None:
-            self._write_handlers[request.fields[OP]](request, now)
+            write(request, now)
             return
-        delete = LargeDelete(request, key_count, chunks)
+        delete = LargeDelete(request, write, key_count, chunks)
         self._pending_deletes.add(delete, request)
         self._delete_queue.append(delete)
         self.wake()
@@ -228,7 +230,7 @@ class DeleteService(Service):
             if not queued_delete.is_finished:
                 self._remove_pending(queued_delete)
                 try:
-                    self._write_handlers[queued_delete.request.fields[OP]](queued_delete.request, now)
+                    queued_delete.write(queued_delete.request, now)
                 except DanubeRaftError as error:
                     self._replica.reject(queued_delete.request, error)
         # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.

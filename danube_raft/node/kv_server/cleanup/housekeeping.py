@@ -55,7 +55,6 @@ class Housekeeping(Service):
     """Proposes lease expiries and compactions when they are due."""
 
     def __init__(self, replica: Replica, write_service: WriteService, memory: MemoryMonitor) -> None:
-        self.operations = {CompactOp.declaration.name: self._on_compact_request}
         self.client_compactions = ClientCompactions(replica, write_service, self._on_compaction_applied)
         self._memory = memory
         self._next_memory_check_at = NEVER
@@ -138,7 +137,7 @@ class Housekeeping(Service):
             "max_txn_ops": config.native_max_txn_ops,
         }
 
-    def _on_compact_request(self, request: ClientRequest, now: int) -> None:
+    def compact(self, request: ClientRequest, now: int) -> None:
         self.client_compactions.add(request, now)
         self.wake()
 

@@ -77,7 +77,6 @@ class Access(Service):
     """Identifies the sender of a request and enforces its permissions."""
 
     def __init__(self, replica: Replica, keys: NodeKeys | None) -> None:
-        self.operations = {"whoami": self._whoami}
         self._replica = replica
         self.has_cluster_key = keys is not None
         self._admin_keys = frozenset[str]() if keys is None else keys.admin_keys
@@ -183,7 +182,7 @@ class Access(Service):
         key_owner = self.find_key_owner(request.key)
         return key_owner is not None and key_owner.permissions.admin
 
-    def _whoami(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def whoami(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         key_owner = self.authenticate(request.key)
         user = self._user_record(key_owner)
         identity = {

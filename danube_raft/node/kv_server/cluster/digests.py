@@ -37,7 +37,7 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.cluster.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.cluster.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.data.writes import WriteService
-from danube_raft.node.kv_server.service import Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.cluster_operations import (
     DigestOp,
@@ -81,7 +81,6 @@ class DigestService(Service):
         level_raiser: LevelRaiser,
         level_confirmation: LevelConfirmation,
     ) -> None:
-        self.operations = {"digest": self._request_digest, **route(DigestReportsOp, self._serve_digest_reports)}
         self._replica = replica
         self._write_service = write_service
         self._level_raiser = level_raiser
@@ -247,7 +246,7 @@ class DigestService(Service):
 
     # ---------------------------------------------------------------- clients
 
-    def _request_digest(self, request: ClientRequest, now: int) -> None:
+    def request_digest(self, request: ClientRequest, now: int) -> None:
         """Start a digest. While this node is hashing, the request waits, because the node would skip that digest."""
         if self._hash_job is not None:
             self._waiting_requests.add(None, request)
@@ -268,7 +267,7 @@ class DigestService(Service):
             except Rejected as error:
                 self._replica.reject(request, error)
 
-    def _serve_digest_reports(self, op: DigestReportsOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def serve_reports(self, op: DigestReportsOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         digests = self._replica.machine.digests
         index = op.index or digests.requested_index
         rows = [DigestRow(node_id, *report) for node_id, report in sorted(digests.reports_at(index).items())]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.node.kv_server.service import Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire.cluster_operations import (
     LeadershipPollOp,
     LeadershipPollResult,
@@ -21,7 +21,6 @@ class LeadershipService(Service):
     """Holds each poll until the term or the leader changes."""
 
     def __init__(self, replica: Replica) -> None:
-        self.operations = route(LeadershipPollOp, self._serve_poll)
         self._replica = replica
         self._pending_polls: PendingRequests[tuple[int, int]] = PendingRequests(
             QueueLimit(replica.config, "{} leadership polls are already pending; retry shortly")
@@ -31,7 +30,7 @@ class LeadershipService(Service):
     def _term_and_leader(self) -> tuple[int, int]:
         return self._replica.role.term, self._replica.leader_id
 
-    def _serve_poll(self, op: LeadershipPollOp, request: ClientRequest, now: int) -> None:
+    def serve_poll(self, op: LeadershipPollOp, request: ClientRequest, now: int) -> None:
         request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS))
         if (op.known_term, op.known_leader) != self._term_and_leader or request.deadline <= now:
             self._respond(request)

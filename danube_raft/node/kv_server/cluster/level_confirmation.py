@@ -18,11 +18,13 @@ The rejection is `Timeout`, which clients retry until their deadline.
 
 from __future__ import annotations
 
+from functools import partial
+
 from danube_raft.errors import Timeout
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.cluster.level_raiser import describe_members
 from danube_raft.node.kv_server.data.writes import Batch, WriteService
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica, RequestHandler, Service
 from danube_raft.wire import features
 from danube_raft.wire.client import UNCONFIRMED_FEATURE_LEVEL
 from danube_raft.wire.cluster_operations import ConfirmFeatureLevelOp, DigestOp
@@ -36,10 +38,9 @@ MIN_DIGEST_INTERVAL_MS = 1_000
 
 
 class LevelConfirmation(Service):
-    """Confirms the feature level for this node, and serves `auth_enable`."""
+    """Confirms the feature level for this node, and holds back `auth_enable`."""
 
     def __init__(self, replica: Replica, write_service: WriteService) -> None:
-        self.operations = {"auth_enable": self._enable_auth}
         self._replica = replica
         self._write_service = write_service
         self._auth_level_reached_index: int | None = None
@@ -99,14 +100,18 @@ class LevelConfirmation(Service):
         if self._auth_level_reached_index is not None and index > self._auth_level_reached_index:
             self._digest_reporter_ids.update(self._replica.machine.digests.reports_at(index))
 
-    def _enable_auth(self, request: ClientRequest, now: int) -> None:
+    def guard(self, write: RequestHandler) -> RequestHandler:
+        """Return a handler that passes `auth_enable` to `write`, or raises Timeout if a member has yet to confirm."""
+        return partial(self._write_if_confirmed, write)
+
+    def _write_if_confirmed(self, write: RequestHandler, request: ClientRequest, now: int) -> None:
         machine = self._replica.machine
         needs_digest = self._is_confirmed_by_digest()
         unconfirmed_member_ids = (
             machine.member_ids - self._digest_reporter_ids if needs_digest else machine.unconfirmed_members
         )
         if not unconfirmed_member_ids or machine.users.accounts.is_enabled:
-            self._write_service.write(request, now)
+            write(request, now)
             return
         if needs_digest and now >= self._next_digest_request_at:
             self._next_digest_request_at = now + MIN_DIGEST_INTERVAL_MS

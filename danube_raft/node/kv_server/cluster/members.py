@@ -35,7 +35,6 @@ class MemberService(Service):
     """Holds membership requests until the leader has responded."""
 
     def __init__(self, replica: Replica) -> None:
-        self.operations = dict.fromkeys(("members", "member_history", *MEMBER_CHANGE_OPS), self._queue_request)
         self.messages = {LeaderResult: self._on_leader_result}
         self._replica = replica
         self._pending_requests: PendingRequests[LeaderRequest] = PendingRequests(
@@ -46,7 +45,7 @@ class MemberService(Service):
         """Requests that arrived in this iteration, by operation and arguments."""
         self._next_query_retry_at = 0
 
-    def _queue_request(self, request: ClientRequest, now: int) -> None:
+    def queue_request(self, request: ClientRequest, now: int) -> None:
         op_and_args = (request.fields[OP], *request.fields[ARGS:])
         leader_request = self._unsent_leader_requests.get(op_and_args) or LeaderRequest(
             next(self._request_ids), op_and_args

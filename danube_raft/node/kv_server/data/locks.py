@@ -22,7 +22,7 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.key_waiters import KeyWaiters, Prefixes
 from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.data.writes import WriteService
-from danube_raft.node.kv_server.service import Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire.client import MIN_REVISION, MIN_REVISION_NUMBER, replace_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.lease_operations import (
@@ -46,10 +46,6 @@ class LockService(Service):
     """Serves `lock`, `lock_waiter` and `lock_list`."""
 
     def __init__(self, replica: Replica, write_service: WriteService, read_queue: ReadQueue) -> None:
-        self.operations = {
-            **route(LockOp, self._serve_lock_request),
-            "lock_list": lambda request, now: read_queue.serve(request, self._list_locks, now),
-        }
         self._read_queue = read_queue
         self._replica = replica
         self._write_service = write_service
@@ -80,7 +76,7 @@ class LockService(Service):
             self.subscribe_to_applied_entries()
             self.wake(self._next_index_sweep_at)
 
-    def _list_locks(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def list_locks(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Respond with up to one page of held locks, from this node's state."""
         machine = self._replica.machine
         prefix = request.parse(LockListOp).prefix
@@ -93,7 +89,7 @@ class LockService(Service):
         is_complete = listed_lock_count == len(held_locks) and read_budget_cost <= MAX_LOCK_LIST_WORK_UNITS
         self._replica.respond(request, LockListResult(held_locks[:listed_lock_count], is_complete))
 
-    def _serve_lock_request(self, op: LockOp, request: ClientRequest, now: int) -> None:
+    def acquire(self, op: LockOp, request: ClientRequest, now: int) -> None:
         fields, min_revision = request.fields, request.fields[MIN_REVISION]
         wait_until = now + min(op.wait_ms, MAX_REQUEST_DURATION_MS)
         if min_revision is not None:

@@ -42,15 +42,12 @@ from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import ANONYMOUS
-from danube_raft.wire.declarations import READ
 from danube_raft.wire.key_operations import GetOp
 from danube_raft.wire.lease_operations import LeaseConfirmOp
 from danube_raft.wire.limits import MAX_READ_RECORDS
 from danube_raft.wire.local import ReadIndex, ReadReady
-from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.peer import UNKNOWN_TIME
 from danube_raft.wire.status import KvStatus
-from danube_raft.wire.watch_operations import WatchHeartbeatOp
 
 READ_INDEX_RETRY_MS = 200
 
@@ -129,6 +126,10 @@ class ReadQueue(Service):
             >= MAX_VISITED_KEYS_PER_ITERATION + WORK_UNITS_PER_REQUEST * self._replica.iteration_requests
         )
 
+    def pace(self, read_handler: ReadHandler) -> ReadHandler:
+        """Return a handler that passes each request to `read_handler` through `serve`."""
+        return lambda request, now: self.serve(request, read_handler, now)
+
     def serve(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
         """Serve or queue a new request. Raises Overloaded, and any error of `read_handler`."""
         if self._requests_by_user or self._is_budget_spent():
@@ -205,13 +206,11 @@ class ReadQueue(Service):
 class ReadService(Service):
     """Holds each read until its consistency level is satisfied, then serves it."""
 
-    def __init__(self, replica: Replica, read_queue: ReadQueue, query_handlers: Mapping[str, QueryHandler]) -> None:
+    def __init__(self, replica: Replica, read_queue: ReadQueue) -> None:
         config = replica.config
-        self._query_handlers = query_handlers
-        self.operations = {op: self.read for op, operation in OPERATIONS.items() if operation.kind == READ}
+        self.query_handlers: Mapping[str, QueryHandler] = {}
+        """The reads whose result another service computes, by operation name (`routes.py`)."""
         self.messages = {ReadReady: self._on_read_ready}
-        self.operations[LeaseConfirmOp.declaration.name] = self._confirm_lease
-        self.operations[WatchHeartbeatOp.declaration.name] = self._open_heartbeat_stream
         self.heartbeats = WatchHeartbeats(replica)
         self.leader_time_ms = UNKNOWN_TIME
         """The leader's cluster time in the latest confirmed round. It is newer than every read of a confirmed round."""
@@ -247,10 +246,11 @@ class ReadService(Service):
             return
         self._read_queue.serve(request, self._serve_read, now)
 
-    def _confirm_lease(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def read_with_leader_time(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        """Queue a read until a new round has updated `leader_time_ms`, whatever its consistency level."""
         self._join_next_round(request, skips_offers=True)
 
-    def _open_heartbeat_stream(self, request: ClientRequest, now: int) -> None:
+    def open_heartbeat_stream(self, request: ClientRequest, now: int) -> None:
         self.heartbeats.open_stream(request, now)
         self.wake(self.heartbeats.next_round_at)
 
@@ -378,8 +378,8 @@ class ReadService(Service):
         """Serve a read from the current state. Raises Timeout, and any error of the read."""
         if now >= request.deadline:
             raise Timeout("the read timed out in the queue behind other reads; retry shortly")
-        if request.fields[OP] in self._query_handlers:
-            fields, work_units = self._query_handlers[request.fields[OP]](request)
+        if request.fields[OP] in self.query_handlers:
+            fields, work_units = self.query_handlers[request.fields[OP]](request)
             self._read_queue.spend_budget(work_units, 0)
             self._replica.respond(request, fields)
             return

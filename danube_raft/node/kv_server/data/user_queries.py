@@ -6,15 +6,12 @@ password hash or a token, and only to the etcd port.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from danube_raft.errors import PermissionDenied
 from danube_raft.kv.accounts import Account
 from danube_raft.kv.users import User
 from danube_raft.node.handler import is_from_superuser
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.node.kv_server.data.reads import QueryHandler
 from danube_raft.node.kv_server.service import Replica
 from danube_raft.wire.user_operations import (
     RoleListOp,
@@ -33,15 +30,10 @@ class UserQueries:
     """Serves `user_list`, `role_list` and `user_login`."""
 
     def __init__(self, replica: Replica, access: Access) -> None:
-        self.handlers: Mapping[str, QueryHandler] = {
-            "user_list": self._list_users,
-            "role_list": self._list_roles,
-            "user_login": self._login,
-        }
         self._replica = replica
         self._access = access
 
-    def _list_users(self, request: ClientRequest) -> tuple[UserListResult, int]:
+    def list_users(self, request: ClientRequest) -> tuple[UserListResult, int]:
         users, requested_name = self._replica.machine.users, request.parse(UserListOp).name
         key_owner = self._access.authenticate(request.key)
         if not key_owner.permissions.admin and requested_name != key_owner.user:
@@ -57,7 +49,7 @@ class UserQueries:
                 }
         return UserListResult(listing), WORK_UNITS_PER_USER * len(listing)
 
-    def _list_roles(self, request: ClientRequest) -> tuple[RoleListResult, int]:
+    def list_roles(self, request: ClientRequest) -> tuple[RoleListResult, int]:
         roles, requested_name = self._replica.machine.users.accounts.roles, request.parse(RoleListOp).name
         permissions = self._access.authenticate(request.key).permissions
         if not permissions.admin and requested_name not in (permissions.roles or ()):
@@ -67,7 +59,7 @@ class UserQueries:
         }
         return RoleListResult(listing), len(listing) + sum(map(len, listing.values()))
 
-    def _login(self, request: ClientRequest) -> tuple[UserLoginResult, int]:
+    def login(self, request: ClientRequest) -> tuple[UserLoginResult, int]:
         if not is_from_superuser(request.envelope):
             raise PermissionDenied("user_login is only for the node's etcd port")
         accounts, name = self._replica.machine.users.accounts, request.parse(UserLoginOp).name

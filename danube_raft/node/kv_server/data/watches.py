@@ -40,7 +40,7 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import RequestOrigin
 from danube_raft.node.kv_server.data.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.data.reads import ReadQueue
-from danube_raft.node.kv_server.service import Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import UNIX_PEER, Host
 from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
 from danube_raft.wire.declarations import EmptyResult
@@ -53,7 +53,6 @@ from danube_raft.wire.watch_operations import (
     WatchCancelOp,
     WatchCreditOp,
     WatchKeyOp,
-    WatchOp,
     WatchPollOp,
     WatchPollResult,
     WatchPositionsOp,
@@ -115,16 +114,6 @@ class WatchService(Service):
     def __init__(
         self, replica: Replica, read_queue: ReadQueue, access: Access, spare_bytes: Callable[[], int], host: Host
     ) -> None:
-        self.operations = {
-            **route(WatchOp, self._open_watch),
-            **route(WatchKeyOp, self._open_watch),
-            **route(WatchRangeOp, self._open_watch),
-            **route(WatchPollOp, self._serve_watch_poll),
-            **route(WatchCreditOp, self._add_flow_control_credit),
-            **route(WatchCancelOp, self._cancel),
-            **route(WatchProgressOp, self._serve_progress_request),
-            "watch_positions": self._queue_watch_positions_request,
-        }
         self._replica = replica
         self._read_queue = read_queue
         self._access = access
@@ -194,7 +183,7 @@ class WatchService(Service):
 
     # ---------------------------------------------------------------- requests
 
-    def _open_watch(self, op: OpenWatchOp, request: ClientRequest, now: int) -> None:
+    def open_watch(self, op: OpenWatchOp, request: ClientRequest, now: int) -> None:
         self._access.check_token_of_new_watch(request)
         prefixes, event_options = _select_events(op)
         from_revision = op.from_revision
@@ -225,7 +214,7 @@ class WatchService(Service):
         self.wake()
         self._send_progress_notification(key, watch)
 
-    def _add_flow_control_credit(self, op: WatchCreditOp, request: ClientRequest, now: int) -> None:
+    def add_flow_control_credit(self, op: WatchCreditOp, request: ClientRequest, now: int) -> None:
         key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is not None:
@@ -234,11 +223,11 @@ class WatchService(Service):
             self._has_unsent_events = True
             self.wake()
 
-    def _cancel(self, op: WatchCancelOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def cancel(self, op: WatchCancelOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         self._drop_watch((request.envelope, op.watch))
         self._replica.respond(request, EmptyResult())
 
-    def _serve_progress_request(self, op: WatchProgressOp, request: ClientRequest, now: int) -> None:
+    def serve_progress_request(self, op: WatchProgressOp, request: ClientRequest, now: int) -> None:
         key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is None:
@@ -246,7 +235,7 @@ class WatchService(Service):
         watch.last_keep_alive_at = now
         self._send_progress_notification(key, watch)
 
-    def _queue_watch_positions_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def queue_positions_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         self._watch_position_requests.append(request)
         self.wake()
 
@@ -307,7 +296,7 @@ class WatchService(Service):
 
     # ---------------------------------------------------------------- long polls
 
-    def _serve_watch_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
+    def serve_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
         request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS))
         self._read_queue.serve(request, partial(self._complete_or_park_long_poll, op.after_revision), now)
 

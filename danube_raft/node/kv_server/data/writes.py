@@ -408,7 +408,6 @@ class WriteService(Service):
 
     def __init__(self, replica: Replica, access: Access, read_queue: ReadQueue) -> None:
         self.messages = {ProposeRejected: self._on_proposal_rejected}
-        self.operations = dict.fromkeys(("lease_list", "compare_and_swap"), self.propose_read_heavy_write)
         self.batches = BatchQueue(replica.config, replica.slow_log)
         self._replica = replica
         self._access = access

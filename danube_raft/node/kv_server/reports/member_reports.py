@@ -16,7 +16,7 @@ from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimi
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.reports.status import StatusService
 from danube_raft.node.kv_server.reports.usage_service import UsageService
-from danube_raft.node.kv_server.service import Replica, Service, route
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire import codec
 from danube_raft.wire.cluster_operations import MemberReportOp, MemberReportResult
 from danube_raft.wire.entry import ORIGIN_SEQ
@@ -31,7 +31,6 @@ class MemberReportService(Service):
     """Requests reports for this node's clients, and builds this node's reports for other members."""
 
     def __init__(self, replica: Replica, status_service: StatusService, usage_service: UsageService) -> None:
-        self.operations = route(MemberReportOp, self._request_report)
         self.messages = {BuildReport: self._build_report, PackedReport: self._on_reply}
         self._replica = replica
         self._status_service = status_service
@@ -42,7 +41,7 @@ class MemberReportService(Service):
         self._request_ids = itertools.count(1)
         self._retry_at = 0
 
-    def _request_report(self, op: MemberReportOp, request: ClientRequest, now: int) -> None:
+    def request_report(self, op: MemberReportOp, request: ClientRequest, now: int) -> None:
         if not len(self._pending_requests):
             self._retry_at = now + RETRY_INTERVAL_MS
         report_request = FetchReport(next(self._request_ids), op.node_id, op.report)

@@ -75,7 +75,6 @@ class StatusService(Service):
         access: Access,
         host: Host,
     ) -> None:
-        self.operations = dict.fromkeys(("status", DIAGNOSTICS_OP), self._queue_request)
         self.supervisor_diagnostics: SupervisorDiagnostics = {}
         self._host = host
         self._activity_samples = Samples()
@@ -93,7 +92,7 @@ class StatusService(Service):
         self._unsent_request_ids: set[int] = set()
         """StatusRequest IDs to send in this iteration: the next ID for `status`, that ID plus 1 for `diagnostics`."""
 
-    def _queue_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def queue_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         status_request_id = self._next_status_request_id + (request.fields[OP] == DIAGNOSTICS_OP)
         self._pending_requests.add(status_request_id, request)
         self._unsent_request_ids.add(status_request_id)

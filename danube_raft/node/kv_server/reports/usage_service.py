@@ -29,7 +29,6 @@ class UsageService(Service):
     def __init__(
         self, replica: Replica, read_queue: ReadQueue, access: Access, watch_service: WatchService, host: Host
     ) -> None:
-        self.operations = {"usage": lambda request, now: read_queue.serve(request, self._serve_usage, now)}
         self._replica = replica
         self._read_queue = read_queue
         self._watch_service = watch_service
@@ -38,7 +37,7 @@ class UsageService(Service):
         )
         self._collection_ends_at = 0
 
-    def _serve_usage(self, request: ClientRequest, now: int) -> None:
+    def serve_usage(self, request: ClientRequest, now: int) -> None:
         self._replica.respond(request, UsageResult(self.build_report(now)))
 
     def build_report(self, now: int) -> NodeUsage:

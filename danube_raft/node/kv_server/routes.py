@@ -1,0 +1,172 @@
+"""The table from each client operation to the service that owns it.
+
+Every operation that a client may send has exactly one row, and there is no default. A row names a method of the owner.
+A *stage* around that method may delay, split or reject a request on its way to the owner:
+
+- `pace_deletes` queues a write that deletes many keys, and splits a very large `delete_prefix`.
+- `pace_reads` defers a request once the read budget of the event-loop iteration is spent.
+- `require_confirmed_level` rejects a request until all members have confirmed the feature level.
+
+The table is built once, at startup. The checks that apply to all requests belong in `handler.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar
+
+from danube_raft.node.kv_server.background.snapshot_scheduler import SnapshotService
+from danube_raft.node.kv_server.cleanup.deletes import DeletePacer
+from danube_raft.node.kv_server.cleanup.housekeeping import Housekeeping
+from danube_raft.node.kv_server.clients.access import Access
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.cluster.digests import DigestService
+from danube_raft.node.kv_server.cluster.leadership import LeadershipService
+from danube_raft.node.kv_server.cluster.level_confirmation import LevelConfirmation
+from danube_raft.node.kv_server.cluster.members import MemberService
+from danube_raft.node.kv_server.cluster.quota import QuotaService
+from danube_raft.node.kv_server.data.lease_confirmation import LeaseConfirmation
+from danube_raft.node.kv_server.data.locks import LockService
+from danube_raft.node.kv_server.data.reads import QueryHandler, ReadQueue, ReadService
+from danube_raft.node.kv_server.data.user_queries import UserQueries
+from danube_raft.node.kv_server.data.watches import WatchService
+from danube_raft.node.kv_server.data.writes import WriteService
+from danube_raft.node.kv_server.reports.member_reports import MemberReportService
+from danube_raft.node.kv_server.reports.status import StatusService
+from danube_raft.node.kv_server.reports.usage_service import UsageService
+from danube_raft.node.kv_server.service import Replica, RequestHandler, Service
+from danube_raft.wire.cluster_operations import DigestReportsOp, LeadershipPollOp, MemberReportOp, SnapshotTakeOp
+from danube_raft.wire.declarations import OperationT
+from danube_raft.wire.lease_operations import LockOp
+from danube_raft.wire.watch_operations import (
+    WatchCancelOp,
+    WatchCreditOp,
+    WatchKeyOp,
+    WatchOp,
+    WatchPollOp,
+    WatchProgressOp,
+    WatchRangeOp,
+)
+
+ServiceT = TypeVar("ServiceT", bound=Service)
+
+
+class Route(NamedTuple):
+    """A row of the table."""
+
+    operation: str
+    handler: RequestHandler
+    query: QueryHandler | None = None
+    """Computes the result of a read once the state is recent enough. Reads of keys use `kv/reads.py` instead."""
+
+
+def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, ...]:
+    """Return the route of every client operation."""
+
+    def find(service_type: type[ServiceT]) -> ServiceT:
+        (match,) = (service for service in services if isinstance(service, service_type))
+        return match
+
+    access = find(Access)
+    digests = find(DigestService)
+    housekeeping = find(Housekeeping)
+    leadership = find(LeadershipService)
+    locks = find(LockService)
+    member_reports = find(MemberReportService)
+    members = find(MemberService)
+    quota = find(QuotaService)
+    reads = find(ReadService)
+    snapshots = find(SnapshotService)
+    status = find(StatusService)
+    usage = find(UsageService)
+    watches = find(WatchService)
+    writes = find(WriteService)
+    users = UserQueries(replica, access)
+    lease_confirmation = LeaseConfirmation(replica, access, lambda: reads.leader_time_ms)
+
+    pace_deletes = find(DeletePacer).pace
+    pace_reads = find(ReadQueue).pace
+    require_confirmed_level = find(LevelConfirmation).guard
+
+    return (
+        # Keys
+        Route("get", reads.read),
+        Route("range", reads.read),
+        Route("get_children", reads.read),
+        Route("get_bulk", reads.read),
+        Route("read_txn", reads.read),
+        Route("put", writes.write),
+        Route("put_with_ttl", writes.write),
+        Route("delete", writes.write),
+        Route("allocate_id", writes.write),
+        Route("advance_counter", writes.write),
+        Route("compare_and_swap", writes.propose_read_heavy_write),
+        Route("txn", pace_deletes(writes.propose_read_heavy_write)),
+        Route("delete_prefix", pace_deletes(writes.write)),
+        Route("compact", housekeeping.compact),
+        # Leases and locks
+        Route("lease_grant", writes.write),
+        Route("lease_keep_alive", writes.write),
+        Route("lease_time_to_live", writes.write),
+        Route("lease_revoke", pace_deletes(writes.write)),
+        Route("lease_list", writes.propose_read_heavy_write),
+        Route("lease_confirm", reads.read_with_leader_time, query=lease_confirmation.confirm),
+        Route("lock", _parse(LockOp, locks.acquire)),
+        Route("lock_list", pace_reads(locks.list_locks)),
+        Route("lock_waiter", reads.read, query=locks.find_waiter),
+        # Watches
+        Route("watch", _parse(WatchOp, watches.open_watch)),
+        Route("watch_key", _parse(WatchKeyOp, watches.open_watch)),
+        Route("watch_range", _parse(WatchRangeOp, watches.open_watch)),
+        Route("watch_poll", _parse(WatchPollOp, watches.serve_poll)),
+        Route("watch_credit", _parse(WatchCreditOp, watches.add_flow_control_credit)),
+        Route("watch_cancel", _parse(WatchCancelOp, watches.cancel)),
+        Route("watch_progress", _parse(WatchProgressOp, watches.serve_progress_request)),
+        Route("watch_positions", watches.queue_positions_request),
+        Route("watch_heartbeat", reads.open_heartbeat_stream),  # A heartbeat reports a ReadIndex round.
+        # Users and roles
+        Route("whoami", access.whoami),
+        Route("user_login", reads.read, query=users.login),
+        Route("user_list", reads.read, query=users.list_users),
+        Route("role_list", reads.read, query=users.list_roles),
+        Route("user_create", writes.write),
+        Route("user_set", writes.write),
+        Route("user_remove", writes.write),
+        Route("user_key_add", writes.write),
+        Route("user_key_remove", writes.write),
+        Route("user_copies", writes.write),
+        Route("user_password", writes.write),
+        Route("user_grant_role", writes.write),
+        Route("user_revoke_role", writes.write),
+        Route("role_add", writes.write),
+        Route("role_remove", writes.write),
+        Route("role_grant", writes.write),
+        Route("role_revoke", writes.write),
+        Route("auth_enable", require_confirmed_level(writes.write)),
+        Route("auth_disable", writes.write),
+        # The cluster
+        Route("members", members.queue_request),
+        Route("member_history", members.queue_request),
+        Route("change_members", members.queue_request),
+        Route("change_etcd_members", members.queue_request),
+        Route("leadership_poll", _parse(LeadershipPollOp, leadership.serve_poll)),
+        Route("quota", reads.read, query=quota.read_quota),
+        Route("quota_set", writes.write),
+        Route("alarm", writes.write),
+        Route("digest", digests.request_digest),
+        Route("digest_reports", _parse(DigestReportsOp, digests.serve_reports)),
+        # Snapshots and reports
+        Route("snapshot_take", _parse(SnapshotTakeOp, snapshots.take_for_client)),
+        Route("snapshot_chunk", pace_reads(snapshots.serve_chunk)),
+        Route("status", status.queue_request),
+        Route("diagnostics", status.queue_request),
+        Route("usage", pace_reads(usage.serve_usage)),
+        Route("member_report", _parse(MemberReportOp, member_reports.request_report)),
+    )
+
+
+def _parse(
+    operation_type: type[OperationT], handler: Callable[[OperationT, ClientRequest, int], None]
+) -> RequestHandler:
+    """Adapt a handler that takes the operation's named arguments."""
+    return lambda request, now: handler(request.parse(operation_type), request, now)
