@@ -4,8 +4,9 @@
 which is also a field of `status`. Admission, the probes, the redirects of the etcd port, the metrics and `doctor` build
 a `Condition` from those fields, and ask it for an ability. This works with the status of every release.
 
-To add a kind of fault, add a row, and call `ConsensusState.set_fault` from a detector in `consensus/faults/`. The
-thresholds of the detectors are in `config/thresholds.py`.
+To add a kind of fault, add a row, and call `ConsensusState.set_fault` from a detector in `consensus/faults/`. Such a
+row has no `details`, and if it prevents voting, its detector also calls `Core.become_passive`. The thresholds for the
+disk are in `config/thresholds.py`.
 """
 
 from __future__ import annotations

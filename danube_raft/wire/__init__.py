@@ -11,5 +11,6 @@ Where to start:
     local.py        messages between the processes of one node
     status.py       the status reports of processes and nodes
     entry.py        log entries, hard state and configuration; `commands.py` defines the payload of a batch
+    address.py      the syntax `host:port`
     codec.py        MessagePack encoding with limits
 """

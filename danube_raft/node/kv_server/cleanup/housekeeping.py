@@ -157,9 +157,7 @@ class Housekeeping(Service):
             revision = revision or self._find_revision_that_frees_memory(now)
             revision = self._delete_grace.limit_compaction(history, revision)
             if revision is None:
-                self.wake(self._delete_grace.ends_at)
-                if now < self._retention.grace_ends_at:
-                    self.wake(self._retention.grace_ends_at)
+                self.wake(min(self._delete_grace.ends_at, self._retention.grace.ends_at))
                 return
             pacer.record_proposal(now)
             self._write_service.propose(CompactOp(revision), on_applied=self._on_compaction_applied)

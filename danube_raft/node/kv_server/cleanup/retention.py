@@ -7,9 +7,9 @@ promise history: `history_retention_ms` and `history_retention_revisions`. A ret
   which the node logs and reports until the retentions cover no compacted revision.
 - Other revisions are compacted at a periodic check. As with etcd's compactor, a listing or a watch that is between two
   checks is therefore not overtaken, however small the retention.
-- Watches need seconds to deliver a large revision, which alone may exceed a limit. The limits therefore wait for
-  `LARGE_REVISION_GRACE_MS` before they compact it. A large delete has a grace of its own, which applies to a
-  full store too (`DeleteGrace`).
+- Watches need seconds to deliver a large revision, so it gets a `Grace`. The grace of a large put holds back only the
+  limits, which it alone may exceed. The grace of a large delete holds back every automatic compaction, because a full
+  store would compact that delete at once.
 - The oldest retained revision keeps its events, because etcd's clients can read and watch it.
 
 Age is measured without a wall clock and without comparing two nodes' clocks. At each check, every node samples its own
@@ -75,15 +75,10 @@ def _has_large_revision(history: History, last_revision: int) -> bool:
     )
 
 
-class DeleteGrace:
-    """Keeps a large delete from every automatic compaction, until the watches of all nodes have had time to send it.
+class Grace:
+    """Holds compactions back at a revision for a while, so that watches can deliver the revisions after it."""
 
-    The grace grows with the size of the delete, up to `LARGE_REVISION_GRACE_MS`, and on a slow host with the time that
-    it took to apply. It does not depend on the watches, because the leader knows only its own.
-    """
-
-    def __init__(self, history: History) -> None:
-        self._revision, self._reclaimable_bytes = history.revision, history.reclaimable_bytes
+    def __init__(self) -> None:
         self._graces: deque[RevisionSample] = deque()
         """When each grace ends, and the last revision that may be compacted until then."""
 
@@ -92,26 +87,45 @@ class DeleteGrace:
         """When the oldest grace ends."""
         return self._graces[0].at if self._graces else NEVER
 
-    def is_due(self, history: History) -> bool:
-        """Whether much has been deleted or overwritten since the last call of `observe`."""
-        return history.reclaimable_bytes - self._reclaimable_bytes >= LARGE_REVISION_BYTES
+    def start(self, ends_at: int, revision: int) -> None:
+        """Allow no compaction beyond `revision` until `ends_at`."""
+        self._graces.append(RevisionSample(ends_at, revision))
 
-    def observe(self, history: History, now: int, apply_ms: int) -> None:
-        """Start a grace if it is due. The iteration that started at `now` has applied entries for `apply_ms`."""
+    def expire(self, now: int) -> None:
         while now >= self.ends_at:
             self._graces.popleft()
-        if self.is_due(history):
-            deleted_bytes = history.reclaimable_bytes - self._reclaimable_bytes
-            grace_ms = min(1 + deleted_bytes // DELETED_BYTES_PER_GRACE_MS, LARGE_REVISION_GRACE_MS)
-            grace_ms = min(max(grace_ms, GRACE_PER_APPLY_MS * apply_ms), MAX_DELETE_GRACE_MS)
-            self._graces.append(RevisionSample(now + apply_ms + grace_ms, self._revision))
-        self._revision, self._reclaimable_bytes = history.revision, history.reclaimable_bytes
 
     def limit_compaction(self, history: History, revision: int | None) -> int | None:
         """Return how far to compact now, if a compaction to `revision` is due."""
         if revision is None or not self._graces:
             return revision
         return history.next_compaction_step(min(revision, self._graces[0].revision))
+
+
+class DeleteGrace(Grace):
+    """Keeps a large delete from every automatic compaction, until the watches of all nodes have had time to send it.
+
+    The grace grows with the size of the delete, up to `LARGE_REVISION_GRACE_MS`, and on a slow host with the time that
+    it took to apply. It does not depend on the watches, because the leader knows only its own.
+    """
+
+    def __init__(self, history: History) -> None:
+        self._revision, self._reclaimable_bytes = history.revision, history.reclaimable_bytes
+        super().__init__()
+
+    def is_due(self, history: History) -> bool:
+        """Whether much has been deleted or overwritten since the last call of `observe`."""
+        return history.reclaimable_bytes - self._reclaimable_bytes >= LARGE_REVISION_BYTES
+
+    def observe(self, history: History, now: int, apply_ms: int) -> None:
+        """Start a grace if it is due. The iteration that started at `now` has applied entries for `apply_ms`."""
+        self.expire(now)
+        if self.is_due(history):
+            deleted_bytes = history.reclaimable_bytes - self._reclaimable_bytes
+            grace_ms = min(1 + deleted_bytes // DELETED_BYTES_PER_GRACE_MS, LARGE_REVISION_GRACE_MS)
+            grace_ms = min(max(grace_ms, GRACE_PER_APPLY_MS * apply_ms), MAX_DELETE_GRACE_MS)
+            self.start(now + apply_ms + grace_ms, self._revision)
+        self._revision, self._reclaimable_bytes = history.revision, history.reclaimable_bytes
 
 
 class HistoryRetention:
@@ -129,9 +143,9 @@ class HistoryRetention:
         """At the last check, no retention covered this revision or an earlier one."""
         self._cut_revision = 0
         """While the history is cut short, the last compaction that a limit has forced; otherwise 0."""
-        self.grace_ends_at = 0
+        self.grace = Grace()
         self._grace_revision = 0
-        """From `grace_ends_at` on, watches have had the time to deliver every revision up to this one."""
+        """After the grace, watches have had the time to deliver every revision up to this one."""
 
     @property
     def is_cut_short(self) -> bool:
@@ -157,10 +171,12 @@ class HistoryRetention:
 
     def next_compaction_revision(self, history: History, now: int) -> int | None:
         """Return the revision that the leader must compact to now, or None."""
+        self.grace.expire(now)
         revision = history.next_compaction_step(self._expired_revision)
         if revision is not None:
             return revision
         revision = history.next_compaction_revision(self._max_events, self._config.history_max_bytes)
+        revision = self.grace.limit_compaction(history, revision)
         revision = revision and self._wait_for_watches(history, revision, now)
         self._age_samples(now)
         if revision is not None and self._is_certainly_covered(revision, history.revision):
@@ -175,13 +191,12 @@ class HistoryRetention:
 
     def _wait_for_watches(self, history: History, revision: int, now: int) -> int | None:
         """Return how far to compact now, if the limits demand `revision`."""
-        if now < self.grace_ends_at:
-            return None
         if history.compaction_revision < self._grace_revision:
             return min(revision, self._grace_revision)
         if not _has_large_revision(history, revision):
             return revision
-        self.grace_ends_at, self._grace_revision = now + LARGE_REVISION_GRACE_MS, history.revision
+        self.grace.start(now + LARGE_REVISION_GRACE_MS, revision=0)
+        self._grace_revision = history.revision
         return None
 
     def _age_samples(self, now: int) -> None:
