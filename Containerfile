@@ -44,6 +44,6 @@ node = http.client.HTTPConnection('127.0.0.1', 7850); \
 node.request('GET', '/ready?exclude=NOSPACE'); \
 sys.exit(node.getresponse().status != 200)"]
 
-# No init process is needed: as PID 1, the node handles signals and reaps its children.
+# No init process is needed: as PID 1, the node handles signals and reaps orphans.
 ENTRYPOINT ["danube-raft"]
 CMD ["node", "start", "--config", "/etc/danube-raft.yaml"]

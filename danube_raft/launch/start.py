@@ -36,6 +36,7 @@ from typing import Any
 
 from danube_raft import errors
 from danube_raft.config import Config, split_listen_address, unknown_variable_warnings
+from danube_raft.config.addresses import is_loopback, is_on_this_host
 from danube_raft.config.etcd_urls import LISTEN_SETTINGS, make_socket_paths_absolute
 from danube_raft.config.peer_urls import MemberUrls, check_can_start_empty
 from danube_raft.config.values import PATH_SETTINGS, is_url
@@ -59,6 +60,7 @@ from danube_raft.node.system.container_layer import is_on_container_layer
 from danube_raft.node.system.fork_server import ForkServer
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.inherited import reset_inherited_state
+from danube_raft.node.system.orphans import start_orphan_reaper
 from danube_raft.node.system.output import relay_standard_streams
 from danube_raft.node.system.signals import StopRequest
 from danube_raft.node.system.syscall_filter import check_syscall_filter
@@ -294,17 +296,18 @@ def _convert_etcd_data(
 
 def check_port_is_free(
     setting_name: str, address: str, will_be_released: Callable[[int], bool] = lambda _: False
-) -> None:
+) -> str:
     """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail.
 
-    A port that is in use counts as free if `will_be_released` is true for it.
+    A port that is in use counts as free if `will_be_released` is true for it. Returns the resolved host.
     """
     host, port = split_listen_address(setting_name, resolve_listen_address(address))
     try:
-        bind_tcp_socket(host, port).close()
+        with bind_tcp_socket(host, port) as bound_socket:
+            return str(bound_socket.getsockname()[0])
     except OSError as error:
         if error.errno == errno.EADDRINUSE and will_be_released(port):
-            return
+            return host
         raise errors.PortInUse(f"cannot listen on {address} ({setting_name}): {error.strerror or error}") from None
 
 
@@ -325,11 +328,20 @@ def _log_open_ports(config: Config) -> None:
 
 
 def check_ports_are_free(config: Config) -> None:
-    """Raise PortInUse if the Raft port or the client port is taken."""
-    for address in config.raft_listen_addresses:
-        check_port_is_free("raft_listen", address)
+    """Raise PortInUse if the Raft port or the client port is taken, and warn if its host name means loopback."""
+    listeners = [("raft_listen", address) for address in config.raft_listen_addresses]
     if config.has_client_port:
-        check_port_is_free("client_listen", config.client_listen)
+        listeners.append(("client_listen", config.client_listen))
+    for setting_name, address in listeners:
+        bound_host = check_port_is_free(setting_name, address)
+        if is_loopback(bound_host) and not is_on_this_host(address):
+            log.warning(
+                "%s = %s resolves to the loopback address %s on this host, so other hosts cannot connect: "
+                "correct the name in /etc/hosts, or listen on the host's IP address",
+                setting_name,
+                address,
+                bound_host,
+            )
 
 
 def _log_start(config: Config, data_dir: DataDir) -> None:
@@ -367,6 +379,7 @@ def _supervise(
     logs.configure(config, "supervisor")
     stop_request = StopRequest(application_pipe)
     stop_descriptors = (stop_request.descriptor,)
+    start_orphan_reaper()
     systemd.report_start(lambda: view.wait_reason() if view.phase == BOOTSTRAPPING else "", stop_request.descriptor)
     config = resolve_config(config, original_umask)
     check_prerequisites(config)

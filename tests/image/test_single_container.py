@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.host.container_host import SUBNET, WAIT_S, ContainerHost, run_on_container_host
 from tests.support.host.namespaces import needs_namespaces
+from tests.support.nodes.real_node import until
 
 
 @needs_namespaces
@@ -39,6 +40,8 @@ def main(directory):
     bare.await_ready()
     bare.execute("danube-raft", "put", "/key", "1")
     assert list_open_ports(bare) == []
+    orphan_pid = bare.execute("python", "-Sc", "import os; print(os.fork() or os._exit(0))").strip()
+    until(lambda: orphan_pid not in bare.execute("ls", "/proc").split(), "the orphan to be reaped", WAIT_S)
     bare.stop()
 
     # The container's name resolves to its address on the bridge. The advertised address is not the container's.

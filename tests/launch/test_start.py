@@ -9,9 +9,15 @@ from contextlib import nullcontext
 
 import pytest
 
-from danube_raft.config import load
+from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid, PortInUse
-from danube_raft.launch.start import _log_open_ports, check_port_is_free, ensure_cluster, locked_data_dir
+from danube_raft.launch.start import (
+    _log_open_ports,
+    check_port_is_free,
+    check_ports_are_free,
+    ensure_cluster,
+    locked_data_dir,
+)
 from danube_raft.offline.verify import verify_data_dir
 from danube_raft.storage import data_dir as data_dir_module
 from danube_raft.storage.recovered_dir import RecoveredDir
@@ -72,6 +78,16 @@ def test_startup_port_check_binds_the_listen_address(monkeypatch, occupied_host,
         nullcontext() if is_free else pytest.raises(PortInUse, match=r"cannot listen on host1:.* \(raft_listen\)"),
     ):
         check_port_is_free("raft_listen", f"host1:{occupant.getsockname()[1]}")
+
+
+@pytest.mark.parametrize(("host", "warning_count"), [("host4", 2), ("localhost", 0), ("127.0.1.1", 0)])
+def test_host_name_that_resolves_to_loopback_is_logged(monkeypatch, caplog, host, warning_count):
+    FakeResolver(monkeypatch).addresses |= {"host4": ["127.0.1.1"], "localhost": ["127.0.0.1"]}
+    raft_port, client_port = free_ports(2)
+    check_ports_are_free(
+        Config(raft_listen=f"{host}:{raft_port}", client_listen=f"{host}:{client_port}", insecure=True)
+    )
+    assert caplog.text.count("resolves to the loopback address") == warning_count
 
 
 def create_files(directory, *names):

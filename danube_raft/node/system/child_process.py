@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, Final, Protocol
+from weakref import WeakValueDictionary
 
 from danube_raft import errors
 
@@ -29,6 +30,9 @@ PROGRESS: Final = "progress"
 WARNING: Final = "warning"
 RESULT: Final = "result"
 ERROR: Final = "error"
+
+owned_children: Final[WeakValueDictionary[int, object]] = WeakValueDictionary()
+"""By process ID, the objects that will read the exit status of a child (`orphans.py`)."""
 
 
 # ---------------------------------------------------------------- in the parent
@@ -42,9 +46,11 @@ def child_command(module: str, *arguments: str) -> list[str]:
 def start_child(module: str, *arguments: str, responds: bool = False, **options: Any) -> subprocess.Popen[bytes]:
     """Start a child with unbuffered pipes. `options` are those of `Popen`. Raises OSError."""
     stdout = subprocess.PIPE if responds else subprocess.DEVNULL
-    return subprocess.Popen(  # noqa: S603 -- this interpreter, our own module
+    child = subprocess.Popen(  # noqa: S603 -- this interpreter, our own module
         child_command(module, *arguments), bufsize=0, stdin=subprocess.PIPE, stdout=stdout, process_group=0, **options
     )
+    owned_children[child.pid] = child
+    return child
 
 
 def fork_child(work: Callable[[], int]) -> int:

@@ -32,7 +32,7 @@ from contextlib import suppress
 from typing import IO, TypeAlias
 
 from danube_raft.node.system import prctl
-from danube_raft.node.system.child_process import fork_child, start_child
+from danube_raft.node.system.child_process import fork_child, owned_children, start_child
 from danube_raft.process_stat import read_main_thread_cpu_ms
 
 RESPONSE_TIMEOUT_S = 15.0
@@ -52,6 +52,7 @@ class ForkedProcess:
         self.pid = pid
         self.stdin = stdin
         self.returncode: int | None = None
+        owned_children[pid] = self
 
     def poll(self) -> int | None:
         if self.returncode is None:
@@ -101,6 +102,7 @@ class ForkServer:
             self._socket.settimeout(RESPONSE_TIMEOUT_S)
             with server_socket:
                 self._pid = fork_child(lambda: _serve(server_socket, parent_pid, modules))
+                owned_children[self._pid] = self
 
     def start_child(
         self, module: str, *arguments: str, stderr: int | None, cwd: str, pass_fds: Sequence[int]
