@@ -1,0 +1,3 @@
+"""The procedures that change a data directory."""
+
+PROCEDURES = []
