@@ -68,7 +68,7 @@ class Cluster:
         self._stack = stack
         self._programs = programs
         self._log_dir = log_dir
-        self._data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self.data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self._guard = stack.enter_context(closing(Guard()))
         self._running: dict[int, psutil.Popen] = {}
 
@@ -79,7 +79,7 @@ class Cluster:
             command, variables = self._build_danube_command(node), program.variables
         else:
             command, variables = [str(program), *self._build_etcd_flags(node)], {}
-        command.append(f"--data-dir={self._data_dir / str(node)}")
+        command.append(f"--data-dir={self.data_dir / str(node)}")
         environment = build_environment(variables)
         with (self._log_dir / f"node{node}.log").open("ab") as log, self.network.on_host(node):
             self._running[node] = self.disks[node].attach(

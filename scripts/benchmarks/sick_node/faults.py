@@ -66,6 +66,10 @@ def hang_disk(at: Injection) -> None:
 
 def hang_disk_during_bulk_writes(at: Injection) -> None:
     hang_disk(at)
+    write_in_bulk(at)
+
+
+def write_in_bulk(at: Injection) -> None:
     duration_s = at.remaining_s
     for number in range(1, BULK_PUT_COUNT + 1):
         at.cluster.start_put(at.peers[0], BULK_VALUE_BYTES)
