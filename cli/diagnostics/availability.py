@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from danube_raft.config.thresholds import FSYNC_STUCK_MS
-from danube_raft.node.condition import LOST_FILE, Condition
+from danube_raft.node.condition import FULL_DISK, LOST_FILE, Condition
 from danube_raft.node.readiness import (
     NOT_CAUGHT_UP_FINDING,
     OUT_OF_MEMORY_REMEDY,
@@ -27,6 +27,7 @@ from danube_raft.node.readiness import (
 from .connections import CONNECTION_LIMIT_ADVICE
 from .data_loss import find_log_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
+from .latency import has_slow_disk, has_slow_round_trips
 from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, NO_ROUTE_PROBES, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
 
 _READINESS_HINT = "its log shows what it is waiting for"
@@ -35,6 +36,16 @@ _TUNNEL_ADVICE = f"unless you connect through a tunnel or from outside its netwo
 _VOLUME_ADVICE = "check whether its data volume is mounted and data_dir is correct"
 _SEED_ADVICE = "If the addresses of all nodes have changed, update seed_nodes on each node and restart it"
 _SNAPSHOT_ADVICE = "To save the data of a running node, use `danube-raft snapshot save FILE --consistency stale`"
+_NO_PORT_ADVICE = "start the node if it is stopped; its log shows why it exited or is restarting"
+_HUNG_DISK_ADVICE = (
+    "check its disk. Do not restart the node, because it continues when the disk responds; if the disk does not, "
+    "reboot the host or replace the node"
+)
+_NO_STATUS_CAUSE = "its client port completes handshakes, but its status does not arrive in time"
+_PATH_ADVICE = (
+    "check the network between this host and the node for packet loss, its MTU with `ping -M do -s 1472`, and "
+    "whether its processes are paused or overloaded"
+)
 _PROBE_DIAGNOSES = {
     CONNECTION_REFUSED: (
         "its client port refuses connections",
@@ -54,7 +65,7 @@ _OWN_HOST_ADVICE = "run `danube-raft doctor` on its host"
 _RAFT_PORT_DIAGNOSES = _PROBE_DIAGNOSES | {
     CONNECTION_REFUSED: (
         "its Raft port refuses connections",
-        "start the node if it is stopped; its log shows why it exited or is restarting",
+        _NO_PORT_ADVICE,
     ),
     PORT_OPEN: (
         "its Raft port accepts connections, so it may be starting, hung, or unable to reach the queried node",
@@ -74,7 +85,7 @@ def _is_down(node: SurveyedNode) -> bool:
     return node.raft_port_probe == CONNECTION_REFUSED and node.client_port_probe in ("", CONNECTION_REFUSED)
 
 
-def _loses_large_packets(node: SurveyedNode, survey: Survey) -> bool:
+def _misses_pings(node: SurveyedNode, survey: Survey) -> bool:
     """Whether a voter responds to the leader's heartbeats, but not to its larger pings. A read-only node never does."""
     unresponsive_ids = survey.leader.diagnostics.get("unresponsive_voters", ()) if survey.leader else ()
     is_reachable = bool(node.member.get("reachable")) and Condition(node.status).can_vote
@@ -120,6 +131,10 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
         return _diagnose_member_without_client_port(node)
     if node.is_out_of_memory:
         return Finding(PROBLEM, *separate_remedy(f"{node.name} is not serving: {node.error}", OUT_OF_MEMORY_REMEDY))
+    if node.is_waiting_for_disk:
+        return Finding(PROBLEM, f"{node.name} is not serving: {node.error}", _HUNG_DISK_ADVICE)
+    if node.completes_handshakes:
+        return Finding(PROBLEM, f"{node.name} is not responding: {_NO_STATUS_CAUSE}", _PATH_ADVICE)
     is_reachable_by_leader = node.member.get("reachable")
     if node.is_replaced_by_empty_node and not is_reachable_by_leader:
         return Finding(PROBLEM, f"{node.name} is not serving: {node.error}, and that node is empty", _VOLUME_ADVICE)
@@ -129,17 +144,22 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
         )
     if is_reachable_by_leader:
         return _diagnose_member_that_only_peers_reach(node)
+    return _diagnose_by_ports(node)
+
+
+def _diagnose_by_ports(node: SurveyedNode) -> Finding:
     cause, advice = _PROBE_DIAGNOSES[node.client_port_probe]
-    if is_reachable_by_leader is False and node.client_port_probe == DNS_LOOKUP_FAILED:
+    if node.member.get("reachable") is False and node.client_port_probe == DNS_LOOKUP_FAILED:
         cause = "the leader cannot reach it, and its hostname cannot be resolved on this host"
         advice = "start the node if it is stopped; otherwise check its log, and the network and DNS between the nodes"
     elif _is_down(node):
         cause = "its client port and its Raft port refuse connections"
-        advice = "start the node if it is stopped; its log shows why it exited or is restarting"
+        advice = _NO_PORT_ADVICE
     elif node.raft_port_probe == PORT_OPEN:
         cause = "its Raft port is open, but its client port refuses connections"
         advice = (
-            f"it may be starting or waiting for its seed nodes: {_READINESS_HINT}. If it is ready, {_ADVERTISE_ADVICE}"
+            f"it may be starting, or waiting for its seed nodes or its disk: {_READINESS_HINT}. "
+            f"If it is ready, {_ADVERTISE_ADVICE}"
         )
     return Finding(PROBLEM, f"{node.name} is not responding: {cause}", advice)
 
@@ -148,21 +168,65 @@ def _reason_to_finding(node: SurveyedNode, reason: Reason) -> Finding:
     return Finding(PROBLEM, f"{node.name}: {reason.finding}", reason.remedy)
 
 
+def _advise_on_disks(survey: Survey) -> str:
+    """Name the running voters whose disks hinder elections and commits, with the remedy; empty if there are none."""
+    steps = []
+    for node in survey.voters:
+        condition = Condition(node.status)
+        if condition.has(LOST_FILE):
+            steps.append(f"keep {node.name} running, because it has lost files")
+        elif condition.has(FULL_DISK):
+            steps.append(f"free disk space on {node.name}")
+        elif not condition.can_persist or node.is_waiting_for_disk or has_slow_disk(node):
+            steps.append(f"check the disk of {node.name}")
+    return "; ".join(steps)
+
+
+def _do_disks_explain_outage(survey: Survey) -> bool:
+    """Whether all voters are running, but too few of them have a working disk."""
+    working_disk_count = sum(_can_persist(node) and not has_slow_disk(node) for node in survey.voters)
+    return _are_all_voters_running(survey) and working_disk_count <= len(survey.voters) // 2
+
+
+def _advise_on_quorum(survey: Survey) -> str:
+    """List the steps that restore a quorum, without those that the survey rules out."""
+    disk_advice = _advise_on_disks(survey)
+    if _do_disks_explain_outage(survey):
+        return disk_advice
+    if _are_all_voters_running(survey):
+        advice = "if this lasts for more than a few seconds, check the network between the Raft ports"
+    else:
+        advice = "start the voters that are down, or repair the network between the hosts"
+    if any(Condition(node.status).has(LOST_FILE) for node in survey.nodes):
+        # The advice on seeds includes a restart, which would discard that node's data.
+        return "; ".join(filter(None, (disk_advice, advice)))
+    return "; ".join(filter(None, (disk_advice, advice, f"the cluster then resumes automatically. {_SEED_ADVICE}")))
+
+
+def _are_all_voters_running(survey: Survey) -> bool:
+    return bool(survey.voters) and all(node.status or node.is_waiting_for_disk for node in survey.voters)
+
+
+def _can_persist(node: SurveyedNode) -> bool:
+    is_stuck = node.is_waiting_for_disk or node.diagnostics.get("sync_waits_ms", 0) > FSYNC_STUCK_MS
+    return Condition(node.status).can_persist and not is_stuck
+
+
 def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     first_reason, *other_reasons = missing_member_reasons(node.status) or [Reason("no leader")]
     if survey.leader_name:
+        state = "starting, or" if node.status.get("serves") is False else "running but"
         yield Finding(
             PROBLEM,
-            f"{node.name} is running but partitioned from the leader {survey.leader_name}",
+            f"{node.name} is {state} partitioned from the leader {survey.leader_name}",
             f"check the network to and from its Raft port {node.member.get('raft_addr', '')}, and that all nodes use "
             "the same cluster key",
         )
+    elif _do_disks_explain_outage(survey):
+        text = f"{node.name}: no leader, because too few voters can write to their disks in time"
+        yield Finding(PROBLEM, text, _advise_on_disks(survey))
     else:
-        yield Finding(
-            PROBLEM,
-            f"{node.name}: {first_reason.text}",
-            f"start the missing nodes, or repair the network between the hosts. {_SEED_ADVICE}",
-        )
+        yield Finding(PROBLEM, f"{node.name}: {first_reason.text}", _advise_on_quorum(survey))
     yield from (_reason_to_finding(node, reason) for reason in other_reasons)
 
 
@@ -190,9 +254,15 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
         yield Finding(
             PROBLEM,
             f"the leader receives no messages from {node.name}",
-            "check the network from that node to the leader",
+            "check the network between that node and the leader, and whether its host pauses",
         )
-    elif _loses_large_packets(node, survey):
+    elif _misses_pings(node, survey) and has_slow_round_trips(node, survey):
+        yield Finding(
+            PROBLEM,
+            f"{node.name} responds to the leader too late",
+            "check the network between the two hosts for delay and packet loss, and whether either host pauses",
+        )
+    elif _misses_pings(node, survey):
         yield Finding(
             PROBLEM,
             f"{node.name} responds to the leader's heartbeats, but not to large messages",
@@ -210,10 +280,13 @@ def _diagnose_advertised_address(node: SurveyedNode) -> Iterator[Finding]:
     if not probe_result or (probe_result == PORT_OPEN and not node.relayed_node_id):
         return
     route = "through a peer" if node.relayed_node_id else f"at {node.endpoint}"
+    if node.completes_handshakes:
+        yield Finding(WARNING, f"{node.name} responds {route}; {_NO_STATUS_CAUSE}", _PATH_ADVICE)
+        return
     yield Finding(
         NOTE if probe_result in NO_ROUTE_PROBES else WARNING,
         f"{node.name} responds {route}, but {_ADDRESS_ERROR_BY_PROBE_RESULT[probe_result]}",
-        _TUNNEL_ADVICE,
+        f"{_PATH_ADVICE}; {_TUNNEL_ADVICE}" if probe_result == PORT_OPEN else _TUNNEL_ADVICE,
     )
 
 
@@ -236,10 +309,10 @@ def check_nodes(survey: Survey) -> list[Finding]:
 
 def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
     """Whether a voter is part of the quorum, or could be; None if neither the voter nor a leader has reported on it."""
-    if not Condition(node.status).can_vote or node.diagnostics.get("sync_waits_ms", 0) > FSYNC_STUCK_MS:
+    if not Condition(node.status).can_vote or not _can_persist(node):
         return False
     if survey.leader_name and node.member.get("reachable") is not None:
-        return bool(node.member["reachable"]) and not _loses_large_packets(node, survey)
+        return bool(node.member["reachable"]) and not _misses_pings(node, survey)
     if node.status:
         return True
     return False if _is_down(node) or node.is_replaced_by_empty_node else None
@@ -252,13 +325,9 @@ def _diagnose_quorum_loss(
 
     `is_quorum_possible` means that the `unknown_voter_count` voters could complete a quorum.
     """
-    advice = (
-        "start the voters that are down, or repair the network between the hosts; the cluster then resumes "
-        f"automatically. {_SEED_ADVICE}. {_SNAPSHOT_ADVICE}"
-    )
-    if any(Condition(node.status).has(LOST_FILE) for node in survey.nodes):
-        advice = f"keep the nodes that have lost files running, and start any voter that is down. {_SNAPSHOT_ADVICE}"
-    elif survey.nodes_with_state and any(node.is_replaced_by_empty_node for node in survey.nodes):
+    advice = f"{_advise_on_quorum(survey)}. {_SNAPSHOT_ADVICE}"
+    has_lost_files = any(Condition(node.status).has(LOST_FILE) for node in survey.nodes)
+    if not has_lost_files and survey.nodes_with_state and any(node.is_replaced_by_empty_node for node in survey.nodes):
         newest_node = max(survey.nodes_with_state, key=lambda node: node.status.get("applied_index", 0))
         endpoint = newest_node.name if newest_node.relayed_node_id else newest_node.endpoint
         advice = (
@@ -284,7 +353,7 @@ def _diagnose_quorum_loss(
 
 def check_quorum(survey: Survey) -> list[Finding]:
     """Check that the cluster has a quorum, and report how many voter failures it tolerates."""
-    voter_health = [_is_healthy_voter(node, survey) for node in survey.nodes if node.member.get("kind") == "voter"]
+    voter_health = [_is_healthy_voter(node, survey) for node in survey.voters]
     if not voter_health:
         return []
     voter_count, healthy_count, unknown_count = len(voter_health), voter_health.count(True), voter_health.count(None)
@@ -297,13 +366,7 @@ def check_quorum(survey: Survey) -> list[Finding]:
         return [_diagnose_quorum_loss(survey, health_text, unknown_count, tolerable_failure_count + unknown_count >= 0)]
     if not survey.leader_name:
         text = f"{healthy_count} of {voter_count} voters respond but have no leader: the cluster cannot accept writes"
-        return [
-            Finding(
-                PROBLEM,
-                text,
-                f"if no election succeeds within seconds, check the network between their Raft ports. {_SEED_ADVICE}",
-            )
-        ]
+        return [Finding(PROBLEM, text, _advise_on_quorum(survey))]
     if tolerable_failure_count:
         text = (
             f"{health_text}: the cluster tolerates {tolerable_failure_count} "

@@ -15,12 +15,14 @@ from .availability import check_nodes, check_quorum
 from .backups import check_backups
 from .certificates import check_certificates
 from .clocks import check_clocks
+from .clusters import check_clusters
 from .connections import check_etcd_connections, check_file_descriptors
 from .data_loss import check_data_loss
 from .finding import LEVELS, NOTE, OK, PROBLEM, WARNING, Finding
 from .latency import check_fsync_latency, check_round_trips, check_write_latency
 from .local_advice import adapt_advice
 from .memory import check_memory
+from .network import check_network
 from .recent_events import check_dropped_log_lines, check_elections, check_restarts, check_snapshot_and_digest_jobs
 from .replicas import check_digests, check_lag, check_learners, check_versions
 from .retention import check_history_retention
@@ -58,6 +60,8 @@ CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "majority": check_quorum,
     "data loss": check_data_loss,
     "nodes": check_nodes,
+    "clusters": check_clusters,
+    "network": check_network,
     "elections": check_elections,
     "restarts": check_restarts,
     "jobs": check_snapshot_and_digest_jobs,

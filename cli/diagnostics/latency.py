@@ -10,7 +10,7 @@ from danube_raft.wire.codec import as_named_tuple
 
 from ..output import format_duration
 from .finding import OK, PROBLEM, WARNING, Finding, findings_or_ok
-from .survey import Survey
+from .survey import Survey, SurveyedNode
 
 SAMPLE_WINDOW_MS = 30_000
 """Latency checks use the samples from this most recent period, if it has any."""
@@ -71,13 +71,30 @@ def _recent_latency(samples: Sequence[_LatencySample]) -> _Latency | None:
     return _Latency(mean_ms, max(sample.max_ms for sample in recent_samples))
 
 
+def _fsync_latency(node: SurveyedNode) -> _Latency | None:
+    return _recent_latency([as_named_tuple(_LatencySample, tuple(row)) for row in node.diagnostics.get("syncs", ())])
+
+
+def has_slow_disk(node: SurveyedNode) -> bool:
+    """Whether `check_fsync_latency` reports a problem for this node."""
+    latency = _fsync_latency(node)
+    is_stalled = node.diagnostics.get("sync_waits_ms", 0) > FSYNC_STALL_MS
+    return is_stalled or (latency is not None and latency.mean_ms > FSYNC_THRESHOLDS.problem_ms)
+
+
+def has_slow_round_trips(node: SurveyedNode, survey: Survey) -> bool:
+    """Whether `check_round_trips` reports a problem for this node."""
+    round_trips = dict(survey.leader.diagnostics.get("round_trips", ())) if survey.leader else {}
+    return round_trips.get(node.member["node_id"], 0) > ROUND_TRIP_THRESHOLDS.problem_ms
+
+
 def check_fsync_latency(survey: Survey) -> list[Finding]:
     """Check fsync latency, because every write waits for an fsync on a quorum."""
     findings, mean_latencies_ms = [], []
     advice = "check the disk and other I/O on it; the log needs an fsync latency of a few ms"
     for node in survey.nodes_with_diagnostics:
         pending_fsync_ms = node.diagnostics["sync_waits_ms"]
-        latency = _recent_latency([as_named_tuple(_LatencySample, tuple(row)) for row in node.diagnostics["syncs"]])
+        latency = _fsync_latency(node)
         if pending_fsync_ms > FSYNC_STALL_MS:
             findings.append(
                 Finding(
@@ -106,11 +123,14 @@ def check_round_trips(survey: Survey) -> list[Finding]:
     if leader is None or not leader.diagnostics.get("round_trips"):
         return []
     round_trip_times = leader.diagnostics["round_trips"]
+    advice = "check the network link and the load on both hosts"
+    if len(round_trip_times) > 1 and all(rtt_ms > ROUND_TRIP_THRESHOLDS.warning_ms for _, rtt_ms in round_trip_times):
+        advice = f"all links of the leader {leader.name} are slow: unless it is distant, check its network and its load"
     findings = [
         Finding(
             level,
             f"the round-trip time from the leader to {survey.node_name(node_id)} is {format_duration(round_trip_ms)}",
-            "check the network link and the load on both hosts",
+            advice,
         )
         for node_id, round_trip_ms in round_trip_times
         if (level := _severity_level(round_trip_ms, ROUND_TRIP_THRESHOLDS)) != OK

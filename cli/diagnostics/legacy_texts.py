@@ -7,6 +7,7 @@ takes precedence. The phrases are those of the released nodes, so they must not 
 from __future__ import annotations
 
 from danube_raft.errors import DanubeRaftError
+from danube_raft.node.readiness import SPACE_AVAILABLE
 from danube_raft.wire.status import KILLED, OTHER_CAUSE, OUT_OF_MEMORY, PLANNED_TRANSFER, NodeDiagnostics
 
 _OUT_OF_MEMORY_SUFFIX = "; raise the memory limit and restart the node, then delete keys or keep the higher limit"
@@ -40,4 +41,7 @@ def _parse_election(text: str) -> tuple[str, bool]:
 def _parse_restart(text: str) -> str:
     if text.endswith(_OUT_OF_MEMORY_SUFFIX):
         return OUT_OF_MEMORY
-    return KILLED if "SIGKILL" in text else OTHER_CAUSE
+    if text == "disk space is available again":
+        return SPACE_AVAILABLE
+    # If an error follows the signal, the supervisor has killed the process because of that error.
+    return KILLED if text.endswith("SIGKILL") else OTHER_CAUSE

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY, separate_remedy
+from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY, SPACE_AVAILABLE, separate_remedy
 from danube_raft.wire.status import KILLED, OUT_OF_MEMORY, PLANNED_TRANSFER
 
 from ..output import format_duration
@@ -65,7 +65,12 @@ def check_restarts(survey: Survey) -> list[Finding]:
     for node in survey.nodes_with_diagnostics:
         diagnostics = node.diagnostics
         age_ms = diagnostics["wall_ms"] - diagnostics.get("restart_at_ms", 0)
-        if age_ms < RECENT_EVENT_WINDOW_MS:
+        if age_ms >= RECENT_EVENT_WINDOW_MS:
+            continue
+        if diagnostics["restart_code"] == SPACE_AVAILABLE:
+            text = f"{node.name} had a full disk, and resumed accepting writes {format_duration(age_ms)} ago"
+            findings.append(Finding(NOTE, text))
+        else:
             restart_count_text = "once" if diagnostics["restarts"] == 1 else f"{diagnostics['restarts']} times"
             text = (
                 f"{node.name} has restarted a process {restart_count_text}, most recently "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.node.condition import Condition
 from danube_raft.wire import features
 
 from ..output import format_duration
@@ -55,7 +56,13 @@ def check_lag(survey: Survey) -> list[Finding]:
                     "check for CPU contention on its host",
                 )
             )
-    return findings_or_ok(findings, "no reachable node lags significantly") if lags else []
+    # A few large entries are enough for a node to fall behind. The check of the nodes reports that with its cause.
+    is_any_node_behind = any(
+        not Condition(node.status).can_persist or node.status.get("serves") is False for node in survey.responding_nodes
+    )
+    if is_any_node_behind or not lags:
+        return findings
+    return findings_or_ok(findings, "no reachable node lags significantly")
 
 
 def check_versions(survey: Survey) -> list[Finding]:

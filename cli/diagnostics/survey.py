@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, compress, permutations
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -24,8 +24,9 @@ from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
-from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
+from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, Unauthenticated
 from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve
+from danube_raft.node.readiness import WAITING_FOR_DISK
 from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
@@ -37,6 +38,8 @@ R = TypeVar("R")
 
 PROBE_TIMEOUT_S = 0.5
 """Timeout of the TCP connection probe that is sent to an unresponsive node."""
+SLOW_LOOKUP_MS = 500
+"""An unresponsive node whose name takes this long to resolve is queried again at its IP address."""
 
 CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED = "refuses", "hangs", "unreachable", "unresolved"
 NO_ROUTE_PROBES = (UNREACHABLE, DNS_LOOKUP_FAILED)
@@ -57,6 +60,14 @@ class SurveyedNode:
     error: str = ""
     is_out_of_memory: bool = False
     """Whether `error` reports that the core processes ran out of memory."""
+    is_waiting_for_disk: bool = False
+    """Whether `error` reports that the disk keeps the supervisor from restarting the core processes."""
+    has_rejected_key: bool = False
+    """Whether `error` reports that the node does not accept this client's access key, or its lack of one."""
+    slow_lookup_ms: float = 0.0
+    """How long the node's name took to resolve, if that made a query fail; otherwise 0."""
+    completes_handshakes: bool = False
+    """For a node that did not respond at its client port: whether the small messages of a handshake pass."""
     relayed_node_id: int = 0
     """The node's ID if another node relays the queries; otherwise 0."""
     client_port_probe: str = ""
@@ -71,8 +82,8 @@ class SurveyedNode:
     """For an unresponsive member with a client address: whether it did not respond over the peer link either."""
     is_replaced_by_empty_node: bool = False
     """Whether another node, which has applied nothing, responds at the member's address."""
-    is_in_other_cluster: bool = False
-    """Whether the node's cluster ID differs from the most common cluster ID in the survey."""
+    other_cluster_status: NodeStatus = field(default_factory=NodeStatus)
+    """The node's status response if it is outside the cluster that the survey describes. `status` is then empty."""
     round_trip_ms: float = 0.0
     clock_offset_ms: float | None = None
     """How far the node's clock is ahead of this host's clock, accurate to half of `round_trip_ms`."""
@@ -107,10 +118,18 @@ class Survey:
     """Recent membership changes. They are fetched only if the cluster has learners."""
     data_dir: str = ""
     """The data directory through which the survey reached the cluster; empty if it used client ports."""
+    failed_links: Sequence[tuple[str, str]] = ()
+    """The names of each two followers that cannot exchange a status report."""
+    rejecting_endpoints: Sequence[SurveyedNode] = ()
+    """The endpoints that are not the address of a member, and do not accept this client's access key."""
 
     @property
     def responding_nodes(self) -> list[SurveyedNode]:
         return [node for node in self.nodes if node.status]
+
+    @property
+    def voters(self) -> list[SurveyedNode]:
+        return [node for node in self.nodes if node.member.get("kind") == "voter"]
 
     @property
     def nodes_with_state(self) -> list[SurveyedNode]:
@@ -177,22 +196,30 @@ def _probe_raft_or_advertised_port(node: SurveyedNode) -> None:
         node.advertised_port_probe = _probe_port(node.name)
 
 
-def _mark_nodes_of_other_clusters(nodes: list[SurveyedNode]) -> None:
-    """Mark nodes outside the most common cluster ID as not serving."""
+def _choose_cluster_id(nodes: list[SurveyedNode]) -> int:
+    """Return the most common cluster ID, or 0 if no node reports one."""
     # A node counts once, however many of its addresses were queried. Empty nodes cannot outvote a node with data.
     survey = Survey(nodes)
     statuses = {node.status["node_id"]: node.status for node in survey.nodes_with_state or survey.responding_nodes}
     cluster_id_counts = Counter(status["cluster_id"] for status in statuses.values() if status.get("cluster_id"))
-    if not cluster_id_counts:
-        return
+    return cluster_id_counts.most_common(1)[0][0] if cluster_id_counts else 0
+
+
+def _mark_nodes_of_other_clusters(nodes: Iterable[SurveyedNode], cluster_id: int) -> None:
+    """Mark the nodes outside this cluster as not serving."""
     for node in nodes:
-        if (cluster_id := node.status.get("cluster_id")) and cluster_id != (
-            majority_cluster_id := cluster_id_counts.most_common(1)[0][0]
-        ):
-            node.error = (
-                f"it belongs to cluster {cluster_id}, but the other nodes belong to cluster {majority_cluster_id}"
-            )
-            node.status, node.diagnostics, node.clock_offset_ms, node.is_in_other_cluster = {}, {}, None, True
+        if cluster_id and (other_id := node.status.get("cluster_id")) and other_id != cluster_id:
+            node.error = f"it belongs to cluster {other_id}, but the other nodes belong to cluster {cluster_id}"
+            node.other_cluster_status = node.status
+            node.status, node.diagnostics, node.clock_offset_ms = {}, {}, None
+
+
+def _can_test_links(node: SurveyedNode) -> bool:
+    """Whether the node is a voting follower in contact with its leader, and sends reports to its peers."""
+    status = node.status
+    is_following = status.get("leader_id") and not node.is_leader and node.member.get("reachable")
+    # Nodes up to 0.3.0 send no reports, and have no `quota_bytes`.
+    return bool(is_following and node.member["kind"] == "voter" and status.get("serves") and "quota_bytes" in status)
 
 
 class Surveyor:
@@ -218,7 +245,8 @@ class Surveyor:
     def _query_cluster(self) -> Survey:
         endpoints = list(chain.from_iterable(map_concurrently(expand_endpoint, self._endpoints)))
         nodes_by_endpoint = self._query_new_endpoints([*endpoints, *(row["client_addr"] for row in self._members)], {})
-        _mark_nodes_of_other_clusters(list(nodes_by_endpoint.values()))
+        cluster_id = _choose_cluster_id(list(nodes_by_endpoint.values()))
+        _mark_nodes_of_other_clusters(nodes_by_endpoint.values(), cluster_id)
         self._members = self._find_members(Survey(list(nodes_by_endpoint.values())))
         if not self._members:
             return Survey(list(nodes_by_endpoint.values()))
@@ -226,6 +254,7 @@ class Surveyor:
         nodes_by_endpoint = self._query_new_endpoints(
             [row["client_addr"] for row in self._members if row["node_id"] not in nodes_by_id], nodes_by_endpoint
         )
+        _mark_nodes_of_other_clusters(nodes_by_endpoint.values(), cluster_id)
         nodes_by_id |= {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
         if any(row["reachable"] and row["client_addr"] and row["node_id"] not in nodes_by_id for row in self._members):
             # A member that has just exited would cost another timeout on the peer link.
@@ -253,18 +282,34 @@ class Surveyor:
         if self._wants_diagnostics:
             map_concurrently(_probe_raft_or_advertised_port, nodes)
         member_endpoints = {node.endpoint for node in nodes}
-        survey = Survey(
-            nodes
-            + [
-                node
-                for node in nodes_by_endpoint.values()
-                if node.is_in_other_cluster and node.endpoint not in member_endpoints
-            ]
-        )
+        other_nodes = [node for node in nodes_by_endpoint.values() if node.endpoint not in member_endpoints]
+        survey = Survey(nodes + [node for node in other_nodes if node.other_cluster_status])
+        survey.rejecting_endpoints = [node for node in other_nodes if node.has_rejected_key]
+        survey.failed_links = self._find_failed_links(survey)
         if survey.leader is not None and any(row["kind"] == "learner" for row in self._members):
             with suppress(DanubeRaftError):
                 survey.history = self._store.member_history()
         return survey
+
+    def _find_failed_links(self, survey: Survey) -> list[tuple[str, str]]:
+        """Have each follower fetch the status of the others, because their links are idle until an election."""
+        followers = filter(_can_test_links, survey.nodes_with_diagnostics)
+        links = [(source, target) for source, target in permutations(followers, 2) if not source.relayed_node_id]
+        results = map_concurrently(lambda link: self._has_link_failed(*link), links)
+        names = [(source.name, target.name) for source, target in compress(links, results)]
+        return sorted({(min(pair), max(pair)) for pair in names})
+
+    def _has_link_failed(self, source: SurveyedNode, target: SurveyedNode) -> bool:
+        with suppress(DanubeRaftError):
+            try:
+                self._store.member_report(target.member["node_id"], "status", source.endpoint)
+            except Timeout:
+                # The link is not at fault if one of the nodes has stopped or restarted in the meantime.
+                return all(
+                    node.fetch_report(self._store, "status").get("pids") == node.status.get("pids")
+                    for node in (source, target)
+                )
+        return False
 
     def _query_through_relay(
         self, responding_nodes: dict[int, SurveyedNode], nodes_by_endpoint: dict[str, SurveyedNode]
@@ -288,6 +333,7 @@ class Surveyor:
                 node.raft_port_probe = _probe_port(row["raft_addr"]) if has_timed_out else ""
             elif node.status:
                 node.advertised_port_probe = direct_node.client_port_probe
+                node.completes_handshakes = direct_node.completes_handshakes
             else:
                 return replace(direct_node, has_relay_timed_out=has_timed_out)
             return node
@@ -321,8 +367,8 @@ class Surveyor:
             return list(source_node.status["members"])
         if source_node is not None:
             with suppress(DanubeRaftError):
-                # The request may reach an empty node, which lists no members.
-                if rows := self._store.members():
+                # The request may reach an empty node, which lists no members, or a node of another cluster.
+                if not any(node.other_cluster_status for node in survey.nodes) and (rows := self._store.members()):
                     return rows
             if source_node.status.get("members"):
                 return list(source_node.status["members"])
@@ -338,16 +384,23 @@ class Surveyor:
             zip(new_endpoints, map_concurrently(self._query_node, new_endpoints), strict=True)
         )
 
-    def _is_at_connection_limit(self, endpoint: str) -> bool:
-        key = None if self._keyring is None else self._keyring.key_for_endpoint(endpoint)
-        address = resolve(endpoint)
-        return bool(address) and probe_client_port(address, key and key.server) is PortState.CONNECTION_LIMIT
-
     def _query_node(self, endpoint: str) -> SurveyedNode:
         node = SurveyedNode(endpoint)
-        if isinstance(self._fetch_reports(node), NoConnection | Timeout) and not is_unix_endpoint(endpoint):
-            node.client_port_probe = _probe_port(endpoint)
-            node.is_at_connection_limit = node.client_port_probe == PORT_OPEN and self._is_at_connection_limit(endpoint)
+        if not isinstance(self._fetch_reports(node), NoConnection | Timeout) or is_unix_endpoint(endpoint):
+            return node
+        node.client_port_probe = _probe_port(endpoint)
+        started_at = time.monotonic()
+        if node.client_port_probe != PORT_OPEN or not (address := resolve(endpoint)):
+            return node
+        if (lookup_ms := 1_000 * (time.monotonic() - started_at)) >= SLOW_LOOKUP_MS and address != endpoint:
+            return replace(self._query_node(address), slow_lookup_ms=lookup_ms)
+        key = None if self._keyring is None else self._keyring.key_for_endpoint(endpoint)
+        port_state = probe_client_port(address, key)
+        if port_state is PortState.CONNECTION_LIMIT:
+            # Heavy packet loss can mislead one probe.
+            port_state = probe_client_port(address, key)
+        node.is_at_connection_limit = port_state is PortState.CONNECTION_LIMIT
+        node.completes_handshakes = port_state is PortState.RESPONSIVE
         return node
 
     def _fetch_reports(self, node: SurveyedNode) -> DanubeRaftError | None:
@@ -357,6 +410,8 @@ class Surveyor:
         except DanubeRaftError as error:
             node.error = error.message
             node.is_out_of_memory = is_out_of_memory_rejection(error)
+            node.is_waiting_for_disk = error.details == WAITING_FOR_DISK
+            node.has_rejected_key = isinstance(error, Unauthenticated)
             return error
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and "counters" in node.status and "version" in node.status:

@@ -32,6 +32,10 @@ NO_SPACE_FOR_SNAPSHOT_MESSAGE = (
 )
 OUT_OF_MEMORY_REMEDY = "raise the memory limit and restart the node, then delete keys or keep the higher limit"
 """Ends the description of a process that ran out of memory. `doctor` up to 0.6.0 matches this text."""
+WAITING_FOR_DISK = "waiting_for_disk"
+"""The `details` of a node's rejections while its supervisor cannot stop or start the core processes."""
+SPACE_AVAILABLE = "space_available"
+"""The code of the restart with which a node leaves read-only mode."""
 
 
 def first_sentence(report: str) -> str:

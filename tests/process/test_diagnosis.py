@@ -1,6 +1,9 @@
 """What /ready, /metrics and `doctor` report about real nodes that are misconfigured or crash in a loop."""
 
+import ctypes
 import json
+import os
+import signal
 import socket
 from contextlib import ExitStack
 
@@ -14,6 +17,8 @@ from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = pytest.mark.process
+
+PTRACE_SEIZE = 0x4206
 
 
 def assert_crash_loop_is_reported(node, expected_text, cause):
@@ -100,3 +105,37 @@ def test_doctor_names_the_connection_limit_of_both_ports(tmp_path):
             lambda: "reached its connection limit" in dict(doctor(node.endpoint, timeout_ms=300)).get("nodes", ""),
             "the client port's limit",
         )
+
+
+def test_doctor_finds_a_cut_link_between_followers(tmp_path):
+    with RealCluster(tmp_path, proxied=True) as cluster:
+
+        def link_findings():
+            return [text for check, text in doctor(*cluster.endpoints, timeout_ms=700) if check == "network"]
+
+        def names_the_followers():
+            leader = cluster.await_leader()
+            first, second = sorted((node for node in cluster.nodes if node is not leader), key=lambda n: n.endpoint)
+            cluster.heal()
+            cluster.drop_traffic(first, second)
+            return [f"{first.endpoint} and {second.endpoint}" in text for text in link_findings()] == [True]
+
+        cluster.until(lambda: not link_findings(), "working links")
+        cluster.until(names_the_followers, "the cut link")
+
+
+def test_node_whose_killed_process_remains_is_not_called_stopped(tmp_path):
+    with RealNode(tmp_path / "data", progress_ms=100) as node, node.store() as store:
+        pid = store.status()["pids"]["log-writer"]
+        # A parent sees the exit of a traced process only after the tracer has collected it.
+        if ctypes.CDLL(None).ptrace(PTRACE_SEIZE, pid, None, None):
+            pytest.skip("ptrace is not permitted")
+        os.kill(pid, signal.SIGKILL)
+        try:
+            until(
+                lambda: "Do not restart" in dict(doctor(node.endpoint, timeout_ms=300)).get("nodes", ""), "the advice"
+            )
+        finally:
+            os.waitpid(pid, 0)
+        until(lambda: "nodes" not in dict(doctor(node.endpoint)), "the restart")
+        assert store.diagnostics()["restarts"] == 1

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from zmq.utils import z85
 
 from danube_raft.client.core.endpoints import QUOTES_AND_WHITESPACE
-from danube_raft.client.core.port_probe import PortState, probe_client_port
+from danube_raft.client.core.port_probe import CurveKey, PortState, probe_client_port
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import ConfigInvalid, InvalidArgument
 from danube_raft.net import is_unix_endpoint
@@ -53,18 +53,6 @@ class HandshakeFailure(NamedTuple):
 
 
 UNKNOWN_FAILURE = HandshakeFailure()
-
-
-class CurveKey(NamedTuple):
-    """The CURVE keys for one connection, in Z85 encoding."""
-
-    server: bytes
-    public: bytes
-    secret: bytes
-
-    def __repr__(self) -> str:
-        """Omit the secret key, because applications may log the local variables of a traceback."""
-        return f"CurveKey({self.public!r})"
 
 
 class Keyring:
@@ -108,7 +96,7 @@ class Keyring:
 
         If the node's `zap_status` is 0, this method probes the literal `address` and may block briefly.
         """
-        port_state = PortState.UNKNOWN if zap_status else probe_client_port(address, key and key.server)
+        port_state = PortState.UNKNOWN if zap_status else probe_client_port(address, key)
         if port_state in _PORT_FAILURES:
             return HandshakeFailure(port_failure=f"{endpoint} {_PORT_FAILURES[port_state]}")
         if zap_status == _ZAP_STATUS_UNKNOWN_KEY:

@@ -34,9 +34,9 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 import zmq
 import zmq.backend
 
-from danube_raft.client.core.keyring import CurveKey, HandshakeFailure, Keyring
+from danube_raft.client.core.keyring import HandshakeFailure, Keyring
 from danube_raft.client.core.poller import new_poller
-from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS
+from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS, CurveKey
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected

@@ -3,11 +3,11 @@
 ZeroMQ's own thread sends the greeting and checks the server key, even if the node is hung. The node itself then accepts
 or rejects the connection. A probe therefore separates three causes that look the same to a client:
 
-| Cause              | Probe with a random access key      | Probe without encryption                       |
-|--------------------|-------------------------------------|------------------------------------------------|
-| another server key | the port closes without a reason    |                                                |
-| connection limit   | the node rejects the key as unknown | no READY; the port closes on the probe's READY |
-| hung node          | nothing happens                     | no READY; the connection stays open            |
+| Cause              | Encrypted port                                      | Unencrypted port                        |
+|--------------------|-----------------------------------------------------|-----------------------------------------|
+| another server key | closes without a reason                             |                                         |
+| connection limit   | ignores the client's key, but rejects a random key  | no READY; closes on the probe's READY   |
+| hung node          | ignores both keys                                   | no READY; the connection stays open     |
 
 A probe blocks for a few times `PROBE_TIMEOUT_S` at most, and sends no request.
 """
@@ -19,6 +19,7 @@ import enum
 import socket
 import sys
 import time
+from typing import NamedTuple
 
 import zmq
 
@@ -28,6 +29,8 @@ from danube_raft.wire.address import split_host_port
 
 PROBE_TIMEOUT_S = 0.2
 """How long to wait for each response. It can be short, because the port has just accepted a connection."""
+LIMIT_PROBE_ROUNDS = 2
+"""How often an encrypted port must ignore the client's key, because a lost packet has the same effect."""
 HANDSHAKE_FAILED_EVENTS = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
@@ -38,11 +41,25 @@ _MECHANISM_SLICE = slice(12, 32)
 _READY_COMMAND = b"\x04\x1c\x05READY\x0bSocket-Type\x00\x00\x00\x06DEALER"
 
 
+class CurveKey(NamedTuple):
+    """The CURVE keys for one connection, in Z85 encoding."""
+
+    server: bytes
+    public: bytes
+    secret: bytes
+
+    def __repr__(self) -> str:
+        """Omit the secret key, because applications may log the local variables of a traceback."""
+        return f"CurveKey({self.public!r})"
+
+
 class PortState(enum.Enum):
     """What a probe has found."""
 
     UNKNOWN = enum.auto()
-    """No node is listening, or the node accepts connections again."""
+    """No node is listening, or the probe was inconclusive."""
+    RESPONSIVE = enum.auto()
+    """The node completes handshakes."""
     REQUIRES_KEY = enum.auto()
     UNENCRYPTED = enum.auto()
     OTHER_SERVER_KEY = enum.auto()
@@ -50,8 +67,8 @@ class PortState(enum.Enum):
     HUNG = enum.auto()
 
 
-def probe_client_port(address: str, server_key: bytes | None) -> PortState:
-    """Probe a port at which a handshake has failed. `server_key` is None if the client has no access key."""
+def probe_client_port(address: str, key: CurveKey | None) -> PortState:
+    """Probe a port at which a handshake has failed. `key` is None if the client has no access key."""
     host, port = split_host_port(address)
     started_at = time.monotonic()
     with (
@@ -62,9 +79,9 @@ def probe_client_port(address: str, server_key: bytes | None) -> PortState:
         # An encrypted handshake needs about three times as many round trips as the greeting.
         timeout_s = PROBE_TIMEOUT_S + 4 * (time.monotonic() - started_at)
         if mechanism == b"CURVE":
-            return PortState.REQUIRES_KEY if server_key is None else _probe_encrypted(address, server_key, timeout_s)
+            return PortState.REQUIRES_KEY if key is None else _probe_encrypted(address, key, timeout_s)
         if mechanism == b"NULL":
-            return _probe_unencrypted(connection, timeout_s) if server_key is None else PortState.UNENCRYPTED
+            return _probe_unencrypted(connection, timeout_s) if key is None else PortState.UNENCRYPTED
     return PortState.UNKNOWN
 
 
@@ -81,21 +98,33 @@ def _probe_unencrypted(connection: socket.socket, timeout_s: float) -> PortState
     connection.settimeout(timeout_s)
     connection.sendall(b"NULL".ljust(_GREETING_BYTES - len(_GREETING_PREFIX), b"\0"))
     with contextlib.suppress(TimeoutError):
-        connection.recv(1)
-        return PortState.UNKNOWN
+        return PortState.RESPONSIVE if connection.recv(1) else PortState.UNKNOWN
     connection.sendall(_READY_COMMAND)
     try:
-        return PortState.UNKNOWN if connection.recv(1) else PortState.CONNECTION_LIMIT
+        return PortState.RESPONSIVE if connection.recv(1) else PortState.CONNECTION_LIMIT
     except TimeoutError:
         return PortState.HUNG
 
 
-def _probe_encrypted(address: str, server_key: bytes, timeout_s: float) -> PortState:
+def _probe_encrypted(address: str, key: CurveKey, timeout_s: float) -> PortState:
+    for _ in range(LIMIT_PROBE_ROUNDS):
+        event = _attempt_handshake(address, key, timeout_s)
+        if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_AUTH):
+            return PortState.RESPONSIVE
+        event = _attempt_handshake(address, CurveKey(key.server, *zmq.curve_keypair()), timeout_s)
+        if event is None:
+            return PortState.HUNG
+        if event != zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+            return PortState.OTHER_SERVER_KEY if event & HANDSHAKE_FAILED_EVENTS else PortState.UNKNOWN
+    return PortState.CONNECTION_LIMIT
+
+
+def _attempt_handshake(address: str, key: CurveKey, timeout_s: float) -> int | None:
+    """Return the monitor event with which the handshake ends, or None on a timeout."""
     with SignalSafeContext() as context, context.socket(zmq.DEALER) as probe_socket:
         probe_socket.linger = 0
         probe_socket.ipv6 = address.startswith("[")
-        probe_socket.curve_publickey, probe_socket.curve_secretkey = zmq.curve_keypair()
-        probe_socket.curve_serverkey = server_key
+        probe_socket.curve_serverkey, probe_socket.curve_publickey, probe_socket.curve_secretkey = key
         events = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_CONNECT_RETRIED
         with retry_on_eintr(probe_socket.get_monitor_socket, events) as monitor:
             probe_socket.connect(f"tcp://{address}")
@@ -104,8 +133,4 @@ def _probe_encrypted(address: str, server_key: bytes, timeout_s: float) -> PortS
             has_event = bool(poller.poll(round(1_000 * timeout_s)))
             event = int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder) if has_event else None
             probe_socket.disable_monitor()
-    if event is None:
-        return PortState.HUNG
-    if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-        return PortState.CONNECTION_LIMIT
-    return PortState.OTHER_SERVER_KEY if event & HANDSHAKE_FAILED_EVENTS else PortState.UNKNOWN
+    return event

@@ -105,7 +105,8 @@ class Child:
         """Return `Restart.code` for a process that has exited or is stuck."""
         if isinstance(self.error, OutOfMemory):
             return OUT_OF_MEMORY
-        return KILLED if self.process.returncode == -signal.SIGKILL else OTHER_CAUSE
+        # The supervisor itself kills a process that has an error.
+        return KILLED if self.process.returncode == -signal.SIGKILL and self.error is None else OTHER_CAUSE
 
     def stop(self) -> None:
         """Request a graceful shutdown."""

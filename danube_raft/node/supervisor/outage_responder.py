@@ -1,22 +1,25 @@
-"""Explains to clients that the core processes are down for lack of memory.
+"""Explains to clients why the core processes are down, so that the node does not appear to be stopped.
 
-A store that does not fit ends every start before the client port opens. Between the starts, the supervisor therefore
-listens on that port itself, and rejects every request with the cause. Like a node that has not caught up, it accepts
-any key that can complete the handshake, because the users are part of the store.
+A store that does not fit in memory ends every start before the client port opens, and a hung disk prevents the next
+start. The supervisor then listens on that port itself, and rejects every request with the cause. Like a node that has
+not caught up, it accepts any key that can complete the handshake, because the users are part of the store.
 """
 
 from __future__ import annotations
 
+import os
+import threading
 from collections import Counter
-from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import islice, takewhile
 from typing import Any
 
-from danube_raft.config import Config
-from danube_raft.errors import NoLeader
+from danube_raft.config import NEVER, Config
+from danube_raft.errors import NoLeader, PortInUse
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import AUTHENTICATOR, CLIENTS, SUPERVISOR, FromClient, Handler, OpenPort
+from danube_raft.node.readiness import WAITING_FOR_DISK
 from danube_raft.node.transport.authenticator import Authenticator, ConnectionLimit
 from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter
 from danube_raft.node.transport.local_edge import close_context, open_context
@@ -24,8 +27,13 @@ from danube_raft.node.transport.loop import Endpoint, Loop, monotonic_ms
 from danube_raft.wire import codec
 from danube_raft.wire.client import REQUEST_ID, VERSION, is_request
 from danube_raft.wire.credentials import NodeKeys
-from danube_raft.wire.status import OUT_OF_MEMORY
 
+DISK_WAIT_DELAY_S = 2.0
+"""How long the supervisor may block before clients receive `DISK_WAIT_REASON`."""
+DISK_WAIT_REASON = (
+    "the node is running, but its supervisor is waiting for a killed process to exit or for the data directory, "
+    "which indicates a hung disk"
+)
 TICK_INTERVAL_MS = 1_000
 MAX_ARRAY_ITEMS = 1_024
 """Limits the memory that decoding a request can take."""
@@ -37,19 +45,19 @@ class _OutageResponder(Handler):
     name = SUPERVISOR
 
     def __init__(
-        self, config: Config, identity: Identity, reason: str, deadline: int, on_tick: Callable[[int], None]
+        self, config: Config, identity: Identity, error: NoLeader, deadline: int, on_tick: Callable[[int], None]
     ) -> None:
         super().__init__()
         self._max_requests = config.body_max_requests
         term = revision = 0
         self._reply_fields = (
-            NoLeader.code,
+            error.code,
             identity.cluster_id,
             identity.node_id,
             term,
             revision,
-            reason,
-            OUT_OF_MEMORY,
+            error.message,
+            error.details,
         )
         self._deadline = deadline
         self._on_tick = on_tick
@@ -81,12 +89,12 @@ def reject_requests(
     config: Config,
     identity: Identity,
     keys: NodeKeys | None,
-    reason: str,
+    error: NoLeader,
     duration_ms: int,
     stop_descriptors: tuple[int, ...],
     on_tick: Callable[[int], None],
 ) -> None:
-    """Listen on the client port, and reject every request with NoLeader and `reason`. Raises PortInUse.
+    """Listen on the client port, and reject every request with `error`. Raises PortInUse.
 
     Returns after `duration_ms`, or when a stop descriptor is readable. Calls `on_tick` at least once a second.
     """
@@ -99,5 +107,31 @@ def reject_requests(
         port = stack.enter_context(closing(ClientPort(context, config, counters, keys)))
         counter = stack.enter_context(closing(ConnectionCounter(context, port, counters, closes_excess=True)))
         endpoints: dict[str, Endpoint] = {AUTHENTICATOR: authenticator, CLIENTS: port, counter.NAME: counter}
-        responder = _OutageResponder(config, identity, reason, monotonic_ms() + duration_ms, on_tick)
+        responder = _OutageResponder(config, identity, error, monotonic_ms() + duration_ms, on_tick)
         Loop(responder, endpoints, config, stop_descriptors).run()
+
+
+@contextmanager
+def explain_disk_wait(config: Config, identity: Identity, keys: NodeKeys | None) -> Iterator[None]:
+    """Reject requests from a thread if the block takes long. The client port is free again when the block ends."""
+    has_ended = threading.Event()
+    error = NoLeader(DISK_WAIT_REASON, WAITING_FOR_DISK)
+
+    def respond(stop_descriptor: int) -> None:
+        while not has_ended.wait(DISK_WAIT_DELAY_S):
+            # A kv-server that has not exited still has the port.
+            with suppress(PortInUse):
+                reject_requests(config, identity, keys, error, NEVER, (stop_descriptor,), lambda _: None)
+
+    with ExitStack() as stack:
+        # A lack of descriptors or threads must not prevent the restart.
+        with suppress(OSError, RuntimeError):
+            read_end, write_end = os.pipe()
+            stack.callback(os.close, read_end)
+            stack.callback(os.close, write_end)
+            thread = threading.Thread(target=respond, args=(read_end,), name="danube-raft-outage", daemon=True)
+            thread.start()
+            stack.callback(thread.join)
+            stack.callback(os.write, write_end, b"\0")
+            stack.callback(has_ended.set)
+        yield

@@ -31,7 +31,7 @@ from danube_raft.config.addresses import RUN_DIR
 from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.condition import fault_reasons
 from danube_raft.node.handler import CONSENSUS, KV, PROCESSES, SUPERVISOR
-from danube_raft.node.readiness import missing_member_reasons
+from danube_raft.node.readiness import SPACE_AVAILABLE, missing_member_reasons
 from danube_raft.node.rejoin import assign_new_id
 from danube_raft.node.supervisor.child import (
     ERROR_REPORT_WAIT_MS,
@@ -45,7 +45,7 @@ from danube_raft.node.supervisor.child import (
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
 from danube_raft.node.supervisor.inspector import HostInspector
 from danube_raft.node.supervisor.out_of_memory import OutOfMemoryDetector
-from danube_raft.node.supervisor.outage_responder import reject_requests
+from danube_raft.node.supervisor.outage_responder import explain_disk_wait, reject_requests
 from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.self_watch import SelfWatch
 from danube_raft.node.supervisor.systemd import Systemd
@@ -62,7 +62,7 @@ from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import features
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, KeyRecipients, ProgressReport, Ready, StatusReport, SupervisorReport
-from danube_raft.wire.status import OTHER_CAUSE, ProcessStatus, SupervisorDiagnostics
+from danube_raft.wire.status import OTHER_CAUSE, OUT_OF_MEMORY, ProcessStatus, SupervisorDiagnostics
 
 STACK_DUMP_WAIT_MS = 200
 """Time for a stuck process to print its stacks before it is killed."""
@@ -146,8 +146,10 @@ class Supervisor:
             while (outcome := self._start_and_monitor_processes()) is not None:
                 self._view.record_exit(outcome.reason, _wall_ms(), *self._failure)
                 self._systemd.notify_status(f"restarting: {outcome.reason}")
-                self._kill_children()
-                if self._data_dir.is_gone():
+                with self._explain_disk_wait():
+                    self._kill_children()
+                    is_data_dir_gone = self._data_dir.is_gone()
+                if is_data_dir_gone:
                     raise errors.DiskFailed(
                         f"the data directory {self._data_dir.path} was emptied or replaced while the node was running; "
                         "check that its volume is mounted, and restart the node"
@@ -177,6 +179,12 @@ class Supervisor:
             # An error may have left a socket open, which would block `term` forever.
             self._context.destroy(linger=0)
 
+    def _explain_disk_wait(self) -> contextlib.AbstractContextManager[None]:
+        """Cover a step that blocks on a hung disk. The port's keys are unknown before the first start."""
+        if not self._config.has_client_port or self._etcd_process.boot is None:
+            return contextlib.nullcontext()
+        return explain_disk_wait(self._config, self._etcd_process.boot.identity, self._etcd_process.boot.keys)
+
     def _await_restart(self, outcome: BootOutcome, delay_ms: int) -> bool:
         """Wait until the next start is due. Returns True on a shutdown request."""
         if delay_ms and isinstance(outcome.error, errors.OutOfMemory):
@@ -186,7 +194,7 @@ class Supervisor:
                     self._config,
                     view.identity,
                     view.keys,
-                    outcome.reason,
+                    errors.NoLeader(outcome.reason, OUT_OF_MEMORY),
                     delay_ms,
                     self._stop_descriptors,
                     ping_watchdog,
@@ -205,11 +213,9 @@ class Supervisor:
         self._ready_at = 0
         self._sent_diagnostics = {}
         try:
-            self._full_disk.allocate_ballast()
-            if self._data_loss_reason:
-                assign_new_id(self._config, self._data_dir, self._data_loss_reason)
-                self._data_loss_reason = ""
-            self._start_core_processes()
+            with self._explain_disk_wait():
+                boot = self._prepare_boot()
+            self._start_core_processes(boot)
             has_spawned = True
             reason = self._monitor()
         except errors.Fatal as error:
@@ -221,20 +227,26 @@ class Supervisor:
         has_served = self._view.has_served if self._config.has_client_port else self._has_notified_systemd_ready
         return BootOutcome(reason, self._error, started_at, self._ready_at, monotonic_ms(), has_spawned, has_served)
 
-    def _start_core_processes(self) -> None:
+    def _prepare_boot(self) -> Boot:
+        self._full_disk.allocate_ballast()
+        if self._data_loss_reason:
+            assign_new_id(self._config, self._data_dir, self._data_loss_reason)
+            self._data_loss_reason = ""
         boot = next_boot(self._config, self._data_dir, self._cluster_keys, read_only=self._full_disk.read_only)
-        identity = boot.identity
         clear_run_dir(Path(self._config.data_dir, RUN_DIR))
         boot = boot._replace(socket_dir=choose_socket_dir(Path(RUN_DIR)))
         if not self._config.has_client_port and boot.socket_dir != RUN_DIR:
             redirect_local_socket(Path(RUN_DIR), boot.socket_dir)
         if self._view.log_relay is not None:
             boot = boot._replace(drop_counter_fd=self._view.log_relay.drop_counter_fd)
+        return boot
+
+    def _start_core_processes(self, boot: Boot) -> None:
         self._etcd_process.boot = boot
         for name in PROCESSES:
             self._children.append(self._start_child(name, boot, watchdog_timeouts_ms(self._config)[name]))
         self._view.loopback.connect(self._context, internal_client_address(boot.socket_dir), boot.keys)
-        self._view.record_start(identity, tuple(child.view for child in self._children), boot.keys)
+        self._view.record_start(boot.identity, tuple(child.view for child in self._children), boot.keys)
 
     def _start_child(self, name: str, boot: Boot, watchdog_timeout_ms: int) -> Child:
         boot_epoch = boot.identity.boot_epoch
@@ -291,8 +303,10 @@ class Supervisor:
             self._announce_ready()
             exited_child = next((child for child in self._children if child.describe_exit()), None)
             if exited_child is not None:
-                return self._describe_root_cause_exit(exited_child)
+                with self._explain_disk_wait():
+                    return self._describe_root_cause_exit(exited_child)
             if self._can_leave_read_only(now):
+                self._failure = ("", "", SPACE_AVAILABLE)
                 return SPACE_AVAILABLE_REASON
             stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck_child is not None:
@@ -477,7 +491,8 @@ class Supervisor:
                     child.name,
                     child.process.pid,
                 )
-        self._kill_children()
+        with self._explain_disk_wait():
+            self._kill_children()
 
     def _kill_children(self) -> None:
         self._view.loopback.close()

@@ -108,6 +108,7 @@ CASES = {
     "takeover": (lambda: election_report(peer.RequestVote(9, 2, True, True)), check_elections, WARNING),
     "crash": (lambda: exit_report(1), check_restarts, "check its log"),
     "kill": (lambda: exit_report(-signal.SIGKILL), check_restarts, "dmesg"),
+    "own kill": (lambda: exit_report(-signal.SIGKILL, DiskFailed("I/O error")), check_restarts, "check its log"),
     "OOM kill": (lambda: exit_report(-signal.SIGKILL, MEMORY_ERROR), check_restarts, OUT_OF_MEMORY_REMEDY),
     "port in use": (lambda: exit_report(1, PortInUse("in use; free the port")), check_nodes, "free the port"),
     "port down": (lambda: exit_report(1), check_nodes, "retries automatically"),
@@ -147,7 +148,7 @@ def test_winner_describes_its_election_in_any_wording():
 
 
 def test_outage_is_recognized_by_its_code_or_its_released_text():
-    responder = _OutageResponder(Config(), Identity(1, 1, 1), WORDINGS[0], 0, Mock())
+    responder = _OutageResponder(Config(), Identity(1, 1, 1), NoLeader(WORDINGS[0], "out_of_memory"), 0, Mock())
     request = codec.pack((client.VERSION, "status", 1))
     responder.receive(CLIENTS, Mock(FromClient, body=request), 0)
     ((_, (_, reply)),) = responder.outbox

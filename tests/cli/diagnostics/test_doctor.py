@@ -50,6 +50,7 @@ def healthy_survey(surveyed_node):
             "memory_left_bytes": 1 << 34,
         }
         node.diagnostics |= {"descriptors": 30, "descriptors_max": 1_024}
+        node.status.pop("spare_voters", None)
         node.clock_offset_ms = node.round_trip_ms = 1
     return Survey(nodes)
 
@@ -472,3 +473,41 @@ def test_failed_backup_has_advice_and_age_of_last_success(healthy_survey, backup
     assert "failed: Connection refused" in finding.text
     assert expected_text in finding.text
     assert "check that backup_dir is reachable" in finding.advice
+
+
+def test_node_behind_its_hung_disk_is_neither_current_nor_spare(healthy_survey):
+    healthy_survey.nodes[1].status["blocked_by_disk"] = True
+    texts = {result.check: result.text for result in checks.run_checks(healthy_survey)}
+    assert "lag" not in texts
+    assert texts["majority"].startswith("2 of 3")
+
+
+@pytest.mark.parametrize(
+    ("part", "faults", "expected_advice"),
+    [
+        ("status", [{"read_only": True}, {"lost_file": "log"}], "free disk space on host2:7750; keep host3:7750"),
+        ("diagnostics", [{"sync_waits_ms": 9_000}] * 2, "check the disk of host2:7750"),
+        ("diagnostics", [{"syncs": [(0, 1, 900, 900)]}] * 2, "check the disk of host3:7750"),
+    ],
+)
+def test_outage_caused_by_disks_does_not_blame_the_network(healthy_survey, part, faults, expected_advice):
+    for node, fault in zip(healthy_survey.nodes, [{}, *faults], strict=True):
+        node.status |= {"role": "follower", "leader_id": 0, "missing": "host3:7650 (node 3)"}
+        getattr(node, part).update(fault)
+    findings = problems_and_warnings(healthy_survey)
+    assert expected_advice in findings[0].step
+    assert not re.search(r"network|to respond|\bstart (the|any)", str(findings))
+
+
+def test_restart_after_space_was_freed_is_no_warning(healthy_survey):
+    diagnostics = healthy_survey.nodes[1].diagnostics
+    diagnostics |= add_missing_codes({"restart_reason": "disk space is available again"})
+    diagnostics |= {"restarts": 2, "restart_at_ms": diagnostics["wall_ms"]}
+    assert [finding.level for finding in checks.check_restarts(healthy_survey)] == ["note"]
+
+
+def test_delay_at_the_leader_names_it_and_not_the_mtu(healthy_survey):
+    healthy_survey.nodes[0].diagnostics |= {"unresponsive_voters": [3], "round_trips": [(2, 300), (3, 2_900)]}
+    findings = str(problems_and_warnings(healthy_survey))
+    assert "all links of the leader host1:7750 are slow" in findings
+    assert "MTU" not in findings

@@ -1,9 +1,11 @@
 """`doctor` behind a service's name or a tunnel, where the advertised addresses do not resolve."""
 
+import threading
+
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft.errors import NoConnection, PermissionDenied, Timeout
+from danube_raft.errors import NoConnection, PermissionDenied, Timeout, Unauthenticated
 from danube_raft_cli.diagnostics import survey
 from danube_raft_cli.diagnostics.checks import NOTE, OK, PROBLEM, WARNING, run_checks
 from tests.support.host.fake_resolver import FakeResolver
@@ -127,3 +129,41 @@ def test_empty_node_yields_no_finding_about_the_cluster(cluster):
     problem, *other_results = cluster.doctor(ENDPOINTS[1])
     assert (problem.level, "cannot report on the cluster" in problem.text) == (PROBLEM, True)
     assert [(result.check, result.level) for result in other_results] == [("rights", NOTE), ("versions", OK)]
+
+
+@pytest.mark.parametrize("endpoint", [SERVICE, ENDPOINTS[3]], ids=["endpoint", "member"])
+def test_second_cluster_is_reported_with_the_size_of_each(cluster, endpoint):
+    cluster.routes["pod2:7750"] = 2
+    cluster.rows[1]["reachable"] = False
+    cluster.statuses[2] |= {"cluster_id": 77, "node_id": 12, "keys": 5_000}
+    (result,) = (result for result in cluster.doctor(endpoint) if result.check == "clusters")
+    assert result.level == PROBLEM
+    assert "cluster 77 (keys: 5,000) at pod2:7750" in result.text
+    assert "at pod1:7750, pod3:7750" in result.text
+
+
+def test_endpoint_that_rejects_the_access_key_is_not_ignored(cluster, monkeypatch):
+    def status(endpoint):
+        if endpoint == "other:7750":
+            raise Unauthenticated("rejected")
+        return Cluster.status(cluster, endpoint)
+
+    monkeypatch.setattr(cluster, "status", status)
+    assert levels(cluster.doctor(f"{SERVICE},other:7750"), "clusters") == [WARNING]
+
+
+def test_slow_dns_is_blamed_instead_of_the_node(live_node, monkeypatch):
+    resolver = FakeResolver(monkeypatch)
+    resolver.addresses["slow"], resolver.blocked["slow"], resolver.block_s = ["127.0.0.1"], threading.Event(), 0.02
+    monkeypatch.setattr(survey, "SLOW_LOOKUP_MS", 10)
+    name = live_node.endpoint.replace("127.0.0.1", "slow")
+
+    class Store(MetadataStore):
+        def status(self, endpoint=None):
+            if endpoint == name:
+                raise NoConnection("timed out")
+            return super().status(endpoint)
+
+    with Store(live_node.endpoint) as store:
+        results = run_checks(survey.Surveyor(store, name).collect())
+    assert (levels(results, "network"), levels(results, "nodes")) == ([WARNING], [OK])

@@ -18,6 +18,7 @@ from danube_raft.node.transport import authenticator
 from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
 from danube_raft.node.transport.client_port import ClientPort
 from danube_raft.wire.credentials import NodeKeys, public_key
+from danube_raft_cli.diagnostics.availability import check_nodes
 from danube_raft_cli.diagnostics.survey import Surveyor
 from danube_raft_cli.ui.api import UiApi
 from tests.support.credentials.cluster_keys import ClusterKeys
@@ -63,7 +64,8 @@ def admin_key_file(path):
 @pytest.mark.parametrize(
     ("is_encrypted", "fault", "expected_state"),
     [
-        (False, {}, PortState.UNKNOWN),
+        (False, {}, PortState.RESPONSIVE),
+        (True, {}, PortState.RESPONSIVE),
         (False, {"is_hung": True}, PortState.HUNG),
         (False, {"connections_max": 1}, PortState.CONNECTION_LIMIT),
         (True, {"is_hung": True}, PortState.HUNG),
@@ -72,19 +74,19 @@ def admin_key_file(path):
 )
 def test_probe_finds_the_state_of_the_port(tmp_path, is_encrypted, fault, expected_state):
     keys, key_file = admin_key_file(tmp_path / "keys")
-    server_key = Keyring(key_file=key_file).key_for_endpoint("").server if is_encrypted else None
+    key = Keyring(key_file=key_file).key_for_endpoint("") if is_encrypted else None
     with client_port(keys if is_encrypted else None, **fault) as address:
         states = []
-        until(lambda: states.append(probe_client_port(address, server_key)) or expected_state in states, "the state")
+        until(lambda: states.append(probe_client_port(address, key)) or expected_state in states, "the state")
     # A slow machine may make a port look hung, or make a probe time out.
     assert set(states) <= {expected_state, PortState.HUNG, PortState.UNKNOWN}
 
 
 def test_key_of_another_cluster_is_recognized_on_a_hung_node(tmp_path):
     (keys, _), (_, other_key_file) = admin_key_file(tmp_path / "a"), admin_key_file(tmp_path / "b")
-    server_key = Keyring(key_file=other_key_file).key_for_endpoint("").server
+    key = Keyring(key_file=other_key_file).key_for_endpoint("")
     with client_port(keys, is_hung=True) as address:
-        until(lambda: probe_client_port(address, server_key) is PortState.OTHER_SERVER_KEY, "the diagnosis")
+        until(lambda: probe_client_port(address, key) is PortState.OTHER_SERVER_KEY, "the diagnosis")
 
 
 @pytest.mark.slow
@@ -116,3 +118,18 @@ def test_doctor_finds_the_limit_with_a_key_that_is_not_exempt(tmp_path):
         until(lambda: surveyor.collect().nodes[0].is_at_connection_limit, "the diagnosis")
         web_ui = UiApi(store, address, Keyring(key_file=key_file))
         until(lambda: any("connection limit" in check["text"] for check in web_ui.cluster({})["checks"]), "the web UI")
+
+
+def test_client_does_not_blame_the_limit_of_an_idle_node(tmp_path):
+    keys, key_file = admin_key_file(tmp_path / "keys")
+    keyring = Keyring(key_file=key_file)
+    with client_port(keys) as address:
+        key = keyring.key_for_endpoint(address)
+        until(lambda: not any(keyring.diagnose_handshake(address, address, key, 0)), "no diagnosis")
+
+
+def test_doctor_suspects_the_mtu_if_only_handshakes_pass(tmp_path):
+    keys, key_file = admin_key_file(tmp_path / "keys")
+    with client_port(keys) as address, MetadataStore(address, key_file=key_file, timeout_ms=100) as store:
+        surveyor = Surveyor(store, address, keyring=Keyring(key_file=key_file))
+        until(lambda: "MTU" in check_nodes(surveyor.collect())[0].advice, "the diagnosis")

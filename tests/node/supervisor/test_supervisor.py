@@ -3,6 +3,7 @@
 import errno
 import os
 import subprocess
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -48,6 +49,7 @@ def test_stop_timeout_grows_with_a_state_above_2_gib(monkeypatch, state_gib, tim
         _config=Config(),
         _view=SimpleNamespace(report=lambda _: {"state_memory_bytes": state_gib << 30}),
         _children=[SimpleNamespace(stop=lambda: None, process=SimpleNamespace(wait=timeouts_s.append))],
+        _explain_disk_wait=nullcontext,
         _kill_children=lambda: None,
     )
     Supervisor._stop_children_in_order(instance)

@@ -1,0 +1,29 @@
+"""The `doctor` check for network faults that no node reports: slow DNS on this host, and links between followers."""
+
+from __future__ import annotations
+
+from ..output import format_duration
+from .finding import WARNING, Finding
+from .survey import Survey
+
+
+def check_network(survey: Survey) -> list[Finding]:
+    """Report the links and the name lookups that failed during the survey."""
+    link_findings = [
+        Finding(
+            WARNING,
+            f"the followers {first} and {second} cannot exchange messages in time, so a failover may not succeed",
+            "before you stop any node, check the network between their Raft ports in both directions, including "
+            "its MTU, and whether either host pauses",
+        )
+        for first, second in survey.failed_links
+    ]
+    return link_findings + [
+        Finding(
+            WARNING,
+            f"resolving the name of {node.name} takes {format_duration(node.slow_lookup_ms)} on this host",
+            "check this host's DNS servers, because new connections wait for them",
+        )
+        for node in survey.nodes
+        if node.slow_lookup_ms
+    ]
