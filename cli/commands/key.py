@@ -2,6 +2,10 @@
 
 The commands write key files themselves, so that a new file is readable only by its owner and never overwrites another.
 An updated file keeps its owner and mode, because a node may rely on group permissions to read it.
+
+`key switch` must recognize the new cluster key in either position. The secret from `key next` therefore ends with a tag
+that is derived from the old secret. Unlike a comment, the tag survives key delivery and adds no line to a file that
+scripts edit. Only for keys without a tag, as releases up to 0.6.0 generate them, a comment names the old key.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from typing import IO, TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..options import Settings, command_group, file_argument, with_settings
-from ..output import print_line, show_fields
+from ..output import print_line, show_fields, warn
 
 if TYPE_CHECKING:
     from danube_raft.wire.credentials import ClusterKey, UserKey
@@ -30,6 +34,13 @@ RESTART_ADVICE = (
     "Copy it to every host and restart the nodes one at a time, waiting for each node to reappear in "
     "`danube-raft node status`"
 )
+FINISH_ROTATION_ADVICE = (
+    f"{RESTART_ADVICE}. Then delete the second key in the file (the old cluster key), restart the nodes again, and "
+    "rerun `danube-raft key refresh`"
+)
+SUCCESSOR_RANDOM_BYTES = 24
+"""The rest of the secret is the tag. A thief of the old key must guess 192 bits, more than Curve25519's strength."""
+OLD_KEY_COMMENT_PREFIX = "# fingerprint of the old cluster key: "
 
 ClusterKeyFileArgument = Annotated[Path, file_argument("The cluster key file.")]
 
@@ -132,9 +143,15 @@ def add_next(file: ClusterKeyFileArgument) -> None:
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     keys = read_file(file, ClusterKey)
+    if _is_switched(file, keys):
+        raise ConfigInvalid(f"{file} already contains a new cluster key, and lists it first. {FINISH_ROTATION_ADVICE}")
     if len(keys) > 1:
-        raise ConfigInvalid(f"{file} already contains a new cluster key: continue with `danube-raft key switch`")
-    rewrite_key_file(file, [*keys, ClusterKey(secrets.token_bytes(32), keys[0].admin)])
+        raise ConfigInvalid(
+            f"{file} already contains a new cluster key. {RESTART_ADVICE}. Then run `danube-raft key refresh` on every "
+            "access key file, and continue with `danube-raft key switch`"
+        )
+    secret = _make_successor_secret(keys[0], secrets.token_bytes(SUCCESSOR_RANDOM_BYTES))
+    rewrite_key_file(file, [*keys, ClusterKey(secret, keys[0].admin)])
     print_line(
         f"added a new cluster key to {file}. {RESTART_ADVICE}. Then run `danube-raft key refresh` on every access key "
         "file"
@@ -145,7 +162,7 @@ def add_next(file: ClusterKeyFileArgument) -> None:
 def switch(file: ClusterKeyFileArgument) -> None:
     """Switch to the new cluster key.
 
-    The old cluster key is still accepted until you delete it from the file.
+    The old cluster key is still accepted until you delete it from the file. Repeating the command changes nothing.
     """
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
@@ -153,10 +170,43 @@ def switch(file: ClusterKeyFileArgument) -> None:
     keys = read_file(file, ClusterKey)
     if len(keys) == 1:
         raise ConfigInvalid(f"{file} contains only one cluster key: run `danube-raft key next` first")
-    rewrite_key_file(file, keys[::-1])
-    print_line(
-        f"{file} now lists the new cluster key first. {RESTART_ADVICE}. Then delete the last line (the old cluster "
-        "key), restart the nodes again, and rerun `danube-raft key refresh`"
+    if _is_switched(file, keys):
+        print_line(f"{file} is unchanged because it already lists the new cluster key first. {FINISH_ROTATION_ADVICE}")
+        return
+    old_key, new_key = keys
+    has_tag = _is_successor(new_key, old_key)
+    rewrite_key_file(file, [new_key, old_key], mark_old_key=not has_tag)
+    if not has_tag:
+        warn(
+            f"{file} did not record which cluster key is new, so its second key was moved to the front. If an older "
+            "release had already switched this file, the old key is now first: swap the two key lines back"
+        )
+    print_line(f"{file} now lists the new cluster key first. {FINISH_ROTATION_ADVICE}")
+
+
+def _make_successor_secret(old_key: ClusterKey, random_bytes: bytes) -> bytes:
+    from danube_raft.wire.credentials import derive_secret
+
+    tag = derive_secret(old_key.secret, f"danube-raft successor {random_bytes.hex()}")
+    return random_bytes + tag[len(random_bytes) :]
+
+
+def _is_successor(key: ClusterKey, old_key: ClusterKey) -> bool:
+    return key.secret == _make_successor_secret(old_key, key.secret[:SUCCESSOR_RANDOM_BYTES])
+
+
+def _format_old_key_comment(key: ClusterKey | UserKey) -> str:
+    from danube_raft.wire.credentials import derive_secret
+
+    return OLD_KEY_COMMENT_PREFIX + derive_secret(key.secret, "danube-raft fingerprint")[:8].hex()
+
+
+def _is_switched(file: Path, keys: Sequence[ClusterKey]) -> bool:
+    """Whether the file is known to list a new cluster key before the old key."""
+    from danube_raft.wire.credentials import read_text
+
+    return len(keys) > 1 and (
+        _is_successor(keys[0], keys[1]) or _format_old_key_comment(keys[1]) in read_text(file, check_mode=False)
     )
 
 
@@ -169,11 +219,14 @@ def refresh(settings: Settings, file: Annotated[Path, file_argument("An access k
     """
     from zmq.utils import z85
 
+    from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import UserKey, read_file
 
     keys = read_file(file, UserKey)
     with replace(settings, key_file=str(file)).store() as store:
         port_public_keys = store.whoami()["client_port"]
+    if not port_public_keys:
+        raise ConfigInvalid(f"cannot refresh {file}: the node at {settings.endpoints} has no cluster key")
     current_keys = tuple(UserKey(z85.decode(port_public_key), keys[0].secret) for port_public_key in port_public_keys)
     if current_keys != keys:
         rewrite_key_file(file, current_keys)
@@ -196,9 +249,10 @@ def admin(file: ClusterKeyFileArgument) -> None:
     create_key_files({ADMIN_KEY_FILE: [_make_access_key(cluster_key, secret) for cluster_key in keys]})
     try:
         rewrite_key_file(file, keys)
-    except OSError:
-        Path(ADMIN_KEY_FILE).unlink()
-        raise
+    finally:
+        # An access key that the file does not authorize would look like a completed replacement.
+        if list(read_file(file, ClusterKey)) != keys:
+            Path(ADMIN_KEY_FILE).unlink()
     print_line(
         f"{file} now authorizes the new {ADMIN_KEY_FILE}. {RESTART_ADVICE}. The new {ADMIN_KEY_FILE} is then "
         "accepted, and the old one is rejected"
@@ -255,15 +309,21 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
         undo.pop_all()
 
 
-def rewrite_key_file(path: Path, keys: Sequence[ClusterKey | UserKey]) -> None:
+def rewrite_key_file(path: Path, keys: Sequence[ClusterKey | UserKey], *, mark_old_key: bool = False) -> None:
     """Replace the keys in a file, and keep its comments, owner and mode. The result is in UTF-8."""
     from danube_raft.wire.credentials import decode_key_file, encode_key_line
 
     with path.open("r+b") as file:
         comments = [text for text in decode_key_file(file.read()).splitlines() if text.startswith("#")]
+        lines = [text for text in comments if not text.startswith(OLD_KEY_COMMENT_PREFIX)]
+        lines += map(encode_key_line, keys)
+        old_key_comment = _format_old_key_comment(keys[-1])
+        if mark_old_key or old_key_comment in comments:
+            # Between the keys, so that a script can still keep the first line or delete the last.
+            lines.insert(-1, old_key_comment)
         file.seek(0)
         # A single write keeps readers from seeing partial content.
-        file.write("\n".join([*comments, *map(encode_key_line, keys), ""]).encode())
+        file.write("\n".join([*lines, ""]).encode())
         file.truncate()
         _fsync(file)
 
