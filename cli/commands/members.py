@@ -36,6 +36,14 @@ MEMBERSHIP_CHANGE_TIMEOUT = "10m"
 """Long, because a new node must first receive all data."""
 REQUEST_TIMEOUT_MS = 5_000
 """A command fails if no node responds for this long, regardless of the timeout of the change."""
+NO_RESPONSE_WARNING_MS = 3_000
+"""How long `members add` waits for the first response of a node before it lists the likely causes."""
+NO_RESPONSE_WARNING = (
+    "no node has responded to the leader at {raft_addr}; still waiting. Likely causes: the address is mistyped or is "
+    "not the Raft port; the node is not running; a firewall blocks the port; the node has a different cluster key, or "
+    "none; or it listens only on loopback, because the name in its raft_listen resolves to an address such as "
+    "127.0.1.1 on that host (see its /etc/hosts)"
+)
 
 _COLUMNS: Final = (
     "raft_addr", "node_id", "client_addr", "kind", "is_leader", "reachable", "match_index", "lag_entries", "version",
@@ -87,7 +95,7 @@ def add(
         typer.Option(
             "--replace",
             metavar="NODE",
-            help="Raft address or node ID of a member to remove in the same change.",
+            help="Raft address or node ID of a member to remove after the new node has been added.",
         ),
     ] = None,
 ) -> None:
@@ -99,6 +107,7 @@ def add(
         settings,
         "is a {kind} now",
         lambda store, **wait: store.add_member(address, learner=learner, replace=replaces, **wait),
+        warn_if_silent=True,
     )
 
 
@@ -140,7 +149,11 @@ def transfer(
 
 
 def _run_membership_change(
-    settings: Settings, outcome_template: str, request_change: Callable[..., MemberChangeProgress]
+    settings: Settings,
+    outcome_template: str,
+    request_change: Callable[..., MemberChangeProgress],
+    *,
+    warn_if_silent: bool = False,
 ) -> None:
     """Run a membership change with progress output, and print one line when it completes.
 
@@ -148,7 +161,7 @@ def _run_membership_change(
     """
     request_settings = replace(settings, timeout_ms=min(settings.timeout_ms, REQUEST_TIMEOUT_MS))
     try:
-        with request_settings.store() as store, _progress_printer() as progress:
+        with request_settings.store() as store, _progress_printer(warn_if_silent) as progress:
             response = request_change(store, timeout_ms=settings.timeout_ms, progress=progress)
     except KeyboardInterrupt:
         warn("the cluster may still complete the change; run the same command again to wait for it")
@@ -162,7 +175,7 @@ def _run_membership_change(
 
 
 @contextmanager
-def _progress_printer() -> Iterator[Callable[[MemberChangeProgress], None]]:
+def _progress_printer(warn_if_silent: bool) -> Iterator[Callable[[MemberChangeProgress], None]]:
     """Yield a callback that shows progress responses on stderr.
 
     A terminal gets a single line, which is cleared at the end. Otherwise, each new reason for waiting gets a line.
@@ -172,13 +185,21 @@ def _progress_printer() -> Iterator[Callable[[MemberChangeProgress], None]]:
         return
     is_terminal = sys.stderr.isatty()
     last_reason = ""
+    warn_at = time.monotonic() + NO_RESPONSE_WARNING_MS / 1000
 
     def write(text: str) -> None:
         with suppress(OSError):
             print(text, end="", file=sys.stderr, flush=True)
 
     def print_progress(response: MemberChangeProgress) -> None:
-        nonlocal last_reason
+        nonlocal last_reason, warn_if_silent
+        if response["node_id"]:
+            warn_if_silent = False
+        elif warn_if_silent and time.monotonic() >= warn_at:
+            warn_if_silent = False
+            if is_terminal:
+                write("\r\x1b[K")
+            warn(NO_RESPONSE_WARNING.format(**response))
         text = _describe_change_progress(response)
         if is_terminal:
             write(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}")

@@ -103,6 +103,16 @@ def test_terminal_progress_uses_one_line_and_is_cleared(run_fake, node, monkeypa
     assert result.err == f"{clear}host3:7650 {clear}host3:7650 {clear}host3:7650 {clear}"
 
 
+@pytest.mark.parametrize(("node_id", "delay_ms", "warning_count"), [(0, 0, 1), (0, 600_000, 0), (4, 0, 0)])
+def test_add_of_silent_address_names_causes_once(run_fake, node, monkeypatch, node_id, delay_ms, warning_count):
+    waiting = {"node_id": node_id, "raft_addr": "h:1", "done": False, "waiting": "x", "entries": None, "bytes": None}
+    responses = iter([waiting, waiting, waiting | {"done": True, "kind": "voter"}])
+    monkeypatch.setattr(node, "_change_members", lambda *_: (next(responses),))
+    monkeypatch.setattr("danube_raft_cli.commands.members.NO_RESPONSE_WARNING_MS", delay_ms)
+    result = run_fake("members", "add", "h:1")
+    assert (result.code, result.err.count("raft_listen resolves to")) == (0, warning_count)
+
+
 def test_membership_change_timeout_reports_what_it_waited_for(run_fake, node):
     node.member_change_waits.extend([("it does not answer", None, None)] * 10_000)
     result = run_fake("members", "--timeout", "1s", "add", "h:1")

@@ -17,6 +17,11 @@ class Trial(NamedTuple):
     is_intended: Callable[[], bool]
     missing_targets: Sequence[Step] = ()
     """Steps whose target does not exist. Each must be rejected."""
+    remedy: Sequence[Step] | None = None
+    """Completes an interrupted procedure whose repetition is rejected. Each step runs, even after a rejection.
+
+    Empty if a rejection must mean that the procedure was complete. With None, the rejection suffices.
+    """
 
 
 class Procedure(NamedTuple):
@@ -32,3 +37,4 @@ class Procedure(NamedTuple):
     has_target: bool = True
     max_interruptions: int = 20
     """The number of points at which the procedure is interrupted, evenly spread. Lower it if a trial is slow."""
+    may_reject_repetition: bool = True

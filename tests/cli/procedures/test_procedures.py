@@ -15,13 +15,14 @@ from contextlib import contextmanager
 import pytest
 from typer.main import get_command
 
+from danube_raft.client.sync.requests import StoreBase
 from danube_raft_cli.exit_codes import INTERRUPTED, UNCERTAIN
 from danube_raft_cli.main import app
-from tests.cli.procedures import data_directories
+from tests.cli.procedures import data_directories, key_files, members, users
 
 pytestmark = pytest.mark.process
 
-PROCEDURES = [*data_directories.PROCEDURES]
+PROCEDURES = [*key_files.PROCEDURES, *members.PROCEDURES, *users.PROCEDURES, *data_directories.PROCEDURES]
 
 READ_ONLY_COMMANDS = {
     "auth status", "digest", "doctor", "export", "get", "history", "key show", "lease list", "lease show", "ls",
@@ -33,9 +34,9 @@ STORE_COMMANDS = {
     "next-id", "put", "restore", "txn", "ui",
 }  # fmt: skip
 """These change the data of applications. `import` and `restore` have their own tests of resumption."""
-PENDING_GROUPS = {"key", "members", "user", "role", "auth", "quota", "node", "cluster"}
+PENDING_GROUPS = {"node", "cluster"}
 
-EFFECTS = [(os, name) for name in ("fsync", "fdatasync", "rename", "replace", "link")]
+EFFECTS = [(os, name) for name in ("fsync", "fdatasync", "rename", "replace", "link")] + [(StoreBase, "_call")]
 """A procedure is interrupted before and after each call of these functions."""
 
 
@@ -118,7 +119,7 @@ def test_run_twice(operator, procedure):
         assert not trial.is_intended()
         assert operator.run_checked(trial, trial.steps), operator.transcript
         assert trial.is_intended(), operator.transcript
-        operator.run_checked(trial, trial.steps)
+        assert operator.run_checked(trial, trial.steps) or procedure.may_reject_repetition, operator.transcript
         assert trial.is_intended(), operator.transcript
 
 
@@ -132,8 +133,13 @@ def test_interrupt_and_repeat(operator, procedure):
         point = (2 * number + 1) * point_count // (2 * trial_count)
         with operator.prepare(procedure) as trial:
             operator.run_interrupted(trial, point)
-            if operator.run_checked(trial, trial.steps):
-                assert trial.is_intended(), (point, operator.transcript)
+            if not operator.run_checked(trial, trial.steps):
+                assert procedure.may_reject_repetition, (point, operator.transcript)
+                if trial.remedy is None:
+                    continue
+                for step in () if trial.is_intended() else trial.remedy:
+                    operator.run_checked(trial, [step])
+            assert trial.is_intended(), (point, operator.transcript)
 
 
 @for_each([row for row in PROCEDURES if row.has_target])

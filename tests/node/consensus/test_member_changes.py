@@ -13,6 +13,7 @@ from danube_raft.node.handler import KV, LINKS, PROBES, FromPeer, LinkDown, SetP
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import pack, unpack
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configuration
+from tests.support.stepped.etcd_member_cluster import EtcdMemberCluster
 from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
 
@@ -344,3 +345,14 @@ def test_leader_keeps_its_boot_nonce_in_final_heartbeat_to_removed_member():
     last = [message for receiver, message in node.pop_peer_messages(peer.Heartbeat) if receiver == 3][-1]
     assert last.commit_index == node.handler.report(node.now)["last_index"]
     assert last.boot_nonce == nonce != 0
+
+
+def test_replacement_keeps_old_member_while_new_member_is_down():
+    cluster = EtcdMemberCluster()
+    new_node_id = cluster.start(4).node_id
+    cluster.until(lambda: new_node_id in cluster.configuration.voters)
+    cluster.down.add(new_node_id)
+    cluster.advance(5_000)
+    code, _, response = cluster.call(cluster.await_leader(), "change_members", "add", "host4:2380", False, "3")
+    cluster.advance(1_000)
+    assert (code, response["done"], len(cluster.configuration.voters)) == (0, False, 4)

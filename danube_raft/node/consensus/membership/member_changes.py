@@ -55,6 +55,8 @@ LEADER_NOT_READY_MESSAGE = (
     "the change was not started: the new leader is waiting for responses from members; retry shortly"
 )
 LEADER_LEAVING_MESSAGE = "the change was not started: the leader is transferring leadership; retry shortly"
+REPLACED_BY = "replaced by node "
+"""Starts the reason of a removal that has a successor. It is stored in the history and read back: never reword it."""
 
 log = logging.getLogger("danube_raft.members")
 
@@ -256,7 +258,7 @@ class MemberChanges(Collaborator):
         members = tuple([member for member in core.configuration.members if member not in replaced_members])
         reason = f"in place of node {replaced_members[0].node_id}" if replaced_members else "it joined"
         change_records = [
-            MemberChangeRecord(0, "removed", member.node_id, member.raft_addr, f"replaced by node {new_member.node_id}")
+            MemberChangeRecord(0, "removed", member.node_id, member.raft_addr, f"{REPLACED_BY}{new_member.node_id}")
             for member in replaced_members
         ]
         change_records.append(MemberChangeRecord(0, "added", new_member.node_id, new_member.raft_addr, reason))

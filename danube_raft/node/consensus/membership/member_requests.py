@@ -5,6 +5,9 @@ invites the node there, which then joins like any other node. The operator's cli
 reports completion.
 
 A request that is rejected has had no effect. Neither has an `add` whose reply has no node ID.
+
+A replacement adds the new member and then removes the old member. The membership history distinguishes a repeated
+replacement from a request that names the wrong node.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ from danube_raft.node.consensus.membership.etcd_member_requests import (
 from danube_raft.node.consensus.membership.member_changes import (
     LEADER_LEAVING_MESSAGE,
     LEADER_NOT_READY_MESSAGE,
+    REPLACED_BY,
     MemberChanges,
 )
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
@@ -64,6 +68,10 @@ from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import MemberChangeProgress
 
 WAITING_FOR_JOIN_MESSAGE = "waiting for it to join"
+WAITING_FOR_RESPONSE_MESSAGE = (
+    "waiting for it to respond; it must be running with this Raft address, "
+    "and with this cluster's addresses as seed nodes, and the leader must be able to reach its raft_listen address"
+)
 NOT_A_MEMBER_MESSAGE = "{node} is not a member; `danube-raft members` lists the members"
 
 
@@ -133,21 +141,15 @@ class MemberRequests(Collaborator):
         members = [member for member in core.configuration.members if member.kind != LEAVING]
         return next((member for member in members if _has_id_or_address(member, node)), None)
 
-    def _change_member(self, core: Core, action: str, node: str, *, force: bool, now: int) -> MemberChangeProgress:
+    def _change_member(
+        self, core: Core, action: str, node: str, *, force: bool, now: int, reason: str = "by an operator"
+    ) -> MemberChangeProgress:
         """Remove, promote or demote a member."""
         member = self._find_member(core, node)
         if member is None:
             if action == "remove" and (reservation := find_reservation(core.configuration, node)):
                 return self._etcd_member_requests.remove_reservation(core, reservation, now)
-            removal_record = next(
-                (
-                    change
-                    for change in reversed(core.configuration.history)
-                    if change.action == "removed"
-                    and normalize_address(node) in (normalize_address(change.raft_addr), str(change.node_id))
-                ),
-                None,
-            )
+            removal_record = _find_removal(core, node)
             if action == "remove" and removal_record is not None:
                 return build_progress(
                     removal_record.node_id,
@@ -166,9 +168,7 @@ class MemberRequests(Collaborator):
         new_members = [other_member for other_member in core.configuration.members if other_member != member]
         if target_member_kind is not None:
             new_members.append(member._replace(kind=target_member_kind))
-        change = MemberChangeRecord(
-            0, _PAST_TENSE_BY_ACTION[action], member.node_id, member.raft_addr, "by an operator"
-        )
+        change = MemberChangeRecord(0, _PAST_TENSE_BY_ACTION[action], member.node_id, member.raft_addr, reason)
         self._member_changes.start_change(core, tuple(new_members), [change], force=force, now=now)
         return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
 
@@ -206,12 +206,18 @@ class MemberRequests(Collaborator):
     def _add_member(
         self, core: Core, address: str, member_to_replace: str, *, as_learner: bool, force: bool, now: int
     ) -> MemberChangeProgress:
-        """Invite the node at `address`, and report its progress."""
+        """Take the next step of an add request, and report its progress."""
         member = self._find_member(core, address)
+        if member_to_replace:
+            self._check_replacement(core, member, member_to_replace)
         if member is not None:
             return self._finish_adding_member(
                 core, member, address, member_to_replace, as_learner=as_learner, force=force, now=now
             )
+        return self._invite_node(core, address, as_learner=as_learner, now=now)
+
+    def _invite_node(self, core: Core, address: str, *, as_learner: bool, now: int) -> MemberChangeProgress:
+        """Invite the node at `address`, and report its progress."""
         joining_nodes = self._member_changes.joining_nodes.values()
         node = next((candidate for candidate in joining_nodes if _has_id_or_address(candidate.member, address)), None)
         if node is not None:
@@ -251,12 +257,40 @@ class MemberRequests(Collaborator):
         for node_id, invited_address in reversed(self._member_changes.invited_addresses.items()):
             if is_same_address(invited_address, address) and not was_removed(node_id, core.configuration):
                 return build_progress(node_id, address, WAITING_FOR_JOIN_MESSAGE)
-        return build_progress(
-            0,
-            address,
-            "waiting for it to respond; it must be running with this Raft address, "
-            "and with this cluster's addresses as seed nodes",
-        )
+        return build_progress(0, address, WAITING_FOR_RESPONSE_MESSAGE)
+
+    def _check_replacement(self, core: Core, new_member: Member | None, member_to_replace: str) -> None:
+        """Reject a replacement that would only add or only remove a member, unless its other half is complete."""
+        old_member = self._find_member(core, member_to_replace)
+        if old_member is None:
+            removal = _find_removal(core, member_to_replace)
+            # The history has no client addresses, so it cannot confirm a request that names the old member by one.
+            if removal is None and not (new_member and _is_latest_successor(core, new_member)):
+                raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=member_to_replace))
+            if new_member is None and removal and removal.reason.startswith(REPLACED_BY):
+                raise MemberNotFound(f"{member_to_replace} is not a member: it was already {removal.reason}")
+        elif new_member and new_member != old_member and not _may_be_successor(core, new_member, old_member):
+            raise MemberExists(
+                f"{new_member.raft_addr} cannot replace {member_to_replace} because it is not a newer member: check "
+                "the address of the new node. To only remove a member, use `danube-raft members remove`"
+            )
+
+    def _await_replacement_in_place(
+        self, core: Core, member: Member, member_to_replace: str, now: int
+    ) -> MemberChangeProgress | None:
+        """Wait until a new node at the member's address has replaced it, which is automatic. Returns None if it has."""
+        if member.node_id != self._state.identity.node_id:
+            result = self._prober.poll(member.raft_addr, now)
+            if result is None or result.info is None or now - result.received_at > MAX_REPLY_AGE_MS:
+                return build_progress(0, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
+            if result.info.node_id != member.node_id:
+                return self._invite_node(core, member.raft_addr, as_learner=member.kind == LEARNER, now=now)
+        if _find_removal(core, member_to_replace) is None:
+            raise InvalidArgument(
+                f"{member.raft_addr} (node {member.node_id}) is running and cannot replace itself. A node that starts "
+                "at that address with an empty disk replaces the member automatically"
+            )
+        return None
 
     def _finish_adding_member(
         self,
@@ -269,7 +303,7 @@ class MemberRequests(Collaborator):
         force: bool,
         now: int,
     ) -> MemberChangeProgress:
-        """Complete an add request for an existing member: promote it, or remove the member that it replaces."""
+        """Complete an add request for an existing member: promote it, then remove the member that it replaces."""
         if is_same_address(address, member.client_addr) and member.client_addr != member.raft_addr:
             raise InvalidArgument(
                 f"{address} is the client address of {member.raft_addr} (node {member.node_id}), "
@@ -277,10 +311,18 @@ class MemberRequests(Collaborator):
             )
         if core.membership.is_changing:
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
-        if member_to_replace and self._find_member(core, member_to_replace) is not None:
-            return self._change_member(core, "remove", member_to_replace, force=force, now=now) | {"done": False}
+        old_member = self._find_member(core, member_to_replace)
+        if old_member == member:
+            if progress := self._await_replacement_in_place(core, member, member_to_replace, now):
+                return progress
+            old_member = None
+        if old_member is not None and not (force or self._nodes.is_reachable(member.node_id, now)):
+            return build_progress(member.node_id, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
         if member.kind == LEARNER and not as_learner:
             return self._change_member(core, "promote", address, force=force, now=now)
+        if old_member is not None:
+            reason = f"{REPLACED_BY}{member.node_id}"
+            return self._change_member(core, "remove", member_to_replace, force=force, now=now, reason=reason)
         return build_progress(member.node_id, member.raft_addr, "") | {"kind": member.kind}
 
     def _validate_new_node(self, address: str, result: ProbeResult) -> peer.NodeInfo:
@@ -330,6 +372,32 @@ def _parse_request(request: WireArray) -> Operation[Any]:
 
 
 _PAST_TENSE_BY_ACTION = {"remove": "removed", "promote": "promoted", "demote": "demoted"}
+
+
+def _find_removal(core: Core, node: str) -> MemberChangeRecord | None:
+    """Return the latest recorded removal of a member with this Raft address or node ID."""
+    for change in reversed(core.configuration.history):
+        names = (normalize_address(change.raft_addr), str(change.node_id))
+        if change.action == "removed" and normalize_address(node) in names:
+            return change
+    return None
+
+
+def _is_latest_successor(core: Core, member: Member) -> bool:
+    """Whether the latest change has completed an operator's replacement of another member by `member`."""
+    return any(change.reason == f"{REPLACED_BY}{member.node_id}" for change in core.configuration.history[-1:])
+
+
+def _may_be_successor(core: Core, new_member: Member, old_member: Member) -> bool:
+    """Whether `new_member` is a learner, or was added or promoted after `old_member` was added."""
+    if new_member.kind == LEARNER:
+        return True
+    for change in reversed(core.configuration.history):
+        if change.node_id == new_member.node_id and change.action in ("added", "promoted"):
+            return True
+        if change.node_id == old_member.node_id and change.action == "added":
+            break
+    return False
 
 
 def _has_id_or_address(member: Member, text: str) -> bool:
