@@ -98,8 +98,9 @@ spec:
             - {name: raft, containerPort: 7650}
             - {name: client, containerPort: 7750}
             - {name: health, containerPort: 7850}
+          # A pod on which the quorum cannot rely is unready, so that the disruption budget protects the other pods.
           readinessProbe: # a full store stays reachable, so that clients can read and delete keys
-            httpGet: {path: "/ready?exclude=NOSPACE", port: health}
+            httpGet: {path: "/ready?exclude=NOSPACE&include=REPLICATION", port: health}
             timeoutSeconds: 3
           livenessProbe:
             httpGet: {path: /health, port: health}

@@ -40,7 +40,7 @@ def test_disruption_budget_preserves_quorum(objects):
 def test_manifest_and_image_use_the_probe_that_passes_when_full(pod):
     (container,) = pod["containers"]
     path = container["readinessProbe"]["httpGet"]["path"]
-    assert path == "/ready?exclude=NOSPACE"
+    assert path == "/ready?exclude=NOSPACE&include=REPLICATION"
     assert f"'{path}'" in (ROOT / "Containerfile").read_text()
 
 

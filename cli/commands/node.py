@@ -11,14 +11,16 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
-from ..exit_codes import NO_CONNECTION
+from ..exit_codes import FAILED, NO_CONNECTION, SUCCESS
 from ..options import (
     SETTING_FLAGS,
     ConfigOption,
     SetOption,
     Settings,
     command_group,
+    option_without_env,
     parse_assignments,
+    parse_duration_ms,
     setting_option,
     with_node_settings,
     with_settings,
@@ -46,6 +48,7 @@ STATUS_TIMEOUT = "1s"
 """Short, because the status is often requested when a node is down."""
 FAST_RESPONSE_WINDOW_S = 0.2
 """`node status` prints the nodes that respond within this time without waiting for the others."""
+STOP_CHECK_INTERVAL_S = 0.5
 
 SEED_PROBE_TIMEOUT_MS = 1_000
 """Time that `node recover` waits for responses from the seed nodes."""
@@ -77,14 +80,29 @@ def start(options: Mapping[str, Any]) -> None:
 
 @app.command()
 @with_settings(timeout=STATUS_TIMEOUT)
-def status(settings: Settings) -> None:
+def status(
+    settings: Settings,
+    can_stop: Annotated[
+        str | None,
+        option_without_env(
+            "NODE", "Only check that a healthy quorum remains without this node: a Raft address, a node ID, or `any`."
+        ),
+    ] = None,
+    wait: Annotated[str | None, option_without_env("TIME", "With --can-stop, wait this long for a yes.")] = None,
+) -> None:
     """Show the Raft role and progress of each node.
 
-    Queries all --endpoints concurrently. Exit code 4 if no node responds.
+    Queries all --endpoints concurrently. Exit code 4 if no node responds. With --can-stop, exit code 0 means yes,
+    and 1 means no.
     """
     from danube_raft.client.core.endpoints import Endpoints
 
     endpoints = Endpoints.parse(settings.endpoints).addresses
+    if can_stop is not None:
+        wait_ms = parse_duration_ms("--wait", wait or "0", allows_zero=True)
+        raise typer.Exit(_check_stop(settings, endpoints, can_stop, wait_ms))
+    if wait is not None:
+        raise typer.BadParameter("--wait requires --can-stop")
     output_format = settings.format(Format.TABLE)
     statuses: list[EndpointStatus] = []
     printed_lines = 0
@@ -97,8 +115,42 @@ def status(settings: Settings) -> None:
                 printed_lines = len(lines)
     if output_format is Format.JSON:
         show_json(sorted(statuses, key=lambda endpoint_status: endpoints.index(endpoint_status["endpoint"])))
+    else:
+        _warn_about_faults(statuses)
     if all("error" in endpoint_status for endpoint_status in statuses):
         raise typer.Exit(NO_CONNECTION)
+
+
+def _warn_about_faults(statuses: Sequence[EndpointStatus]) -> None:
+    from danube_raft.node.condition import fault_reasons
+
+    for endpoint_status in statuses:
+        for reason in fault_reasons(endpoint_status):
+            warn(escape_controls(f"{endpoint_status['endpoint']}: {reason}"))
+
+
+def _check_stop(settings: Settings, endpoints: Sequence[str], node: str, wait_ms: int) -> int:
+    """Wait until `node` can stop, print the result, and return the exit code."""
+    import time
+
+    from .stop_check import find_objection
+
+    deadline = time.monotonic() + wait_ms / 1_000
+    with settings.store() as store, ProgressBar("waiting for a healthy quorum"):
+        while True:
+            *_, statuses = query_statuses(store, endpoints)
+            has_response = any("error" not in each for each in statuses)
+            objection = find_objection(store, statuses, node) if has_response else statuses[0]["error"]
+            if not objection or time.monotonic() >= deadline:
+                break
+            time.sleep(STOP_CHECK_INTERVAL_S)
+    if settings.format() is Format.JSON:
+        show_json({"can_stop": not objection, "reason": objection})
+    else:
+        print_line(escape_controls(f"no: {objection}") if objection else "yes: a healthy quorum remains")
+    if not has_response:
+        return NO_CONNECTION
+    return FAILED if objection else SUCCESS
 
 
 @app.command()

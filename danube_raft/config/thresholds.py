@@ -32,3 +32,8 @@ def long_stall_ms(config: Config) -> int:
 def peer_stall_ms(config: Config, leader_latency_ms: int) -> int:
     """Above this disk latency, a membership change does not rely on a peer that lags."""
     return max(long_stall_ms(config), MIN_DISK_LATENCY_RATIO * leader_latency_ms)
+
+
+def disk_probe_interval_ms(config: Config) -> int:
+    """After this time without a write, a node tests its disk with an fsync."""
+    return 2 * config.election_max_ms

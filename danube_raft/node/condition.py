@@ -49,6 +49,8 @@ class Fault(NamedTuple):
     """Builds the error for a rejected request from the text of the reason."""
     explains: tuple[str, ...] = ()
     """The codes of faults that are not reported together with this one."""
+    is_masked: bool = False
+    """Whether the other nodes make up for the fault, so that this node keeps its clients and stays ready."""
 
     def describe(self, *details: object) -> Reason:
         return Reason(self.finding.format(*details), self.remedy)
@@ -56,6 +58,8 @@ class Fault(NamedTuple):
     @property
     def strands_clients(self) -> bool:
         """Whether the node serves no current reads, or accepts writes that it cannot persist."""
+        if self.is_masked:
+            return False
         return Ability.READ in self.prevents or self.prevents & (Ability.PERSIST | Ability.WRITE) == Ability.PERSIST
 
 
@@ -101,13 +105,21 @@ FAULTS: Final = (
         Ability.PERSIST | Ability.WRITE | Ability.GROW | Ability.READ,
         "this node has fallen behind the leader because its disk has stalled",
         "use another node, and check the disk",
-        explains=("writes_stalled",),
+        explains=("writes_stalled", "disk_stalled"),
     ),
     WRITES_STALLED := Fault(
         "writes_stalled",
         Ability.PERSIST,
         "no write commits, and the disk of this node has stalled",
         "check the disks of all nodes",
+        explains=("disk_stalled",),
+    ),
+    DISK_STALLED := Fault(
+        "disk_stalled",
+        Ability.PERSIST,
+        "the disk of this node has stalled, so the quorum cannot rely on this node",
+        "check the disk, and stop no other node until it works",
+        is_masked=True,
     ),
     LOW_MEMORY := Fault(
         "low_memory",

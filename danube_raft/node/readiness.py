@@ -58,3 +58,16 @@ def missing_member_reasons(status: CoreStatus) -> list[Reason]:
         return [reason]
     remedy = "check whether its data volume is mounted and data_dir is correct"
     return [reason, Reason(first_sentence(status["lost"]), remedy)]
+
+
+def describe_unsafe_stop(status: CoreStatus) -> str:
+    """Explain why a node is not among the `stoppable_node_ids` of a status."""
+    if status.get("leader_id") == 0 or "members" not in status:
+        return "this node has no leader"
+    if "healthy_voter_ids" not in status:
+        return "a voter may run 0.6.0 or earlier; use `danube-raft node status --can-stop`"
+    voters = [member for member in status["members"] if member["kind"] != "learner"]
+    addresses = [voter["raft_addr"] for voter in voters if voter["node_id"] not in status["healthy_voter_ids"]]
+    if not addresses:
+        return "the quorum needs every voter"
+    return f"no healthy quorum would remain; unreachable, lagging or not persisting entries: {', '.join(addresses)}"

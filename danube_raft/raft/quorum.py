@@ -10,7 +10,7 @@ See §6 of the Raft paper and §4.3 of the Raft dissertation.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from danube_raft.config import NEVER
 
@@ -52,6 +52,12 @@ def highest_ranked_quorum(
     for voter_set in (voters, outgoing_voters):
         members.update([node for node in ranked_nodes if node in voter_set][: len(voter_set) // 2 + 1])
     return members
+
+
+def count_spare_voters(voter_sets: Iterable[tuple[int, ...]], healthy_ids: Collection[int]) -> int:
+    """How many healthy voters can fail while each non-empty set keeps a majority; -1 if a set has none."""
+    margins = [sum(voter in healthy_ids for voter in voters) - len(voters) // 2 - 1 for voters in voter_sets if voters]
+    return max(-1, min(margins, default=-1))
 
 
 def _majority_value(voters: tuple[int, ...], values: Mapping[int, int]) -> int:

@@ -107,6 +107,16 @@ class DiskView(_View):
         """Whether this node is a follower that can run only a little further ahead of its disk."""
         return self._state.role == FOLLOWER and follower.is_using_reserve(self._state)
 
+    @property
+    def has_pending_write(self) -> bool:
+        """Whether a write has been issued and is not durable yet."""
+        return bool(self._state.writes.inflight)
+
+    @property
+    def last_write(self) -> tuple[int, int]:
+        """When the last write completed, and its duration in ms. Both are 0 before the first write."""
+        return self._state.writes.last_write
+
     def oldest_write_age_ms(self, now: int) -> int:
         """How long the oldest write that is not durable yet has waited for the disk."""
         inflight_writes = self._state.writes.inflight

@@ -202,6 +202,11 @@ class LogWrites:
         """Whether the disk has had nothing to write for `duration_ms`."""
         return not self.inflight and now - self._acked_at > duration_ms
 
+    @property
+    def last_write(self) -> tuple[int, int]:
+        """When the last write completed, and how long it took."""
+        return self._acked_at, self._acked_at - self._acked_write_issued_at
+
     def latency_ms(self, now: int) -> int:
         """How long the last write took, or the oldest write in flight has taken so far, whichever is longer."""
         last_latency_ms = self._acked_at - self._acked_write_issued_at

@@ -439,6 +439,10 @@ class FreeSpace(NamedTuple):
 FILE_CHECK_INTERVAL_MS = 1_000
 
 
+class DiskProbe(NamedTuple):
+    """Consensus requests an fsync to test an idle disk. The log-writer returns the message when that has completed."""
+
+
 class FileCheck(NamedTuple):
     """The result of the periodic check of the store's files, which consensus passes on to the kv-server.
 
@@ -569,7 +573,7 @@ Message = (
     | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
     | FreeSpace | FileCheck | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
-    | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients
+    | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients | DiskProbe
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

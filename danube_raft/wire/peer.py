@@ -458,10 +458,15 @@ class LatencyReport(NamedTuple):
 
 
 class Ping(NamedTuple):
-    """Request an echo of `time_ms`, which is on the sender's clock. `padding` tests whether large packets pass."""
+    """Request an echo of `time_ms`, which is on the sender's clock. `padding` tests whether large packets pass.
+
+    If `time_ms` is `UNKNOWN_TIME`, the ping requests a VoterState that echoes `state_time_ms`. A node of 0.6.0 sends a
+    PingReply instead.
+    """
 
     time_ms: int
     padding: bytes = b""
+    state_time_ms: int = 0
 
 
 class PingReply(NamedTuple):
@@ -471,12 +476,28 @@ class PingReply(NamedTuple):
     padding: bytes = b""
 
 
+class VoterState(NamedTuple):
+    """Reply to a Ping that requests it (`node/consensus/faults/spare_voters.py`).
+
+    `is_healthy`: the sender has a leader, has caught up and persists entries. `disk_latency_ms` is the duration of its
+    last completed write, or -1 if it writes nothing. `voter_ids` are the voters of its configuration, and `reached_ids`
+    the voters that reply to its pings. A leader lists in `counted_ids` the healthy voters, if they form a quorum.
+    """
+
+    time_ms: int
+    is_healthy: bool
+    disk_latency_ms: int
+    voter_ids: tuple[int, ...]
+    reached_ids: tuple[int, ...]
+    counted_ids: tuple[int, ...]
+
+
 Message = (
     RequestPreVote | PreVoteReply | RequestVote | VoteReply | AppendEntries | AppendReply | Heartbeat | HeartbeatReply
     | SnapshotChunk | SnapshotChunkReply | TimeoutNow | ForwardBatch | ForwardRejected | ForwardReadIndex
     | ForwardReadReply | GetNodeInfo | NodeInfo | PrepareInit | PrepareInitReply | AskSnapshot
     | Invite | Join | LaterBoot | AskLeader | LeaderReply | CompareLog | CompareLogReply
-    | ReportRequest | ReportReply | MeasureLatency | LatencyReport | Ping | PingReply
+    | ReportRequest | ReportReply | MeasureLatency | LatencyReport | Ping | PingReply | VoterState
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire, so add new classes only at the end."""
 

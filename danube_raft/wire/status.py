@@ -156,6 +156,18 @@ class ConsensusStatus(_SharedStatus, total=False):
     """Present while the node lags behind its leader, or is about to, because its disk has stalled."""
     writes_stalled: bool
     """Present while the node's disk has stalled, and the other nodes commit nothing without it."""
+    disk_stalled: bool
+    """Present while the node's disk has stalled or is far slower than its peers' disks, even if clients are served."""
+    voters: int
+    """Number of voters in the cluster."""
+    spare_voters: int
+    """How many more voters can fail; -1 without a healthy quorum. Absent while a voter runs 0.6.0 or earlier."""
+    healthy_voter_ids: Sequence[int]
+    """The voters that `spare_voters` counts: they persist entries, have caught up, and all reach each other."""
+    stoppable_node_ids: Sequence[int]
+    """The members of which any one can stop without costing the healthy quorum. Absent if `spare_voters` is."""
+    is_replicating: bool
+    """Whether this node persists entries and has caught up, and the leader counts it if it is a voter."""
     lost_file: str
     """A file of the store that was removed or replaced while the node was running; absent if there is none."""
     disk_free_bytes: int | None

@@ -66,6 +66,7 @@ LOCAL_MESSAGES = [
     local.SpaceStatus(True, 9),
     local.FreeSpace(9),
     local.FileCheck("mark"),
+    local.DiskProbe(),
     local.LeaderRequest(9, ("remove", 4)),
     local.LeaderResult(9, (0, "x")),
     local.TransferLeadership(),

@@ -38,8 +38,10 @@ from danube_raft.node.consensus.collaborator import (
 )
 from danube_raft.node.consensus.faults.disk_lag import DiskLag
 from danube_raft.node.consensus.faults.disk_space import DiskSpace
+from danube_raft.node.consensus.faults.disk_stall import DiskStall
 from danube_raft.node.consensus.faults.lost_files import LostFiles
 from danube_raft.node.consensus.faults.memory_capacity import MemoryCapacities
+from danube_raft.node.consensus.faults.spare_voters import SpareVoters
 from danube_raft.node.consensus.forwarding import Forwarding
 from danube_raft.node.consensus.history.data_losses import DataLosses
 from danube_raft.node.consensus.history.history_check import HistoryCheck, HistoryResponder
@@ -85,7 +87,14 @@ MAX_APPLY_DELAY_MS = 5
 Each message wakes the kv-server, which costs several times as much as applying one more write."""
 _DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Local messages that concern only ordinary writes and reads."""
-_DISPENSABLE_MESSAGES = (peer.ReportRequest, peer.MeasureLatency, peer.LatencyReport, peer.Ping, peer.PingReply)
+_DISPENSABLE_MESSAGES = (
+    peer.ReportRequest,
+    peer.MeasureLatency,
+    peer.LatencyReport,
+    peer.Ping,
+    peer.PingReply,
+    peer.VoterState,
+)
 """Peer messages whose loss does not concern replication."""
 
 log = logging.getLogger("danube_raft.consensus")
@@ -149,7 +158,9 @@ class Consensus(Handler):
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._boot_nonce, self._on_member_message, snapshots.on_leader_change)
         self._history_responder = HistoryResponder(state, self._data_losses)
-        link_monitor = LinkMonitor(state, nodes.describe_node)
+        disk_stall = DiskStall(state)
+        self._spare_voters = SpareVoters(state, disk_stall)
+        link_monitor = LinkMonitor(state, nodes.describe_node, self._spare_voters.on_state_ping)
         # This order is also the order of the messages that the hooks send.
         self._collaborators: tuple[Collaborator, ...] = (
             self._forwarding,
@@ -177,6 +188,8 @@ class Consensus(Handler):
             self._data_losses,
             ReportRelay(state, self.report, self._diagnostics),
             DiskLag(state, snapshots.oldest_chunk_age_ms),
+            disk_stall,
+            self._spare_voters,
         )
 
     def _build_dispatch_tables(self) -> None:
@@ -216,6 +229,7 @@ class Consensus(Handler):
                 handler(message, now)
         elif type(message) is LinkDown:
             self._leader_changes.record_peer_disconnect(message.node_id, now)
+            self._spare_voters.record_disconnect(message.node_id, now)
             state.require_core().report_disconnected(message.node_id, now)
         elif edge == LINKS:
             self._on_send_failed(message, now)

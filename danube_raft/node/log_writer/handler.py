@@ -50,7 +50,7 @@ MIN_BYTES_PER_SPACE_CHECK = 256 << 10
 PURGE_COST_BYTES = 64 << 20
 """A purge counts as a write of this size, so that on a small volume the space that it frees is noticed at once."""
 
-_MUTATING_JOBS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
+_MUTATING_JOBS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex | local.DiskProbe
 _DURABLE_READ_JOBS = local.ReadLog | local.GetChain | local.ReadChunk
 """Their results stay correct if later writes are dropped."""
 _Job = _MUTATING_JOBS | _DURABLE_READ_JOBS | local.GetOutline | local.CompareEntry
@@ -255,6 +255,8 @@ class LogWriter(Handler):
             self._bytes_until_disk_space_check -= PURGE_COST_BYTES
         elif isinstance(job, local.CommitIndex):
             self._durable_mark_keeper.record_commit(job.index)
+        elif isinstance(job, local.DiskProbe):
+            self._probe_disk()
         elif isinstance(job, local.GetChain):
             # The kv-server is about to write a snapshot, which must not go into a directory that has replaced this one.
             if not (self._check_files() or self._read_only):
@@ -276,6 +278,12 @@ class LogWriter(Handler):
             self._send(local.LogChunk(job.first, entries))
             return sum(map(entry_bytes, entries))
         return 0
+
+    def _probe_disk(self) -> None:
+        # The mark must not go into a directory that has replaced this one.
+        if not self._check_files():
+            self._durable_mark_keeper.after_install()
+            self._send(local.DiskProbe())
 
     def _read_for_log_divergence_check(self, job: local.GetOutline | local.CompareEntry) -> local.Message:
         """Return what a history check needs from the log."""

@@ -1,4 +1,4 @@
-"""The liveness (/health) and readiness (/ready) checks.
+"""The liveness (/health), readiness (/ready) and /can-stop checks.
 
 A node is healthy if its three core processes are running and making progress. Otherwise the supervisor restarts them
 automatically; if the node stays unhealthy, an operator should check its log. A node that is waiting for its seed nodes
@@ -14,11 +14,15 @@ on the node that lacks it. `/ready?exclude=NOSPACE` passes in these states, in w
 deletes. Otherwise a load balancer would block the deletes that make room, and a rolling restart would stall. It fails
 on a node that cannot write to its disk at all, because that node does not count towards the quorum.
 
-Both checks return human-readable reasons, such as a missing node, with advice. An empty list means success.
+`include=REPLICATION` also fails on a node that serves clients, but on which the quorum cannot rely. /can-stop succeeds
+if a healthy quorum remains without this node. Both query the current status, because a report may be out of date.
+
+All checks return human-readable reasons, such as a missing node, with advice. An empty list means success.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from danube_raft.errors import Overloaded, Rejected
@@ -26,13 +30,16 @@ from danube_raft.node.condition import (
     LOW_MEMORY,
     Ability,
     Condition,
+    fault_reasons,
 )
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.node.readiness import missing_member_reasons
+from danube_raft.node.readiness import describe_unsafe_stop, missing_member_reasons
 from danube_raft.node.supervisor.view import BOOTSTRAPPING, DOWN, STOPPING, NodeView
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire import client
+from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
+from danube_raft.wire.status import NodeStatus
 
 READINESS_READ_TIMEOUT_MS = 800
 """The deadline of the readiness read. It is below the default `slow_request_ms`, so that probing a leaderless node
@@ -77,7 +84,8 @@ def unready_reasons(view: NodeView, now: int, *, excludes_no_space: bool = False
     fault_texts = [
         condition.reason(fault).text
         for fault in condition.faults
-        if not (excludes_no_space and fault.prevents == Ability.GROW)
+        if not fault.is_masked
+        and not (excludes_no_space and fault.prevents == Ability.GROW)
         and (fault is not LOW_MEMORY or status.get("memory_node_id") == view.identity.node_id)
     ]
     if reasons:
@@ -116,7 +124,39 @@ def check_health(view: NodeView, now: int) -> dict[str, Any]:
     return {"status": status, "reasons": reasons}
 
 
-def check_readiness(view: NodeView, now: int, *, excludes_no_space: bool = False) -> dict[str, Any]:
+def check_readiness(
+    view: NodeView, now: int, *, excludes_no_space: bool = False, includes_replication: bool = False
+) -> dict[str, Any]:
     """The body of /ready; its status is "ready" or "not ready". May take up to `RESPONSE_TIMEOUT_MS`."""
     reasons = unready_reasons(view, now, excludes_no_space=excludes_no_space)
+    if includes_replication and not reasons:
+        reasons = _status_reasons(view, _replication_reasons)
     return {"status": "not ready" if reasons else "ready", "reasons": reasons}
+
+
+def check_stop(view: NodeView) -> dict[str, Any]:
+    """The body of /can-stop; its status is "yes" or "no". May take up to `RESPONSE_TIMEOUT_MS`."""
+    reasons = _status_reasons(view, _unsafe_stop_reasons)
+    return {"status": "no" if reasons else "yes", "reasons": reasons}
+
+
+def _status_reasons(view: NodeView, find_reasons: Callable[[NodeStatus], list[str]]) -> list[str]:
+    """Apply `find_reasons` to the node's current status, or return why there is none."""
+    op = StatusOp()
+    try:
+        reply = view.loopback.request(op, None, READINESS_READ_TIMEOUT_MS, RESPONSE_TIMEOUT_MS, as_admin=True)
+    except Rejected as error:
+        return [error.message]
+    if reply[client.REPLY_STATUS] != client.STATUS_OK:
+        return [client.read_error(reply).message]
+    return find_reasons(op.read_result(reply[client.REPLY_RESULT :]).status)
+
+
+def _replication_reasons(status: NodeStatus) -> list[str]:
+    if status.get("is_replicating"):
+        return []
+    return ["this node lags, does not persist entries, or does not reach all healthy voters", *fault_reasons(status)]
+
+
+def _unsafe_stop_reasons(status: NodeStatus) -> list[str]:
+    return [] if status["node_id"] in status.get("stoppable_node_ids", ()) else [describe_unsafe_stop(status)]

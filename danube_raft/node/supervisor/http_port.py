@@ -1,4 +1,4 @@
-"""The HTTP endpoints /health, /ready and /metrics, served by supervisor threads.
+"""The HTTP endpoints /health, /ready, /can-stop and /metrics, served by supervisor threads.
 
 The endpoints respond in every state of the child processes, using their latest reports. No client can block the
 supervisor or exhaust its memory:
@@ -7,7 +7,7 @@ supervisor or exhaust its memory:
   response within `IO_TIMEOUT_S`. The server reads no request body and closes the connection after each response.
 - At most `MAX_CONNECTIONS` connections are served at a time; `socketserver` has no such limit. A new connection evicts
   the oldest connection whose request has not arrived, so idle connections cannot lock out probes.
-- Only GET and HEAD on the three paths are supported.
+- Only GET and HEAD on these paths are supported.
 - Remote hosts see only the status. Reasons and metrics reveal hostnames and load, so they require `health_open`.
 """
 
@@ -33,7 +33,7 @@ from urllib.parse import parse_qs
 from danube_raft.config import Config, is_loopback, split_address
 from danube_raft.errors import PortInUse
 from danube_raft.net import bind_tcp_socket
-from danube_raft.node.supervisor.health import check_health, check_readiness
+from danube_raft.node.supervisor.health import check_health, check_readiness, check_stop
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.loop import monotonic_ms
 
@@ -176,8 +176,13 @@ class _RequestHandler(BaseHTTPRequestHandler):
             self._respond_json(check_health(view, monotonic_ms()), ("ok", "forming"))
         elif path == "/ready":
             excludes_no_space = "NOSPACE" in parse_qs(query).get("exclude", ())
-            readiness = check_readiness(view, monotonic_ms(), excludes_no_space=excludes_no_space)
+            includes_replication = "REPLICATION" in parse_qs(query).get("include", ())
+            readiness = check_readiness(
+                view, monotonic_ms(), excludes_no_space=excludes_no_space, includes_replication=includes_replication
+            )
             self._respond_json(readiness, ("ready",))
+        elif path == "/can-stop":
+            self._respond_json(check_stop(view), ("yes",))
         elif path == "/metrics" and not self.server.exposes_reasons_and_metrics:
             body = b'{"status": "forbidden", "reasons": ["remote access to metrics requires health_open: true"]}\n'
             self._respond(HTTPStatus.FORBIDDEN, "application/json", body)
@@ -187,7 +192,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
             self._respond(HTTPStatus.OK, metrics.CONTENT_TYPE, metrics.render(view, os.getpid()))
         else:
-            body = b'{"status": "not found", "reasons": ["use /health, /ready or /metrics"]}\n'
+            body = b'{"status": "not found", "reasons": ["use /health, /ready, /can-stop or /metrics"]}\n'
             self._respond(HTTPStatus.NOT_FOUND, "application/json", body)
 
     do_HEAD = do_GET  # noqa: N815 -- the name in the base class

@@ -26,14 +26,16 @@ from danube_raft.node.condition import FAULTS, Condition
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
 from danube_raft.node.histogram import BUCKET_BOUNDS_S
 from danube_raft.node.supervisor.etcd_metrics import derive_etcd_metrics, etcd_alarm_metric, etcd_member_metrics
-from danube_raft.node.supervisor.view import NodeView
+from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.system.memory import read_counters, read_process_memory_bytes
+from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.process_stat import read_process_stat
 from danube_raft.version import __version__
 from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
 
 METRIC_PREFIX = "danube_raft_"
 CONTENT_TYPE = CONTENT_TYPE_LATEST
+MAX_REPORT_AGE_MS = 5_000
 
 GAUGES = {
     CONSENSUS: {
@@ -41,6 +43,11 @@ GAUGES = {
         "last_index": "Index of the last entry in this node's log.",
         "durable_index": "Index of the last log entry that is durable on this node's disk.",
         "commit_index": "Index of the last log entry that this node knows to be committed.",
+        "voters": "Number of voters in the cluster.",
+        "spare_voters": (
+            "Number of further voters that the cluster can lose, or -1 if this node sees no healthy quorum. "
+            "Absent while it is unknown."
+        ),
         "low_space": "1 if the disk that holds the data directory is nearly full, otherwise 0.",
         "disk_free_bytes": "Free space on the disk that holds the data directory, in bytes.",
     },
@@ -175,7 +182,7 @@ class NodeCollector(Collector):
 
     def _native_metrics(self) -> Iterator[Metric]:
         # Read the process list once, so that a concurrent restart cannot mix two boot epochs.
-        reports = {process.name: process.report for process in (*self._view.processes, *self._view.etcd)}
+        reports = {process.name: _current_report(process) for process in (*self._view.processes, *self._view.etcd)}
         yield from self._leadership_metrics(reports.get(CONSENSUS, {}))
         digest_mismatch_help_text = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
         digest_mismatch_description = reports.get(KV, {}).get("digest_difference")
@@ -265,6 +272,14 @@ class NodeCollector(Collector):
                 continue
             memory_metric.add_metric([name], _read_resident_bytes(pid))
         yield from (up_metric, memory_metric, cpu_metric)
+
+
+def _current_report(process: ProcessView) -> ProcessStatus:
+    """The last report of a process. If the process hangs, its count of spare voters may be too high, and is omitted."""
+    report = process.report.copy()
+    if monotonic_ms() - process.last_progress_at > MAX_REPORT_AGE_MS:
+        report.pop("spare_voters", None)
+    return report
 
 
 def _read_resident_bytes(pid: int) -> int:

@@ -46,6 +46,7 @@ PEER: list[peer.Message] = [
     peer.LatencyReport(3),
     peer.Ping(1_000),
     peer.PingReply(1_000),
+    peer.VoterState(1_000, True, 2, (1, 2, 3), (2, 3), (1, 2, 3)),
 ]
 
 LEASE = 3

@@ -5,7 +5,7 @@ is as large as a network packet can be, and whose echo has the same size. Pings 
 of entries does not delay them, and a ping that is stuck blocks nothing else.
 
 - A node that suspects a fault requests a measurement from all voters, and repeats the request while the suspicion
-  lasts. A cluster sends nothing extra while all voters respond promptly.
+  lasts. Nothing is measured while all voters respond promptly.
 - A measurement starts over in each term, so it holds nothing against a new leader from the time before its election.
 - The hold-off prevents flapping under a load that overwhelms any leader. If this node becomes fast as soon as it has
   been replaced, it reports its earlier commit latency for a while, which doubles each time. That latency is limited to
@@ -70,7 +70,12 @@ class _HoldOff:
 class LinkMonitor(Collaborator):
     """Pings the other voters and collects their reports. `Succession` calls `run_round` once per heartbeat interval."""
 
-    def __init__(self, state: ConsensusState, describe_node: Callable[[int], str]) -> None:
+    def __init__(
+        self,
+        state: ConsensusState,
+        describe_node: Callable[[int], str],
+        on_state_ping: Callable[[Core, int, peer.Ping | peer.PingReply, int], None],
+    ) -> None:
         self.member_messages = {
             peer.MeasureLatency: self._on_request,
             peer.Ping: self._on_ping,
@@ -80,6 +85,8 @@ class LinkMonitor(Collaborator):
         self._state = state
         self._node_id = state.identity.node_id
         self._describe_node = describe_node
+        self._on_state_ping = on_state_ping
+        """Handles the pings of `spare_voters.py`, which measure nothing."""
         self._unresponsive_ids: set[int] = set()
         """On a leader: the voters that have not responded to pings for an election timeout."""
         self._term = 0
@@ -131,13 +138,17 @@ class LinkMonitor(Collaborator):
         self._measure(now)
         return True
 
-    def _on_ping(self, core: Core, header: peer.Header, ping: peer.Ping, now: int) -> bool:  # noqa: ARG002
-        if not core.passive:
+    def _on_ping(self, core: Core, header: peer.Header, ping: peer.Ping, now: int) -> bool:
+        if ping.time_ms == peer.UNKNOWN_TIME:
+            self._on_state_ping(core, header.sender, ping, now)
+        elif not core.passive:
             self._state.send(header.sender, peer.PingReply(ping.time_ms, PADDING if ping.padding else b""))
         return True
 
-    def _on_ping_reply(self, core: Core, header: peer.Header, reply: peer.PingReply, now: int) -> bool:  # noqa: ARG002
-        if self._response_times is not None and 0 <= reply.time_ms <= now:
+    def _on_ping_reply(self, core: Core, header: peer.Header, reply: peer.PingReply, now: int) -> bool:
+        if reply.time_ms == peer.UNKNOWN_TIME:
+            self._on_state_ping(core, header.sender, reply, now)
+        elif self._response_times is not None and 0 <= reply.time_ms <= now:
             self._response_times.record_echo(header.sender, reply.time_ms, now)
             if reply.padding:
                 self._padded_echo_at[header.sender] = now

@@ -1,0 +1,198 @@
+"""Determines how many more voters the cluster can lose, and which nodes may stop.
+
+Invariant: if a node reports `spare_voters` = n ≥ 0, then without any n voters, a quorum remains whose members persist
+entries, have caught up, and all reach each other. The same holds without any one node of `stoppable_node_ids`. A report
+may be too low at any time. It is too high only until a new fault is detected:
+
+    a closed connection    at once
+    a silent voter         election_max_ms; twice that for a link between two other nodes
+    a stalled disk         the time of `disk_stall.py`, plus at most election_max_ms
+
+- Every member pings every voter, which replies with its `VoterState`. A reply expires by the time of the *ping*, on the
+  clock of its sender, so neither a delayed message nor a paused process can revive an old state.
+- A voter counts only by its own reply, and only if it has the same voters in its configuration.
+- During a membership change, the result holds for each set of voters that may still be needed.
+- A voter of 0.6.0 sends a plain echo, and earlier releases accept no pings. The count is then unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from itertools import permutations
+
+from danube_raft.config import NEVER
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.faults.disk_stall import DiskStall
+from danube_raft.node.consensus.leadership.link_monitor import PADDING
+from danube_raft.raft.core import Core
+from danube_raft.raft.quorum import count_spare_voters
+from danube_raft.wire import features, local, peer
+from danube_raft.wire.status import ConsensusStatus
+
+ROUNDS_PER_PADDED_PING = 20
+"""On a link that drops large packets, a padded ping blocks all later pings."""
+
+
+class SpareVoters(Collaborator):
+    """Exchanges `VoterState` with the voters, and reports the result."""
+
+    def __init__(self, state: ConsensusState, disk: DiskStall) -> None:
+        self.member_messages = {peer.VoterState: self._on_voter_state}
+        self.local_messages = {local.TransferLeadership: self._on_shutdown}
+        self._state = state
+        self._node_id = state.identity.node_id
+        self._disk = disk
+        self._replies: dict[int, peer.VoterState] = {}
+        self._disconnected_at: dict[int, int] = {}
+        self._older_release_ids: set[int] = set()
+        self._round_count = self._next_round_at = 0
+        self._target_index, self._target_set_at = 0, -NEVER
+        """A commit index of the leader that this node has yet to persist, and when it was current."""
+        self._caught_up_at = -NEVER
+        """This node has persisted everything that it knew to be committed at that time."""
+        self._is_stopping = False
+
+    # ---------------------------------------------------------------- this node
+
+    def _on_shutdown(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
+        self._is_stopping = True
+
+    def _track_lag(self, core: Core, now: int) -> None:
+        persisted_index = min(core.commit_index, core.log.durable_index)
+        # The core has no commit index of a leader until the history check has passed.
+        if persisted_index >= self._target_index and (core.role == "leader" or core.log.leader_commit_index):
+            self._target_index = max(core.commit_index, core.log.leader_commit_index)
+            self._caught_up_at = now if persisted_index >= self._target_index else self._target_set_at
+            self._target_set_at = now
+
+    def _is_healthy(self, core: Core, now: int) -> bool:
+        # A target is set when the previous one is reached, so `_caught_up_at` can be two writes old.
+        has_caught_up = core.role == "leader" or now - self._caught_up_at <= 2 * self._disk.limit_ms(core)
+        return (
+            bool(core.leader_id)
+            and has_caught_up
+            and self._state.is_kv_state_loaded
+            and not (core.passive or self._is_stopping or self._disk.is_stalled(core, now))
+        )
+
+    # ---------------------------------------------------------------- messages
+
+    def run_housekeeping(self, core: Core, now: int) -> None:
+        state = self._state
+        if not core.leader_id:
+            return
+        self._track_lag(core, now)
+        if now < self._next_round_at or state.feature_level < features.LATENCY_REPORTS:
+            return
+        self._next_round_at = now + state.config.election_min_ms // 2
+        self._round_count += 1
+        self._replies = self._recent_replies(now)
+        self._disk.record_peer_latencies(
+            reply.disk_latency_ms for reply in self._replies.values() if reply.disk_latency_ms >= 0
+        )
+        ping = peer.Ping(peer.UNKNOWN_TIME, b"" if self._round_count % ROUNDS_PER_PADDED_PING else PADDING, now)
+        for node_id in _voter_ids(core):
+            if node_id != self._node_id and core.membership.has_member(self._node_id):
+                state.send(node_id, ping)
+
+    def on_state_ping(self, core: Core, sender: int, message: peer.Ping | peer.PingReply, now: int) -> None:
+        """Handle a ping that requests the `VoterState`, or the plain echo of such a ping."""
+        if isinstance(message, peer.PingReply):
+            self._older_release_ids.add(sender)
+            return
+        group = self._best_group(core, self._healthy_groups(core, now)) if core.role == "leader" else ()
+        reply = peer.VoterState(
+            message.state_time_ms,
+            self._is_healthy(core, now),
+            -1 if core.passive else self._disk.last_latency_ms(core),
+            _voter_ids(core),
+            tuple(self._recent_replies(now)),
+            group if count_spare_voters(_voter_sets(core), group) >= 0 else (),
+        )
+        self._state.send(sender, reply)
+
+    def _on_voter_state(self, core: Core, header: peer.Header, reply: peer.VoterState, now: int) -> bool:  # noqa: ARG002
+        previous = self._replies.get(header.sender, reply)
+        if max(previous.time_ms, self._disconnected_at.get(header.sender, -1) + 1) <= reply.time_ms <= now:
+            self._replies[header.sender] = reply
+            self._older_release_ids.discard(header.sender)
+        return True
+
+    def record_disconnect(self, node_id: int, now: int) -> None:
+        """Discard the state of a node, including any reply that is in flight."""
+        self._replies.pop(node_id, None)
+        self._disconnected_at[node_id] = now
+
+    def _recent_replies(self, now: int) -> dict[int, peer.VoterState]:
+        oldest_ms = now - self._state.config.election_max_ms
+        return {node_id: reply for node_id, reply in self._replies.items() if reply.time_ms >= oldest_ms}
+
+    # ---------------------------------------------------------------- the result
+
+    def _healthy_groups(self, core: Core, now: int) -> set[tuple[int, ...]]:
+        """Groups of healthy voters that all reach each other. Every such group is part of one of them."""
+        replies, voter_ids = self._recent_replies(now), _voter_ids(core)
+        links = {
+            node_id: reply.reached_ids
+            for node_id, reply in replies.items()
+            if reply.is_healthy and reply.voter_ids == voter_ids and core.leader_id
+        }
+        if self._is_healthy(core, now):
+            links[self._node_id] = tuple(replies)
+        return set(_find_cliques(tuple(node_id for node_id in voter_ids if node_id in links), links))
+
+    @staticmethod
+    def _best_group(core: Core, groups: Collection[tuple[int, ...]]) -> tuple[int, ...]:
+        return max(groups, key=lambda ids: (count_spare_voters(_voter_sets(core), ids), core.leader_id in ids, ids))
+
+    def _is_counted_by_leader(self, core: Core, now: int) -> bool:
+        """Both ends of a cut link regard the other as missing, so the leader decides which of them does not count."""
+        is_leader_counting = core.leader_id in _voter_ids(core) and not self._has_older_voter(core)
+        if core.role == "leader" or self._node_id not in _voter_ids(core) or not is_leader_counting:
+            return True
+        reply = self._recent_replies(now).get(core.leader_id)
+        return reply is not None and (self._node_id in reply.counted_ids or not reply.counted_ids)
+
+    def _has_older_voter(self, core: Core) -> bool:
+        peer_ids = {*_voter_ids(core)} - {self._node_id}
+        is_level_low = self._state.feature_level < features.LATENCY_REPORTS
+        return bool(peer_ids if is_level_low else peer_ids & self._older_release_ids)
+
+    def report(self, core: Core, now: int) -> ConsensusStatus:
+        voter_sets = _voter_sets(core)
+        status: ConsensusStatus = {
+            "voters": len(core.configuration.voters),
+            "is_replicating": self._is_healthy(core, now) and self._is_counted_by_leader(core, now),
+        }
+        if core.leader_id and self._has_older_voter(core):
+            return status
+        groups = self._healthy_groups(core, now)
+        best_group = self._best_group(core, groups)
+        status["spare_voters"] = count_spare_voters(voter_sets, best_group)
+        status["healthy_voter_ids"] = list(best_group)
+        status["stoppable_node_ids"] = [
+            member.node_id
+            for member in core.configuration.members
+            if any(count_spare_voters(voter_sets, {*group} - {member.node_id}) >= 0 for group in groups)
+        ]
+        return status
+
+
+def _voter_ids(core: Core) -> tuple[int, ...]:
+    return tuple(sorted({*core.configuration.voters, *core.configuration.outgoing}))
+
+
+def _voter_sets(core: Core) -> tuple[tuple[int, ...], ...]:
+    """The committed configuration is included, because a new leader may revert to it."""
+    _, committed = core.membership.committed
+    return core.configuration.voters, core.configuration.outgoing, committed.voters, committed.outgoing
+
+
+def _find_cliques(node_ids: tuple[int, ...], links: Mapping[int, Collection[int]]) -> Iterator[tuple[int, ...]]:
+    """Yield subsets in which each node has a link to every other, including all maximal subsets."""
+    cut_link = next((pair for pair in permutations(node_ids, 2) if pair[1] not in links[pair[0]]), None)
+    if cut_link is None:
+        yield node_ids
+        return
+    for dropped_id in cut_link:
+        yield from _find_cliques(tuple(node_id for node_id in node_ids if node_id != dropped_id), links)
