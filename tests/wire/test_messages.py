@@ -66,7 +66,6 @@ LOCAL_MESSAGES = [
     local.SpaceStatus(True, 9),
     local.FreeSpace(9),
     local.FileCheck("mark"),
-    local.DiskProbe(),
     local.LeaderRequest(9, ("remove", 4)),
     local.LeaderResult(9, (0, "x")),
     local.TransferLeadership(),
@@ -84,6 +83,7 @@ LOCAL_MESSAGES = [
     local.BuildReport((7, 2, 9), "status", {"term": 3}),
     local.MemoryCapacity(9, 4),
     local.KeyRecipients(("a:1", "b:2")),
+    local.DiskProbe(),
 ]  # fmt: skip
 
 
