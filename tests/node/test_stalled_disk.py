@@ -6,7 +6,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader
-from danube_raft.node.condition import BLOCKED_BY_DISK, WRITES_STALLED, fault_reasons
+from danube_raft.node.condition import BLOCKED_BY_DISK, DISK_STALLED, WRITES_STALLED, fault_reasons
 from danube_raft.node.consensus.snapshots import snapshot_coordinator
 from danube_raft.node.handler import LOG
 from danube_raft.raft import follower
@@ -42,7 +42,7 @@ def test_follower_serves_beyond_the_window_of_messages():
     assert cluster.call(stalled, "get", "/0", consistency=LINEARIZABLE)[:2] == (0, leader.machine.revision)
     assert stalled.status()["durable_index"] == durable_index
     cluster.advance(3_000)
-    assert not fault_reasons(stalled.status())
+    assert fault_reasons(stalled.status()) == [DISK_STALLED.describe().text]
 
 
 def test_former_leader_serves_under_the_next_leader():

@@ -28,7 +28,6 @@ from danube_raft.node.histogram import BUCKET_BOUNDS_S
 from danube_raft.node.supervisor.etcd_metrics import derive_etcd_metrics, etcd_alarm_metric, etcd_member_metrics
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.system.memory import read_counters, read_process_memory_bytes
-from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.process_stat import read_process_stat
 from danube_raft.version import __version__
 from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
@@ -276,9 +275,10 @@ class NodeCollector(Collector):
 
 def _current_report(process: ProcessView) -> ProcessStatus:
     """The last report of a process. If the process hangs, its count of spare voters may be too high, and is omitted."""
+    if not process.report_wall_ms or abs(1_000 * time.time() - process.report_wall_ms) <= MAX_REPORT_AGE_MS:
+        return process.report
     report = process.report.copy()
-    if monotonic_ms() - process.last_progress_at > MAX_REPORT_AGE_MS:
-        report.pop("spare_voters", None)
+    report.pop("spare_voters", None)
     return report
 
 

@@ -70,6 +70,7 @@ class ProcessView:
         """The CPU time at the last progress report; None until it has been measured."""
         self.report: ProcessStatus = {}
         """The latest status report from the process."""
+        self.report_wall_ms = 0
         self.activity = ""
         """A human-readable description of the current long operation and its progress, if any."""
 
@@ -164,7 +165,7 @@ class NodeView:
             self._last_job_failure_times = self._last_job_failure_times | {"snapshots_failed_at_ms": wall_ms}
         if report.get("digests_failed", 0) > process.report.get("digests_failed", 0):
             self._last_job_failure_times = self._last_job_failure_times | {"digests_failed_at_ms": wall_ms}
-        process.report = report
+        process.report, process.report_wall_ms = report, wall_ms
 
     def mark_stopping(self) -> None:
         self.phase = STOPPING

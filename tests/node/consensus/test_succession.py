@@ -45,7 +45,8 @@ class Peers:
             for header, message in node.pop_sent(ToPeer):
                 if isinstance(message, peer.TimeoutNow | peer.RequestVote):
                     return message
-                self.measurements += [message] * isinstance(message, MEASUREMENT_MESSAGES)
+                is_state_ping = isinstance(message, peer.Ping) and message.time_ms == peer.UNKNOWN_TIME
+                self.measurements += [message] * (isinstance(message, MEASUREMENT_MESSAGES) and not is_state_ping)
                 if header.receiver in self.round_trip_ms and (reply := self._reply(header.receiver, message)):
                     self._replies.append((node.now + self.round_trip_ms[header.receiver], header.receiver, reply))
             for item in [item for item in self._replies if item[0] <= node.now]:

@@ -340,7 +340,7 @@ def _metrics():
     from danube_raft.node.supervisor.metrics import NodeCollector
 
     processes = [
-        SimpleNamespace(name=name, pid=os.getpid(), ready=True, report=_FullReport())
+        SimpleNamespace(name=name, pid=os.getpid(), ready=True, report_wall_ms=0, report=_FullReport())
         for name in (LOG, CONSENSUS, KV, "etcd")
     ]
     backup = {"backup_ms": 1, "backup_at_ms": 1, "backup_bytes": 1, "backups_failed": 0}
