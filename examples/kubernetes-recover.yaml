@@ -37,7 +37,7 @@ spec:
         - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "[::]:7750"}
         - {name: DANUBE_RAFT_CLIENT_ADVERTISE, value: "danube-raft-0.danube-raft.$(NAMESPACE).svc:7750"}
         - {name: DANUBE_RAFT_HEALTH_LISTEN, value: "[::]:7850"}
-        - name: DANUBE_RAFT_SEED_NODES
+        - name: DANUBE_RAFT_SEED_NODES # must equal the list in the StatefulSet, and include the recovered pod
           value: danube-raft-0.danube-raft:7650,danube-raft-1.danube-raft:7650,danube-raft-2.danube-raft:7650
         - {name: DANUBE_RAFT_CLUSTER_KEY_FILE, value: /keys/cluster.key}
         - {name: DANUBE_RAFT_BACKUP_RECIPIENTS_FILE, value: /keys/backup-recipients.txt}

@@ -50,9 +50,6 @@ FAST_RESPONSE_WINDOW_S = 0.2
 """`node status` prints the nodes that respond within this time without waiting for the others."""
 STOP_CHECK_INTERVAL_S = 0.5
 
-SEED_PROBE_TIMEOUT_MS = 1_000
-"""Time that `node recover` waits for responses from the seed nodes."""
-
 
 @app.command()
 @with_node_settings(*SETTING_FLAGS)
@@ -196,11 +193,13 @@ def recover(
     state, including the users and credentials that become valid again, and prompts for the node ID before it replaces a
     node's data. Run it with the node's settings and as the operating system user that runs the node.
     """
+    from danube_raft.offline.seed_check import check_seeds
+
     if identity is not None and snapshot is None:
         raise typer.BadParameter("--identity requires --from")
     config = _load_node_config(options)
     _warn_about_unknown_variables()
-    _reject_if_cluster_has_leader(config)
+    check_seeds(config)
     state = None if snapshot is None else _read_snapshot(config, snapshot, identity, skip_unsupported, bump_revision)
     _recover(config, state, yes)
 
@@ -269,7 +268,9 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
     directory = RecoveredDir(locate_store(config.data_dir))
     is_already_recovered = directory.acquire_for_recovery(expect_empty=state is not None)
     try:
-        if not is_already_recovered:
+        if is_already_recovered:
+            print_line("completed an interrupted recovery, with the state and the addresses of that run")
+        else:
             old_identity = directory.last_known_identity()
             with ProgressBar("reading the data directory"):
                 state = state or read_data_dir(directory.path, old_identity)
@@ -302,43 +303,10 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
         "      2. on each other host, move the old data directory away and start the node: it logs the command that "
         "adds it"
     )
-
-
-def _reject_if_cluster_has_leader(config: Config) -> None:
-    """Raise ConfigInvalid if a seed node belongs to a cluster that has a leader, which needs no recovery."""
-    from danube_raft.errors import ConfigInvalid
-    from danube_raft.node.boot import read_cluster_keys
-    from danube_raft.node.transport.peer_probe import probe_seeds
-
-    cluster_keys = read_cluster_keys(config)
-    if config.has_key_delivery and not cluster_keys:
-        _reject_if_seed_runs_with_key(config)
-        return
-    for address, seed_info in probe_seeds(config, cluster_keys, SEED_PROBE_TIMEOUT_MS).items():
-        if seed_info.initialised and seed_info.leader_id:
-            raise ConfigInvalid(
-                f"{address} belongs to cluster {seed_info.cluster_id}, which has a leader. To add this node to that "
-                "cluster, move its data directory away and start the node, which logs the command that adds it. To "
-                "create a separate cluster, remove the members of that cluster from seed_nodes. To replace that "
-                "cluster with this state, stop all its nodes first"
-            )
-
-
-def _reject_if_seed_runs_with_key(config: Config) -> None:
-    """Raise ConfigInvalid if a seed node is running, because only the cluster key could show that it has no leader."""
-    from danube_raft.config import is_same_address
-    from danube_raft.errors import ConfigInvalid
-    from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
-
-    for address in config.seed_nodes:
-        if (
-            not is_same_address(address, config.raft_address)
-            and identify_listener(config, address) is ListenerKind.NODE_WITH_KEY
-        ):
-            raise ConfigInvalid(
-                f"{address} is running, and its cluster may have a leader. To replace that cluster with this state, "
-                "stop all its nodes first"
-            )
+    print_line(
+        f"before step 2, make sure that seed_nodes on EVERY host includes this node ({config.raft_address}), or the "
+        "other hosts bootstrap a separate, empty cluster"
+    )
 
 
 def _confirm_node_id(node_id: int, entered_id: str | None) -> None:

@@ -2,7 +2,7 @@
 
     recovered.tmp/   the new files, while they are being written
     recovered/       all new files, while they are being moved into place
-    set-aside/       the files that they have replaced (`set_aside.py`)
+    set-aside/       the files that they have replaced (`set_aside.py`), including any earlier `set-aside/`
 
 The rename of `recovered.tmp` to `recovered` is the commit point. If `recover` is interrupted before it, the old files
 are untouched and the next run starts over. If it is interrupted later, the next run moves the remaining files. No node
@@ -106,7 +106,9 @@ class RecoveredDir(DataDir):
             old_names = [name for name in names if exists(self.path / name)]
             # If a crash came after all old files were moved, `set-aside.tmp` still has to be renamed.
             if old_names or exists(self.path / set_aside.TEMP_DIR_NAME):
-                set_aside.set_aside(self.path, old_names)
+                # A repeated recovery must not delete the last copy of the old cluster's files.
+                earlier_names = [set_aside.DIR_NAME] if exists(self.path / set_aside.DIR_NAME) else []
+                set_aside.set_aside(self.path, [*earlier_names, *old_names])
                 inherit_owner(self.path / set_aside.DIR_NAME)
             for name in names:
                 _rename_durably(staging_dir / name, self.path / name)

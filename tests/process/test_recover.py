@@ -10,6 +10,7 @@ from danube_raft.kv.recovery_jump import FALLBACK_INCREMENT
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import RealNode
+from tests.support.storage.data_dirs import NODE, build_data_dir
 
 pytestmark = pytest.mark.process
 
@@ -109,3 +110,35 @@ def test_backup_restores_into_three_new_nodes(tmp_path):
                 record for record in old_state["records"] if record.key.startswith("/k/")
             ]
             assert store.put("/k/1", "new").revision > old_state["revision"]
+
+
+@pytest.mark.parametrize("seed_count", [2, pytest.param(4, marks=pytest.mark.nightly)])
+def test_seed_hosts_wait_for_survivor_that_was_no_seed(tmp_path, seed_count):
+    with closing(RealCluster(tmp_path, seed_count + 1)) as cluster:
+        *seed_hosts, survivor = cluster.nodes
+        new_seeds = survivor.arguments
+        old_seeds = ("--seed-nodes", ",".join(node.raft_endpoint for node in seed_hosts))
+        build_data_dir(survivor.data_dir)
+        recover = ("node", "recover", *address_options(survivor), "--yes", str(NODE))
+        assert "seed nodes of this host" in run_command(survivor, *recover, *old_seeds, code=2)
+
+        def start_and_await_log(node, seeds, text):
+            node.arguments = seeds
+            node.spawn()
+            cluster.until(lambda: text in node.log_path.read_text(), f"{node.name} to log {text!r}")
+
+        start_and_await_log(seed_hosts[0], old_seeds, "waiting for")
+        assert "seed nodes of the running node" in run_command(survivor, *recover, *new_seeds, code=2)
+        seed_hosts[0].kill_all()
+
+        run_command(survivor, *recover, *new_seeds)
+        for node in seed_hosts[1:]:
+            node.spawn()
+        start_and_await_log(seed_hosts[0], new_seeds, f"waiting for {survivor.raft_endpoint} to respond")
+        survivor.start()
+        for node in seed_hosts:
+            run_command(node, "members", "add", node.raft_endpoint, "--endpoints", survivor.endpoint)
+            node.await_ready()
+        cluster.await_converged()
+        assert len({cluster.await_status(node)["cluster_id"] for node in cluster.nodes}) == 1
+        assert cluster.await_status(seed_hosts[0])["revision"] > FALLBACK_INCREMENT

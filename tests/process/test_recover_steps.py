@@ -37,7 +37,7 @@ class TrialNode(RealNode):
         text = RECOVER_GUIDE.read_text().partition("## Test a restore on one machine")[2]
         text = text.replace("127.0.0.1:7660", self.raft_endpoint).replace("127.0.0.1:7790", self.endpoint)
         self.config = textwrap.dedent(re.findall(r"```yaml\n(.*?) *```", text, re.DOTALL)[0])
-        lines = re.findall(r"^ +danube-raft (.*)$", text, re.MULTILINE)
+        lines = re.findall(r"^ +danube-raft (.*?)(?: &&)?$", text, re.MULTILINE)
         self.recover, self._start, self.get = map(shlex.split, lines)
 
     def command(self, *arguments):

@@ -264,6 +264,31 @@ def test_recover_is_rejected_if_a_seed_node_has_a_leader(run, tmp_path, monkeypa
     assert (read_identity(path).node_id == NODE) == bool(code)
 
 
+@pytest.mark.parametrize(
+    ("listen", "advertise", "seeds", "code"),
+    [
+        ("0.0.0.0:1", "h4:1", "h1:1,h2:1,h3:1", 2),
+        ("0.0.0.0:1", "h11:1", "h1:1,h2:1,h3:1,h4:1,h5:1", 2),
+        ("0.0.0.0:1", "h1:2", "h1:1,h2:1", 2),
+        ("0.0.0.0:1", "pod-3.svc:1", "pod-0.svc:1,pod-1.svc:1,pod-2.svc:1", 2),
+        ("0.0.0.0:1", "H4:1", "h1:1,h4:1", 0),
+        ("0.0.0.0:1", "pod-0.svc.namespace:1", "pod-0.svc:1,pod-1.svc:1", 0),
+        ("0.0.0.0:1", "h4:1", "h1:1,alias:1", 0),
+        ("0.0.0.0:1", "h4:1", "h1:1,interface:1", 0),
+        ("127.0.0.1:1", "127.0.0.1:1", "h1:1,h2:1,h3:1", 0),
+    ],
+)
+def test_recovered_node_must_be_a_seed_node(run, backup, tmp_path, monkeypatch, listen, advertise, seeds, code):
+    records = {"h4:1": ["192.0.2.4:1"], "alias:1": ["192.0.2.4:1"], "interface:1": ["127.0.0.1:1"]}
+    monkeypatch.setattr("danube_raft.offline.seed_check.lookup", lambda address: records.get(address, []))
+    monkeypatch.setattr("danube_raft.node.transport.peer_probe.probe_seeds", lambda *_: {})
+    addresses = "--raft-listen", listen, "--raft-advertise", advertise, "--seed-nodes", seeds, "--insecure"
+    result = run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data"), *addresses)
+    assert result.code == code, result.err
+    assert (f"add {advertise} to seed_nodes" in result.err) == bool(code)
+    assert (tmp_path / "data").exists() != bool(code)
+
+
 # ---------------------------------------------------------------- interrupted
 
 

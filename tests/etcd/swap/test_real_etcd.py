@@ -159,6 +159,7 @@ def test_member_with_wal_dir_converts_returns_and_restores(tmp_path, version):
         for program in ((etcd,), DANUBE_RAFT):
             hosts.stop()
             run_guide_commands(RESTORE_SNAPSHOT, host, version)
+            (host.data_dir / "member/restored.txt").unlink()
             hosts.run(*program)
             assert host.read_state()[2:] == data
 

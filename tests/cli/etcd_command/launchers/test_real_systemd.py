@@ -165,7 +165,7 @@ def test_member_with_debians_defaults_swaps_and_returns_without_writes(directory
         host.await_state("etcd", "active")
         assert re.findall(r"\b\d+\b", host.run(guide_block("grep revision"), DATA_DIR=DATA_DIR)) == ["2", "2"]
         host.run("systemctl stop etcd")
-        host.run(guide_block("rmdir"), DATA_DIR=DATA_DIR)
+        host.run(guide_block("FENCE="), DATA_DIR=DATA_DIR)
         start_etcd_again([host])
         assert host.run("etcdctl get before --print-value-only") == "1"
 
