@@ -96,6 +96,12 @@ def test_documented_restore_works_for_service_user(public_dir):
     assert "owned by root" not in result.stdout
     with node, node.store() as store:
         assert store.get("/k").value == "saved"
+        store.put("/k", "after the restore")
+
+    repeated = subprocess.run(["bash", "-c", documented_script(node, config)], check=False, **run_options)
+    assert repeated.returncode == 2
+    with node, node.store() as store:
+        assert store.get("/k").value == "after the restore"
 
 
 def test_documented_restore_rehearsal_leaves_live_cluster_unchanged(tmp_path):
