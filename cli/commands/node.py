@@ -193,7 +193,7 @@ def recover(
     state, including the users and credentials that become valid again, and prompts for the node ID before it replaces a
     node's data. Run it with the node's settings and as the operating system user that runs the node.
     """
-    from danube_raft.offline.seed_check import check_seeds
+    from .recovery_seeds import check_seeds
 
     if identity is not None and snapshot is None:
         raise typer.BadParameter("--identity requires --from")

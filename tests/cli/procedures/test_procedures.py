@@ -34,7 +34,6 @@ STORE_COMMANDS = {
     "next-id", "put", "restore", "txn", "ui",
 }  # fmt: skip
 """These change the data of applications. `import` and `restore` have their own tests of resumption."""
-PENDING_GROUPS = {"node", "cluster"}
 
 EFFECTS = [(os, name) for name in ("fsync", "fdatasync", "rename", "replace", "link")] + [(StoreBase, "_call")]
 """A procedure is interrupted before and after each call of these functions."""
@@ -157,6 +156,6 @@ def list_commands(command, path=()):
 
 
 def test_every_changing_command_has_a_row():
-    commands = {name for name in list_commands(get_command(app)) if name.split()[0] not in PENDING_GROUPS}
+    commands = set(list_commands(get_command(app)))
     covered = {name for name in commands for row in PROCEDURES if f"{row.name} ".startswith(f"{name} ")}
     assert commands - covered - READ_ONLY_COMMANDS - STORE_COMMANDS == set()
