@@ -144,10 +144,11 @@ def test_key_new_on_a_full_disk_leaves_no_file(run, directory, monkeypatch):
     assert not list(directory.iterdir())
 
 
-def test_key_admin_with_read_only_cluster_key_leaves_no_file(run, key_dir, monkeypatch):
+@pytest.mark.parametrize(("error", "code"), [(OSError(errno.EROFS, "read-only"), 1), (KeyboardInterrupt, 130)])
+def test_key_admin_without_updated_cluster_key_leaves_no_file(run, key_dir, monkeypatch, error, code):
     (key_dir / "admin.key").unlink()
-    monkeypatch.setattr(key_commands, "rewrite_key_file", Mock(side_effect=OSError(errno.EROFS, "read-only")))
-    assert run("key", "admin", "cluster.key").code == 1
+    monkeypatch.setattr(key_commands, "rewrite_key_file", Mock(side_effect=error))
+    assert run("key", "admin", "cluster.key").code == code
     assert not (key_dir / "admin.key").exists()
 
 

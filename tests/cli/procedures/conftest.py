@@ -1,9 +1,10 @@
-"""The node that the rows about users, roles and the quota share."""
+"""The nodes that the rows share."""
 
 import pytest
 
-from danube_raft import MetadataStore
+from danube_raft import MetadataStore, Node
 from tests.support.credentials.cluster_keys import ClusterKeys
+from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import embedded_node
 
 
@@ -18,3 +19,11 @@ def secured_node(tmp_path_factory):
         MetadataStore(node.endpoint, key_file=key_file, timeout_ms=30_000) as store,
     ):
         yield node.endpoint, key_file, store
+
+
+@pytest.fixture(scope="module")
+def unsecured_socket(tmp_path_factory):
+    """The Unix socket of a node without a cluster key."""
+    data_dir, (port,) = tmp_path_factory.mktemp("unsecured") / "data", free_ports(1)
+    with Node(data_dir=str(data_dir), client_listen="local", raft_listen=f"127.0.0.1:{port}", threads=True) as node:
+        yield node.endpoint

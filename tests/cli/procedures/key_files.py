@@ -101,13 +101,13 @@ def roll_out(node):
     node.open_port()
 
 
-def prepare_refresh(run, live_node):
+def prepare_refresh(run, unsecured_socket):
     with create_node() as node:
         run(*NEXT.split())
         roll_out(node)
         missing_targets = [
             f"key refresh typo.key --endpoints {node.endpoint}",
-            f"--data-dir {live_node.config.data_dir} key refresh admin.key",  # this node has no cluster key
+            f"key refresh admin.key --endpoints {unsecured_socket}",
         ]
         steps = [f"key refresh admin.key --endpoints {node.endpoint}"]
         yield Trial(steps, read_key_files, is_admin_key_current, missing_targets, remedy=())

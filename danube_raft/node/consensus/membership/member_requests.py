@@ -285,6 +285,8 @@ class MemberRequests(Collaborator):
                 return build_progress(0, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
             if result.info.node_id != member.node_id:
                 return self._invite_node(core, member.raft_addr, as_learner=member.kind == LEARNER, now=now)
+        if not self._nodes.is_reachable(member.node_id, now):  # it has stopped since its reply
+            return build_progress(0, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
         if _find_removal(core, member_to_replace) is None:
             raise InvalidArgument(
                 f"{member.raft_addr} (node {member.node_id}) is running and cannot replace itself. A node that starts "
