@@ -311,6 +311,9 @@ def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
     """Whether a voter is part of the quorum, or could be; None if neither the voter nor a leader has reported on it."""
     if not Condition(node.status).can_vote or not _can_persist(node):
         return False
+    if survey.leader is not None and "healthy_voter_ids" in survey.leader.status:
+        # The voter may have exited after the leader's report.
+        return node.member["node_id"] in survey.leader.status["healthy_voter_ids"] and not _is_down(node)
     if survey.leader_name and node.member.get("reachable") is not None:
         return bool(node.member["reachable"]) and not _misses_pings(node, survey)
     if node.status:
@@ -336,7 +339,13 @@ def _diagnose_quorum_loss(
             "volumes. If those volumes are lost, see docs/operate/recover.md"
         )
     if not is_quorum_possible:
-        return Finding(PROBLEM, f"{health_text}: the cluster cannot accept writes", advice)
+        # A voter that lags or has a slow disk is not healthy, but may still acknowledge entries.
+        voting_count = sum(
+            bool(node.member.get("reachable")) and Condition(node.status).can_vote for node in survey.voters
+        )
+        may_commit = survey.leader is not None and voting_count > len(survey.voters) // 2
+        effect = "writes are slow or fail" if may_commit else "the cluster cannot accept writes"
+        return Finding(PROBLEM, f"{health_text}: {effect}", advice)
     unknown_voters_text = f"the state of {unknown_voter_count} more is unknown"
     if survey.leader_name:
         return Finding(
@@ -362,6 +371,9 @@ def check_quorum(survey: Survey) -> list[Finding]:
         healthy_count - quorum,
         f"{healthy_count} of {voter_count} voters are healthy (quorum is {quorum})",
     )
+    if survey.leader is not None and "spare_voters" in survey.leader.status:
+        # During a membership change, the leader also considers the previous voters.
+        tolerable_failure_count = min(tolerable_failure_count, survey.leader.status["spare_voters"])
     if tolerable_failure_count < 0:
         return [_diagnose_quorum_loss(survey, health_text, unknown_count, tolerable_failure_count + unknown_count >= 0)]
     if not survey.leader_name:
@@ -375,7 +387,14 @@ def check_quorum(survey: Survey) -> list[Finding]:
     else:
         text = f"{health_text}: {'one more' if healthy_count < voter_count else 'any'} failure stops writes"
     if healthy_count < voter_count:
-        return [Finding(WARNING, text, "bring the other voters back before you stop any node")]
+        names = [node.name for node, is_healthy in zip(survey.voters, voter_health, strict=True) if not is_healthy]
+        linked_names = {name for link in survey.failed_links for name in link}
+        step = (
+            "repair the links between the followers"
+            if linked_names >= {*names}
+            else f"bring {' and '.join(names)} back"
+        )
+        return [Finding(WARNING, text, f"{step} before you stop any node")]
     if not tolerable_failure_count or voter_count % 2 == 0:
         advice = (
             f"to tolerate one more failure, grow to {voter_count + 1 + voter_count % 2} voters with `danube-raft "

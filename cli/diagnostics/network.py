@@ -1,4 +1,4 @@
-"""The `doctor` check for network faults that no node reports: slow DNS on this host, and links between followers."""
+"""The `doctor` check for slow DNS on this host, and for the links between followers."""
 
 from __future__ import annotations
 

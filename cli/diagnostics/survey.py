@@ -292,7 +292,7 @@ class Surveyor:
         return survey
 
     def _find_failed_links(self, survey: Survey) -> list[tuple[str, str]]:
-        """Have each follower fetch the status of the others, because their links are idle until an election."""
+        """Have each follower fetch the status of the others, because a failover needs their links."""
         followers = filter(_can_test_links, survey.nodes_with_diagnostics)
         links = [(source, target) for source, target in permutations(followers, 2) if not source.relayed_node_id]
         results = map_concurrently(lambda link: self._has_link_failed(*link), links)

@@ -50,7 +50,8 @@ def healthy_survey(surveyed_node):
             "memory_left_bytes": 1 << 34,
         }
         node.diagnostics |= {"descriptors": 30, "descriptors_max": 1_024}
-        node.status.pop("spare_voters", None)
+        # Without these fields, as from 0.6.0, `doctor` counts the healthy voters itself.
+        del node.status["spare_voters"], node.status["healthy_voter_ids"]
         node.clock_offset_ms = node.round_trip_ms = 1
     return Survey(nodes)
 
@@ -511,3 +512,18 @@ def test_delay_at_the_leader_names_it_and_not_the_mtu(healthy_survey):
     findings = str(problems_and_warnings(healthy_survey))
     assert "all links of the leader host1:7750 are slow" in findings
     assert "MTU" not in findings
+
+
+@pytest.mark.parametrize(
+    ("spare_voters", "healthy_ids", "expected_text"),
+    [
+        (1, [1, 2, 3], "tolerates 1 failure"),
+        (0, [1, 2, 3], "any failure stops writes"),
+        (0, [1, 3], "one more failure stops writes -> bring host2:7750 back"),
+        (-1, [1], "writes are slow or fail"),
+    ],
+)
+def test_tolerated_failures_follow_the_leaders_count(healthy_survey, spare_voters, healthy_ids, expected_text):
+    healthy_survey.nodes[0].status |= {"spare_voters": spare_voters, "healthy_voter_ids": healthy_ids}
+    (finding,) = availability.check_quorum(healthy_survey)
+    assert expected_text in f"{finding.text} -> {finding.advice}"

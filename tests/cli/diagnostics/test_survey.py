@@ -27,6 +27,7 @@ class Cluster:
         ]
         status = status | {"quota_bytes": QUOTA_BYTES, "configured_quota_bytes": QUOTA_BYTES, "members": self.rows}
         status |= {"memory_limit_bytes": 2 << 30, "on_container_layer": False, "leader_id": 3}
+        status |= {"spare_voters": 1, "healthy_voter_ids": NODE_IDS}
         self.statuses = {
             node_id: status | {"node_id": node_id, "role": "leader" if node_id == 3 else "follower"}
             for node_id in NODE_IDS
