@@ -55,7 +55,7 @@ _PROBE_DIAGNOSES = {
         ),
     ),
     PORT_OPEN: (
-        "its port accepts connections, so the node may be paused or hung",
+        "its port accepts connections, so the node may be paused, hung or overloaded",
         "check its processes (state T or D in `ps`) and its log; with authentication enabled, check its cluster key",
     ),
     UNREACHABLE: ("its host is down or unreachable", "check the host, the network and the firewall"),
@@ -131,6 +131,8 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
         return _diagnose_member_without_client_port(node)
     if node.is_out_of_memory:
         return Finding(PROBLEM, *separate_remedy(f"{node.name} is not serving: {node.error}", OUT_OF_MEMORY_REMEDY))
+    if node.other_cluster_status and not node.member:
+        return Finding(PROBLEM, f"{node.name} is not a member: {node.error}")
     if node.is_waiting_for_disk:
         return Finding(PROBLEM, f"{node.name} is not serving: {node.error}", _HUNG_DISK_ADVICE)
     if node.completes_handshakes:

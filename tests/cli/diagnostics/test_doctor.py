@@ -297,7 +297,7 @@ def test_endpoint_of_another_cluster_is_reported(run, live_node, tmp_path):
     with embedded_node(tmp_path / "data") as other_node:
         result = run("doctor", "--endpoints", f"{live_node.endpoint},{other_node.endpoint}")
     assert result.code == 1
-    assert f"{other_node.endpoint} is not serving: it belongs to cluster" in result.out.splitlines()[0]
+    assert f"{other_node.endpoint} is not a member: it belongs to cluster" in result.out.splitlines()[0]
 
 
 def test_voter_with_stuck_fsync_is_not_counted_as_healthy(healthy_survey):
