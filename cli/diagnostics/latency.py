@@ -124,7 +124,7 @@ def check_round_trips(survey: Survey) -> list[Finding]:
         return []
     round_trip_times = leader.diagnostics["round_trips"]
     advice = "check the network link and the load on both hosts"
-    if len(round_trip_times) > 1 and all(rtt_ms > ROUND_TRIP_THRESHOLDS.warning_ms for _, rtt_ms in round_trip_times):
+    if len(round_trip_times) > 1 and all(rtt_ms > ROUND_TRIP_THRESHOLDS.problem_ms for _, rtt_ms in round_trip_times):
         advice = f"all links of the leader {leader.name} are slow: unless it is distant, check its network and its load"
     findings = [
         Finding(

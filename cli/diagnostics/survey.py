@@ -293,7 +293,13 @@ class Surveyor:
 
     def _find_failed_links(self, survey: Survey) -> list[tuple[str, str]]:
         """Have each follower fetch the status of the others, because a failover needs their links."""
-        followers = filter(_can_test_links, survey.nodes_with_diagnostics)
+        # A follower that misses the leader's pings is reported already, and would cast suspicion on its peers.
+        excluded_ids = survey.leader.diagnostics.get("unresponsive_voters", ()) if survey.leader else ()
+        followers = [
+            node
+            for node in survey.nodes_with_diagnostics
+            if _can_test_links(node) and node.member["node_id"] not in excluded_ids
+        ]
         links = [(source, target) for source, target in permutations(followers, 2) if not source.relayed_node_id]
         results = map_concurrently(lambda link: self._has_link_failed(*link), links)
         names = [(source.name, target.name) for source, target in compress(links, results)]
