@@ -315,7 +315,8 @@ def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
         return False
     if survey.leader is not None and "healthy_voter_ids" in survey.leader.status:
         # The voter may have exited after the leader's report.
-        return node.member["node_id"] in survey.leader.status["healthy_voter_ids"] and not _is_down(node)
+        has_exited = not node.status and node.member.get("reachable") is False
+        return node.member["node_id"] in survey.leader.status["healthy_voter_ids"] and not has_exited
     if survey.leader_name and node.member.get("reachable") is not None:
         return bool(node.member["reachable"]) and not _misses_pings(node, survey)
     if node.status:
