@@ -26,6 +26,7 @@ from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, Unauthenticated
 from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve
+from danube_raft.node.condition import Condition
 from danube_raft.node.readiness import WAITING_FOR_DISK
 from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import MemberChangeRecord
@@ -38,6 +39,8 @@ R = TypeVar("R")
 
 PROBE_TIMEOUT_S = 0.5
 """Timeout of the TCP connection probe that is sent to an unresponsive node."""
+RECOUNT_ATTEMPTS, RECOUNT_INTERVAL_S = 15, 0.1
+"""Enough for three rounds of the pings by which a leader counts the healthy voters."""
 SLOW_LOOKUP_MS = 500
 """An unresponsive node whose name takes this long to resolve is queried again at its IP address."""
 
@@ -286,10 +289,26 @@ class Surveyor:
         survey = Survey(nodes + [node for node in other_nodes if node.other_cluster_status])
         survey.rejecting_endpoints = [node for node in other_nodes if node.has_rejected_key]
         survey.failed_links = self._find_failed_links(survey)
+        if self._wants_diagnostics and survey.leader is not None and not survey.failed_links:
+            self._recount_voters(survey.leader, survey.voters)
         if survey.leader is not None and any(row["kind"] == "learner" for row in self._members):
             with suppress(DanubeRaftError):
                 survey.history = self._store.member_history()
         return survey
+
+    def _recount_voters(self, leader: SurveyedNode, voters: list[SurveyedNode]) -> None:
+        """Wait briefly until the leader counts all voters that appear healthy, as after a start or an election."""
+        expected_ids = {
+            node.member["node_id"]
+            for node in voters
+            if node.status.get("leader_id") and Condition(node.status).can_persist
+        }
+        with suppress(DanubeRaftError):
+            for _ in range(RECOUNT_ATTEMPTS):
+                if expected_ids.issubset(leader.status.get("healthy_voter_ids", expected_ids)):
+                    return
+                time.sleep(RECOUNT_INTERVAL_S)
+                leader.status = leader.fetch_report(self._store, "status")
 
     def _find_failed_links(self, survey: Survey) -> list[tuple[str, str]]:
         """Have each follower fetch the status of the others, because a failover needs their links."""

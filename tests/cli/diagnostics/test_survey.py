@@ -168,3 +168,10 @@ def test_slow_dns_is_blamed_instead_of_the_node(live_node, monkeypatch):
     with Store(live_node.endpoint) as store:
         results = run_checks(survey.Surveyor(store, name).collect())
     assert (levels(results, "network"), levels(results, "nodes")) == ([WARNING], [OK])
+
+
+def test_new_leader_gets_time_to_count_the_voters(cluster, monkeypatch):
+    settled_status = cluster.statuses[3]
+    cluster.statuses[3] = settled_status | {"spare_voters": -1, "healthy_voter_ids": [3]}
+    monkeypatch.setattr(survey.time, "sleep", lambda _: cluster.statuses.update({3: settled_status}))
+    assert levels(cluster.doctor(SERVICE), "majority") == [OK]
