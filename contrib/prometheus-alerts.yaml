@@ -3,6 +3,7 @@
 # When an alert fires, start by running `danube-raft doctor`.
 groups:
   - name: danube-raft
+    interval: 15s
     rules:
       - alert: DanubeRaftNoLeader
         expr: max by (job) (danube_raft_has_leader) == 0
@@ -12,7 +13,28 @@ groups:
           summary: "{{ $labels.job }} has no leader and cannot accept writes"
           description: >-
             Start the nodes that are down, or repair the network between them. If all addresses have changed, update
-            seed_nodes.
+            seed_nodes. Do not restart a node for which DanubeRaftFilesRemoved fires.
+
+      - alert: DanubeRaftFilesRemoved
+        expr: danube_raft_fault_active{fault="lost_file"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Do not restart {{ $labels.instance }}: its files were removed, and its memory may hold the last copy"
+          description: >-
+            Save the data of that node with `danube-raft snapshot save FILE --consistency stale`, then see
+            "Files were removed" in docs/operate/troubleshoot.md.
+
+      - alert: DanubeRaftVoterUnavailable
+        # The right side is the number of spare voters in a healthy cluster, which is 0 for one or two voters. The
+        # window keeps the alert active for a voter that fails intermittently.
+        expr: >-
+          max by (job) (min_over_time(danube_raft_spare_voters[1m]))
+          < floor((max by (job) (danube_raft_voters) - 1) / 2)
+        for: 2m30s
+        labels: {severity: warning}
+        annotations:
+          summary: "A voter of {{ $labels.job }} is unreachable or does not persist entries (spare voters: {{ $value }})"
+          description: Repair the voter that `danube-raft doctor` names before you stop any other node.
 
       - alert: DanubeRaftNodeDown
         expr: up{job=~".*danube-raft.*"} == 0
@@ -23,11 +45,14 @@ groups:
           description: Bring the node back before you stop any other node.
 
       - alert: DanubeRaftMajorityDown
-        expr: sum by (job) (up{job=~".*danube-raft.*"}) <= count by (job) (up{job=~".*danube-raft.*"}) / 2
+        # A node that is down exports nothing, so its last scrape decides whether it is a learner.
+        expr: >-
+          avg by (job) (up{job=~".*danube-raft.*"}
+          unless on (job, instance) last_over_time(etcd_server_is_learner[1w]) == 1) <= 0.5
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "At least half of the nodes of {{ $labels.job }} are down or unreachable"
+          summary: "At least half of the voters of {{ $labels.job }} are down or unreachable"
           description: >-
             Run `danube-raft doctor`, because the nodes may be unreachable only from Prometheus.
             Start the nodes that are down.
@@ -95,13 +120,37 @@ groups:
           summary: "The store of {{ $labels.job }} is at {{ $value | humanizePercentage }} of what fits in memory"
           description: Delete unused keys, or give the nodes more memory.
 
-      - alert: DanubeRaftSlowDisk
-        expr: histogram_quantile(0.99, rate(danube_raft_log_fsync_seconds_bucket[5m])) > 0.25
-        for: 10m
+      - alert: DanubeRaftDiskStalled
+        # The histogram counts only completed fsyncs, and the faults cover only a pending fsync.
+        expr: >-
+          max by (job, instance) (danube_raft_fault_active{fault=~"disk_stalled|blocked_by_disk|writes_stalled"}) == 1
+          or sum by (job, instance) (increase(danube_raft_log_fsync_seconds_count[10m])
+          - ignoring (le) increase(danube_raft_log_fsync_seconds_bucket{le="2.5"}[10m])) > 0.5
+        for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "p99 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          description: Check the node's disk and other I/O on it.
+          summary: "The disk of {{ $labels.instance }} is stalled, or stalled for over 2.5 s in the last 10 minutes"
+          description: Check the disk. Do not restart the node, because its next start would wait for the same disk.
+
+      - alert: DanubeRaftSlowDisk
+        # `for` exceeds the window, so that a single slow fsync does not fire the alert.
+        expr: >-
+          histogram_quantile(0.99, rate(danube_raft_log_fsync_seconds_bucket[2m])) > 0.25
+          or histogram_quantile(0.5, rate(danube_raft_log_fsync_seconds_bucket[2m])) > 0.025
+        for: 2m30s
+        labels: {severity: warning}
+        annotations:
+          summary: "fsync latency on {{ $labels.instance }} reaches {{ $value | humanizeDuration }}"
+          description: Check the node's disk and other I/O on it. CPU throttling also lengthens the measured time.
+
+      - alert: DanubeRaftSlowPeer
+        expr: >-
+          histogram_quantile(0.97, sum by (job, le) (rate(danube_raft_peer_round_trip_seconds_bucket[2m]))) > 0.25
+        for: 2m30s
+        labels: {severity: warning}
+        annotations:
+          summary: "Round trips between the nodes of {{ $labels.job }} reach {{ $value | humanizeDuration }}"
+          description: Check the node that `danube-raft doctor` names for packet loss, network delay and CPU throttling.
 
       - alert: DanubeRaftSlowWrites
         expr: histogram_quantile(0.99, sum by (job, le) (rate(danube_raft_write_seconds_bucket[5m]))) > 0.5
@@ -135,11 +184,13 @@ groups:
           description: "`danube-raft doctor` shows the cause of the last leader change."
 
       - alert: DanubeRaftRestarts
-        # Nodes before 0.3.0 do not export the cause.
+        # Nodes before 0.3.0 do not export the cause. A restart of the whole node resets the counter, but changes the
+        # label boot_epoch.
         expr: >-
           (increase(danube_raft_restarts_total[15m]) > 2)
           * on (job, instance) group_left (process, cause) danube_raft_last_restart_info
           or on (job, instance) increase(danube_raft_restarts_total[15m]) > 2
+          or on (job, instance) count by (job, instance) (last_over_time(danube_raft_node_info[15m])) - 1 > 2
         labels: {severity: warning}
         annotations:
           summary: >-
