@@ -20,7 +20,7 @@ from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Identity
-from danube_raft.node.condition import FULL_DISK, LOST_FILE, LOW_SPACE, Condition
+from danube_raft.node.condition import LOST_FILE, LOW_SPACE, Condition
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.clients.requests import ClientRequest, Replies, SlowRequestLog
 from danube_raft.wire import local
@@ -135,7 +135,6 @@ class Replica:
         self.condition = Condition(
             {
                 LOST_FILE.code: self._lost_file,
-                FULL_DISK.code: self.space.read_only_index >= 0,
                 LOW_SPACE.code: self.space.low,
                 **dict.fromkeys(self.role.faults, True),
             }

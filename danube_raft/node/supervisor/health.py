@@ -84,8 +84,8 @@ def unready_reasons(view: NodeView, now: int, *, excludes_no_space: bool = False
     fault_texts = [
         condition.reason(fault).text
         for fault in condition.faults
-        if not fault.is_masked
-        and not (excludes_no_space and fault.prevents == Ability.GROW)
+        if not (excludes_no_space and fault.prevents == Ability.GROW)
+        and not fault.is_masked
         and (fault is not LOW_MEMORY or status.get("memory_node_id") == view.identity.node_id)
     ]
     if reasons:

@@ -34,7 +34,6 @@ from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, Process
 
 METRIC_PREFIX = "danube_raft_"
 CONTENT_TYPE = CONTENT_TYPE_LATEST
-MAX_REPORT_AGE_MS = 5_000
 
 GAUGES = {
     CONSENSUS: {
@@ -275,7 +274,7 @@ class NodeCollector(Collector):
 
 def _current_report(process: ProcessView) -> ProcessStatus:
     """The last report of a process. If the process hangs, its count of spare voters may be too high, and is omitted."""
-    if not process.report_wall_ms or abs(1_000 * time.time() - process.report_wall_ms) <= MAX_REPORT_AGE_MS:
+    if not process.report_wall_ms or abs(1_000 * time.time() - process.report_wall_ms) <= process.watchdog_timeout_ms:
         return process.report
     report = process.report.copy()
     report.pop("spare_voters", None)

@@ -25,6 +25,7 @@ from collections.abc import Callable
 
 from danube_raft.config import MIB
 from danube_raft.config.thresholds import AMPLE_SPACE_FACTOR
+from danube_raft.node.condition import FULL_DISK
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.histogram import Samples
 from danube_raft.raft.core import Core
@@ -102,6 +103,7 @@ class DiskSpace(Collaborator):
 
     def before_output(self, core: Core, now: int) -> None:
         """Transfer leadership if necessary, and notify the kv-server if the space status has changed."""
+        self._state.set_fault(FULL_DISK, is_active=core.passive)
         is_own_disk_low = self.is_low or self._state.boot.read_only
         core.is_fit_to_lead = not is_own_disk_low
         if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:

@@ -1,0 +1,49 @@
+"""The probes, the gauge and the exit code that say whether a node can stop, on real nodes."""
+
+import json
+from contextlib import ExitStack
+
+from danube_raft_cli.commands.stop_check import find_objection
+from tests.support.faults.hung_disk import open_disks, start_on_disk
+from tests.support.nodes.node_reports import get
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_cluster import RealCluster
+
+
+def test_only_the_follower_with_a_frozen_disk_can_stop(tmp_path):
+    def run_status(*options):
+        return sick.run("node", "status", "--endpoints", ",".join(cluster.endpoints), "--timeout", "20s", *options)
+
+    def await_passing_nodes(path, nodes):
+        cluster.until(
+            lambda: [node for node in cluster.nodes if not json.loads(get(node, path))["reasons"]] == nodes, path
+        )
+
+    with ExitStack() as stack:
+        disks = stack.enter_context(open_disks(3))
+        cluster = stack.push(RealCluster(tmp_path))
+        for disk, node, port in zip(disks, cluster.nodes, free_ports(3), strict=True):
+            node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = f"127.0.0.1:{port}"
+            start_on_disk(disk, node.spawn)
+        for node in cluster.nodes:
+            node.await_ready()
+        sick = cluster.follower()
+        others = [node for node in cluster.nodes if node is not sick]
+        assert run_status("--can-stop", "any", "--wait", "50s").returncode == 0
+
+        disks[sick.number].stall(600)
+        cluster.until(lambda: 'fault_active{fault="disk_stalled"} 1' in get(sick, "/metrics"), "the fault")
+        await_passing_nodes("/can-stop", [sick])
+        await_passing_nodes("/ready?exclude=NOSPACE&include=REPLICATION", others)
+        await_passing_nodes("/ready", cluster.nodes)
+        cluster.until(lambda: "danube_raft_spare_voters 0" in get(others[0], "/metrics"), "the gauge")
+        assert f"{sick.endpoint}: the disk of this node has stalled" in run_status().stderr
+        assert run_status("--can-stop", sick.raft_endpoint, "--wait", "50s").returncode == 0
+        assert run_status("--can-stop", str(others[0].node_id)).returncode == 1
+        assert run_status("--can-stop", "127.0.0.1:1", "--wait", "50s").returncode == 2
+
+        status_of_older_release = cluster.await_status(cluster.await_leader())
+        del status_of_older_release["spare_voters"]
+        with others[0].store() as store:
+            cluster.until(lambda: not find_objection(store, [status_of_older_release], sick.raft_endpoint), "a yes")
+            assert find_objection(store, [status_of_older_release], "any")
