@@ -196,6 +196,12 @@ class MarkKeeper:
         """Point the mark at the end of the log, after a snapshot has replaced it."""
         self._save(self._mark._replace(position=self._log_store.last))
 
+    def rewrite(self) -> None:
+        """Save the mark unchanged, which tests the disk without using more space; durable on return."""
+        tick_at = self.tick_at
+        self._save(self._mark)
+        self.tick_at = tick_at
+
     @property
     def commit_index(self) -> int:
         """The highest index that the mark records as committed."""

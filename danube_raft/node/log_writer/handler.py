@@ -282,7 +282,7 @@ class LogWriter(Handler):
     def _probe_disk(self) -> None:
         # The mark must not go into a directory that has replaced this one.
         if not self._check_files():
-            self._durable_mark_keeper.after_install()
+            self._durable_mark_keeper.rewrite()
             self._send(local.DiskProbe())
 
     def _read_for_log_divergence_check(self, job: local.GetOutline | local.CompareEntry) -> local.Message:
