@@ -175,3 +175,22 @@ def test_node_that_writes_does_not_probe_its_disk():
 @pytest.mark.parametrize(("healthy_ids", "count"), [({1, 2, 3, 4}, 1), ({2, 3, 4}, 0), ({1, 2, 3}, 0), ({3, 4}, -1)])
 def test_joint_configuration_needs_both_majorities(healthy_ids, count):
     assert count_spare_voters([(2, 3, 4), (1, 2, 3), ()], healthy_ids) == count
+
+
+def test_voter_behind_an_mtu_black_hole_does_not_count_after_a_reconnect(monkeypatch):
+    cluster = Cluster()
+    deliver, sick_id, blocked_links = cluster._deliver, cluster.followers[0].node_id, set()
+
+    def block_behind_large_ping(sender, item):
+        link, is_ping = (sender.node_id, item.header.receiver), type(item.message) is peer.Ping
+        if is_ping and item.message.padding and sick_id in link:
+            blocked_links.add(link)
+        if not (is_ping and link in blocked_links):
+            deliver(sender, item)
+
+    monkeypatch.setattr(cluster, "_deliver", block_behind_large_ping)
+    cluster.advance(15_000)
+    blocked_links.clear()  # TCP gives up, and the links reconnect
+    for _ in range(4):
+        cluster.advance(1_000)
+        assert cluster.first_leader.status()["stoppable_node_ids"] == [sick_id]

@@ -7,6 +7,7 @@ may be too low at any time. It is too high only until a new fault is detected:
     a closed connection    at once
     a silent voter         election_max_ms; twice that for a link between two other nodes
     a stalled disk         the time of `disk_stall.py`, plus at most election_max_ms
+    lost large packets     the time until the next padded ping, plus that for a silent voter
 
 - Every member pings every voter, which replies with its `VoterState`. A reply expires by the time of the *ping*, on the
   clock of its sender, so neither a delayed message nor a paused process can revive an old state.
@@ -30,7 +31,8 @@ from danube_raft.wire import features, local, peer
 from danube_raft.wire.status import ConsensusStatus
 
 ROUNDS_PER_PADDED_PING = 20
-"""On a link that drops large packets, a padded ping blocks all later pings."""
+"""On a link that drops large packets, a padded ping blocks all later pings until the link reconnects. Every ping to a
+silent voter is therefore padded, or that voter would count again after each reconnect."""
 
 
 class SpareVoters(Collaborator):
@@ -90,10 +92,11 @@ class SpareVoters(Collaborator):
         self._disk.record_peer_latencies(
             reply.disk_latency_ms for reply in self._replies.values() if reply.disk_latency_ms >= 0
         )
-        ping = peer.Ping(peer.UNKNOWN_TIME, b"" if self._round_count % ROUNDS_PER_PADDED_PING else PADDING, now)
         for node_id in _voter_ids(core):
             if node_id != self._node_id and core.membership.has_member(self._node_id):
-                state.send(node_id, ping)
+                is_responding = node_id in self._replies or node_id in self._older_release_ids
+                padding = b"" if is_responding and self._round_count % ROUNDS_PER_PADDED_PING else PADDING
+                state.send(node_id, peer.Ping(peer.UNKNOWN_TIME, padding, now))
 
     def on_state_ping(self, core: Core, sender: int, message: peer.Ping | peer.PingReply, now: int) -> None:
         """Handle a ping that requests the `VoterState`, or the plain echo of such a ping."""
