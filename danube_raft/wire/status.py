@@ -475,7 +475,7 @@ class SupervisorDiagnostics(
     restart_reason: str
     """Human-readable text about the cause of the last restart; empty if there was none."""
     restart_code: str
-    """The cause of the last restart: `out_of_memory`, `killed` (by SIGKILL), or else `other`."""
+    """The cause of the last restart: `out_of_memory`, `killed` (from outside), `space_available`, or else `other`."""
     restart_at_ms: int
     """Unix time in milliseconds of the last restart; 0 if there was none."""
     etcd_unready: str
