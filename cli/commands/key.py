@@ -31,8 +31,8 @@ app = command_group("key", "Generate, inspect and rotate cluster and access keys
 CLUSTER_KEY_FILE = "cluster.key"
 ADMIN_KEY_FILE = "admin.key"
 RESTART_ADVICE = (
-    "Copy it to every host and restart the nodes one at a time, waiting for each node to reappear in "
-    "`danube-raft node status`"
+    "Copy it to every host and restart the nodes one at a time, each after a yes from "
+    "`danube-raft node status --can-stop any --wait 5m`"
 )
 FINISH_ROTATION_ADVICE = (
     f"{RESTART_ADVICE}. Then delete the second key in the file (the old cluster key), restart the nodes again, and "
@@ -232,8 +232,8 @@ def refresh(settings: Settings, file: Annotated[Path, file_argument("An access k
         rewrite_key_file(file, current_keys)
     elif len(current_keys) == 1:
         print_line(
-            f"{file} is unchanged because the node has no new cluster key. To rotate the cluster key, first restart "
-            "the nodes with the new key"
+            f"{file} is unchanged because it is valid for the node's only cluster key. To start a rotation, first "
+            "restart the nodes with the new key"
         )
         return
     print_line(f"{file} is valid for the {'current' if len(current_keys) == 1 else 'old and the new'} cluster key")

@@ -3,8 +3,8 @@
 The nodes decide that (`node/consensus/faults/spare_voters.py`). The leader's result takes precedence, because a
 follower cannot count a voter that it does not reach. Whatever is unknown means no.
 
-While a voter runs 0.6.0 or earlier, the nodes have no result. The command then commits an entry that changes no key,
-and counts the voters that persist it.
+The nodes need seconds to detect a new fault, and have no result while a voter runs 0.6.0 or earlier. Before it says
+yes, the command therefore commits an entry that changes no key, and counts the voters that persist it.
 """
 
 from __future__ import annotations
@@ -14,13 +14,14 @@ from collections.abc import Collection, Sequence
 
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.config import is_address, is_same_address
-from danube_raft.errors import InvalidArgument, PermissionDenied, Rejected, Uncertain
+from danube_raft.errors import InvalidArgument, NoSpace, PermissionDenied, Rejected, Uncertain
 from danube_raft.node.readiness import describe_unsafe_stop
 from danube_raft.wire.status import MemberStatus, NodeStatus
 
 ANY_NODE = "any"
-REPLICATION_WAIT_S = 0.5
+REPLICATION_WAIT_S = 2.0
 """The time that the other voters have to persist an entry after a quorum has."""
+POLL_INTERVAL_S = 0.05
 PROBE_LEASE_TTL_MS = 5_000
 
 
@@ -35,11 +36,13 @@ def find_objection(store: MetadataStore, statuses: Sequence[NodeStatus], node: s
     if "members" not in status:
         raise PermissionDenied("--can-stop requires the access key of an admin")
     node_ids = _select_node_ids(status["members"], node)
-    if "spare_voters" in status:
-        return "" if node_ids <= set(status["stoppable_node_ids"]) else describe_unsafe_stop(status)
+    if "spare_voters" in status and not node_ids <= set(status["stoppable_node_ids"]):
+        return describe_unsafe_stop(status)
     try:
         return _test_replication(store, node_ids)
     except (Rejected, Uncertain) as error:
+        if isinstance(error, NoSpace) and "spare_voters" in status:
+            return ""  # A full cluster may need this restart to get more memory or disk space.
         return f"a test write failed: {error.message}"
 
 
@@ -52,15 +55,21 @@ def _select_node_ids(members: Sequence[MemberStatus], node: str) -> set[int]:
     }
     if not node_ids:
         addresses = ", ".join(member["raft_addr"] for member in members)
-        raise InvalidArgument(f"--can-stop {node!r}: expected `{ANY_NODE}`, a member's node ID, or one of {addresses}")
+        raise InvalidArgument(f"--can-stop {node!r}: expected `{ANY_NODE}`, a node ID, or a Raft address: {addresses}")
     return node_ids
 
 
 def _test_replication(store: MetadataStore, node_ids: Collection[int]) -> str:
     old_index = max(member["match_index"] or 0 for member in store.members())
     store.lease_revoke(store.lease_grant(PROBE_LEASE_TTL_MS))
-    time.sleep(REPLICATION_WAIT_S)
-    voters = [member for member in store.members() if member["kind"] != "learner"]
+    deadline = time.monotonic() + REPLICATION_WAIT_S
+    while (objection := _check_progress(store.members(), old_index, node_ids)) and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
+    return objection
+
+
+def _check_progress(members: Sequence[MemberStatus], old_index: int, node_ids: Collection[int]) -> str:
+    voters = [member for member in members if member["kind"] != "learner"]
     if any(voter["kind"] != "voter" for voter in voters):
         return "a membership change is in progress"
     healthy_ids = {each["node_id"] for each in voters if each["reachable"] and (each["match_index"] or 0) > old_index}

@@ -43,7 +43,9 @@ def test_only_the_follower_with_a_frozen_disk_can_stop(tmp_path):
         assert run_status("--can-stop", "127.0.0.1:1", "--wait", "50s").returncode == 2
 
         status_of_older_release = cluster.await_status(cluster.await_leader())
+        outdated_status = status_of_older_release | {"stoppable_node_ids": [node.node_id for node in cluster.nodes]}
         del status_of_older_release["spare_voters"]
         with others[0].store() as store:
             cluster.until(lambda: not find_objection(store, [status_of_older_release], sick.raft_endpoint), "a yes")
             assert find_objection(store, [status_of_older_release], "any")
+            assert find_objection(store, [outdated_status], "any")
