@@ -133,10 +133,12 @@ groups:
           description: Check the disk. Do not restart the node, because its next start would wait for the same disk.
 
       - alert: DanubeRaftSlowDisk
-        # `for` exceeds the window, so that a single slow fsync does not fire the alert.
+        # `for` exceeds the window, so that a single slow fsync does not fire the alert. The last quantile detects
+        # recurring stalls on a busy node, where they are far below 1 % of the fsyncs.
         expr: >-
           histogram_quantile(0.99, rate(danube_raft_log_fsync_seconds_bucket[2m])) > 0.25
           or histogram_quantile(0.5, rate(danube_raft_log_fsync_seconds_bucket[2m])) > 0.025
+          or histogram_quantile(0.9999, rate(danube_raft_log_fsync_seconds_bucket[2m])) > 1
         for: 2m30s
         labels: {severity: warning}
         annotations:

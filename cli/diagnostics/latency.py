@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from danube_raft.config.thresholds import FSYNC_STALL_MS
+from danube_raft.node.condition import Condition
 from danube_raft.wire.codec import as_named_tuple
 
 from ..output import format_duration
@@ -14,6 +15,7 @@ from .survey import Survey, SurveyedNode
 
 SAMPLE_WINDOW_MS = 30_000
 """Latency checks use the samples from this most recent period, if it has any."""
+_CPU_HINT = "CPU throttling also lengthens the measured time"
 
 
 class _LatencyThresholds(NamedTuple):
@@ -95,7 +97,8 @@ def check_fsync_latency(survey: Survey) -> list[Finding]:
     for node in survey.nodes_with_diagnostics:
         pending_fsync_ms = node.diagnostics["sync_waits_ms"]
         latency = _fsync_latency(node)
-        if pending_fsync_ms > FSYNC_STALL_MS:
+        # A node that has lost files or run out of space abandons its last write.
+        if pending_fsync_ms > FSYNC_STALL_MS and Condition(node.status).can_vote:
             findings.append(
                 Finding(
                     PROBLEM,
@@ -108,7 +111,7 @@ def check_fsync_latency(survey: Survey) -> list[Finding]:
             level = _severity_level(latency.mean_ms, FSYNC_THRESHOLDS)
             if level != OK or latency.max_ms > FSYNC_STALL_MS:
                 text = f"fsync on {node.name} takes {latency.describe()}"
-                findings.append(Finding(WARNING if level == OK else level, text, advice))
+                findings.append(Finding(WARNING if level == OK else level, text, f"{advice}. {_CPU_HINT}"))
     ok_text = (
         f"mean fsync latency is {format_duration(max(mean_latencies_ms))} on the slowest node"
         if mean_latencies_ms

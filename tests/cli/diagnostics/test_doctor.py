@@ -307,6 +307,13 @@ def test_voter_with_stuck_fsync_is_not_counted_as_healthy(healthy_survey):
     ]
 
 
+@pytest.mark.parametrize("fault", [{"lost_file": "log"}, {"read_only": True}])
+def test_abandoned_write_is_not_reported_as_pending_fsync(healthy_survey, fault):
+    healthy_survey.nodes[1].status |= fault
+    healthy_survey.nodes[1].diagnostics["sync_waits_ms"] = 10_000
+    assert "disk" not in {finding.check for finding in problems_and_warnings(healthy_survey)}
+
+
 def make_unresponsive(node, probe_result=CONNECTION_REFUSED, raft_port="", reachable=None):
     node.status, node.diagnostics, node.client_port_probe, node.raft_port_probe = {}, {}, probe_result, raft_port
     node.member["reachable"] = reachable

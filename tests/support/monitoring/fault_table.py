@@ -24,6 +24,8 @@ class Row(NamedTuple):
     worker_count: int = 0
     learner_count: int = 0
     """The learners are at the last positions."""
+    duration_factor: int = 1
+    """How many times longer than usual the fault lasts in real time."""
 
 
 def remove_files(at):
@@ -62,3 +64,7 @@ ROWS = {
     },
     **{scenario.name: _convert_scenario(scenario) for kind in KINDS for scenario in parse_scenarios(kind)},
 }
+# This latency is so close to the threshold of `doctor` that the healthy samples must first leave its window of 30 s.
+ROWS["all-fsync:30"] = ROWS["all-fsync:30"]._replace(duration_factor=3)
+# With the usual compression, the start on slow disks would take up most of the five minutes.
+ROWS["cold-start:400"] = ROWS["cold-start:400"]._replace(duration_factor=4)

@@ -55,9 +55,9 @@ def record(row, log_dir, program=NODE):
             _run_command(cluster, program, "members", "demote", f"{host_address(node)}:{PEER_PORT}").check_returncode()
         scrapes = {node: [] for node in nodes}
 
-        def scrape_repeatedly(count):
+        def scrape_repeatedly(count, interval_s=REAL_INTERVAL_S):
             for _ in range(count):
-                threading.Event().wait(REAL_INTERVAL_S)
+                threading.Event().wait(interval_s)
                 for node in nodes:
                     scrapes[node].append(threads.submit(_scrape, cluster, node))
 
@@ -66,7 +66,7 @@ def record(row, log_dir, program=NODE):
             leader = cluster.await_leader()
             nodes.sort(key=lambda node: node != leader)
             with inject_faults(cluster, row, nodes):
-                scrape_repeatedly(FAULTY_SCRAPE_COUNT)
+                scrape_repeatedly(FAULTY_SCRAPE_COUNT, REAL_INTERVAL_S * row.duration_factor)
                 findings = run_doctor(cluster, program)
                 pages = {host_address(node): [scrape.result() for scrape in scrapes[node]] for node in nodes}
     return Recording(pages, findings)

@@ -35,7 +35,7 @@ MAX_ROUND_TRIP_SAMPLES = 20
 _SLOW_LEADER_REASONS = {
     peer.STALLED_DISK: " because it was slow: its disk has stalled",
     peer.SLOW_NETWORK: " because it was slow: its network delays or loses packets",
-    peer.SLOW_CPU: " because it was slow: its process was paused or starved of CPU",
+    peer.SLOW_CPU: " because it was slow: its process was paused or starved of CPU, and its network may be slow too",
     peer.UNREACHED_VOTER: " because it was slow: its link to a voter is cut or slow",
 }
 

@@ -324,12 +324,14 @@ class KnownNodes(Collaborator):
         address = self.addresses.get(node_id)
         return f"node {node_id}" if address is None else f"{address} (node {node_id})"
 
-    def describe_silent_members(self, now: int) -> str:
-        """Name the members that have been silent for an election timeout; empty if there are none."""
+    def describe_silent_members(self, now: int, *, is_leader: bool = False) -> str:
+        """Name the members that have been silent for an election timeout. Only a leader hears from learners."""
+        voter_ids = {*self.configuration.voters, *self.configuration.outgoing}
         silent_member_names = [
             self.describe_node(member.node_id)
             for member in self.configuration.members
             if member.node_id != self._identity.node_id
+            and (is_leader or member.node_id in voter_ids)
             and now - self._last_message_at.get(member.node_id, -self._config.election_max_ms)
             >= self._config.election_max_ms
         ]
@@ -349,8 +351,9 @@ class KnownNodes(Collaborator):
     def report(self, core: Core, now: int) -> ConsensusStatus:
         # Followers exchange no messages, so only a leader or a leaderless node can detect unresponsive members.
         is_following_leader = core.leader_id not in (0, self._identity.node_id)
+        is_leader = core.leader_id == self._identity.node_id
         return {
-            "missing": "" if is_following_leader else self.describe_silent_members(now),
+            "missing": "" if is_following_leader else self.describe_silent_members(now, is_leader=is_leader),
             "lost": "" if is_following_leader else self.describe_data_loss(),
             "members": self.member_statuses(core, now),
         }
