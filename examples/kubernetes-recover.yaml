@@ -18,7 +18,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: recover
-      image: registry.example.com/danube-raft
+      image: registry.example.com/danube-raft:0.7.0
       command: [sleep, infinity]
       securityContext:
         allowPrivilegeEscalation: false
@@ -42,7 +42,7 @@ spec:
         - {name: DANUBE_RAFT_CLUSTER_KEY_FILE, value: /keys/cluster.key}
         - {name: DANUBE_RAFT_BACKUP_RECIPIENTS_FILE, value: /keys/backup-recipients.txt}
       envFrom: # DANUBE_RAFT_BACKUP_DIR and the AWS_* variables
-        - secretRef: {name: danube-raft-backups}
+        - secretRef: {name: danube-raft-backups, optional: true}
       volumeMounts:
         - {name: data, mountPath: /data}
         - {name: keys, mountPath: /keys, readOnly: true}

@@ -123,8 +123,9 @@ def test_recovery_pod_matches_first_statefulset_pod(objects, pod):
     spec = recovery["spec"]
     (node,), (container,) = pod["containers"], spec["containers"]
     assert spec["securityContext"] == pod["securityContext"]
-    for field in ("image", "securityContext", "resources", "envFrom"):
+    for field in ("image", "securityContext", "resources"):
         assert container[field] == node[field]
+    assert container["envFrom"] == [{"secretRef": each["secretRef"] | {"optional": True}} for each in node["envFrom"]]
     variables = [item for item in node["env"] if item["name"] != "POD"]
     assert container["env"] == yaml.safe_load(yaml.safe_dump(variables).replace("$(POD)", "danube-raft-0"))
     assert container["volumeMounts"] == [*node["volumeMounts"], {"name": "tmp", "mountPath": "/tmp"}]

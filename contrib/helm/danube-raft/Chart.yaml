@@ -1,0 +1,5 @@
+apiVersion: v2
+name: danube-raft
+description: A distributed key-value store for cluster metadata, replicated with Raft
+type: application
+version: 0.7.0

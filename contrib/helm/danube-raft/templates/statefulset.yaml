@@ -1,0 +1,118 @@
+{{- $name := .Release.Name -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ quote $name }}
+spec:
+  serviceName: {{ quote $name }}
+  replicas: {{ .Values.replicas }}
+  podManagementPolicy: Parallel # the first pod cannot become ready until its peers have started
+  updateStrategy: # the rollout Job replaces the pods, because RollingUpdate deletes a pod while another is unready
+    type: OnDelete
+    rollingUpdate: null # makes `kubectl apply` remove the field from an existing StatefulSet
+  selector:
+    matchLabels: {app: {{ quote $name }}}
+  template:
+    metadata:
+      labels: {app: {{ quote $name }}}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- pick .Values "imagePullSecrets" "nodeSelector" "tolerations" "affinity" "priorityClassName"
+        | include "danube-raft.podFields" }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: # spread the pods, so that one host failure does not cause quorum loss
+        {{- range . }}
+        - {{ merge (dict "labelSelector" (dict "matchLabels" (dict "app" $name))) . | toYaml | indent 10 | trim }}
+        {{- end }}
+      {{- end }}
+      securityContext: {{- include "danube-raft.podSecurityContext" . | nindent 8 }}
+      containers:
+        - name: node
+          image: {{ include "danube-raft.image" . | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          securityContext: {{- include "danube-raft.containerSecurityContext" . | nindent 12 }}
+          resources: # the memory must fit DANUBE_RAFT_QUOTA_BYTES, by the rule in docs/operate/size.md
+            {{- $defaults := dict "requests" (pick .Values.resources.limits "memory") }}
+            {{- merge (deepCopy .Values.resources) $defaults | toYaml | nindent 12 }}
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
+            - {name: DANUBE_RAFT_QUOTA_BYTES, value: {{ include "danube-raft.bytes" .Values.quota | quote }}}
+            # [::] accepts IPv4 and IPv6, and also works on a host without IPv6.
+            - {name: DANUBE_RAFT_RAFT_LISTEN, value: "[::]:7650"}
+            - {name: DANUBE_RAFT_RAFT_ADVERTISE, value: "$(POD).{{ $name }}:7650"}
+            - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "[::]:7750"}
+            # This name resolves in every namespace, whatever the cluster's domain is.
+            - {name: DANUBE_RAFT_CLIENT_ADVERTISE, value: "$(POD).{{ $name }}.$(NAMESPACE).svc:7750"}
+            - {name: DANUBE_RAFT_HEALTH_LISTEN, value: "[::]:7850"}
+            - name: DANUBE_RAFT_SEED_NODES
+              value: {{ include "danube-raft.seedNodes" . }}
+            - {name: DANUBE_RAFT_CLUSTER_KEY_FILE, value: /keys/cluster.key}
+            {{- if and .Values.backup.existingSecret .Values.backup.encrypt }}
+            - {name: DANUBE_RAFT_BACKUP_RECIPIENTS_FILE, value: /keys/backup-recipients.txt}
+            {{- end }}
+            {{- if .Values.etcd.enabled }}
+            - {name: DANUBE_RAFT_ETCD_LISTEN, value: "[::]:2379"}
+            - {name: DANUBE_RAFT_ETCD_ADVERTISE, value: "$(POD).{{ $name }}.$(NAMESPACE).svc:2379"}
+            - {name: DANUBE_RAFT_ETCD_CERT_FILE, value: /tls/tls.crt}
+            - {name: DANUBE_RAFT_ETCD_KEY_FILE, value: /tls/tls.key}
+            {{- if .Values.etcd.clientCertAuth }}
+            - {name: DANUBE_RAFT_ETCD_CLIENT_CA_FILE, value: /tls/ca.crt}
+            {{- end }}
+            {{- end }}
+            {{- if .Values.metrics.enabled }}
+            - {name: DANUBE_RAFT_HEALTH_OPEN, value: "true"}
+            {{- end }}
+            {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
+          {{- with .Values.backup.existingSecret }}
+          envFrom: # DANUBE_RAFT_BACKUP_DIR and the AWS_* variables
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
+          ports:
+            - {name: raft, containerPort: 7650}
+            - {name: client, containerPort: 7750}
+            - {name: health, containerPort: 7850}
+            {{- if .Values.etcd.enabled }}
+            - {name: etcd, containerPort: 2379}
+            {{- end }}
+          # A pod on which the quorum cannot rely is unready, so that the disruption budget protects the other pods.
+          readinessProbe: # a full store stays reachable, so that clients can read and delete keys
+            httpGet: {path: "/ready?exclude=NOSPACE&include=REPLICATION", port: health}
+            timeoutSeconds: 3
+          livenessProbe:
+            httpGet: {path: /health, port: health}
+            timeoutSeconds: 3
+            failureThreshold: 6
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: keys, mountPath: /keys, readOnly: true}
+            {{- if .Values.etcd.enabled }}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            {{- end }}
+      volumes:
+        - name: keys # the node rejects a world-readable key file
+          secret: {secretName: {{ .Values.existingSecret | default $name | quote }}, defaultMode: 0440}
+        {{- if .Values.etcd.enabled }}
+        - name: tls
+          secret: {secretName: {{ quote .Values.etcd.tlsSecret }}, defaultMode: 0440}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+        {{- if ne (int .Values.replicas) 3 }}
+        # A claim template is immutable, so Kubernetes rejects a rollback or a manifest with another number of replicas.
+        annotations: {danube-raft/replicas: {{ quote .Values.replicas }}}
+        {{- end }}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.persistence.size }}
