@@ -37,6 +37,27 @@ def test_disruption_budget_preserves_quorum(objects):
     assert budget["selector"]["matchLabels"].items() <= labels.items()
 
 
+def test_kubernetes_neither_replaces_pods_nor_pulls_at_each_start(objects, pod):
+    assert objects["StatefulSet"]["updateStrategy"]["type"] == "OnDelete"
+    (container,) = pod["containers"]
+    assert re.search(r":\d[\d.]+$", container["image"])
+    assert container["imagePullPolicy"] == "IfNotPresent"
+
+
+def test_immutable_fields_and_data_path_are_as_released(objects, pod):
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Gi"}}}
+    mutable_fields = ("replicas", "template", "updateStrategy")
+    assert {name: value for name, value in objects["StatefulSet"].items() if name not in mutable_fields} == {
+        "serviceName": "danube-raft",
+        "podManagementPolicy": "Parallel",
+        "selector": {"matchLabels": {"app": "danube-raft"}},
+        "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": claim}],
+    }
+    (container,) = pod["containers"]
+    assert {"name": "DANUBE_RAFT_DATA_DIR", "value": "/data/node"} in container["env"]
+    assert {"name": "data", "mountPath": "/data"} in container["volumeMounts"]
+
+
 def test_manifest_and_image_use_the_probe_that_passes_when_full(pod):
     (container,) = pod["containers"]
     path = container["readinessProbe"]["httpGet"]["path"]

@@ -3,7 +3,6 @@
 Each pod is a node with the settings of the example, on a loopback address of its own instead of [::].
 """
 
-import json
 import os
 import shutil
 import sys
@@ -11,76 +10,23 @@ import time
 from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import urlopen
 
 import pytest
-import yaml
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoSpace
 from danube_raft.wire.limits import MIN_QUOTA_BYTES
+from tests.support.host.helm_chart import objects_by_kind
 from tests.support.host.namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
 from tests.support.nodes.node_reports import doctor, unready_reasons
-from tests.support.nodes.real_cluster import ClusterNode, Guard, has_voters
+from tests.support.nodes.pod import Pod
+from tests.support.nodes.real_cluster import Guard, has_voters
 from tests.support.nodes.real_node import WAIT_S, until
 from tests.support.nodes.warm_cli import forking_commands, run_warm
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "kubernetes.yaml"
-PREFIX = "DANUBE_RAFT_"
-WILDCARD_HOST = "[::]"
-
-
-class Pod(ClusterNode):
-    """A pod of the example."""
-
-    def __init__(self, number, directory, guard):
-        service, pods, _ = yaml.safe_load_all(EXAMPLE.read_text())
-        self.pod = f"{pods['metadata']['name']}-{number}"
-        self.host = f"{self.pod}.{service['metadata']['name']}"
-        (container,) = pods["spec"]["template"]["spec"]["containers"]
-        self._settings = {
-            variable["name"]: variable["value"]
-            .replace("$(POD)", self.pod)
-            .replace("$(NAMESPACE)", "default")
-            .replace("/keys", str(directory))
-            for variable in container["env"]
-            if variable["name"].startswith(PREFIX)
-        }
-        self._settings[f"{PREFIX}MEMORY_LIMIT_BYTES"] = str(int(container["resources"]["limits"]["memory"][:-2]) << 30)
-        self.probe_path = container["readinessProbe"]["httpGet"]["path"]
-        super().__init__(number, directory / self.pod, guard)
-        self.address = ""
-
-    def schedule(self, host, **overrides):
-        """Start at another address, with `overrides` in place of the example's environment variables."""
-        self.address = f"127.0.{host}.{self.number + 1}"
-        settings = {name: value.replace(WILDCARD_HOST, self.address) for name, value in self._settings.items()}
-        self.environment.update(settings | overrides)
-        self.endpoint, self.raft_endpoint = (settings[f"{PREFIX}{role}_LISTEN"] for role in ("CLIENT", "RAFT"))
-        self.node_id = 0
-        self.spawn()
-
-    def is_ready(self):
-        """Whether the readiness probe succeeds."""
-        return self._unready_reason() == ""
-
-    def is_waiting_for_peers(self):
-        """Whether the pod is unready because it cannot reach its peers."""
-        return "to respond" in (self._unready_reason() or "")
-
-    def _unready_reason(self):
-        """Return why the pod is not ready: empty if it is ready, None if it does not respond yet."""
-        try:
-            with urlopen(f"http://{self.address}:7850{self.probe_path}", timeout=WAIT_S):
-                return ""
-        except HTTPError as error:
-            with error:
-                return " ".join(json.load(error)["reasons"])
-        except OSError:
-            return None
 
 
 @needs_namespaces
@@ -124,7 +70,7 @@ def _run_pods(directory, hosts):
     guard = Guard()
     run_warm([sys.executable, "-m", "danube_raft_cli", "key", "new"], cwd=directory, check=True, timeout=WAIT_S)
     os.environ["DANUBE_RAFT_KEY_FILE"] = str(directory / "admin.key")
-    pods = [Pod(number, directory, guard) for number in range(4)]
+    pods = [Pod(number, directory, guard, objects_by_kind(EXAMPLE.read_text())) for number in range(4)]
     initial_pods = pods[:3]
     with ExitStack() as stack:
         stack.callback(guard.close)
