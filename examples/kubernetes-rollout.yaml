@@ -205,8 +205,8 @@ spec:
                       time.sleep(POLL_INTERVAL_S)
                       voters = [member for member in store.members() if member["kind"] != "learner"]
                   remaining = [each for each in voters if not each["raft_addr"].startswith(f"{pod.name}.")]
-                  healthy = sum(each["reachable"] and (each["match_index"] or 0) > old_index for each in remaining)
-                  return healthy > len(voters) // 2 and all(each["kind"] == "voter" for each in voters)
+                  healthy = [each for each in remaining if each["reachable"] and (each["match_index"] or 0) > old_index]
+                  return len(healthy) > len(voters) // 2 and all(each["kind"] == "voter" for each in voters)
 
 
               def find_objection(pod: Pod, others: list[Pod], statefulset: str) -> str:
