@@ -19,7 +19,7 @@ groups:
         expr: danube_raft_fault_active{fault="lost_file"} == 1
         labels: {severity: critical}
         annotations:
-          summary: "Do not restart {{ $labels.instance }}: its files were removed, and its memory may hold the last copy"
+          summary: "Do not restart {{ $labels.instance }}: its files were removed; its memory may hold the last copy"
           description: >-
             Save the data of that node with `danube-raft snapshot save FILE --consistency stale`, then see
             "Files were removed" in docs/operate/troubleshoot.md.
@@ -33,7 +33,7 @@ groups:
         for: 2m30s
         labels: {severity: warning}
         annotations:
-          summary: "A voter of {{ $labels.job }} is unreachable or does not persist entries (spare voters: {{ $value }})"
+          summary: "A voter of {{ $labels.job }} is unreachable or persists no entries (spare voters: {{ $value }})"
           description: Repair the voter that `danube-raft doctor` names before you stop any other node.
 
       - alert: DanubeRaftNodeDown
