@@ -93,6 +93,14 @@ impl Step {
         }
     }
 
+    /// Writes a new version of an existing key, with the same value and the same lease or TTL.
+    #[cfg(feature = "danube")]
+    pub(crate) fn touch(key: &str) -> Step {
+        let (mut step, keep_value, keep_lease) = (Step::put(key, ""), true, true);
+        step.arguments.extend([keep_value.into(), keep_lease.into()]);
+        step
+    }
+
     /// Deletes a key. Produces [`Output::Removed`].
     #[must_use]
     pub fn delete(key: &str) -> Step {

@@ -7,13 +7,13 @@ use std::time::Duration;
 use base64::prelude::{Engine as _, BASE64_STANDARD};
 use danube_core::admin_proto::{AddNodeRequest, PromoteNodeRequest, RemoveNodeRequest};
 use danube_core::metadata::{MetaOptions, MetadataError, MetadataStore, WatchEvent};
-use danube_raft_client::danube::{join, Identity, Leadership, Nodes, Store};
+use danube_raft_client::danube::{join, join_with_key_file, Identity, Leadership, Nodes, Store};
 use danube_raft_client::{Client, Error, Reason, Step, Transaction};
 use futures_util::StreamExt as _;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::danube_support::start_node_above_level_1;
+use crate::danube_support::{next_event, start_node_above_level_1};
 use crate::support::{danube_raft, eventually, wait_until, Cluster};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
@@ -60,6 +60,66 @@ async fn store_reads_its_own_writes() {
         store.allocate_monotonic_id("/ids").await.unwrap(),
     ];
     assert_eq!(ids, [1, 2]);
+}
+
+#[tokio::test]
+async fn each_renewal_of_a_registration_is_one_put_event() {
+    let cluster = start_node_above_level_1().await;
+    let (client, mut rng) = (cluster.client(), fastrand::Rng::with_seed(0));
+    let store = Store::open(&client).await.unwrap();
+    let leader = Store::open(&cluster.client()).await.unwrap();
+    let mut events = leader.watch("/cluster/register").await.unwrap();
+    let mut versions = BTreeMap::new();
+    for _ in 0..30 {
+        let (registration, address) = (format!("/cluster/register/{}", rng.u8(..3)), json!(rng.u8(..2)));
+        store
+            .put_with_ttl(&registration, address.clone(), 10 * WAIT_LIMIT)
+            .await
+            .unwrap();
+        let put_count = versions.entry(registration.clone()).or_insert(0_i64);
+        *put_count += 1;
+        let record = store.mirror().get(&registration).unwrap().unwrap();
+        assert_eq!(record.version, put_count.unsigned_abs());
+        assert_ne!(record.lease, 0);
+        let WatchEvent::Put {
+            key, value, version, ..
+        } = next_event(&mut events).await
+        else {
+            panic!("a registration was deleted");
+        };
+        assert_eq!((key, version), (registration.into_bytes(), Some(*put_count)));
+        assert_eq!(value, address.to_string().as_bytes());
+    }
+}
+
+#[tokio::test]
+async fn registration_is_renewed_while_the_store_is_full() {
+    let cluster = Cluster::start_with(1, &["--quota-bytes=1048576"]);
+    let (client, key) = (cluster.client(), "/cluster/register/1");
+    let store = Store::open(&client).await.unwrap();
+    let renew = || timeout(WAIT_LIMIT, store.put_with_ttl(key, json!(1), 10 * WAIT_LIMIT));
+    renew().await.unwrap().unwrap();
+    let fill = async || {
+        let filler_key = format!("filler/{}", client.revision().await.unwrap());
+        client.put(&filler_key, vec![0; 300_000]).await.err()?.reason()
+    };
+    eventually(fill, |reason| *reason == Some(Reason::NoSpace)).await;
+    renew().await.unwrap().unwrap();
+    assert_eq!(client.get(key).await.unwrap().unwrap().version, 1);
+}
+
+#[tokio::test]
+async fn broker_joins_with_the_access_key_in_its_key_file() {
+    let directory = tempfile::TempDir::new().unwrap();
+    let path = directory.path();
+    danube_raft(path, &["key", "new"]);
+    let cluster = Cluster::start_with(1, &[&format!("--cluster-key-file={}/cluster.key", path.display())]);
+    let endpoints = [cluster.endpoints()];
+    let join_with = async |name| join_with_key_file(path, &endpoints, Some(&path.join(name))).await;
+    let error = join_with("missing.key").await.unwrap_err();
+    assert!(error.message().contains("missing.key"), "{error}");
+    let broker = join_with("admin.key").await.unwrap();
+    wait_until(WAIT_LIMIT, || broker.leadership.is_leader()).await;
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //!
 //! The model is an ordered map with versions, separate counters, and watches by prefix. It differs from Danube's
 //! embedded store where the guide says so: neither the delete of a missing key nor the renewal of a TTL is a change,
-//! and a put removes a key's TTL.
+//! and a put removes a key's TTL. Registrations, whose renewal is a change, are tested in `danube.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

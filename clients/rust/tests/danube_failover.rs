@@ -60,6 +60,52 @@ async fn topic_failover_stops_only_the_previous_owner() {
     }
 }
 
+#[tokio::test]
+async fn starting_broker_stops_if_it_loses_a_topic_before_its_watch() {
+    let cluster = start_node().await;
+    let client = cluster.client();
+    for evidence in ["a client other than a broker", "has moved", "gap in its watch"] {
+        let (owner, leader) = start_brokers(&cluster).await;
+        let _candidate = Leadership::join(&owner.store, 1);
+        owner.store.get_childrens(ASSIGNMENTS).await.unwrap();
+        if evidence == "has moved" {
+            let mut registrations = leader.watch("/cluster/register").await;
+            client.delete(REGISTRATION).await.unwrap();
+            next_event(&mut registrations).await;
+            unassign(&leader).await;
+        } else {
+            client.delete(ASSIGNMENT).await.unwrap();
+        }
+        if evidence == "gap in its watch" {
+            let revision = client.put("/later", "1").await.unwrap().revision;
+            client.compact(revision).await.unwrap();
+        }
+        let events = owner.watch(ASSIGNMENTS).await;
+        leader.put("/cluster/brokers/1/state", "active").await.unwrap();
+        assert_stopped(&owner, events, evidence).await;
+    }
+}
+
+#[tokio::test]
+async fn only_the_first_watch_continues_from_the_listed_assignments() {
+    const ADDED_ASSIGNMENT: &str = "/cluster/brokers/1/default/u";
+    const STATE: &str = "/cluster/brokers/1/state";
+    let cluster = start_node().await;
+    let (owner, leader) = start_brokers(&cluster).await;
+    let _candidate = Leadership::join(&owner.store, 1);
+    for first_key in [ADDED_ASSIGNMENT, STATE] {
+        owner.store.get_childrens(ASSIGNMENTS).await.unwrap();
+        leader.put(ADDED_ASSIGNMENT, Value::Null).await.unwrap();
+        let mut events = owner.watch(ASSIGNMENTS).await;
+        leader.put(STATE, "active").await.unwrap();
+        let event = next_event(&mut events).await;
+        assert!(
+            matches!(&event, WatchEvent::Put { key, .. } if key == first_key.as_bytes()),
+            "{event}"
+        );
+    }
+}
+
 /// Handles the events of `/cluster/register` as Danube's load manager does, up to the put of `last_key`.
 async fn handle_expiries(broker: &Broker, registrations: &mut WatchStream, last_key: &str) {
     loop {

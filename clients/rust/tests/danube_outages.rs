@@ -1,5 +1,6 @@
 //! Brokers recover from outages of the nodes and from changes of the leading broker.
 
+use std::future::ready;
 use std::time::{Duration, Instant};
 
 use danube_core::metadata::{MetaOptions, MetadataStore, WatchEvent, WatchStream};
@@ -135,7 +136,8 @@ async fn new_leader_is_notified_of_expired_brokers_that_own_topics() {
     });
     let _leader = Leadership::join(&store, 2);
     let opened_at = Instant::now();
-    let mut events = store.watch("/cluster/register").await.unwrap();
+    let events = store.watch("/cluster/register").await.unwrap();
+    let mut events = WatchStream::new(events.filter(|event| ready(!matches!(event, Ok(WatchEvent::Put { .. })))));
     for _ in 0..2 {
         assert_eq!(next(&mut events).await, "delete /cluster/register/1");
         assert!(opened_at.elapsed() >= ttl, "broker 1 may still be starting");

@@ -32,7 +32,25 @@ pub struct Broker {
 /// Returns [`Error::Fatal`] if the broker ID cannot be read or saved. Otherwise fails like [`Client::new`] and
 /// [`Store::open`].
 pub async fn join(data_dir: impl AsRef<Path>, endpoints: &[String]) -> Result<Broker> {
-    let (data_dir, client) = (data_dir.as_ref(), Client::new(&endpoints.join(","))?);
+    join_with_key_file(data_dir, endpoints, None).await
+}
+
+/// Starts a broker like [`join`], with the access key in `key_file`.
+///
+/// With `None`, the access key comes from the environment, as for [`Client::new`]. An empty path means no access key.
+///
+/// # Errors
+/// Fails like [`join`], or if the file cannot be read or contains no valid access key.
+pub async fn join_with_key_file(
+    data_dir: impl AsRef<Path>,
+    endpoints: &[String],
+    key_file: Option<&Path>,
+) -> Result<Broker> {
+    let mut builder = Client::builder(&endpoints.join(","));
+    if let Some(key_file) = key_file {
+        builder = builder.key_file(key_file);
+    }
+    let (data_dir, client) = (data_dir.as_ref(), builder.build()?);
     let identity = Identity::of(data_dir).map_err(|error| {
         Error::Fatal(format!(
             "failed to load the broker ID from {}: {error}",

@@ -14,6 +14,7 @@ use danube_core::metadata::{MetadataError, WatchEvent};
 use super::conversion::to_metadata_error;
 use super::key_space::{escaped_prefix, to_danube_key};
 use super::keys::{is_broker_prefix, is_unload_marker, parse_assignment, registered_broker, UNASSIGNED_PREFIX};
+use super::listing::Listing;
 use super::outage::{is_outage, retry};
 use super::receipt::{has_legacy_broker, RECEIPTS_PREFIX};
 use super::store::Store;
@@ -37,16 +38,22 @@ impl EventStream {
     /// topic.
     pub async fn open(store: &Store, prefix: &str) -> Result<EventStream> {
         let operation_name = format!("watch {prefix}");
-        retry(&operation_name, is_outage, || EventStream::try_open(store, prefix)).await
+        let is_own_watch = store.registration.is_own_prefix(prefix);
+        let listing = is_own_watch.then(|| store.startup_listing.take()).flatten();
+        let open = || EventStream::try_open(store, prefix, listing.as_ref());
+        retry(&operation_name, is_outage, open).await
     }
 
-    async fn try_open(store: &Store, prefix: &str) -> Result<EventStream> {
+    async fn try_open(store: &Store, prefix: &str, listing: Option<&Listing>) -> Result<EventStream> {
         let (client, mut assignments) = (store.client().skip_non_utf8_keys(), BTreeMap::new());
-        let watch = if is_broker_prefix(prefix) {
+        let watch = if let Some(listing) = listing {
+            assignments.clone_from(&listing.assignments);
+            let request = client.watch(prefix).and(RECEIPTS_PREFIX);
+            request.from(listing.revision + 1).await?
+        } else if is_broker_prefix(prefix) {
             let watch = client.watch(prefix).and(RECEIPTS_PREFIX).await?;
-            let records = client.range(prefix).at(watch.revision()).await?.records.into_iter();
-            let records = records.filter(|record| parse_assignment(&record.key).is_some());
-            assignments.extend(records.map(|record| (record.key, record.create_revision)));
+            let records = client.range(prefix).at(watch.revision()).await?.records;
+            assignments = Listing::new(watch.revision(), records.iter()).assignments;
             watch
         } else if let Some(escaped_prefix) = escaped_prefix(prefix) {
             client.watch(prefix).and(&escaped_prefix).await?
@@ -157,7 +164,7 @@ impl EventStream {
         let new_stream = match retry(
             &operation_name,
             |_| true,
-            || EventStream::try_open(&self.store, &self.prefix),
+            || EventStream::try_open(&self.store, &self.prefix, None),
         )
         .await
         {

@@ -18,6 +18,7 @@ mod history;
 mod key_space;
 mod keys;
 mod leadership;
+mod listing;
 mod nodes;
 mod operations;
 mod outage;
@@ -31,7 +32,7 @@ use std::fs;
 use std::io::{Error, ErrorKind, Result, Write as _};
 use std::path::Path;
 
-pub use broker::{join, Broker};
+pub use broker::{join, join_with_key_file, Broker};
 pub use history::STALE_BROKER_EXIT_CODE;
 pub use leadership::Leadership;
 pub use nodes::Nodes;

@@ -17,7 +17,8 @@ use super::outage::{is_outage, retry, RETRY_DELAY};
 use super::store::Store;
 use super::writer::{OutagePolicy, WriteCompletion};
 use crate::error::{Error, Reason};
-use crate::record::Record;
+use crate::record::{PutResult, Record};
+use crate::transaction::{Condition, Step, Transaction};
 
 impl Store {
     /// Returns Danube's keys that start with `prefix`, in order and with their records.
@@ -63,9 +64,8 @@ impl Store {
         Err(to_metadata_error(Error::Rejected(Reason::Refused, message)))
     }
 
-    /// Sends one put with a TTL, and returns its revision. A transaction cannot set a TTL, so a separate request
-    /// verifies the history.
-    async fn renew_ttl_key(&self, key: &str, value: &[u8], ttl: Duration) -> crate::Result<u64> {
+    /// Sends one put with a TTL. A transaction cannot set a TTL, so a separate request verifies the history.
+    async fn renew_ttl_key(&self, key: &str, value: &[u8], ttl: Duration) -> crate::Result<PutResult> {
         self.history.verify().await?;
         if let Some(broker_id) = registered_broker(key) {
             let receipt = &self.history.receipt;
@@ -75,7 +75,22 @@ impl Store {
                 receipt.delete_old_receipts(&self.client, &self.mirror).await?;
             }
         }
-        Ok(self.client.put(key, value).ttl(ttl).await?.revision)
+        self.client.put(key, value).ttl(ttl).with_previous().await
+    }
+
+    /// Sends a put event to all watches of a registration that was last changed at `revision`, and returns the revision
+    /// that reads must reflect. Danube's load manager discovers brokers by these events.
+    ///
+    /// This write needs space and the renewal does not, so its failure must not fail the renewal.
+    async fn publish_renewal(&self, key: &str, revision: u64) -> u64 {
+        let touch = Transaction::when([Condition::mod_revision(key, revision)]).then([Step::touch(key)]);
+        match self.history.run_unless_stopped(self.client.transact(&touch)).await {
+            Ok(outcome) => outcome.revision,
+            Err(error) => {
+                tracing::debug!("renewed {key}, but failed to notify its watches: {error}");
+                revision
+            }
+        }
     }
 }
 
@@ -102,7 +117,13 @@ impl MetadataStore for Store {
     }
 
     async fn get_childrens(&self, path: &str) -> Result<Vec<String>> {
-        Ok(self.list(path).await?.into_iter().map(|(key, _)| key).collect())
+        let revision = self.mirror.revision();
+        let entries = self.list(path).await?;
+        if self.registration.is_own_prefix(path) {
+            self.startup_listing
+                .record(revision, entries.iter().map(|(_, record)| &**record));
+        }
+        Ok(entries.into_iter().map(|(key, _)| key).collect())
     }
 
     async fn put(&self, key: &str, value: Value, _: MetaOptions) -> Result<()> {
@@ -169,13 +190,19 @@ impl MetadataStore for Store {
             |error: &Error| is_outage(error) && (is_registration || started_at.elapsed() + RETRY_DELAY < ttl);
         let operation_name = format!("renew {key}");
         let renewal = retry(&operation_name, should_retry, || self.renew_ttl_key(key, &value, ttl));
-        let revision = self
+        let PutResult {
+            mut revision, previous, ..
+        } = self
             .history
             .run_unless_stopped(renewal)
             .await
             .map_err(to_metadata_error)?;
         if is_registration {
             self.registration.record_renewal(ttl);
+            // The nodes create no event for a put that only renews a TTL.
+            if previous.is_some_and(|previous| previous.mod_revision == revision) {
+                revision = self.publish_renewal(key, revision).await;
+            }
         }
         self.wait_for_mirror(revision).await;
         Ok(())

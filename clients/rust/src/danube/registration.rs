@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::keys::REGISTRATION_PREFIX;
+use super::keys::{BROKERS_PREFIX, REGISTRATION_PREFIX};
 use crate::mirror::Mirror;
 use crate::mutex::lock_mutex;
 
@@ -66,6 +66,12 @@ impl Registration {
     pub fn is_broker(&self) -> bool {
         let state = lock_mutex(&self.state);
         state.broker_id.is_some() || state.renewed_at.is_some()
+    }
+
+    /// Whether this is the prefix of the broker's own assignments.
+    pub fn is_own_prefix(&self, prefix: &str) -> bool {
+        let ids = prefix.strip_prefix(BROKERS_PREFIX).zip(self.broker_id());
+        ids.is_some_and(|(broker, own_id)| broker.parse() == Ok(own_id))
     }
 
     pub fn set_broker_id(&self, broker_id: u64) {

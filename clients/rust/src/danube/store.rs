@@ -9,6 +9,7 @@ use super::assignment::Assignments;
 use super::history::{exit_process, History};
 use super::key_space::first_segment;
 use super::keys::ROOT_PREFIX;
+use super::listing::StartupListing;
 use super::outage::{is_outage, retry};
 use super::registration::Registration;
 use super::writer::Writer;
@@ -31,6 +32,8 @@ const MIRROR_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// - Opening a watch waits for as long as the nodes are down.
 /// - After a gap, a watch yields an error that contains "lagged" and continues with new events.
 /// - A broker's registration is retried for as long as the nodes are down, so an outage does not drain the broker.
+/// - Each renewal of a registration is a put event, unless the store is full.
+/// - A broker's first watch of its own assignments continues from its first listing of them.
 /// - Assigning a topic and deleting its key in `/cluster/unassigned` is one transaction, so no topic gets two brokers.
 /// - The broker stops if the store's history changes, or if its topics have failed over. See [`Store::open`].
 #[derive(Clone, Debug)]
@@ -40,6 +43,7 @@ pub struct Store {
     pub(super) assignments: Arc<Assignments>,
     pub(super) registration: Arc<Registration>,
     pub(super) history: Arc<History>,
+    pub(super) startup_listing: Arc<StartupListing>,
     pub(super) writer: Writer,
     pub(super) opened_at: Instant,
 }
@@ -88,6 +92,7 @@ impl Store {
             client: client.clone(),
             assignments: Arc::new(Assignments::new(mirror.clone(), registration.clone())),
             writer: Writer::start(client, &mirror, &history),
+            startup_listing: Arc::default(),
             opened_at: Instant::now(),
             mirror,
             registration,
