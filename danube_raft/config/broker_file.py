@@ -8,6 +8,7 @@ Danube's files listen on 0.0.0.0 even for a cluster on one host. A node uses `br
 `raft_advertise` names a non-loopback address, and then needs a cluster key or `insecure` as usual.
 
 A broker with `meta_store.endpoints` is a client of danube-raft, and keeps its own ID in `meta_store.data_dir`.
+`meta_store.key_file` is then its access key, which a node ignores.
 """
 
 from __future__ import annotations

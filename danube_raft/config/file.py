@@ -86,6 +86,7 @@ def _merge_block(file: Path, top_level: FileSettings, block_line_numbers: dict[s
     block = _normalize_names(top_level.values[BLOCK_NAME])
     broker = read_broker(top_level.values.get("broker"), block.pop("endpoints", None))
     if broker.endpoint_count:
+        block.pop("key_file", None)
         block.pop("data_dir", None)
     values = {name: value for name, value in top_level.values.items() if name not in {BLOCK_NAME, *BROKER_SECTIONS}}
     line_numbers = {name: number for name, number in top_level.line_numbers.items() if name in values}

@@ -89,6 +89,13 @@ def test_patched_broker_keeps_its_directory(load_text):
     assert load_text(BLOCK + "  endpoints: []\n").data_dir == "./raft"
 
 
+def test_node_ignores_the_access_key_of_a_patched_broker(load_text):
+    text, key_line = "data_dir: node\n" + PATCHED_BLOCK.replace(", b:7750", ""), "  key_file: broker.key\n"
+    assert load_text(text + key_line) == load_text(text)
+    with pytest.raises(ConfigInvalid, match="key_file"):
+        load_text(BLOCK + key_line)
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [
