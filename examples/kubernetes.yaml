@@ -2,6 +2,8 @@
 #
 # A three-node cluster as a StatefulSet. See "Deploy without Helm" in docs/operate/kubernetes.md.
 # A change of the pod template restarts no pod until you run kubernetes-rollout.yaml.
+# Over a cluster of five, this file stops two voters. Apply it to an existing cluster only by the steps of
+# "Upgrade on Kubernetes" in docs/operate/upgrade.md.
 #
 # Build and push the image, and set `image:` below to its full name, with a tag that you never reuse:
 #   docker build --file Containerfile --tag registry.example.com/danube-raft:0.7.0 .
@@ -43,7 +45,8 @@ spec:
     matchLabels: {app: "danube-raft"}
   template:
     metadata:
-      labels: {app: "danube-raft"}
+      labels:
+        app: danube-raft
     spec:
       topologySpreadConstraints: # spread the pods, so that one host failure does not cause quorum loss
         - labelSelector:
@@ -53,12 +56,13 @@ spec:
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 1000
-        runAsGroup: 1000
         fsGroup: 1000
         fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+        runAsGroup: 1000
+        runAsNonRoot: true
+        runAsUser: 1000
+        seccompProfile:
+          type: RuntimeDefault
       containers:
         - name: node
           image: "registry.example.com/danube-raft:0.7.0"

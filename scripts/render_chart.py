@@ -17,6 +17,8 @@ REPOSITORY, TAG = "registry.example.com/danube-raft", "0.7.0"
 CLUSTER_HEADER = f"""\
 # A three-node cluster as a StatefulSet. See "Deploy without Helm" in docs/operate/kubernetes.md.
 # A change of the pod template restarts no pod until you run kubernetes-rollout.yaml.
+# Over a cluster of five, this file stops two voters. Apply it to an existing cluster only by the steps of
+# "Upgrade on Kubernetes" in docs/operate/upgrade.md.
 #
 # Build and push the image, and set `image:` below to its full name, with a tag that you never reuse:
 #   docker build --file Containerfile --tag {REPOSITORY}:{TAG} .
@@ -47,7 +49,7 @@ def render(helm: str, header: str, *templates: str) -> str:
     command = [helm, "template", "danube-raft", str(CHART), "--set", values]
     command += [f"--show-only=templates/{name}.yaml" for name in templates]
     output = subprocess.check_output(command, text=True)  # noqa: S603 -- the arguments are constants
-    documents = re.split(r"(?m)^---\n# Source: .*\n", re.sub(r"(?m) +$", "", output))[1:]
+    documents = re.split(r"(?m)^---\n# Source: .*\n", re.sub(r"(?m) +$|^  namespace: .*\n", "", output))[1:]
     return notice(CHART) + header + "---\n".join(f"{document.strip()}\n" for document in documents)
 
 

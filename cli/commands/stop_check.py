@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.config import is_address, is_same_address
-from danube_raft.errors import InvalidArgument, NoSpace, PermissionDenied, Rejected, Uncertain
+from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied, Rejected, Uncertain
 from danube_raft.node.readiness import describe_unsafe_stop
 from danube_raft.wire.status import MemberStatus, NodeStatus
 
@@ -22,7 +23,6 @@ ANY_NODE = "any"
 REPLICATION_WAIT_S = 2.0
 """The time that the other voters have to persist an entry after a quorum has."""
 POLL_INTERVAL_S = 0.05
-PROBE_LEASE_TTL_MS = 5_000
 
 
 def find_objection(store: MetadataStore, statuses: Sequence[NodeStatus], node: str) -> str:
@@ -41,8 +41,6 @@ def find_objection(store: MetadataStore, statuses: Sequence[NodeStatus], node: s
     try:
         return _test_replication(store, node_ids)
     except (Rejected, Uncertain) as error:
-        if isinstance(error, NoSpace) and "spare_voters" in status:
-            return ""  # A full cluster may need this restart to get more memory or disk space.
         return f"a test write failed: {error.message}"
 
 
@@ -61,7 +59,8 @@ def _select_node_ids(members: Sequence[MemberStatus], node: str) -> set[int]:
 
 def _test_replication(store: MetadataStore, node_ids: Collection[int]) -> str:
     old_index = max(member["match_index"] or 0 for member in store.members())
-    store.lease_revoke(store.lease_grant(PROBE_LEASE_TTL_MS))
+    with suppress(LeaseNotFound):
+        store.lease_time_to_live(1)  # This query goes through the log, even if the store is full.
     deadline = time.monotonic() + REPLICATION_WAIT_S
     while (objection := _check_progress(store.members(), old_index, node_ids)) and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL_S)

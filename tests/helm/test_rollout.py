@@ -19,6 +19,7 @@ class ModelPod:
     state: str = HEALTHY
     reported_state: str = HEALTHY
     revision: str = "old"
+    started: str = "2000-01-01T00:00:00Z"
 
 
 class Model:
@@ -53,9 +54,11 @@ class Model:
         pod = self.pods[name]
         if method != "GET":
             assert pod.state == CRASHED or (method, self._count_healthy_without(name)) == ("POST", len(self.pods) - 1)
+            assert not any(each.revision == "new" and each.state == CRASHED for each in self.pods.values())
             self.pods[name] = ModelPod(UNREADY, UNREADY, "new")
             self.replaced.append(name)
-        container = {"name": "node", "state": {"waiting" if pod.reported_state == CRASHED else "running": {}}}
+        details = {"startedAt": pod.started}
+        container = {"name": "node", "state": {"waiting" if pod.reported_state == CRASHED else "running": details}}
         condition = {"type": "Ready", "status": str(pod.reported_state == HEALTHY)}
         return {
             "metadata": {"resourceVersion": "1", "labels": {"controller-revision-hash": pod.revision}},
@@ -106,3 +109,25 @@ def test_ready_pods_stay_while_safety_is_unknown(attribute, value, message):
     setattr(model, attribute, value)
     assert message in model.finish()
     assert model.replaced == []
+
+
+@pytest.mark.parametrize(
+    ("old_state", "new_pod"),
+    [
+        (UNREADY, ModelPod(CRASHED, CRASHED, "new")),
+        (UNREADY, ModelPod(UNREADY, UNREADY, "new", started="2999-01-01T00:00:00Z")),
+        (HEALTHY, ModelPod(UNREADY, UNREADY, "new")),
+    ],
+)
+def test_bad_template_does_not_spread_to_a_restarting_pod(old_state, new_pod):
+    model = Model([old_state, CRASHED, HEALTHY])
+    model.pods["a-2"] = new_pod
+    assert "a-2 is not ready" in model.finish()
+    assert model.replaced == []
+
+
+def test_rollback_advances_while_the_repaired_pods_await_a_quorum():
+    model = Model([CRASHED] * 5)
+    for _ in model.pods:
+        model.rollout.advance("a")
+    assert sorted(model.replaced) == list(model.pods)

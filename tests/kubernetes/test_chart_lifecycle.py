@@ -8,7 +8,7 @@ import pytest
 
 from tests.kubernetes.control_plane import WAIT_S, ApiError, ControlPlane
 from tests.kubernetes.kubelet import BROKEN_TAG, MISSING_TAG, Kubelet, read_variables
-from tests.kubernetes.namespace import RELEASE, REPOSITORY, ROOT, Namespace
+from tests.kubernetes.namespace import CHART, RELEASE, REPOSITORY, ROOT, Namespace
 from tests.support.compatibility.release import RELEASES
 from tests.support.nodes.real_node import until
 
@@ -86,6 +86,9 @@ def scale_by_printed_steps(namespace, replicas):
     command, pods = ("v1", f"--set=replicas={replicas}"), namespace.list_node_pods()
     steps = re.findall(r"^  (\S.*)", namespace.deploy(*command, fails=True), re.MULTILINE)
     assert namespace.list_node_pods() == pods
+    if replicas < len(pods):
+        assert all(step.endswith(" &&") for step in steps[:-2])
+    steps = [step.removesuffix(" &&") for step in steps]
     for step in steps:
         if step.startswith("kubectl "):
             namespace.kubectl(*step.split()[1:])
@@ -214,20 +217,22 @@ def test_reinstall_keeps_the_secret_volumes_and_addresses(namespace):
     identity = read_identity(namespace)
     namespace.helm("uninstall", RELEASE)
     namespace.await_ready_tags([])
-    assert "has volumes for 5" in namespace.deploy("v1", fails=True)
+    refusal = namespace.deploy("v1", fails=True)
+    assert "install with replicas=5 first" in refusal
+    assert "delete" not in refusal
     namespace.deploy("v1", "--set=replicas=5")
     assert read_identity(namespace) == identity
 
 
 @pytest.mark.nightly
 def test_two_releases_in_one_namespace_do_not_meet(namespace, kubelet):
-    for release in (RELEASE, "other"):
+    for release in (RELEASE, "other-danube-raft"):
         namespace.deploy("v1", release=release)
     for release, service in namespace.list("services").items():
         selector = ",".join(map("=".join, service["spec"]["selector"].items()))
         assert list(namespace.list(f"pods?labelSelector={selector}")) == [f"{release}-{number}" for number in range(3)]
-    kubelet.unready = {("other-0", "v1")}
-    await_budget(namespace, 2, "other")
+    kubelet.unready = {("other-danube-raft-0", "v1")}
+    await_budget(namespace, 2, "other-danube-raft")
     namespace.deploy("v2")
     assert namespace.read_ready_tags() == ["v2", "v2", "v2", None, "v1", "v1"]
     namespace.helm("uninstall", RELEASE)
@@ -246,6 +251,31 @@ def test_budget_allows_eviction_only_while_all_pods_are_ready(namespace, kubelet
     await_budget(namespace, 3)
     evict(namespace, PODS[2])
     assert until(lambda: kubelet.deletions, "the eviction", WAIT_S) == [(PODS[2], 2)]
+
+
+@pytest.mark.nightly
+def test_upgrade_is_refused_during_a_restore(namespace):
+    namespace.deploy("v1", "--no-hooks")
+    for replicas in (0, 1):
+        namespace.kubectl("scale", "statefulset", RELEASE, f"--replicas={replicas}")
+        assert "Finish the restore first" in namespace.deploy("v2", fails=True)
+        assert namespace.list("statefulsets", "apis/apps/v1")[RELEASE]["spec"]["replicas"] == replicas
+
+
+@pytest.mark.nightly
+def test_cluster_grown_with_old_manifest_keeps_five_voters(namespace, kubelet):
+    namespace.apply(read_old_manifest("0.6.0").replace("replicas: 3", "replicas: 5"))
+    namespace.await_ready_tags([REPOSITORY] * 5)
+    assert "AlreadyExists" in namespace.kubectl("create", "--save-config", f"--filename={ROOT / EXAMPLE}", fails=True)
+    adopt = ("v1", "--take-ownership", "--server-side=false")
+    assert "has volumes for 5" in namespace.deploy(*adopt, fails=True)
+    assert "scaled without the chart" in namespace.deploy(*adopt, "--set=replicas=5", fails=True)
+    namespace.kubectl("delete", "statefulset", RELEASE, "--cascade=orphan")
+    template = ("template", RELEASE, CHART, f"--set=replicas=5,image.repository={REPOSITORY},image.tag=v1")
+    for option in ("--no-hooks", "--show-only=templates/rollout.yaml"):
+        namespace.apply(namespace.helm(*template, option))
+    namespace.await_ready_tags(["v1"] * 5)
+    assert kubelet.deletions == [(pod, 4) for pod in reversed(PODS)]
 
 
 def test_quota_above_the_memory_limit_creates_nothing(namespace):

@@ -30,7 +30,9 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 def test_pods_upgrade_from_0_6_and_serve_etcd_and_metrics(tmp_path):
     inputs = render("blue", **ALL_FEATURES), load_release("0.6.0").variables
     (tmp_path / "inputs.json").write_text(json.dumps(inputs))
-    server_files = create_kind(tmp_path / "server", Kind(), "DNS:blue.default.svc,DNS:*.blue.default.svc")
+    server_files = create_kind(
+        tmp_path / "server", Kind(), "DNS:blue-danube-raft.default.svc,DNS:*.blue-danube-raft.default.svc"
+    )
     issue(tmp_path, "ca", is_ca=True)
     issue(tmp_path, "broker", "ca")
     names = ("tls.crt", "tls.key", "server-ca.crt", "ca.crt")
@@ -46,7 +48,7 @@ def _upgrade(pods, admin_key):
 
     def objection():
         with suppress(Rejected, Uncertain):
-            return rollout.find_objection(target, others, "blue")
+            return rollout.find_objection(target, others, "blue-danube-raft")
         return "the test write failed"
 
     until(lambda: "--from-file=admin.key" in objection(), "the Job to request the access key")

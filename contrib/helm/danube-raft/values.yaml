@@ -1,4 +1,5 @@
-# See docs/operate/kubernetes.md. The StatefulSet and the Service have the name of the release.
+# See docs/operate/kubernetes.md.
+# The objects are named RELEASE-danube-raft, or RELEASE if that contains "danube-raft".
 
 replicas: 3 # or 5. To change it later, follow "Scale the cluster".
 
@@ -7,9 +8,9 @@ image: # The repository is required, with a fixed tag or a digest.
   tag: ""
   digest: ""
   pullPolicy: IfNotPresent
-imagePullSecrets: []
+imagePullSecrets: [] # For example, [{name: registry-credentials}].
 
-existingSecret: "" # The Secret with cluster.key. The default is the name of the release.
+existingSecret: "" # The Secret with cluster.key. The default is the name of the other objects.
 
 # The memory request defaults to the limit. There is no CPU limit, because throttling can cause elections.
 resources:
@@ -19,16 +20,24 @@ resources:
 quota: 512Mi
 
 persistence:
-  size: 10Gi
+  size: 10Gi # At least six times the quota.
   storageClass: "" # If empty, the default StorageClass is used.
 
 nodeSelector: {}
 tolerations: []
 affinity: {}
-topologySpreadConstraints: # The chart adds the labelSelector.
+topologySpreadConstraints: # The default labelSelector matches the pods of this release.
   - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: ScheduleAnyway}
 priorityClassName: ""
 podAnnotations: {}
+podLabels: {}
+podSecurityContext: # Also for the rollout Job. To remove a field, set it to null.
+  runAsNonRoot: true
+  runAsUser: 1000
+  runAsGroup: 1000
+  fsGroup: 1000
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
 
 backup:
   existingSecret: "" # A Secret with DANUBE_RAFT_BACKUP_DIR and the AWS_* variables enables hourly backups.

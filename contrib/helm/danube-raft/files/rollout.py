@@ -1,6 +1,7 @@
 """Replaces the outdated pods of a StatefulSet, and exits with 0 when all are current and ready.
 
-- A pod whose node is not running has no vote, so it is deleted at once. A rollback depends on that.
+- A pod whose node is not running has no vote, so it is deleted without a quorum. A rollback
+  depends on that. It stays while a current pod fails, because a bad template must not spread.
 - Any other pod is evicted only if all other pods are ready, and the cluster can lose its node.
   The disruption budget serializes these evictions with those of `kubectl drain`.
 - Whatever is unknown means no. Each step starts from the current state, so a new Job can resume.
@@ -14,19 +15,21 @@ import os
 import ssl
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, suppress
+from datetime import datetime
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from danube_raft import MetadataStore
-from danube_raft.errors import Rejected, Uncertain
+from danube_raft.errors import LeaseNotFound, Rejected, Uncertain
 
 READY_PATH = "/ready?exclude=NOSPACE&include=REPLICATION"
 REQUEST_TIMEOUT_S = 5
 POLL_INTERVAL_S = 1
 MAX_REPLICAS = 7
+STABLE_UPTIME_S = 30
 
 log = logging.getLogger("rollout")
 
@@ -40,6 +43,7 @@ class Pod(NamedTuple):
     is_outdated: bool = False
     is_running: bool = False
     is_ready: bool = False
+    uptime_s: float = 0
 
 
 def call_api(method: str, path: str, body: object = None, group: str = "api/v1") -> Any:
@@ -74,7 +78,9 @@ def read_pod(name: str, revision: str) -> Pod:
     is_running = is_ready or "running" in states.get("node", ())
     is_outdated = metadata["labels"]["controller-revision-hash"] != revision
     ip = status.get("podIP", "")
-    return Pod(name, ip, metadata["resourceVersion"], is_outdated, is_running, is_ready)
+    started = states.get("node", {}).get("running", {}).get("startedAt")
+    uptime_s = time.time() - datetime.strptime(started, "%Y-%m-%dT%H:%M:%S%z").timestamp() if started else 0
+    return Pod(name, ip, metadata["resourceVersion"], is_outdated, is_running, is_ready, uptime_s)
 
 
 def probe(pod: Pod, path: str) -> int | None:
@@ -96,7 +102,8 @@ def can_stop_by_test_write(pod: Pod, others: list[Pod]) -> bool:
         if "spare_voters" in store.status():
             return False  # The nodes can decide, so only /can-stop counts.
         old_index = max(member["match_index"] or 0 for member in store.members())
-        store.lease_revoke(store.lease_grant(5_000))
+        with suppress(LeaseNotFound):
+            store.lease_time_to_live(1)  # This query goes through the log, even if the store is full.
         time.sleep(POLL_INTERVAL_S)
         voters = [member for member in store.members() if member["kind"] != "learner"]
     remaining = [each for each in voters if not each["raft_addr"].startswith(f"{pod.name}.")]
@@ -126,6 +133,18 @@ def find_objection(pod: Pod, others: list[Pod], statefulset: str) -> str:
     )
 
 
+def find_failing_current_pod(pods: list[Pod]) -> str:
+    """Return the name of a pod whose state suggests that the current template is bad, or an empty string."""
+    has_ready_outdated_pod = any(pod.is_outdated and pod.is_ready for pod in pods)
+    for pod in pods:
+        # Without a quorum, no pod is ready. A crash-looping pod also runs, but only briefly.
+        awaits_quorum = not has_ready_outdated_pod and pod.uptime_s >= STABLE_UPTIME_S
+        seems_healthy = pod.is_ready or awaits_quorum
+        if not pod.is_outdated and not (seems_healthy and probe(pod, "/health") == HTTPStatus.OK):
+            return pod.name
+    return ""
+
+
 def advance(name: str) -> str:
     """Replace at most one pod. Return the progress, or an empty string if the rollout is complete."""
     statefulset = call_api("GET", f"statefulsets/{name}", group="apis/apps/v1")
@@ -147,6 +166,8 @@ def advance(name: str) -> str:
     pod = min(outdated, key=lambda each: (each.is_running, each.is_ready))
     options = {"preconditions": {"resourceVersion": pod.resource_version}}
     if not pod.is_running and probe(pod, "/health") is None:
+        if failing := find_failing_current_pod(pods):
+            return f"cannot replace {pod.name} yet: {failing} is not ready; see `kubectl logs {failing}`"
         call_api("DELETE", f"pods/{pod.name}", options)
         return f"deleted {pod.name}, whose node was not running"
     if objection := find_objection(pod, [each for each in pods if each != pod], name):

@@ -1,27 +1,55 @@
 {{- /* Rejects what the schema cannot express. Renders nothing. */}}
-{{- $name := .Release.Name }}
+{{- $name := include "danube-raft.fullname" . }}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" $name) }}
-  {{- fail "the release name must start with a letter, and have at most 52 letters, digits and hyphens" }}
+  {{- fail (printf "the name %s must start with a letter, and have at most 52 letters, digits and hyphens" $name) }}
 {{- end }}
 
 {{- with .Values.image }}
-  {{- if or (not .repository) (and (not .digest) (has .tag (list "" "latest"))) }}
+  {{- if or (not .repository) (and (not .digest) (has (.tag | default "") (list "" "latest"))) }}
     {{- fail (cat "set image.repository, and image.digest or a fixed image.tag other than `latest`,"
       "so that a restart cannot change the version of a node") }}
   {{- end }}
 {{- end }}
 
-{{- /* The rule of danube_raft/node/memory_budget.py. The highest quota leaves the limit to the memory. */}}
+{{- $quantities := dict "quota" .Values.quota "persistence.size" .Values.persistence.size }}
+{{- range $kind, $resources := .Values.resources }}
+  {{- range $resource, $value := $resources }}
+    {{- $_ := set $quantities (printf "resources.%s.%s" $kind $resource) $value }}
+  {{- end }}
+{{- end }}
+{{- range $path, $value := $quantities }}
+  {{- if not (regexMatch `^\+?(\d+\.?\d*|\.\d+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?\d+)?$` (toString $value)) }}
+    {{- fail (printf "%s %v is not a Kubernetes quantity, such as 512Mi, 4G or 2" $path $value) }}
+  {{- end }}
+{{- end }}
+{{- range $resource, $limit := .Values.resources.limits }}
+  {{- $request := dig "requests" $resource 0 $.Values.resources }}
+  {{- if gt (include "danube-raft.number" $request | float64) (include "danube-raft.number" $limit | float64) }}
+    {{- fail (printf "resources.requests.%s %s exceeds its limit %s"
+      $resource (include "danube-raft.quantity" $request) (include "danube-raft.quantity" $limit)) }}
+  {{- end }}
+{{- end }}
+
+{{- /* The rules of danube_raft/node/memory_budget.py and docs/operate/size.md. */}}
+{{- $quotaText := include "danube-raft.quantity" .Values.quota }}
 {{- $mib := 1048576 }}
 {{- $maxQuota := mul $mib $mib }}
 {{- $quota := include "danube-raft.bytes" .Values.quota | int64 }}
 {{- $limit := include "danube-raft.bytes" .Values.resources.limits.memory | int64 }}
 {{- $storeMib := div (max (div (mul (sub $limit (mul 200 $mib)) 5) 7) (div $limit 16) $mib) $mib }}
 {{- if or (lt $quota $mib) (gt $quota $maxQuota) }}
-  {{- fail (printf "quota %v must be between 1Mi and 1Ti" .Values.quota) }}
-{{- else if and (gt $quota (mul $storeMib $mib)) (ne $quota $maxQuota) }}
+  {{- fail (printf "quota %v must be between 1Mi and 1Ti" $quotaText) }}
+{{- else if gt $quota (mul $storeMib $mib) }}
   {{- fail (printf "quota %v does not fit in resources.limits.memory %v: lower it to %dMi, or raise the limit to %dMi"
-    .Values.quota .Values.resources.limits.memory $storeMib (divf $quota $mib | ceil | mulf 1.4 | ceil | add 200)) }}
+    $quotaText (include "danube-raft.quantity" .Values.resources.limits.memory)
+    $storeMib (divf $quota $mib | ceil | mulf 1.4 | ceil | add 200)) }}
+{{- else if gt (mul 6 $quota) (include "danube-raft.bytes" .Values.persistence.size | int64) }}
+  {{- fail (printf "quota %s needs a persistence.size of %dMi. For a running cluster, see %s" $quotaText
+    (divf (mul 6 $quota) $mib | ceil | int64) `"Size the pods" in docs/operate/kubernetes.md`) }}
+{{- end }}
+
+{{- if hasKey (.Values.podLabels | default dict) "app" }}
+  {{- fail "podLabels must not contain app, because the chart sets it" }}
 {{- end }}
 
 {{- if and .Values.etcd.enabled (not .Values.etcd.tlsSecret) }}
@@ -36,6 +64,16 @@
 {{- end }}
 
 {{- $settings := "DATA_DIR|QUOTA_BYTES|SEED_NODES|CLUSTER_KEY_FILE|(RAFT|CLIENT|HEALTH|ETCD)_(LISTEN|ADVERTISE)" }}
+{{- if .Values.metrics.enabled }}
+  {{- $settings = print $settings "|HEALTH_OPEN" }}
+{{- end }}
+{{- if and (include "danube-raft.backupSource" .) .Values.backup.encrypt }}
+  {{- $settings = print $settings "|BACKUP_RECIPIENTS_FILE" }}
+{{- end }}
+{{- if .Values.etcd.enabled }}
+  {{- $settings = print $settings "|ETCD_(CERT|KEY)_FILE" }}
+  {{- if .Values.etcd.clientCertAuth }}{{ $settings = print $settings "|ETCD_CLIENT_CA_FILE" }}{{ end }}
+{{- end }}
 {{- range .Values.extraEnv }}
   {{- if regexMatch (printf "^(POD|NAMESPACE|(?i)DANUBE_RAFT_(%s))$" $settings) .name }}
     {{- fail (printf "extraEnv must not contain %s, because the chart sets it" .name) }}
@@ -44,19 +82,30 @@
 
 {{- /* Only `helm install` and `helm upgrade` look up objects. The claim template guards the other commands. */}}
 {{- $replicas := int .Values.replicas }}
-{{- $deployedReplicas := $replicas }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-  {{- $claim := first .spec.volumeClaimTemplates }}
-  {{- $deployedReplicas = dig "metadata" "annotations" "danube-raft/replicas" 3 $claim | int }}
-{{- end }}
-{{- range untilStep $replicas 7 1 }}
+{{- $kubectl := printf "kubectl --namespace %s" .Release.Namespace }}
+{{- $orphan := printf "%s delete statefulset %s --cascade=orphan" $kubectl $name }}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $deployedReplicas := dig "spec" "replicas" 0 $live | max 3 | int }}
+{{- range untilStep 3 7 1 }}
   {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) }}
     {{- $deployedReplicas = max $deployedReplicas (add1 .) | int }}
   {{- end }}
 {{- end }}
-{{- if ne $replicas $deployedReplicas }}
-  {{- $kubectl := printf "kubectl --namespace %s" .Release.Namespace }}
-  {{- $orphan := printf "%s delete statefulset %s --cascade=orphan" $kubectl $name }}
+{{- if not $live }}
+  {{- if lt $replicas $deployedReplicas }}
+    {{- fail (printf "replicas is %d, but %s has volumes for %d: install with replicas=%d first"
+      $replicas $name $deployedReplicas (max 5 $deployedReplicas)) }}
+  {{- end }}
+{{- else if lt (int $live.spec.replicas) 2 }}
+  {{- fail (printf "%s is scaled to %v, as during a restore, and more pods could restart the old cluster. %s"
+    $name $live.spec.replicas "Finish the restore first. If there is none, scale it back with `kubectl scale`") }}
+{{- else if eq $replicas $deployedReplicas }}
+  {{- $claim := first $live.spec.volumeClaimTemplates }}
+  {{- if ne $replicas (dig "metadata" "annotations" "danube-raft/replicas" 3 $claim | int) }}
+    {{- fail (printf "%s was scaled without the chart. If `danube-raft members` lists %d voters:\n  %s\n  %s"
+      $name $replicas $orphan "repeat this command") }}
+  {{- end }}
+{{- else }}
   {{- $steps := list }}
   {{- if gt $replicas $deployedReplicas }}
     {{- $steps = list $orphan "repeat this command with --no-hooks" }}
@@ -70,7 +119,7 @@
       {{- $claims = printf "%s data-%s-%d" $claims $name . }}
     {{- end }}
     {{- $steps = concat $steps (list (printf "%s scale statefulset %s --replicas %d" $kubectl $name $replicas)
-      (printf "%s delete pvc%s" $kubectl $claims) $orphan) }}
+      (printf "%s delete pvc%s" $kubectl $claims) $orphan) | join " &&\n  " | list }}
   {{- end }}
   {{- fail (printf "replicas is %d, but %s is deployed or has volumes for %d. %s\n  %s\n  repeat this command"
     $replicas $name $deployedReplicas "Keep that number, or scale the running cluster:" (join "\n  " $steps)) }}

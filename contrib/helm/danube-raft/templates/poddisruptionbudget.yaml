@@ -2,8 +2,9 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "danube-raft.fullname" . | quote }}
+  namespace: {{ quote .Release.Namespace }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: {{ quote .Release.Name }}}
+    matchLabels: {app: {{ include "danube-raft.fullname" . | quote }}}

@@ -2,11 +2,12 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "danube-raft.fullname" . | quote }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{ toJson .Values.metrics.podMonitor.labels }}
 spec:
   selector:
-    matchLabels: {app: {{ quote .Release.Name }}}
+    matchLabels: {app: {{ include "danube-raft.fullname" . | quote }}}
   podMetricsEndpoints:
     - port: health
       path: /metrics

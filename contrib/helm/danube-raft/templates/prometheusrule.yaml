@@ -11,7 +11,8 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "danube-raft.fullname" . | quote }}
+  namespace: {{ quote .Release.Namespace }}
   labels: {{ toJson .Values.metrics.prometheusRule.labels }}
 spec: {{- toYaml $alerts | nindent 2 }}
 {{- end }}

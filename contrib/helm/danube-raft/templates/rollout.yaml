@@ -1,13 +1,15 @@
-{{- $name := .Release.Name -}}
+{{- $name := include "danube-raft.fullname" . -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $name }}-rollout
+  namespace: {{ quote .Release.Namespace }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: {{ $name }}-rollout
+  namespace: {{ quote .Release.Namespace }}
 {{- /* The names cover the largest cluster, so that a rejected change of `replicas` leaves the Role intact. */}}
 {{- $pods := list }}
 {{- $claims := list }}
@@ -37,6 +39,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: {{ $name }}-rollout
+  namespace: {{ quote .Release.Namespace }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-rollout}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}-rollout}
@@ -45,6 +48,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-rollout
+  namespace: {{ quote .Release.Namespace }}
   annotations:
     helm.sh/hook: post-install,post-upgrade,post-rollback
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -60,7 +64,7 @@ spec:
       serviceAccountName: {{ $name }}-rollout
       restartPolicy: Never
       terminationGracePeriodSeconds: 1 # as PID 1, Python ignores SIGTERM
-      securityContext: {{- include "danube-raft.podSecurityContext" . | nindent 8 }}
+      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
       containers:
         - name: rollout
           image: {{ include "danube-raft.image" . | quote }}

@@ -1,11 +1,12 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "danube-raft.fullname" . | quote }}
+  namespace: {{ quote .Release.Namespace }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true # the nodes must resolve each other before they are ready
-  selector: {app: {{ quote .Release.Name }}}
+  selector: {app: {{ include "danube-raft.fullname" . | quote }}}
   ports:
     - {name: raft, port: 7650}
     - {name: client, port: 7750}

@@ -1,8 +1,9 @@
-{{- $name := .Release.Name -}}
+{{- $name := include "danube-raft.fullname" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ quote $name }}
+  namespace: {{ quote .Release.Namespace }}
 spec:
   serviceName: {{ quote $name }}
   replicas: {{ .Values.replicas }}
@@ -14,7 +15,7 @@ spec:
     matchLabels: {app: {{ quote $name }}}
   template:
     metadata:
-      labels: {app: {{ quote $name }}}
+      labels: {{- merge (dict "app" $name) (.Values.podLabels | default dict) | toYaml | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -24,10 +25,11 @@ spec:
       {{- with .Values.topologySpreadConstraints }}
       topologySpreadConstraints: # spread the pods, so that one host failure does not cause quorum loss
         {{- range . }}
-        - {{ merge (dict "labelSelector" (dict "matchLabels" (dict "app" $name))) . | toYaml | indent 10 | trim }}
+        {{- $selector := dig "labelSelector" (dict "matchLabels" (dict "app" $name)) . }}
+        - {{ set (deepCopy .) "labelSelector" $selector | toYaml | indent 10 | trim }}
         {{- end }}
       {{- end }}
-      securityContext: {{- include "danube-raft.podSecurityContext" . | nindent 8 }}
+      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
       containers:
         - name: node
           image: {{ include "danube-raft.image" . | quote }}
@@ -53,7 +55,7 @@ spec:
             - name: DANUBE_RAFT_SEED_NODES
               value: {{ include "danube-raft.seedNodes" . }}
             - {name: DANUBE_RAFT_CLUSTER_KEY_FILE, value: /keys/cluster.key}
-            {{- if and .Values.backup.existingSecret .Values.backup.encrypt }}
+            {{- if and (include "danube-raft.backupSource" .) .Values.backup.encrypt }}
             - {name: DANUBE_RAFT_BACKUP_RECIPIENTS_FILE, value: /keys/backup-recipients.txt}
             {{- end }}
             {{- if .Values.etcd.enabled }}
@@ -115,4 +117,4 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.persistence.size }}
+            storage: {{ include "danube-raft.quantity" .Values.persistence.size }}
