@@ -202,6 +202,7 @@ def test_connection_that_does_not_read_delays_only_itself(port):
     port.long_lane.budget_bytes = 3 * LIST_BYTES
     connection = port.connect(is_reading=False)
     unread_calls = [port.start(connection) for _ in range(6)]
+    port.settle()
     assert (port.call("Range", **ALL_KEYS)).is_done
     set_reading(connection, True)
     port.settle()
