@@ -79,7 +79,7 @@ def read_pod(name: str, revision: str) -> Pod:
     is_outdated = metadata["labels"]["controller-revision-hash"] != revision
     ip = status.get("podIP", "")
     started = states.get("node", {}).get("running", {}).get("startedAt")
-    uptime_s = time.time() - datetime.strptime(started, "%Y-%m-%dT%H:%M:%S%z").timestamp() if started else 0
+    uptime_s = time.time() - datetime.fromisoformat(started).timestamp() if started else 0
     return Pod(name, ip, metadata["resourceVersion"], is_outdated, is_running, is_ready, uptime_s)
 
 
@@ -134,7 +134,7 @@ def find_objection(pod: Pod, others: list[Pod], statefulset: str) -> str:
 
 
 def find_failing_current_pod(pods: list[Pod]) -> str:
-    """Return the name of a pod whose state suggests that the current template is bad, or an empty string."""
+    """Name a pod whose state suggests that the current template is bad, or an empty string."""
     has_ready_outdated_pod = any(pod.is_outdated and pod.is_ready for pod in pods)
     for pod in pods:
         # Without a quorum, no pod is ready. A crash-looping pod also runs, but only briefly.
