@@ -33,6 +33,8 @@ DISK, NETWORK, PAUSE, EXIT, FILES = CAUSES = (
 """How a finding states each cause."""
 SYMPTOM = "round-trip time|cannot exchange messages|too late"
 """Names a node, and leaves open whether its network or its CPU is at fault."""
+STARTING = "is not listening yet|has not caught up"
+"""What `doctor` sees if it reaches a node that keeps crashing during a start."""
 RELEVANT_CHECKS = {"majority", "nodes", "elections", "lag", "disk", "round trips", "writes", "network", "learners"}
 
 
@@ -126,6 +128,8 @@ def test_alerts_and_doctor_report_fault(name, recordings, tmp_path):
     if expected.alerts:
         assert any(alert.name in expected.alerts.split() and alert.host in ("", *sick_hosts) for alert in alerts)
         diagnoses = select_texts(findings, *expected.causes, *[SYMPTOM] * bool({NETWORK, PAUSE} & {*expected.causes}))
+        if EXIT in expected.causes:
+            diagnoses += select_texts(findings, STARTING)
         assert any(host in text for text in diagnoses for host in sick_hosts)
     else:
         # Other tests can load the machine so much that fsyncs are slow indeed.
