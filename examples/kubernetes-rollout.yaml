@@ -85,7 +85,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: rollout
-          image: "registry.example.com/danube-raft:0.7.0"
+          image: "registry.example.com/danube-raft:0.8.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -27,25 +27,9 @@ PYTHON_TESTS = (
     "tests/test_readme.py::test_guide_examples_run_and_print_documented_output",
     "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster",
 )
-EXCEPTIONS = {
-    ("0.6.0", "python"): {
-        "tests/client/sync/test_signal_handlers.py::test_store_stays_usable_after_ctrl_c_in_request": (
-            "its interrupt can hit the finalizer of another test's client"
-        ),
-        "tests/client/test_public_names.py::test_package_exports_expected_names": (
-            "it forbids new names, and tests/test_compatibility.py checks that the released names remain"
-        ),
-    },
-    ("0.6.0", "rust"): {
-        "danube::admin_commands_act_on_brokers_and_never_on_nodes": (
-            "programs of 0.5.0 add, promote and remove the store's nodes through `Nodes::of`"
-        ),
-        "danube::store_skips_keys_that_are_not_utf8": (
-            "a program that copies and then deletes a prefix would lose the keys that a listing skips"
-        ),
-    },
-}
-"""The tests that do not run, each with its reason. A name is a prefix of test names, or the path of a Python file."""
+EXCEPTIONS = {}
+"""By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
+or the path of a Python file."""
 
 
 def build_tree(commit, tree):

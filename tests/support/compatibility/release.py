@@ -40,6 +40,7 @@ RELEASES = {
     "0.4.0": ReleaseSource("ffef3140e9408b94d74a40aed74087ee8c9145c1", 4),
     "0.5.0": ReleaseSource("28fc31b94f6bc2b532f42864e91fc3af10e944e8", 5),
     "0.6.0": ReleaseSource("772c0749a7ed486cb76da64d84beabb624383080", 6),
+    "0.7.0": ReleaseSource("3d959bead15fb4a9c36c6c27e4644984f8f631c1", 7),
 }
 """Oldest first."""
 OLDEST_AND_NEWEST = [
