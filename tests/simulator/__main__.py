@@ -3,7 +3,8 @@
 For a failing seed, it prints the violated invariant, a shrunk list of faults, the last events and the command that
 reproduces the failure. It then exits or, with `--keep-going`, continues and lists the failed seeds at the end.
 
-With `--promise`, each seed is a combination of lasting faults instead (`promise/`).
+With `--promise`, each seed is a combination of lasting faults instead (`promise/`), or a case of overload
+(`overload/`).
 
 Exit codes: 0 all seeds passed, 1 failure, 2 usage error, 130 interrupted.
 """
@@ -13,8 +14,7 @@ import logging
 import sys
 import time
 
-from tests.simulator.promise.campaign import SERIES, run_series
-from tests.simulator.promise.combinations import ENUMERATED_COUNTS
+from tests.simulator.promise.campaign import ENUMERATED_COUNTS, SERIES, run_series
 from tests.simulator.run import Report, run_seed
 from tests.simulator.settings import MAX_NODES, Options
 from tests.simulator.shrink import format_failure
@@ -101,7 +101,7 @@ def _parse_arguments(arguments):
     add_argument(
         "--promise",
         choices=SERIES,
-        help="check instead that a healthy quorum serves under this series of lasting faults, and list every failure "
+        help="check instead that the cluster serves under this series of faults or loads, and list every failure "
         "(without --seed and --seeds: all of an enumerated series)",
     )
     add_argument("--trace", action="store_true", help="print every event (one seed only)")

@@ -21,6 +21,8 @@ from danube_raft.node.handler import (
     KV,
     LINKS,
     LOG,
+    PEER_RECEIVED_BYTES,
+    PEER_SENT_BYTES,
     PEERS,
     PROBES,
     SUPERVISOR,
@@ -150,6 +152,11 @@ class Node:
     @property
     def watch_count(self):
         return self._kv_server.watches.count
+
+    @property
+    def peer_counters(self):
+        """The counters that consensus shares with its transport in this boot."""
+        return self._consensus._state.counters
 
     def _free_bytes(self):
         free_bytes = self.disk.free_bytes(self._env.schedule.now)
@@ -352,6 +359,7 @@ class Node:
             envelope = (b"link",)
             if isinstance(frame, RoutedFrame):
                 envelope, frame = (frame.dialed_address.encode(), b"%d" % frame.sender), frame.frame
+            self.peer_counters[PEER_RECEIVED_BYTES] += len(frame)
             header, message = peer.unpack(frame)
             input_channel = PROBES if isinstance(message, peer.NodeInfo) else PEERS
             self._processes[CONSENSUS].deliver([(input_channel, FromPeer(envelope, header, message))])
@@ -480,6 +488,7 @@ class Node:
         )
         env.report_fact(MessageSent(header, message) if was_accepted else MessageNotSent(header, message))
         if was_accepted:
+            self.peer_counters[PEER_SENT_BYTES] += len(frame)
             self.snapshot_steps.on_peer_send(message)
         return was_accepted
 

@@ -19,9 +19,17 @@ class SteadyScenario(Scenario):
     def __init__(self, seed, print_trace_line=None):
         super().__init__(seed, print_trace_line)
         self._nodes = list(self._fleet.nodes.values())
-        self._checks = OnlineChecks(self._initial_configuration.voters)
+        self._checks = OnlineChecks(
+            self._initial_configuration.voters,
+            readable_snapshots=lambda node_id: self._find_node(node_id).disk.readable_snapshots(),
+        )
         for node in self._nodes:
             node.has_slow_background_jobs = False
+
+    @property
+    def elections(self):
+        """The number of leaders after the first."""
+        return max(0, self._checks.leader_completeness.elections - 1)
 
     def _choose_config(self, node_count):
         return replace(Config(), slow_request_ms=0, seed_nodes=super()._choose_config(node_count).seed_nodes)

@@ -8,6 +8,8 @@ A *path* is one direction between two nodes, and has the faults. It carries one 
   that drops large packets, the new connection therefore works until the next large frame.
 - Without a connection, or with a full queue, a frame is rejected. The sender reconnects with the product's backoff. It
   is notified whenever the control connection is lost or refused.
+- A path has unlimited bandwidth, unless it leads through a bottleneck (`bottleneck.py`). Frames then wait in the queue
+  of their connection, and do not time out there. They also wait while the path drops the frame before them.
 - A fault affects only the connections of its path. A cut that also starves the reverse connections of their ACKs is a
   cut of both paths.
 """
@@ -16,6 +18,7 @@ from collections import Counter, deque
 
 from danube_raft.node.transport import peers
 from danube_raft.wire import peer
+from tests.simulator.bottleneck import Bottleneck
 from tests.simulator.schedule import MS, SECOND
 
 LANE_COUNT = 3
@@ -32,6 +35,7 @@ class Path:
     def __init__(self, sender, receiver):
         self.sender, self.receiver = sender, receiver
         self.connections = [_Connection(self, lane) for lane in range(LANE_COUNT)]
+        self.bottleneck = None
         self.heal()
 
     def heal(self):
@@ -50,6 +54,8 @@ class _Connection:
         self.generation = 0
         """Rises when the connection closes, which makes its scheduled events stale."""
         self.segments = deque()
+        self.waiting_segments = deque()
+        """The last of `segments`, which have not passed the bottleneck."""
         self.queued_bytes = 0
 
     @property
@@ -62,11 +68,12 @@ class _Segment:
 
     __slots__ = ("frame", "has_arrived", "missing_packets", "times_out_at")
 
-    def __init__(self, frame, now):
+    def __init__(self, frame):
         self.frame = frame
         self.missing_packets = 1 + _size_of(frame) // PACKET_BYTES
         self.has_arrived = False
-        self.times_out_at = now + peers.LINK_TIMEOUT_MS * MS
+        self.times_out_at = 0
+        """0 until the first transmission."""
 
 
 def _size_of(frame):
@@ -90,6 +97,23 @@ class TcpNetwork:
             if sender != receiver
         }
         self.counts = Counter()
+        self.sent_bytes = Counter()
+        """By (sender, receiver): the size of the frames that the path has accepted."""
+
+    def add_bottleneck(self, pairs, bytes_per_s):
+        """Let the paths of these (sender, receiver) pairs share a bandwidth."""
+        bottleneck = Bottleneck(self._schedule, bytes_per_s, self._on_bottleneck_passed)
+        for pair in pairs:
+            assert self.paths[pair].bottleneck is None, "the path already has a bottleneck"
+            self.paths[pair].bottleneck = bottleneck
+
+    def are_all_connections_working(self):
+        """Whether every connection is open, and none waits for a retransmission."""
+        return all(
+            connection.is_open and not any(each.times_out_at and each.missing_packets for each in connection.segments)
+            for path in self.paths.values()
+            for connection in path.connections
+        )
 
     # ---------------------------------------------------------------- frames
 
@@ -99,12 +123,30 @@ class TcpNetwork:
         if not connection.is_open or connection.is_full:
             self.counts["frames_rejected"] += 1
             return False
-        segment = _Segment(frame, self._schedule.now)
+        segment = _Segment(frame)
         connection.segments.append(segment)
         connection.queued_bytes += _size_of(frame)
+        self.sent_bytes[sender, receiver] += _size_of(frame)
+        if connection.path.bottleneck is None:
+            self._start_transmission(connection, segment)
+        else:
+            connection.waiting_segments.append(segment)
+            if len(connection.waiting_segments) == 1:
+                self._enter_bottleneck(connection)
+        return True
+
+    @staticmethod
+    def _enter_bottleneck(connection):
+        if connection.waiting_segments:
+            connection.path.bottleneck.start_transfer(connection, _size_of(connection.waiting_segments[0].frame))
+
+    def _on_bottleneck_passed(self, connection):
+        self._start_transmission(connection, connection.waiting_segments[0])
+
+    def _start_transmission(self, connection, segment):
+        segment.times_out_at = self._schedule.now + peers.LINK_TIMEOUT_MS * MS
         backoff_us = MIN_RETRANSMISSION_US + self._round_trip_us(connection.path)
         self._transmit(connection, connection.generation, segment, backoff_us)
-        return True
 
     def _transmit(self, connection, generation, segment, backoff_us):
         if generation != connection.generation:
@@ -114,6 +156,9 @@ class TcpNetwork:
             segment.missing_packets = path.loss_chance and sum(
                 self._rng.random() < path.loss_chance for _ in range(segment.missing_packets)
             )
+            if connection.waiting_segments and connection.waiting_segments[0] is segment:
+                connection.waiting_segments.popleft()
+                self._enter_bottleneck(connection)
         if not segment.missing_packets:
             latency_us = self._latency_us + round(self._rng.expovariate(2 / self._latency_us)) + path.delay_us
             schedule.after(latency_us, self._arrive, connection, generation, segment)
@@ -181,6 +226,9 @@ class TcpNetwork:
         connection.generation += 1
         connection.segments.clear()
         connection.queued_bytes = 0
+        if connection.waiting_segments:
+            connection.waiting_segments.clear()
+            connection.path.bottleneck.cancel_transfer(connection)
 
     def _retry(self, connection, generation, backoff_us):
         if generation != connection.generation:

@@ -1,18 +1,23 @@
-"""A healthy quorum serves under mixed lasting faults. The long series runs the whole enumeration for three nodes."""
+"""A healthy quorum serves under mixed lasting faults. The long series runs the whole enumeration for three nodes.
+
+On links of limited bandwidth, an overload ends with its cause.
+"""
 
 import pytest
 
 from danube_raft.node.consensus.leadership.leader_ranking import LeaderRanking
-from tests.simulator.promise.campaign import run_combination
-from tests.simulator.promise.combinations import ENUMERATED_COUNTS, KNOWN_EPISODES
+from tests.simulator.overload.cases import COLLAPSES
+from tests.simulator.promise.campaign import ENUMERATED_COUNTS, run_combination
+from tests.simulator.promise.combinations import KNOWN_EPISODES
 from tests.support.suite.seeds import series
 
 pytestmark = pytest.mark.slow
 
 
 def _assert_passes(series_name, seed):
-    if failure := run_combination(series_name, seed).failure:
-        pytest.fail(failure, pytrace=False)
+    outcome = run_combination(series_name, seed)
+    if outcome.failure:
+        pytest.fail(f"{outcome.failure}\n{outcome.figures}", pytrace=False)
 
 
 @pytest.mark.parametrize("round_number", series([3], long=10))
@@ -39,6 +44,21 @@ def test_healthy_nodes_serve_when_faults_heal_and_hit_the_next_leader(seed):
 @pytest.mark.parametrize("seed", series([9], long=90))
 def test_leader_stays_if_no_other_voter_would_do_better(seed):
     _assert_passes("stalemate", seed)
+
+
+@pytest.mark.parametrize("seed", series([1, 3, 4], long=len(COLLAPSES)))
+def test_cluster_survives_known_causes_of_collapse(seed):
+    _assert_passes("collapses", seed)
+
+
+@pytest.mark.parametrize("seed", series([8], long=48))
+def test_normal_load_is_served_again_after_a_disturbance(seed):
+    _assert_passes("disturbed", seed)
+
+
+@pytest.mark.parametrize("seed", series([0], long=18))
+def test_overload_does_not_lower_the_rate_of_successes(seed):
+    _assert_passes("overloaded", seed)
 
 
 def test_check_detects_a_leader_that_ignores_an_unreached_voter(monkeypatch):

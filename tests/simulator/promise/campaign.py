@@ -9,14 +9,18 @@ from typing import NamedTuple
 
 from danube_raft.node.system.prctl import die_with_parent
 from tests.simulator.livelock import cpu_time_limit
-from tests.simulator.promise.combinations import CHOOSERS, choose_combination
+from tests.simulator.overload.cases import CASE_CHOOSERS, COLLAPSES, choose_case
+from tests.simulator.overload.simulation import OverloadSimulation
+from tests.simulator.promise.combinations import CHOOSERS, COARSE_COMBINATIONS, KNOWN_EPISODES, choose_combination
 from tests.simulator.promise.simulation import PromiseSimulation, Recovery
 from tests.simulator.promise.stalemate import StalemateSimulation
 from tests.simulator.run import CPU_LIMIT_S
 from tests.simulator.workers import WORKER_COUNT, print_line
 
 STALEMATE = "stalemate"
-SERIES = (*CHOOSERS, STALEMATE)
+SERIES = (*CHOOSERS, STALEMATE, *CASE_CHOOSERS)
+ENUMERATED_COUNTS = {"known": len(KNOWN_EPISODES), "three": len(COARSE_COMBINATIONS), "collapses": len(COLLAPSES)}
+"""By series: the number of consecutive seeds that cover it."""
 MEDIAN_RECOVERY_LIMIT_MS = 3_000
 MIN_RECOVERIES_FOR_MEDIAN = 20
 
@@ -26,21 +30,32 @@ class Outcome(NamedTuple):
     recoveries: list[Recovery]
     failure: str
     """Empty if the combination has passed."""
+    figures: str = ""
 
 
 def run_combination(series, seed, print_trace_line=None):
+    if series in CASE_CHOOSERS:
+        case = choose_case(series, seed)
+        simulation = OverloadSimulation(seed, case, print_trace_line)
+        failure = _run_simulation(simulation, series, seed)
+        return Outcome(simulation.elections, [], failure, f"seed {seed}: {case}: {', '.join(simulation.figures)}")
     if series == STALEMATE:
         simulation = StalemateSimulation(seed, print_trace_line)
     else:
         simulation = PromiseSimulation(seed, choose_combination(series, seed), print_trace_line)
-    failure = ""
+    failure = _run_simulation(simulation, series, seed)
+    return Outcome(simulation.elections, simulation.recoveries, failure)
+
+
+def _run_simulation(simulation, series, seed):
+    """Returns the failure, or an empty string."""
     try:
         with cpu_time_limit(CPU_LIMIT_S, lambda: simulation.schedule.now):
             simulation.run()
     except Exception as error:  # noqa: BLE001 -- any exception of the product is a failure
         replay = f"replay with: scripts/simulate --promise {series} --seed {seed} --trace"
-        failure = "\n   ".join((f"{type(error).__name__}: {error}", *simulation.history, replay))
-    return Outcome(simulation.elections, simulation.recoveries, failure)
+        return "\n   ".join((f"{type(error).__name__}: {error}", *simulation.history, replay))
+    return ""
 
 
 def run_series(series, seeds, should_print_trace):
@@ -59,6 +74,8 @@ def _report(outcomes):
     for outcome in outcomes:
         counts.update(combinations=1, elections=outcome.elections, failures=int(bool(outcome.failure)))
         recovery_times_ms += [recovery.milliseconds for recovery in outcome.recoveries if recovery.was_leader_sick]
+        if outcome.figures:
+            print_line(outcome.figures)
         if outcome.failure:
             print_line(outcome.failure)
     print_line(f"{counts['combinations']} combinations, {counts['elections']} elections, {counts['failures']} failed")

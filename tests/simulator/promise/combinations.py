@@ -231,8 +231,6 @@ class _EpisodeDrawer:
 
 
 CHOOSERS = {"known": _choose_known, "three": _choose_three, "five": _choose_five, "repeated": _choose_repeated}
-ENUMERATED_COUNTS = {"known": len(KNOWN_EPISODES), "three": len(COARSE_COMBINATIONS)}
-"""By series: the number of consecutive seeds that cover it."""
 
 
 def choose_combination(series, seed):

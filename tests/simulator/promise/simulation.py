@@ -58,11 +58,6 @@ class PromiseSimulation(SteadyScenario):
         """(node, operation) of each put of the current episode."""
         self._load_generation = 0
 
-    @property
-    def elections(self):
-        """The number of leaders after the first."""
-        return max(0, self._checks.leader_completeness.elections - 1)
-
     def _choose_members(self):
         kinds = [VOTER] * self._combination.voter_count + [LEARNER] * self._combination.learner_count
         return tuple(make_member(node_id, node_id, kind) for node_id, kind in enumerate(kinds, 1))
