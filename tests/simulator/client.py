@@ -8,6 +8,7 @@ unreachable endpoint, passes on every reply, and waits as long as the call speci
 from danube_raft import errors
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.probing import PROBE_LINK_PREFIX
 from danube_raft.wire.client import REPLY_REVISION, REPLY_STATUS, SESSION, unpack_replies
 from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation
 from tests.simulator.schedule import MS
@@ -118,13 +119,16 @@ class Client:
 
     def _schedule_wakeup(self, call):
         self._timer_generation += 1
-        wake_at = max(round(min(call.wait_until, call.hedge_at) * MS) + 1, self._schedule.now)
+        wake_at = max(round(call.wake_at * MS) + 1, self._schedule.now)
         self._schedule.at(wake_at, self._send_next_attempt_or_wait, self._timer_generation)
 
     def _send_next_attempt_or_wait(self, timer_generation):
         call = self._call
         if call is None or timer_generation != self._timer_generation:
             return
+        if self._now_ms() >= call.probe_at:
+            for probe in call.next_probes(self._now_ms()):
+                self._send_request(self.number, probe.link_name.removeprefix(PROBE_LINK_PREFIX), probe.body)
         try:
             attempt = call.next_attempt(self._now_ms())
         except errors.DanubeRaftError as error:

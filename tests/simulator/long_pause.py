@@ -51,7 +51,7 @@ class PausableClient(Client):
 
     def _schedule_wakeup(self, call):
         self._timer_generation += 1
-        delay_us = round((min(call.wait_until, call.hedge_at) - self._now_ms()) * MS)
+        delay_us = round((call.wake_at - self._now_ms()) * MS)
         self._schedule.after(max(delay_us, 0) + 1, self._send_next_attempt_or_wait, self._timer_generation)
 
 

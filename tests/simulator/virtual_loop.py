@@ -13,6 +13,7 @@ import zmq
 
 from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.core import link
+from danube_raft.client.core.probing import PROBE_LINK_PREFIX
 from tests.simulator.schedule import MS, SECOND
 
 MAX_KEEPALIVE_FAILED_PROBES = 2
@@ -154,7 +155,7 @@ class SimulatedLink(link.Link):
         self.endpoint = endpoint
         self._descriptor = loop.new_descriptor()
         self._wake_reader = partial(loop.notify_readable, self._descriptor)
-        self._connection = connections.open(client_host, endpoint, self._wake_reader)
+        self._connection = connections.open(client_host, endpoint.removeprefix(PROBE_LINK_PREFIX), self._wake_reader)
         self._failed_keepalive_count = 0
         """The number of consecutive unanswered probes."""
         self._is_open = True

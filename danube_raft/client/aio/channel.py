@@ -113,7 +113,7 @@ class _LinkPoller:
         if multiplexer.receive(link) and is_lost:
             # Everything that had arrived was received.
             self._on_lost(link)
-        elif link.is_ready(zmq.POLLIN | zmq.POLLOUT if multiplexer.queues.get(link.endpoint) else zmq.POLLIN):
+        elif link.is_ready(zmq.POLLIN | zmq.POLLOUT if multiplexer.has_unsent(link.endpoint) else zmq.POLLIN):
             self.schedule_poll()
         self._on_polled()
 

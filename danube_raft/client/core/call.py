@@ -1,12 +1,14 @@
 """The lifecycle of one request: all retry, failover and timeout decisions of the client, without I/O.
 
 The caller owns the sockets and the clock (`now` is monotonic milliseconds). It sends what `next_attempt` returns,
-reports the outcome with `on_sent` or `on_unreachable`, passes every reply to `receive`, and waits until `wait_until`.
+reports the outcome with `on_sent` or `on_unreachable`, passes every reply to `receive`, and waits until `wake_at`.
 The call is complete when `result` is set or `next_attempt` raises. The synchronous and asyncio clients share this code,
 so they behave identically.
 
-- If a connection is refused or lost, the request fails over to the next endpoint immediately. If an endpoint does not
-  respond, it fails over after at most 1 s. Retries continue until the deadline.
+- If a connection is refused or lost, the request fails over to the next endpoint immediately. Retries continue until
+  the deadline.
+- After at most 1 s without a response, the request fails over if the budget covers that (`retry_budget.py`), or if its
+  node has failed (`probing.py`). Otherwise it keeps waiting. At `probe_at`, the caller sends `next_probes`.
 - A slow first attempt is hedged (`hedging.py`). At `hedge_at`, the caller calls `start_hedge`, and `on_hedge_sent` if
   it sends the hedge before the next attempt. A hedge may complete the call, but its failure causes no retry or error.
 - All attempts of a write carry the same serial, so the nodes deduplicate them. While an attempt is unsettled, the
@@ -29,6 +31,8 @@ from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.hedging import MAX_HEDGED_REQUEST_BYTES, has_omitted_records
 from danube_raft.client.core.large_request import LIMIT_ERRORS, LargeRequest
+from danube_raft.client.core.probing import JUDGE_INTERVAL_FRACTION, ROUND_INTERVAL_FRACTION, Probe, ProbeRound
+from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES, RETRY_SHARE, RetryBudget
 from danube_raft.client.core.session import ClientSession, SessionToken
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire import client as wire
@@ -45,12 +49,17 @@ TIMEOUT_MS = 5_000
 MAX_TIMEOUT_MS = 2**31 - 1
 """The maximum timeout: 24 days, the longest that all relevant system calls accept."""
 ATTEMPT_TIMEOUT_MS = 1_000
-"""A request fails over if its endpoint does not respond within this time, or within half of the timeout."""
+"""A request may fail over if its endpoint does not respond within this time, or within half of the timeout."""
+RECHECK_INTERVAL_FRACTION = 0.2
+"""A request that may not fail over yet checks again after this part of the attempt timeout."""
 DEADLINE_SAFETY_MARGIN_MS = 50
 """The node must respond this long before the deadline, so that the client can learn that a write was not applied."""
 BACKOFF_MIN_MS = 10
 MAX_BACKOFF_MS = 500
 """Bounds of the exponential backoff, with jitter, after a retryable rejection."""
+BYTES_PER_BACKOFF_MS = 512
+MAX_UPLOAD_BACKOFF_MS = 500
+"""A busy node's rejection adds a backoff that grows with the size of the request, because a retry uploads it again."""
 
 MAX_AUTH_FAILURES = 3
 """Failed handshakes after which an endpoint is considered to reject the access key. The first failures may have other
@@ -61,7 +70,10 @@ SERIAL_WINDOW_FULL_MESSAGE = (
 )
 """The error message for a write whose session has no free serial (see `ClientSession`)."""
 
-RETRYABLE_ERRORS = (errors.NotLeader, errors.NoLeader, errors.Overloaded, errors.Timeout, errors.Uncertain)
+BUSY_ERRORS = (errors.Overloaded, errors.Timeout, errors.Uncertain)
+"""The errors of a node that has more work than it can complete in time."""
+
+RETRYABLE_ERRORS = (errors.NotLeader, errors.NoLeader, *BUSY_ERRORS)
 """Errors for which a retry may succeed, on another node or later on the same node."""
 
 NODE_SPECIFIC_ERRORS = (
@@ -113,6 +125,7 @@ class Call:
         "_backoff_ms",
         "_claim",
         "_consistency",
+        "_cost_bytes",
         "_current_request_id",
         "_deadline",
         "_deleted_count",
@@ -132,6 +145,8 @@ class Call:
         "_node_specific_failovers",
         "_op",
         "_port_failure",
+        "_probe_round",
+        "_reserved_bytes",
         "_sent_at_by_request_id",
         "_serial",
         "_session",
@@ -142,8 +157,10 @@ class Call:
         "_unsettled_request_ids",
         "cluster_id",
         "hedge_at",
+        "is_movable",
         "is_write",
         "node_id",
+        "probe_at",
         "result",
         "revision",
         "wait_until",
@@ -175,6 +192,13 @@ class Call:
         self.wait_until = now
         self.hedge_at = math.inf
         """When to call `start_hedge`."""
+        self.probe_at = math.inf
+        """When to call `next_probes`."""
+        self._probe_round: ProbeRound | None = None
+        self._cost_bytes = self._reserved_bytes = 0
+        """What a retry costs, and what the call has taken from the retry budget for a retry that has not started."""
+        self.is_movable = True
+        """The caller clears this while the budget does not cover the other writes that a retry would take along."""
         self.is_write = wire.needs_deduplication_serial(op)
         self._has_side_effects = self.is_write or OPERATIONS[op].kind == WRITE or op == "change_members"
         self._session, self._endpoints = session, endpoints
@@ -229,24 +253,53 @@ class Call:
         """The reason for the last rejection of the access key."""
         self._last_error: errors.DanubeRaftError | None = None
 
+    @property
+    def wake_at(self) -> float:
+        """When the call needs attention if no reply arrives."""
+        return min(self.wait_until, self.hedge_at, self.probe_at)
+
     def close(self) -> int:
-        """Release the call's serial, and return the number of freed write permits."""
+        """Release the call's serial and its unused budget, and return the number of freed write permits."""
+        if self._reserved_bytes:
+            self._endpoints.retry_budget.deposit(self._reserved_bytes)
+            self._reserved_bytes = 0
         return 0 if self._serial is None else self._session.end_write(self._serial)
 
-    def follow_write(self, previous: Call, is_movable: bool, now: float) -> None:
+    @property
+    def retry_budget(self) -> RetryBudget:
+        """The budget that this call shares with the client's other calls."""
+        return self._endpoints.retry_budget
+
+    @property
+    def endpoint(self) -> str:
+        """The endpoint of the current attempt, or of the next attempt during a backoff."""
+        return self._endpoints.addresses[self._endpoint_index]
+
+    def follow_write(self, endpoint: str, is_movable: bool, now: float) -> None:
         """Send the next attempt where an earlier write waits, unless the writes should and can leave that endpoint.
 
         At any other endpoint, this write would be preceded by hedges of all unfinished writes (`write_order.py`).
         """
-        endpoints, index = self._endpoints, previous._endpoint_index
-        if index == self._endpoint_index or previous._endpoints is not endpoints or self._current_request_id:
+        endpoints = self._endpoints
+        if self._current_request_id or endpoint not in endpoints.addresses:
+            return
+        index = endpoints.addresses.index(endpoint)
+        if endpoints.verdicts.find_replacement(index, now) is not None:
             return
         if not is_movable or index == endpoints.select_initial_index(is_write=True, is_idle=True, now=now):
             self._endpoint_index = self._initial_endpoint_index = index
 
     def next_attempt(self, now: float) -> Attempt | None:
-        """Return the attempt to send now, or None to wait until `wait_until`. Raises the error of a failed request."""
+        """Return the attempt to send now, or None to wait until `wake_at`. Raises the error of a failed request."""
+        replacement_index = None
         if self._current_request_id in self._endpoint_by_request_id and now >= min(self.wait_until, self._deadline):
+            replacement_index = self._endpoints.verdicts.find_replacement(self._endpoint_index, now)
+            if replacement_index is None and now < self._deadline and not self._reserve_retry(now):
+                self.hedge_at = math.inf
+                self.wait_until = min(now + self._recheck_interval_ms, self._deadline)
+                self.probe_at = min(self.probe_at, self.wait_until)
+                return None
+            self._reserved_bytes = 0
             self._endpoints.deprioritize(self._endpoint_index)
         if now >= self._deadline:
             raise self._build_final_error()
@@ -257,8 +310,10 @@ class Call:
         if self.cluster_id:
             self._check_cluster_id(self.cluster_id)
         if self._current_request_id:
-            self._current_request_id, self.hedge_at = 0, math.inf
+            self._schedule_retry(now, 0)
             self._rotate_endpoint()
+            if replacement_index is not None:
+                self._endpoint_index = replacement_index
         if (
             self.is_write
             and self._endpoint_by_request_id
@@ -274,6 +329,7 @@ class Call:
         self._current_request_id = self._session.next_request_id()
         connect_deadline = min(now + self._endpoints.connect_timeout_ms, self._deadline)
         body = self._encode_request(self._current_request_id, now, self._consistency)
+        self._cost_bytes = len(body) + REQUEST_OVERHEAD_BYTES
         if len(body) > MAX_HEDGED_REQUEST_BYTES or self._large_request is not None:
             self._latency_class = None
         if (large_request := self._large_request) is not None:
@@ -293,9 +349,46 @@ class Call:
             self._unsettled_request_ids += (self._current_request_id,)
             timeout_ms = self._large_attempt_timeout_ms(now)
         self.wait_until = min(max(now, self._lock_wait_deadline) + timeout_ms, self._deadline)
+        if self.wait_until < self._deadline:
+            self.probe_at = self.wait_until - self._attempt_timeout_ms / 2
         if self._latency_class is not None and not self._sent_at_by_request_id:
             self.hedge_at = now + self._endpoints.hedging.select_delay_ms(self._latency_class, now)
         self._sent_at_by_request_id[self._current_request_id] = now
+
+    def next_probes(self, now: float) -> list[Probe]:
+        """Return the probes to send. Requires `now` ≥ `probe_at`, and moves `probe_at` past `now`."""
+        addresses, verdicts, probes = self._endpoints.addresses, self._endpoints.verdicts, []
+        if self._probe_round is not None:
+            self._probe_round.judge(verdicts, now)
+            if now >= self._probe_round.ends_at:
+                self._probe_round = None
+        if self._probe_round is None:
+            if len(addresses) == 1 or self._reserve_retry(now):
+                self.probe_at = math.inf
+                return []
+            if now >= verdicts.next_round_at:
+                verdicts.next_round_at = now + ROUND_INTERVAL_FRACTION * self._attempt_timeout_ms
+                self._probe_round = ProbeRound(self._session, addresses, now, self._attempt_timeout_ms)
+                probes = self._probe_round.probes
+        self.probe_at = now + self._recheck_interval_ms
+        return probes
+
+    @property
+    def _recheck_interval_ms(self) -> float:
+        fraction = RECHECK_INTERVAL_FRACTION if self._probe_round is None else JUDGE_INTERVAL_FRACTION
+        return fraction * self._attempt_timeout_ms
+
+    def _reserve_retry(self, now: float) -> bool:
+        """Take the cost of a retry from the budget, and return whether the retry needs no evidence of a failure."""
+        if self._current_request_id not in self._unsettled_request_ids:
+            return True
+        # The size of a read's response is unknown, and a hedge is already fetching a second copy.
+        is_hedged_read = not self._has_side_effects and self._unsettled_request_ids[-1] in self._hedge_request_ids
+        if is_hedged_read or not self.is_movable:
+            return False
+        if not self._reserved_bytes and self.retry_budget.try_spend(self._cost_bytes, now):
+            self._reserved_bytes = self._cost_bytes
+        return self._reserved_bytes > 0
 
     def start_hedge(self, now: float) -> Attempt | None:
         """Return the hedge to send, if any. Requires `now` ≥ `hedge_at`, and moves `hedge_at` past `now`."""
@@ -356,7 +449,7 @@ class Call:
         The last two arguments are the fields of `HandshakeFailure`. Raises Unauthenticated if no endpoint is left to
         try.
         """
-        if not self._current_request_id or self._endpoints.addresses[self._endpoint_index] != endpoint:
+        if not self._current_request_id or self.endpoint != endpoint:
             return
         if port_failure:
             self._port_failure = port_failure
@@ -394,6 +487,8 @@ class Call:
         """Process one reply. Ignores replies to other requests, and replies after the call has completed."""
         request_id = reply[wire.REPLY_REQUEST_ID]
         if request_id not in self._endpoint_by_request_id or self.result is not None:
+            if self._probe_round is not None:
+                self._probe_round.receive(reply, now)
             return
         self._endpoints.mark_up(self._endpoint_by_request_id[request_id])
         if reply[wire.REPLY_STATUS] == wire.STATUS_OK:
@@ -412,6 +507,9 @@ class Call:
             self._endpoints.record_success(
                 endpoint_index, self._initial_endpoint_index, self.is_write, now - self._started_at, now
             )
+            self._endpoints.retry_budget.deposit(RETRY_SHARE * self._cost_bytes)
+            if len(self._unsettled_request_ids) > 1 and not self.is_write:
+                self.retry_budget.spend((len(self._unsettled_request_ids) - 1) * len(codec.pack(self.result)), now)
             if self._latency_class is not None:
                 latency_ms = now - self._sent_at_by_request_id[request_id]
                 self._endpoints.hedging.record_latency(self._latency_class, latency_ms)
@@ -551,7 +649,10 @@ class Call:
             # Avoid this node for new requests. With a short timeout, its rejection may leave no time for a retry.
             self._endpoints.deprioritize(self._endpoint_index)
             self._rotate_endpoint()
-            self._schedule_retry(now, self._backoff_ms * self._session.random.uniform(0.5, 1.0))
+            backoff_ms = self._backoff_ms
+            if isinstance(error, BUSY_ERRORS):
+                backoff_ms += min(self._cost_bytes // BYTES_PER_BACKOFF_MS, MAX_UPLOAD_BACKOFF_MS)
+            self._schedule_retry(now, backoff_ms * self._session.random.uniform(0.5, 1.0))
             self._backoff_ms = min(2 * self._backoff_ms, MAX_BACKOFF_MS)
         elif self._op == "change_members" and self._unsettled_request_ids:
             raise uncertain_member_change_error(error)
@@ -577,7 +678,8 @@ class Call:
         )
 
     def _schedule_retry(self, now: float, delay_ms: float) -> None:
-        self._current_request_id, self.hedge_at = 0, math.inf
+        self._current_request_id, self._probe_round = 0, None
+        self.hedge_at = self.probe_at = math.inf
         self.wait_until = min(now + delay_ms, self._deadline)
 
     def _rotate_endpoint(self) -> None:

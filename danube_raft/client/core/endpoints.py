@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from danube_raft.client.core.hedging import Hedging
+from danube_raft.client.core.probing import Verdicts
+from danube_raft.client.core.retry_budget import RetryBudget
 from danube_raft.client.core.watch_group import WatchGroup
 from danube_raft.errors import InvalidArgument
 from danube_raft.net import is_unix_endpoint
@@ -72,6 +74,8 @@ class Endpoints:
         self.revision_confirmed_at: float | None = None
         """The time of the last write or refresh of the revision, or else of the first request."""
         self.hedging = Hedging()
+        self.retry_budget = RetryBudget()
+        self.verdicts = Verdicts()
         self.watch_groups: dict[str, WatchGroup] = {}
         """By address."""
 

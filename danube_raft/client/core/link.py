@@ -37,6 +37,7 @@ import zmq.backend
 from danube_raft.client.core.keyring import HandshakeFailure, Keyring
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS, CurveKey
+from danube_raft.client.core.probing import PROBE_LINK_PREFIX
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected
@@ -227,6 +228,8 @@ class Link:
         self, context: zmq.Context[Any], endpoint: str, keyring: Keyring, registry: set[Link] | None = None
     ) -> None:
         self.endpoint = endpoint
+        """The name under which the owner keeps the link. The link of a probe has a prefix."""
+        self._target = endpoint = endpoint.removeprefix(PROBE_LINK_PREFIX)
         self._keyring = keyring
         self._curve_key = keyring.key_for_endpoint(endpoint)
         self._is_resolving = not (is_ip_address(endpoint) or is_unix_endpoint(endpoint))
@@ -264,7 +267,7 @@ class Link:
 
     def _start_resolving(self, context: zmq.Context[Any]) -> None:
         try:
-            resolve_in_background(context, self.endpoint, self.monitor, reuses_slow_result=True)
+            resolve_in_background(context, self._target, self.monitor, reuses_slow_result=True)
         except (zmq.ZMQError, RuntimeError) as error:
             raise _socket_limit_error(error) from None
         except ValueError as error:
@@ -306,10 +309,10 @@ class Link:
         if self._is_resolving or not _read_poll_flags(self.monitor) & _POLLIN:
             return None
         event, event_value = _MONITOR_EVENT_STRUCT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
-        if not event & HANDSHAKE_FAILED_EVENTS or is_unix_endpoint(self.endpoint):
+        if not event & HANDSHAKE_FAILED_EVENTS or is_unix_endpoint(self._target):
             return None
         zap_status = event_value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0
-        return partial(self._keyring.diagnose_handshake, self.endpoint, self._address, self._curve_key, zap_status)
+        return partial(self._keyring.diagnose_handshake, self._target, self._address, self._curve_key, zap_status)
 
     def wait_connected(self, deadline: float) -> bool:
         """Block until the connection is established, refused or lost, or until `deadline`. Returns `is_connected`."""

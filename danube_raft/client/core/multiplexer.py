@@ -14,11 +14,14 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from heapq import heappop, heappush
 
-from danube_raft.client.core.call import Call
+from danube_raft.client.core.call import BUSY_ERRORS, Call
+from danube_raft.client.core.hedging import MAX_HEDGED_REQUEST_BYTES
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import Link, now_ms
+from danube_raft.client.core.probing import Probe
 from danube_raft.client.core.write_order import WriteOrder
 from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
 from danube_raft.wire import codec
@@ -29,6 +32,8 @@ MAX_FRAME_REQUESTS = 1_000
 """Limits of one frame. Every node accepts as much (see the `GUARANTEED_` constants in `wire/limits.py`)."""
 MAX_FRAMES_PER_RECEIVE = 64
 """Maximum number of frames per `receive`, so that other work is not starved."""
+
+_BUSY_STATUSES = [error.code for error in BUSY_ERRORS]
 
 
 class PendingCall:
@@ -92,6 +97,9 @@ class Multiplexer:
         """A heap of (time, call ID). Obsolete entries stay until they reach the top."""
         self._call_id_counter = itertools.count(1)
         self._write_order: WriteOrder[PendingCall] = WriteOrder()
+        self._has_write_expired = False
+        """Whether a write has missed its deadline since the last write started."""
+        self._unsent_probe_by_link: dict[str, bytes] = {}
 
     def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
@@ -99,10 +107,19 @@ class Multiplexer:
         self.pending_calls[pending.call_id] = pending
         call, write_order = pending.call, self._write_order
         if call.is_write and (previous := write_order.newest) is not None:
-            call.follow_write(previous.call, write_order.is_movable, now)
+            if previous.call.endpoint != call.endpoint:
+                # Overlapping writes would otherwise stay forever at a node that completes probes but no writes.
+                may_borrow = self._has_write_expired and call.retry_budget.read_balance(now) > 0
+                call.follow_write(previous.call.endpoint, may_borrow or self._is_movable(pending, now), now)
+            self._has_write_expired = False
         self._advance_call(pending, now)
         if call.is_write and pending.error is None:
             pending.write_number = write_order.add(pending, len(pending.queue[pending]) if pending.queue else 0)
+
+    def _is_movable(self, pending: PendingCall, now: float) -> bool:
+        """Whether the other unfinished writes may accompany a call to another node, only because it may be faster."""
+        size_bytes = self._write_order.count_other_bytes(pending.write_number) if pending.call.is_write else 0
+        return size_bytes <= MAX_HEDGED_REQUEST_BYTES or size_bytes <= pending.call.retry_budget.read_balance(now)
 
     def cancel(self, pending: PendingCall) -> None:
         """Forget a call, unless it has completed. A queued request is not sent, and a late reply is dropped."""
@@ -118,8 +135,14 @@ class Multiplexer:
         for pending in list(self.pending_calls.values()):
             self._complete_call(pending, pending.call.classify_local_error(Rejected(message)))
 
+    def has_unsent(self, endpoint: str) -> bool:
+        """Whether `flush` has something to send on a link."""
+        return bool(self.queues.get(endpoint)) or endpoint in self._unsent_probe_by_link
+
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
+        if link.endpoint in self._unsent_probe_by_link and link.is_connected:
+            link.send(self._unsent_probe_by_link.pop(link.endpoint))
         queue = self.queues.get(link.endpoint)
         sent_numbers = self._write_order.sent_number_by_endpoint
         while queue and link.is_connected:
@@ -148,7 +171,7 @@ class Multiplexer:
                 else:
                     call.on_hedge_sent(now)
                 pending.queue = pending.hedge_queue = None
-                self._schedule_timer(pending, min(call.wait_until, call.hedge_at))
+                self._schedule_timer(pending, call.wake_at)
 
     def _send_predecessors(self, link: Link, pending: PendingCall) -> bool:
         """Hedge the earlier writes that a write would overtake on this link. Returns False if the link is full."""
@@ -163,6 +186,7 @@ class Multiplexer:
                 if not link.send(hedge.body):
                     return False
                 earlier.call.on_hedge_sent(now)
+                earlier.call.retry_budget.spend(len(hedge.body), now)
                 self._register_attempt(earlier, hedge.request_id)
             sent_numbers[link.endpoint] = earlier.write_number
         return True
@@ -242,22 +266,32 @@ class Multiplexer:
             if pending.call.result is not None:
                 self._complete_call(pending, None)
             elif pending.queue is None and not pending.is_parked:
-                if pending.write_number and reply[REPLY_STATUS] == Overloaded.code:
-                    # A retry at another node would add all earlier writes to the load.
-                    pending.call.follow_write(self._write_order.oldest.call, is_movable=False, now=now)
+                if pending.write_number and reply[REPLY_STATUS] in _BUSY_STATUSES:
+                    self._keep_with_other_writes(pending, reply[REPLY_STATUS], now)
                 self._advance_call(pending, now)
+
+    def _keep_with_other_writes(self, pending: PendingCall, status: int, now: float) -> None:
+        """Direct the retry of a write after a busy node's error. Elsewhere, it would add earlier writes to the load."""
+        if not self._is_movable(pending, now) and (newest := self._write_order.newest) is not None:
+            pending.call.follow_write(newest.endpoint, is_movable=False, now=now)
+        elif status == Overloaded.code:
+            pending.call.follow_write(self._write_order.oldest.call.endpoint, is_movable=False, now=now)
 
     def _advance_call(self, pending: PendingCall, now: float) -> None:
         call = pending.call
+        call.is_movable = not pending.write_number or self._is_movable(pending, now)
+        if now >= call.probe_at:
+            self._queue_probes(pending, call.next_probes(now))
         try:
             attempt = call.next_attempt(now)
         except DanubeRaftError as error:
+            self._has_write_expired |= call.is_write
             self._complete_call(pending, error)
             return
         if attempt is None:
             if now >= call.hedge_at:
                 self._queue_hedge(pending, now)
-            self._schedule_timer(pending, min(call.wait_until, call.hedge_at))
+            self._schedule_timer(pending, call.wake_at)
             return
         if pending.hedge_queue is not None:
             self._dequeue(pending)
@@ -277,8 +311,16 @@ class Multiplexer:
         self._calls_by_request_id[request_id] = pending
         pending.request_ids.append(request_id)
 
+    def _queue_probes(self, pending: PendingCall, probes: list[Probe]) -> None:
+        for probe in probes:
+            with suppress(Rejected):  # the process cannot open another socket
+                self._ensure_link(probe.link_name)
+                self._unsent_probe_by_link[probe.link_name] = probe.body
+                for request_id in probe.request_ids:
+                    self._register_attempt(pending, request_id)
+
     def _queue_hedge(self, pending: PendingCall, now: float) -> None:
-        if pending.write_number and not self._write_order.is_movable:
+        if not pending.call.is_movable:
             pending.call.hedge_at = math.inf
             return
         hedge = pending.call.start_hedge(now)

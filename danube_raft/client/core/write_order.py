@@ -18,9 +18,6 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-MAX_MOVABLE_BYTES = 8 << 20
-"""While the unfinished writes are larger, they leave their node only when an attempt fails or times out."""
-
 
 class WriteOrder(Generic[T]):
     """The unfinished writes, numbered from 1 in starting order, and how far each connection has got in them."""
@@ -33,10 +30,9 @@ class WriteOrder(Generic[T]):
         self._last_number = 0
         self._total_bytes = 0
 
-    @property
-    def is_movable(self) -> bool:
-        """Whether the unfinished writes are small enough to send them to another node because it may be faster."""
-        return self._total_bytes <= MAX_MOVABLE_BYTES
+    def count_other_bytes(self, number: int) -> int:
+        """Return the size of the unfinished writes besides write `number`, or of all of them for 0."""
+        return self._total_bytes - (self._writes[number][1] if number else 0)
 
     @property
     def oldest(self) -> T:

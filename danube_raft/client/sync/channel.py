@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Container, Iterable
+from contextlib import suppress
 from types import CoroutineType
 from typing import Any, TypeAlias, TypeVar
 
@@ -25,6 +26,7 @@ from danube_raft.client.core.link import Connector, Link, now_ms, poll_timeout_m
 from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.poller import new_poller
+from danube_raft.client.core.probing import PROBE_LINK_PREFIX
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.client.sync.permits import WritePermits
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Rejected
@@ -68,6 +70,7 @@ class Channel:
         self._wake_fd = wake_fd
         self._needs_reset = False
         """Set during a call, and still set if an interrupt has ended the call."""
+        self._unsent_probe_by_link: dict[str, bytes] = {}
         self._set_links({})
 
     def run(self, call: Call, max_links: int = 1) -> None:
@@ -107,6 +110,7 @@ class Channel:
         """
         if len(self._links) > max_links:
             closable_links = [link for link in self._links.values() if not (has_failed and link.has_slow_lookup)]
+            closable_links.sort(key=lambda link: not link.endpoint.startswith(PROBE_LINK_PREFIX))
             for link in closable_links[:-max_links]:
                 self._close_link(link.endpoint)
         self._needs_reset = False
@@ -124,7 +128,7 @@ class Channel:
         """
         is_wake_fd_readable = False
         if should_wait:
-            sending_endpoints = [endpoint for endpoint, queue in multiplexer.queues.items() if queue]
+            sending_endpoints = [endpoint for endpoint in self._links if multiplexer.has_unsent(endpoint)]
             poller = self._build_poller(self._links, sending_endpoints)
             remaining_ms = poll_timeout_ms(multiplexer.wake_at - now_ms())
             if poller.sockets:
@@ -156,7 +160,7 @@ class Channel:
             elif now_ms() >= call.hedge_at and (hedge := call.start_hedge(now_ms())) is not None:
                 self._send_hedge(call, hedge)
                 continue
-            self._poll_replies(call, self._poller)
+            self._poll_replies(call)
 
     def _send_hedge(self, call: Call, hedge: Attempt) -> None:
         """Send a hedge once it has a connection, unless the first attempt ends before that."""
@@ -168,7 +172,7 @@ class Channel:
             if link.is_connected and link.send(hedge.body):
                 call.on_hedge_sent(now_ms())
                 return
-            self._poll_replies(call, self._build_poller(self._links, [hedge.endpoint]))
+            self._poll_replies(call, hedge.endpoint)
 
     def _send(self, attempt: Attempt) -> bool:
         """Send a request. Returns False if the connection is refused, or not established in time."""
@@ -215,9 +219,25 @@ class Channel:
             poller.register(link.monitor, zmq.POLLIN)
         return poller
 
-    def _poll_replies(self, call: Call, poller: zmq.Poller) -> None:
+    def _send_probes(self, call: Call) -> None:
+        """Open the links of the probes that are due, and send the probes that have a connection."""
+        if now_ms() >= call.probe_at:
+            for probe in call.next_probes(now_ms()):
+                with suppress(Rejected):  # the process cannot open another socket
+                    self.ensure_link(probe.link_name)
+                    self._unsent_probe_by_link[probe.link_name] = probe.body
+        for link_name, body in list(self._unsent_probe_by_link.items()):
+            link = self._links.get(link_name)
+            if link is None or (link.is_connected and link.send(body)):
+                del self._unsent_probe_by_link[link_name]
+
+    def _poll_replies(self, call: Call, hedge_endpoint: str = "") -> None:
         """Wait for replies, at most until the call has something else to do, and pass them to the call."""
-        remaining_ms = poll_timeout_ms(min(call.wait_until, call.hedge_at) - now_ms())
+        poller, now = self._poller, now_ms()
+        if hedge_endpoint or self._unsent_probe_by_link or now >= call.probe_at:
+            self._send_probes(call)
+            poller = self._build_poller(self._links, [hedge_endpoint, *self._unsent_probe_by_link])
+        remaining_ms = poll_timeout_ms(call.wake_at - now)
         if not poller.sockets:
             # Without sockets, the poller would return at once.
             time.sleep(remaining_ms / 1000)

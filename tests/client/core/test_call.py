@@ -596,7 +596,7 @@ def test_lower_limit_of_another_node_leaves_large_write_uncertain():
     driver = CallDriver(*LARGE_PUT, addresses="a:1,b:2")
     driver.report_limits(max_request_bytes=MAX_REQUEST_BYTES)
     driver.send()
-    driver.wait()
+    driver.call.on_unreachable("a:1", driver.now)
     driver.report_limits()
     assert isinstance(driver.run_until_error(), errors.Uncertain)
 

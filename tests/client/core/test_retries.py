@@ -1,0 +1,141 @@
+"""Slowness causes few duplicates, and a failed node is still left in time. All tests run in virtual time."""
+
+import math
+import random
+
+import pytest
+
+from danube_raft import errors
+from danube_raft.client.core import multiplexer
+from danube_raft.wire import client as wire
+from tests.support.client.model_cluster import A, B, C, World
+from tests.support.suite.seeds import series
+
+LARGE_PUT = "put", ("/k", bytes(500_000))
+
+
+@pytest.fixture(autouse=True)
+def short_attempt_timeout():
+    """Override the fixture to keep the default timeout."""
+
+
+@pytest.fixture
+def world(monkeypatch):
+    world = World()
+    monkeypatch.setattr(multiplexer, "now_ms", lambda: world.now)
+    return world
+
+
+@pytest.mark.parametrize("seed", series(6, long=300))
+def test_busy_cluster_receives_few_duplicates(world, seed):
+    """All nodes share one queue, in which a duplicate costs as much as a new write. The queue stalls once."""
+    rng = random.Random(seed)
+    sizes = rng.choice(([20_000], [50_000], [100_000], [100, 100_000]))
+    values = [bytes(rng.choice(sizes)) for _ in range(300)]
+    useful_bytes, received_bytes, free_at = sum(map(len, values)), 0, 0
+    bytes_per_ms = useful_bytes / 15_000 / rng.choice((0.3, 0.7, 2, 10))
+    stall_at, stall_ms = rng.uniform(0, 12_000), rng.uniform(1_000, 4_000)
+
+    def serve(endpoint, request):
+        nonlocal received_bytes, free_at
+        size = len(request[wire.ARGS + 1])
+        received_bytes += size
+        free_at = max(free_at, world.now) + size / bytes_per_ms
+        if stall_at <= free_at < stall_at + stall_ms:
+            free_at = stall_at + stall_ms
+        world.reply(free_at - world.now, endpoint, request, 0, 1, 1, None)
+
+    def start(number):
+        if len(world.multiplexer.pending_calls) >= 24:
+            world.after(50, start, number)
+        elif number < len(values):
+            world.start("put", ("/k", values[number]), 120_000)
+            world.after(50, start, number + 1)
+
+    world.serve = serve
+    start(0)
+    world.run()
+    assert not any(pending.error for pending in world.calls)
+    assert received_bytes <= 1.2 * useful_bytes
+
+
+def test_many_small_writes_are_sent_once_in_a_stall(world):
+    world.latency_ms = lambda _: 4_000
+    for _ in range(1_000):
+        world.start("put", ("/k", bytes(100)))
+    world.run()
+    assert len(world.sent_to) == 1_000
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_new_client_sends_large_write_once_in_a_stall(world, has_quorum):
+    world.latency_ms = lambda _: 3_200
+    world.probe_latency_ms = lambda endpoint, level: (
+        5 if has_quorum or level == wire.STALE else max(0, 3_000 - world.now) + (60 if endpoint == A else 5)
+    )
+    world.start(*LARGE_PUT)
+    world.run()
+    assert (world.sent_to, world.calls[0].error) == ([A], None)
+
+
+@pytest.mark.parametrize(("count", "size"), [(1, 500_000), (24, 500_000), (500, 200)])
+@pytest.mark.parametrize("is_paused", [True, False], ids=["paused", "partitioned"])
+@pytest.mark.parametrize("failed_endpoints", [[A], [A, B]])
+def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, is_paused, count, size):
+    world.latency_ms = lambda endpoint: math.inf if endpoint in failed_endpoints else 5
+    world.probe_latency_ms = lambda endpoint, level: (
+        world.latency_ms(endpoint) if is_paused or level == wire.LINEARIZABLE else 5
+    )
+    for _ in range(count):
+        world.start("put", ("/k", bytes(size)))
+    world.run()
+    assert world.max_latency_ms() <= 1_005
+
+
+def test_writes_leave_node_that_completes_only_probes(world):
+    world.latency_ms = lambda endpoint: math.inf if endpoint == A else 5
+    for number in range(40):
+        world.after(number * 300, world.start, *LARGE_PUT)
+    world.run()
+    assert not any(pending.error for pending in world.calls[1:])
+
+
+def test_earned_budget_retries_large_write_without_evidence(world):
+    world.latency_ms = lambda endpoint: math.inf if endpoint == A and world.now >= 200 else 5
+    for number in range(21):
+        world.after(number * 10, world.start, *LARGE_PUT)
+    world.run()
+    assert world.max_latency_ms() == 1_005
+
+
+def test_small_write_behind_large_writes_is_not_duplicated(world):
+    world.latency_ms = lambda _: 3_000
+    for _ in range(4):
+        world.start(*LARGE_PUT)
+    world.run(1)
+    assert world.sent_to == [A] * 5
+
+
+def test_slow_response_is_not_requested_again_after_its_hedge(world):
+    world.latency_ms = lambda _: 4_000
+    world.start("get", ("/k",))
+    world.run()
+    assert world.sent_to == [A, B]
+
+
+def test_large_responses_exhaust_the_budget(world):
+    world.endpoints.addresses = (C,)
+    world.serve = lambda endpoint, request: world.reply(1_500, endpoint, request, 0, bytes(500_000))
+    for number in range(10):
+        world.after(number * 2_000, world.start, "get", ("/k",))
+    world.run()
+    assert len(world.sent_to) == 11
+
+
+@pytest.mark.parametrize("error", [errors.Overloaded, errors.Timeout])
+def test_rejected_large_write_is_uploaded_rarely(world, error):
+    world.serve = lambda endpoint, request: world.reply(1, endpoint, request, error.code, "", None)
+    world.start(*LARGE_PUT, 2_000)
+    world.run()
+    assert isinstance(world.calls[0].error, error)
+    assert 3 <= len(world.sent_to) <= 6

@@ -1,0 +1,37 @@
+"""Both stores probe the nodes on separate connections before they send a large request again."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+from danube_raft.client.core import probing
+from danube_raft.wire import client as wire
+from tests.support.client.fake_node import DROP, HOLD, TIMEOUT_S
+
+LARGE_VALUE = "v" * 200_000
+TIMEOUT_MS = 60_000
+
+
+def select_first_node(store, node):
+    store._endpoints.is_cluster_selected, store._endpoints.connect_timeout_ms = True, TIMEOUT_MS
+    store._pool.session.select_cluster(node.cluster_id)
+
+
+def test_large_write_waits_at_node_that_completes_probes(node, other_node, open_store, monkeypatch):
+    monkeypatch.setattr(probing, "RESPONSE_TIME_FRACTION", 100)  # the test machine may delay one node
+    node.script.append(HOLD)
+    with open_store([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store, ThreadPoolExecutor(1) as pool:
+        select_first_node(store, node)
+        put = pool.submit(store.put, "/a", LARGE_VALUE)
+        node.until(lambda: len(node.requests_for("range")) >= 4)
+        node.release()
+        assert put.result(TIMEOUT_S).version == 1
+    assert len(node.requests_for("put") + other_node.requests_for("put")) == 1
+    assert len(node.connections) == 2
+
+
+def test_large_write_leaves_silent_node(node, other_node, open_store):
+    node.script += [DROP] * 1_000
+    with open_store([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
+        select_first_node(store, node)
+        assert store.put("/a", LARGE_VALUE).version == 1
+    (first,), (retry,) = node.requests_for("put"), other_node.requests_for("put")
+    assert first[wire.CLIENT_ID :] == retry[wire.CLIENT_ID :]

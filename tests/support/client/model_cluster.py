@@ -1,0 +1,99 @@
+"""The real multiplexer and calls in virtual time, against a model of three nodes."""
+
+import heapq
+import itertools
+import math
+import random
+from collections import deque
+from functools import partial
+
+from danube_raft.client.core import multiplexer
+from danube_raft.client.core.call import Call
+from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.probing import PROBE_LINK_PREFIX
+from danube_raft.client.core.session import ClientSession
+from danube_raft.wire import client as wire
+from danube_raft.wire import codec
+
+ADDRESSES = A, B, C = "a:1", "b:1", "c:1"
+CLUSTER_ID = 9
+
+
+class ModelLink:
+    def __init__(self, world, endpoint):
+        self.world, self.endpoint, self.is_connected, self.inbox = world, endpoint, True, deque()
+
+    def send(self, body):
+        for fields in codec.unpack_stream(body):
+            if self.endpoint in ADDRESSES:
+                self.world.sent_to.append(self.endpoint)
+                self.world.serve(self.endpoint, fields)
+            else:
+                self.world.serve_probe(self.endpoint, fields)
+        return True
+
+    def receive(self):
+        return self.inbox.popleft() if self.inbox else None
+
+
+class World:
+    """One client. A test sets `latency_ms(endpoint)`, or replaces `serve`."""
+
+    def __init__(self):
+        self.now = 0.0
+        self.session, self.endpoints = ClientSession(rng=random.Random(0)), Endpoints(ADDRESSES)
+        self.session.select_cluster(CLUSTER_ID)
+        link_names = [*ADDRESSES, *(PROBE_LINK_PREFIX + address for address in ADDRESSES)]
+        self.links = {name: ModelLink(self, name) for name in link_names}
+        self.multiplexer = multiplexer.Multiplexer(lambda _: None)
+        self.sent_to, self.calls, self.latency_by_start = [], [], {}
+        self._events, self._order = [], itertools.count()
+
+    @property
+    def hedge_count(self):
+        return self.endpoints.hedging.hedge_count
+
+    def after(self, delay_ms, action, *args):
+        heapq.heappush(self._events, (self.now + delay_ms, next(self._order), partial(action, *args)))
+
+    def serve(self, endpoint, request):
+        self.reply(self.latency_ms(endpoint), endpoint, request, 0, 1, 1, None)
+
+    def probe_latency_ms(self, endpoint, consistency):
+        return 5
+
+    def serve_probe(self, link_name, request):
+        endpoint = link_name.removeprefix(PROBE_LINK_PREFIX)
+        self.reply(self.probe_latency_ms(endpoint, request[wire.CONSISTENCY]), link_name, request, 0)
+
+    def reply(self, delay_ms, endpoint, request, status, *result):
+        body = codec.pack((wire.VERSION, request[wire.REQUEST_ID], status, CLUSTER_ID, 1, 1, 1, *result))
+        self.after(delay_ms, self.links[endpoint].inbox.append, body)
+
+    def start(self, op="put", args=("/k", b"v"), timeout_ms=5_000, consistency=None):
+        started_at, is_idle = self.now, not self.multiplexer.pending_calls
+        call = Call(self.session, self.endpoints, op, args, self.now, timeout_ms, consistency, is_idle=is_idle)
+
+        def on_done(_):
+            call.close()
+            self.latency_by_start[started_at] = self.now - started_at
+
+        self.calls.append(multiplexer.PendingCall(call, on_done))
+        self.multiplexer.start(self.calls[-1], self.now)
+
+    def run(self, put_count=0, interval_ms=33):
+        for number in range(put_count):
+            self.after(number * interval_ms, self.start)
+        while self.now < math.inf:
+            while self._events and self._events[0][0] <= self.now:
+                heapq.heappop(self._events)[2]()
+            for link in self.links.values():
+                while link.inbox:
+                    self.multiplexer.receive(link)
+            self.multiplexer.expire(self.now)
+            for link in self.links.values():
+                self.multiplexer.flush(link)
+            self.now = min(self.multiplexer.wake_at, self._events[0][0] if self._events else math.inf)
+
+    def max_latency_ms(self, since=0):
+        return max(latency_ms for started_at, latency_ms in self.latency_by_start.items() if started_at >= since)
