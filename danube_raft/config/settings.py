@@ -312,7 +312,7 @@ class Config:
     request_timeout_ms: int = setting(REQUESTS, 5_000, low=10, high=MAX_REQUEST_DURATION_MS,
         doc="Timeout of client requests that do not specify their own.")
     propose_retry_ms: int = setting(RAFT, 500, low=10, high=60_000,
-        doc="Time without a result after which a batch of writes is proposed again.")
+        doc="Time without a result after which a node probes whether a batch of writes was lost.")
     expiry_check_ms: int = setting(LEASES, 100, low=10, high=60_000,
         doc="Interval between checks for expired leases.")
     lease_checkpoint_ms: int = setting(LEASES, 2_000, low=100, high=60_000,
@@ -381,7 +381,8 @@ class Config:
     log_cache_bytes: int = setting(DISK, 32 * MIB, low=MIB,
         doc="Size of the in-memory cache of the newest log entries.")
     read_log_max_bytes: int = setting(DISK, MIB, low=1_024,
-        doc="Maximum total size of the log entries read from disk in one batch.")
+        doc="Maximum total size of the log entries read from disk in one batch. While fsync is slow, "
+            "it grows up to half of `log_cache_bytes`.")
     drain_max_messages: int = setting(LOOP, 1_000, low=1, high=100_000,
         doc="Maximum number of messages received from one socket per event-loop iteration.")
     drain_max_ms: int = setting(LOOP, 100, low=1, high=1_000,

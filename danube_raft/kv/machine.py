@@ -196,6 +196,13 @@ class Machine(ReplicatedState):
             return cached_result
         return self._redact_result(cached_result, session)
 
+    def find_duplicate_result(self, command: Command) -> Result | None:
+        """Return the result that a write gets without being applied, because its live session has used its serial."""
+        low_water = self.sessions.low_water(command[SESSION])
+        if command[SERIAL] < low_water:
+            return rejection_result(StaleSerial(details=low_water), self.history.revision)
+        return self.cached_result(command)
+
     def _redact_result(self, cached_result: Result, session: tuple[str, int]) -> Result:
         """Return a cached result, with all records removed unless the sender may still read every one of them.
 

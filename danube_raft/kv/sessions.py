@@ -198,6 +198,11 @@ class Sessions:
             return session[_CACHED_RESULT_INDEX] if session[_REQUEST_SERIAL_INDEX] == serial else None
         return None if session is None else session.results.get(serial)
 
+    def low_water(self, session_id: SessionId) -> int:
+        """Return the low-water mark of a live session, or 0."""
+        session = self._by_id.get(session_id)
+        return 0 if session is None else _to_full_session(session).low_water
+
     def may_have_applied_request(self, session_id: SessionId, serial: int) -> bool:
         """Whether the write with this serial was or may have been applied: its result is cached or below the mark."""
         session = self._by_id.get(session_id)

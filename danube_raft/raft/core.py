@@ -37,6 +37,9 @@ from danube_raft.wire.entry import (
     pack_configuration,
 )
 
+READ_BYTES_PER_FSYNC_MS = 64 << 10
+"""The log is read only between two fsyncs, so the reads must grow with their duration to keep a follower supplied."""
+
 
 class Core:
     """Raft on one node. Each input is a method; `take_output` returns what the caller must do."""
@@ -321,6 +324,11 @@ class Core:
         messages, state.messages = state.messages, []
         read_results, state.read_results = state.read_results, []
         log_reads, log.read_requests = log.read_requests, []
+        if log_reads:
+            min_bytes = min(
+                READ_BYTES_PER_FSYNC_MS * state.writes.latency_ms(state.now), state.config.log_cache_bytes // 2
+            )
+            log_reads = [read._replace(max_bytes=max(read.max_bytes, min_bytes)) for read in log_reads]
         lost_acks, state.lost_acks = tuple(state.lost_acks), []
         role_update = None
         is_member = state.membership.has_member(state.node_id)

@@ -9,9 +9,9 @@
 - An ack asserts that the entries are durable, so it is held until they are. A rejection asserts nothing about the disk
   and is sent immediately. Its `match_index` is the rejected index, which lets the leader detect a stale rejection, and
   its hint is the entry to probe next (see `Log.find_conflict_by_term`).
-- An empty AppendEntries that establishes no new match only carries the commit index or a commit offer
-  (`commit_offer.py`). The follower does not reply to it, which halves the number of messages per commit. If an ack is
-  lost, the next heartbeat reply reports the same match.
+- An empty AppendEntries that establishes no new match and starts no new attempt only carries the commit index or a
+  commit offer (`commit_offer.py`). The follower does not reply to it, which halves the number of messages per commit.
+  If an ack is lost, the next heartbeat reply reports the same match.
 - A node votes for at most one candidate per term, whose log must be at least as up-to-date as its own, and holds the
   reply until the vote is durable. Its own membership is irrelevant: a learner that has not yet received its promotion
   must vote, because the candidate may need it for a majority.
@@ -70,7 +70,8 @@ def on_append_entries(state: RaftState, header: peer.Header, message: peer.Appen
     # Acknowledge only what this message covers. Committed entries after it are not yet compared with the
     # leader's log.
     last_index = message.prev_index + len(message.entries)
-    should_ack = bool(message.entries) or last_index > state.verified_index
+    should_ack = bool(message.entries) or last_index > state.verified_index or message.attempt > state.accepted_attempt
+    state.accepted_attempt = message.attempt
     _append_entries(state, entries)
     state.verified_index = max(state.verified_index, last_index)
     state.commit_to(min(message.commit_index, state.verified_index))
@@ -143,7 +144,7 @@ def _reject_append(state: RaftState, header: peer.Header, message: peer.AppendEn
     counts_for_quorum = not state.passive
     hint_term = log.term(hint_index)
     reply = peer.AppendReply(False, message.prev_index, hint_index, hint_term, counts_for_quorum, header.boot_nonce)
-    state.send(header.sender, reply)
+    state.send(header.sender, reply._replace(attempt=message.attempt))
 
 
 def _check_committed_term(state: RaftState, leader_id: int, index: int, term: int) -> None:

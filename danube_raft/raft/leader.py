@@ -23,6 +23,7 @@ See §5.3 and §5.4 of the Raft paper, and §6.4 of the Raft dissertation.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Container
 
 from danube_raft.config import NEVER
@@ -39,6 +40,8 @@ MAX_SEND_DELAY_MS = 5
 """The longest deferral of entries and of the commit index for a peer on which nothing is waiting for them."""
 MAX_DEFERRED_ENTRIES = 64
 """A peer that lags by more entries than this receives them immediately."""
+MAX_PROBE_BYTES = 1 << 10
+"""A probe carries entries only up to this size, because it is repeated with every heartbeat."""
 
 
 def become_leader(state: RaftState) -> None:
@@ -160,19 +163,19 @@ def is_waiting_for_peers(state: RaftState) -> bool:
 
 
 def report_unreachable(state: RaftState, peer_id: int) -> None:
-    """Probe `peer_id` again, because a send failed and entries in flight may have been lost too."""
+    """Probe behind the entries in flight after a failed send. They may be lost, or merely fill the link's queue."""
     progress = state.as_leader.peers.get(peer_id)
     if progress is not None and progress.state == REPLICATE:
-        progress.become_probe(max(progress.match_index, state.log.purged_index) + 1)
+        progress.become_probe(max(progress.next_index, state.log.purged_index + 1))
         progress.paused = True  # until it replies to a heartbeat
         progress.probed_at = state.now
 
 
 def on_log_chunk(state: RaftState, entries: tuple[Entry, ...]) -> None:
-    """Send entries that were read back from disk to each peer that needs them next."""
-    for peer_id, progress in state.as_leader.peers.items():
-        if entries and entries[0].index == progress.next_index and _can_send(state, progress):
-            _send_append(state, peer_id, progress, _limit_entries_to_size(entries, state.config.append_max_bytes))
+    """Keep entries that were read back from disk for each peer that needs them next."""
+    for progress in state.as_leader.peers.values():
+        if entries and entries[0].index == progress.next_index and progress.state == REPLICATE:
+            progress.prefetched = deque(entries)
 
 
 # ---------------------------------------------------------------- replies of peers
@@ -191,7 +194,7 @@ def on_append_reply(state: RaftState, header: peer.Header, message: peer.AppendR
     elif message.success:
         _handle_ack(state, progress, message.match_index, message.counted)
         transfer.on_ack(state, state.as_leader, header.sender)
-    else:
+    elif message.attempt in (0, progress.attempt):
         _handle_rejection(state, header.sender, progress, message)
 
 
@@ -207,7 +210,7 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
     progress.is_fit_to_lead, progress.disk_latency_ms = not message.low_space, message.disk_latency_ms
     if message.match_index < state.log.purged_index or state.log.matches(message.match_index, message.match_term):
         _handle_ack(state, progress, message.match_index, message.counted)
-        if 0 < message.received_index <= state.log.last_index:
+        if message.counted and 0 < message.received_index <= state.log.last_index:
             progress.on_receipt(message.received_index)
     else:
         # The peer has verified an entry that this leader does not have. It will detect the conflict in the
@@ -398,17 +401,23 @@ def _confirm_reads(state: RaftState, leader_state: LeaderState) -> None:
 
 def _maybe_send_append(state: RaftState, peer_id: int, progress: PeerProgress) -> None:
     log = state.log
-    while progress.next_index <= log.last_index and _can_send(state, progress):
-        if progress.next_index <= log.purged_index:
-            progress.become_snapshot()
-            return
-        entries = log.slice(progress.next_index, state.config.append_max_bytes)
-        if not entries:
+    if progress.state == PROBE and not progress.paused:
+        entries = log.slice(progress.next_index, min(MAX_PROBE_BYTES, state.config.append_max_bytes))
+        _send_append(
+            state, peer_id, progress, entries if entries and len(entries[0].payload) <= MAX_PROBE_BYTES else ()
+        )
+    while progress.state == REPLICATE and progress.next_index <= log.last_index:
+        if log.purged_index < progress.next_index < log.first_cached_index and not progress.prefetched:
+            # The read starts even if the window is full, so that the disk and the link work at the same time.
             log.request_read(progress.next_index, state.config.append_max_bytes)
             return
+        if not _can_send(state, progress):
+            return
+        if progress.prefetched:
+            entries = progress.take_prefetched(state.config.append_max_bytes)
+        else:
+            entries = log.slice(progress.next_index, state.config.append_max_bytes)
         _send_append(state, peer_id, progress, entries)
-    if progress.next_index > log.last_index and progress.state == PROBE and not progress.paused:
-        _send_append(state, peer_id, progress, ())
 
 
 def _record_awaited_index(leader_state: LeaderState, node_id: int, index: int) -> None:
@@ -427,15 +436,14 @@ def _send_append(state: RaftState, peer_id: int, progress: PeerProgress, entries
     if prev_index < state.log.purged_index:
         progress.become_snapshot()
         return
-    if progress.state == PROBE and entries and len(entries[0].payload) > LARGE_ENTRY_BYTES:
-        # A probe is repeated with every heartbeat, and the copies would fill the link and the memory.
-        entries = ()
     prev_term = state.log.term(prev_index)
     commit_index, time_ms = state.commit_index, state.clock.time_ms
     offer_index = _offer_index(state, peer_id, progress, prev_index + len(entries))
     state.send(
         peer_id,
-        peer.AppendEntries(prev_index, prev_term, commit_index, time_ms, entries, state.boot_nonce, offer_index),
+        peer.AppendEntries(
+            prev_index, prev_term, commit_index, time_ms, entries, state.boot_nonce, offer_index, progress.attempt
+        ),
     )
     progress.sent_commit_index, progress.sent_offer_index = commit_index, offer_index
     if offer_index:
@@ -457,15 +465,6 @@ def _send_heartbeats(state: RaftState, leader_state: LeaderState, receivers: Con
             state.send(peer_id, heartbeat)
             if progress.match_index >= state.commit_index:
                 progress.sent_commit_index = state.commit_index
-
-
-def _limit_entries_to_size(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]:
-    size = 0
-    for position, entry in enumerate(entries):
-        size += len(entry.payload) + ENTRY_OVERHEAD_BYTES
-        if position and size > max_bytes:
-            return entries[:position]
-    return entries
 
 
 # ---------------------------------------------------------------- CheckQuorum

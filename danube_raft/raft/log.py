@@ -19,6 +19,9 @@ from typing import NamedTuple
 from danube_raft.wire import local
 from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, LARGE_ENTRY_BYTES, Entry
 
+MAX_READ_ENTRIES = 16_384
+"""Bounds the CPU time of a read of small entries."""
+
 
 class EntrySize(NamedTuple):
     """What one entry, or a run of entries, that ends at `last_index` counts in a flow-control window."""
@@ -191,7 +194,8 @@ class Log:
         """Request a disk read of the entries from `first_index` on, unless the same request is in flight."""
         if first_index not in self.inflight_reads:
             self.inflight_reads.add(first_index)
-            self.read_requests.append(local.ReadLog(first_index, self.first_cached_index - 1, max_bytes))
+            last_index = min(self.first_cached_index, first_index + MAX_READ_ENTRIES) - 1
+            self.read_requests.append(local.ReadLog(first_index, last_index, max_bytes))
 
     def complete_read(self, first_index: int, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
         """The entries read for `request_read(first_index)`, up to the first one that this log no longer has."""

@@ -1,7 +1,7 @@
 """A leader's replication progress and flow control for one peer. The peer is in one of three states:
 
-- probe: the last entry that both logs share is unknown (see `Log.find_conflict_by_term`). The leader sends one
-  AppendEntries at a time, and the next only after a reply to it or to a heartbeat.
+- probe: the last entry that both logs share is unknown (see `Log.find_conflict_by_term`). The leader sends one small
+  AppendEntries at a time, and the next only after a reply to it or to a heartbeat. A passive peer stays in this state.
 - replicate: the leader pipelines entries without waiting for acks, within a window limited in messages and in bytes.
 - snapshot: the entries that the peer needs are purged. The leader sends no entries until the peer's log reaches the
   purged index.
@@ -11,6 +11,9 @@ entries that it holds in memory. A receipt ends probing and frees the window's m
 which therefore limit how far the peer runs ahead of its disk. Such a peer gets a reserve beyond the window, in which it
 completes the requests in flight while its clients move to other nodes.
 
+Entries are sent again only after a rejection has shown that the peer lacks them, and once per loss: the rejections of
+the other messages of the same `attempt` are stale.
+
 `match_index < next_index` always holds.
 """
 
@@ -19,6 +22,7 @@ from __future__ import annotations
 from collections import deque
 
 from danube_raft.raft.log import EntrySize
+from danube_raft.wire.entry import Entry, entry_bytes
 
 PROBE = "probe"
 REPLICATE = "replicate"
@@ -31,6 +35,7 @@ class PeerProgress:
     """A leader's view of one peer."""
 
     __slots__ = (
+        "attempt",
         "awaited_index",
         "disk_latency_ms",
         "inflight",
@@ -39,6 +44,7 @@ class PeerProgress:
         "match_index",
         "next_index",
         "paused",
+        "prefetched",
         "probed_at",
         "quorum_match_at",
         "quorum_match_index",
@@ -59,6 +65,10 @@ class PeerProgress:
         self.quorum_match_at = now
         """When `quorum_match_index` last increased."""
         self.next_index = term_start_index
+        self.attempt = 1
+        """Rises with every return to probing."""
+        self.prefetched: deque[Entry] = deque()
+        """In replicate: entries that were read from disk for this peer, and wait for space in the window."""
         self.paused = False
         """In probe: wait for a reply before the next AppendEntries."""
         self.inflight: deque[EntrySize] = deque()
@@ -85,12 +95,21 @@ class PeerProgress:
         """As in the peer's last `HeartbeatReply`."""
 
     def can_send(self, max_messages: int, max_bytes: int) -> bool:
-        """Whether an AppendEntries with entries may be sent now."""
-        if self.state == REPLICATE:
-            if self.received:
-                max_bytes = int(RESERVE_FACTOR * max_bytes)
-            return len(self.inflight) < max_messages and self.inflight_bytes < max_bytes
-        return self.state == PROBE and not self.paused
+        """In replicate: whether the window has space for another AppendEntries."""
+        if self.received:
+            max_bytes = int(RESERVE_FACTOR * max_bytes)
+        return len(self.inflight) < max_messages and self.inflight_bytes < max_bytes
+
+    def take_prefetched(self, max_bytes: int) -> tuple[Entry, ...]:
+        """Remove and return the prefetched entries from `next_index` on, up to `max_bytes` or one larger entry."""
+        entries: list[Entry] = []
+        while self.prefetched and (not entries or entry_bytes(self.prefetched[0]) <= max_bytes):
+            entry = self.prefetched.popleft()
+            # A late ack may have moved `next_index` past the entry.
+            if entry.index >= self.next_index:
+                entries.append(entry)
+                max_bytes -= entry_bytes(entry)
+        return tuple(entries)
 
     def on_sent(self, last_index: int, size_bytes: int) -> None:
         """An AppendEntries with the entries from `next_index` to `last_index` was sent."""
@@ -104,7 +123,7 @@ class PeerProgress:
     def on_ack(self, match_index: int, counts_for_quorum: bool) -> None:
         """The peer's log matches up to `match_index`."""
         # An ack below the probed entry is stale, and does not show where the logs diverge.
-        if self.state == PROBE and match_index >= self.next_index - 1:
+        if self.state == PROBE and counts_for_quorum and match_index >= self.next_index - 1:
             self.state = REPLICATE
             self.paused = False
         self.match_index = max(self.match_index, match_index)
@@ -132,7 +151,9 @@ class PeerProgress:
         """Probe from `next_index` on, because the entries in flight were rejected or may be lost."""
         self.state = PROBE
         self.next_index = max(next_index, self.match_index + 1)
+        self.attempt += 1
         self.paused = False
+        self.prefetched.clear()
         self.inflight.clear()
         self.received.clear()
         self.inflight_bytes = 0
@@ -140,6 +161,7 @@ class PeerProgress:
     def become_snapshot(self) -> None:
         """Stop sending entries, because the entries that the peer needs are purged."""
         self.state = SNAPSHOT
+        self.prefetched.clear()
         self.inflight.clear()
         self.received.clear()
         self.inflight_bytes = 0

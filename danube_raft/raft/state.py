@@ -146,6 +146,8 @@ class RaftState:
         self.commit_index = max(recovered.purged_index, recovered.commit_index)
         """Restored after a restart, so that the node can serve stale reads without a leader."""
         self.verified_index = self.commit_index
+        self.accepted_attempt = 0
+        """The `attempt` of the last AppendEntries that matched this log."""
         self.offer_index = 0
         """The highest commit offer from the leader of this term (`commit_offer.py`)."""
         self.are_commit_offers_enabled = False
@@ -292,7 +294,7 @@ class RaftState:
     def forget_leader_log(self) -> None:
         """Discard the verified index and the offer, because another leader may replace uncommitted entries."""
         self.verified_index = self.commit_index
-        self.offer_index = 0
+        self.accepted_attempt = self.offer_index = 0
 
     def set_hard_state(self, term: int, vote: int) -> None:
         """Enter `term`, or vote in it."""

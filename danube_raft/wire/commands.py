@@ -56,6 +56,8 @@ ANONYMOUS: Final = "~"
 
 Such a client is unrestricted unless authentication is enabled.
 """
+EMPTY_BATCH: Final = codec.pack(())
+"""The payload of a batch without commands."""
 
 _WRITE_DECLARATIONS = {
     name: declaration for name, declaration in OPERATIONS.items() if declaration.kind in (WRITE, INTERNAL)

@@ -12,7 +12,7 @@ entries.
 Only processes of the same node, which all run the same version, can reach the sockets. The receiver therefore trusts
 the content, and requires exactly the fields declared here.
 
-`seq` of a Propose counts the batches of one kv-server boot. `seq` of a Write counts the writes of one consensus boot.
+`seq` of a Propose counts the proposals of one kv-server boot. `seq` of a Write counts the writes of one consensus boot.
 
 Snapshots: the kv-server writes and loads them. The log-writer receives them from peers, reads chunks of them, and
 purges the log. Consensus decides which snapshot is loaded, sent or installed, and how far the log is purged.
@@ -34,13 +34,15 @@ from danube_raft.wire.status import SupervisorDiagnostics
 
 
 class Propose(NamedTuple):
-    """A batch of commands.
+    """A batch of commands, or an empty batch as a probe for lost batches (`kv_server/data/batch_queue.py`).
 
-    The kv-server retries it with the same seq until it is applied or fenced.
+    `write_ids` identifies each command by its session and serial, or is empty. It allows consensus to replace the
+    payload with an empty batch if all commands are duplicates.
     """
 
     seq: int
     payload: bytes
+    write_ids: tuple[str, ...] = ()
 
 
 class ReadIndex(NamedTuple):

@@ -101,6 +101,7 @@ class AppendEntries(NamedTuple):
 
     `boot_nonce` is a random number that identifies the leader's boot. It is 0 if the leader does not support
     CompareLog. `offer_index` is a commit offer, or 0: up to there, the receiver's durable copy completes a quorum.
+    `attempt` rises whenever the leader goes back to earlier entries for this receiver. It is 0 up to release 0.7.0.
     """
 
     prev_index: int
@@ -110,6 +111,7 @@ class AppendEntries(NamedTuple):
     entries: tuple[Entry, ...]
     boot_nonce: int = 0
     offer_index: int = 0
+    attempt: int = 0
 
 
 class AppendReply(NamedTuple):
@@ -120,7 +122,8 @@ class AppendReply(NamedTuple):
     used for flow control but does not count toward a quorum.
 
     `receiver_nonce` is the boot nonce in the request's header, so that no other boot of the receiver counts the reply.
-    It is 0 up to release 0.6.0, and may be 0 in a reply that counts toward no quorum.
+    It is 0 up to release 0.6.0, and may be 0 in a reply that counts toward no quorum. A rejection echoes `attempt`,
+    except up to release 0.7.0.
     """
 
     success: bool
@@ -129,6 +132,7 @@ class AppendReply(NamedTuple):
     hint_term: int
     counted: bool
     receiver_nonce: int = 0
+    attempt: int = 0
 
 
 class Heartbeat(NamedTuple):
@@ -260,10 +264,11 @@ class TimeoutNow(NamedTuple):
 
 
 class ForwardBatch(NamedTuple):
-    """A batch of a kv-server, forwarded to the leader with its origin."""
+    """A batch of a kv-server, forwarded to the leader with its origin. `write_ids` is as in `local.Propose`."""
 
     origin: tuple[int, int, int]
     payload: bytes
+    write_ids: tuple[str, ...] = ()
 
 
 class ForwardRejected(NamedTuple):
@@ -654,7 +659,7 @@ def _check_packed_fields(message: Message) -> None:
 
 def _unpack_append_entries(message_fields: WireArray, term: int) -> AppendEntries:
     """The entries must follow `prev_index` without gaps. Their terms never decrease or exceed the sender's."""
-    prev_index, prev_term, commit_index, time_ms, raw_entries, boot_nonce, offer_index = message_fields
+    prev_index, prev_term, commit_index, time_ms, raw_entries, boot_nonce, offer_index, attempt = message_fields
     if prev_index < 0 or prev_term < 0:
         raise Malformed("prev_index and prev_term of an AppendEntries must not be negative")
     last_index, last_term = prev_index, prev_term
@@ -680,5 +685,5 @@ def _unpack_append_entries(message_fields: WireArray, term: int) -> AppendEntrie
         last_index, last_term = index, entry_term
         entries.append(new_tuple(Entry, fields))
     return new_tuple(
-        AppendEntries, (prev_index, prev_term, commit_index, time_ms, tuple(entries), boot_nonce, offer_index)
+        AppendEntries, (prev_index, prev_term, commit_index, time_ms, tuple(entries), boot_nonce, offer_index, attempt)
     )

@@ -328,6 +328,7 @@ class Script:
         name = type(message).__name__
         fields = message._asdict()
         entries = fields.pop("entries", None)
+        fields.pop("attempt", None)
         fields.pop("boot_nonce", None)
         fields.pop("receiver_nonce", None)
         fields.pop("supports_chunks", None)

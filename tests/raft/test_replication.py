@@ -584,6 +584,7 @@ def test_is_waiting_for_peers_is_false_while_leader_reads_log_from_disk():
     node.core.report_unreachable(3, cluster.now)
     assert node.core.leadership.is_waiting_for_peers
     cluster.world.now += HEARTBEAT_MS
+    cluster.inject(1, 3, 2, peer.AppendReply(False, node.core.leadership.peers[3].next_index - 1, 2, 2, True))
     cluster.inject(1, 3, 2, peer.HeartbeatReply(0, 2, 2, True))
     assert node.log_reads
     assert not node.core.leadership.is_waiting_for_peers

@@ -2,8 +2,12 @@
 
 - A node that is not the leader forwards its own kv-server's requests and rejects those of other nodes. Otherwise two
   nodes that each consider the other the leader would forward a request back and forth forever.
-- A kv-server may resend a batch. If the leader has already appended it in this term, it drops the duplicate: either
-  the entry commits, or the leadership ends and every kv-server is notified.
+- The kv-server of an older release resends its batches. If the leader has already appended a batch in this term, it
+  drops the copy: either the entry commits, or the leadership ends and every kv-server is notified.
+- A probe for lost batches is appended only if its predecessor is missing, so a slow disk gets no additional write.
+- Clients repeat a slow write, at the same node or at another. If this node has already forwarded or appended all
+  writes of a batch in this term, it passes on an empty batch instead, so that a payload crosses each link once.
+  Safety does not depend on that, because the kv-server checks the sessions (`kv_server/data/writes.py`).
 - The leader rejects batches from a node that is no longer a member. No such batch can therefore follow the change that
   removed the node, and the state machine may forget the node's last seq once it has applied that change.
 - The leader also drops a batch whose seq is lower than the last one from the same kv-server. It could never be
@@ -14,6 +18,7 @@ Batches are held until the end of the event-loop iteration, so that those that a
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
@@ -24,10 +29,13 @@ from danube_raft.raft.output import ReadId
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.wire import codec, local, peer
 from danube_raft.wire.codec import WireArray
+from danube_raft.wire.commands import EMPTY_BATCH
 from danube_raft.wire.entry import ORIGIN_NODE_ID, ORIGIN_SEQ
 
 Origin = tuple[int, int, int]
 """(node ID, boot epoch, batch seq). A `ReadId` has the same layout. Both stay plain tuples, as on the wire."""
+
+MAX_REMEMBERED_WRITES = 8_192
 
 
 class Forwarding(Collaborator):
@@ -49,20 +57,22 @@ class Forwarding(Collaborator):
         self._kv_outbox = state.kv_outbox
         self._send = state.send
         self._serve_member_request = serve_member_request
-        self.batches: list[tuple[Origin, bytes]] = []
+        self.batches: list[tuple[Origin, bytes, tuple[str, ...]]] = []
         """The batches held until the end of the event-loop iteration."""
         self.awaited_read_index = 0
         """The last index that a read of this node waits for."""
-        self._last_append_term = 0
+        self._term = 0
         self._last_epoch_and_seq_by_node: dict[int, tuple[int, int]] = {}
         """By node: the last (boot epoch, seq) that this leadership has appended."""
+        self._write_ids: OrderedDict[str, None] = OrderedDict()
+        """The newest writes that this node has forwarded or appended in this term."""
 
     def _on_kv_message(self, message: local.Message, now: int) -> None:
         """Process a batch, a read or a membership request from the local kv-server."""
         core = self._state.core
         leader_id = 0 if core is None or core.role == "leader" else core.leader_id
         if isinstance(message, local.Propose):
-            self.batches.append(((*self._own_id_and_epoch, message.seq), message.payload))
+            self.batches.append(((*self._own_id_and_epoch, message.seq), message.payload, message.write_ids))
         elif isinstance(message, local.ReadIndex):
             read_id = (*self._own_id_and_epoch, message.id)
             if core is None:
@@ -88,7 +98,7 @@ class Forwarding(Collaborator):
         """Process a request from a remote kv-server, or a reply for the local one. Returns False if it was rejected."""
         sender_id_and_epoch = (header.sender, header.boot_epoch)
         if isinstance(message, peer.ForwardBatch) and message.origin[:ORIGIN_SEQ] == sender_id_and_epoch:
-            self.batches.append((message.origin, message.payload))
+            self.batches.append(message)
         elif isinstance(message, peer.ForwardReadIndex) and message.id[:ORIGIN_SEQ] == sender_id_and_epoch:
             core.read_index(message.id, now, header.term if message.counted else 0)
         elif isinstance(message, peer.AskLeader) and message.id[:ORIGIN_SEQ] == sender_id_and_epoch:
@@ -136,31 +146,43 @@ class Forwarding(Collaborator):
 
     def flush(self, core: Core, now: int) -> None:
         """Append, forward or reject each pending batch."""
-        for origin, payload in self.batches:
-            self._propose(core, origin, payload, now)
+        if self._term != core.term:
+            self._term = core.term
+            self._last_epoch_and_seq_by_node.clear()
+            self._write_ids.clear()
+        for origin, payload, write_ids in self.batches:
+            is_duplicate = write_ids and all(write_id in self._write_ids for write_id in write_ids)
+            self._propose(core, origin, EMPTY_BATCH if is_duplicate else payload, write_ids, now)
         self.batches.clear()
 
-    def _propose(self, core: Core, origin: Origin, payload: bytes, now: int) -> None:
+    def _propose(self, core: Core, origin: Origin, payload: bytes, write_ids: tuple[str, ...], now: int) -> None:
         node_id, boot_epoch, seq = origin
         if core.role != "leader":
             if node_id == self._node_id and core.leader_id:
-                self._send(core.leader_id, peer.ForwardBatch(origin, payload))
+                self._send(core.leader_id, peer.ForwardBatch(origin, payload, write_ids))
+                self._remember_writes(write_ids)
             else:
                 self._reject_batch(origin, "not-leader" if core.leader_id else "no-leader", core.leader_id)
             return
         if not core.membership.has_member(node_id):
             self._reject_batch(origin, "not-leader", 0)
             return
-        if self._last_append_term != core.term:
-            self._last_append_term = core.term
-            self._last_epoch_and_seq_by_node.clear()
-        if (boot_epoch, seq) <= self._last_epoch_and_seq_by_node.get(node_id, (0, 0)):
+        last_appended = self._last_epoch_and_seq_by_node.get(node_id, (0, 0))
+        is_probe = payload == EMPTY_BATCH and not write_ids
+        if (boot_epoch, seq - 1 if is_probe else seq) <= last_appended:
             return
         rejection = core.propose(origin, payload, self._state.wall_clock_ms(), now)
         if rejection is None:
             self._last_epoch_and_seq_by_node[node_id] = (boot_epoch, seq)
+            self._remember_writes(write_ids)
         else:
             self._reject_batch(origin, *rejection)
+
+    def _remember_writes(self, write_ids: tuple[str, ...]) -> None:
+        for write_id in write_ids:
+            self._write_ids[write_id] = None
+            if len(self._write_ids) > MAX_REMEMBERED_WRITES:
+                self._write_ids.popitem(last=False)
 
     def _reject_batch(self, origin: Origin, reason: str, leader_hint: int) -> None:
         node_id, _, seq = origin

@@ -482,7 +482,7 @@ class Consensus(Handler):
     def _on_send_failed(self, failure: SendFailed, now: int) -> None:
         """Handle a message that the link could not send.
 
-        If a message is lost later in transit, Raft or the kv-server retries after a timeout.
+        If a message is lost later in transit, a probe of Raft or of the kv-server reveals that.
         """
         if not (self._forwarding.on_send_failed(failure.message) or type(failure.message) in _DISPENSABLE_MESSAGES):
             if isinstance(failure.message, peer.SnapshotChunk):

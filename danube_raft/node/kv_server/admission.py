@@ -44,8 +44,8 @@ from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.data.batch_queue import BatchQueue
 from danube_raft.node.kv_server.data.reads import READ_INDEX_RETRY_MS
-from danube_raft.node.kv_server.data.writes import BatchQueue
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.storage.auth_marker import AuthMarker

@@ -1,7 +1,8 @@
 """The log-writer: the only process that accesses the log on disk.
 
 - Consensus sends Write, InstallPoint, Purge, ReadLog and snapshot jobs. The log-writer executes them in the order in
-  which they arrive.
+  which they arrive, except that reads of entries and snapshot chunks go first: they concern only durable data, and
+  a node that catches up would otherwise wait for several fsyncs per read.
 - Consecutive Writes share one fsync, up to 1/`MIN_FSYNCS_PER_UNACKED_WINDOW` of the credit that consensus has for
   unacknowledged writes. Writes that arrive during an fsync share the next one, so the first group's ack returns credit
   while the second group is being written. A CommitIndex within a group takes effect after the group's fsync, never
@@ -87,6 +88,9 @@ class LogWriter(Handler):
         self._pid = boot.pid
         self._write_group_max_bytes = config.unacked_write_max_bytes // MIN_FSYNCS_PER_UNACKED_WINDOW
         self._jobs: deque[_Job] = deque()
+        self._reads: list[local.ReadLog | local.ReadChunk] = []
+        self._has_just_read = False
+        """Whether the last iteration has served only reads."""
         self._stopwatch = stopwatch
         self._fsync_durations = Histogram()
         self._measure_free_bytes = free_bytes
@@ -140,7 +144,10 @@ class LogWriter(Handler):
         assert isinstance(message, _Job), f"unexpected message for the log-writer: {type(message).__name__}"
         assert not (self._read_only and isinstance(message, _MUTATING_JOBS)), "a read-only node must not write"
         self._now = now
-        self._jobs.append(message)
+        if isinstance(message, local.ReadLog | local.ReadChunk):
+            self._reads.append(message)
+        else:
+            self._jobs.append(message)
 
     def tick(self, now: int) -> None:
         """Execute the queued jobs, up to one full group of writes or the same number of bytes read.
@@ -171,16 +178,20 @@ class LogWriter(Handler):
     def _execute_due_work(self, now: int) -> None:
         self._durable_mark_keeper.tick(now)
         processed_bytes = 0
-        while self._jobs and processed_bytes < self._write_group_max_bytes:
-            if self._lost_file and not isinstance(self._jobs[0], _DURABLE_READ_JOBS):
-                self._jobs.popleft()
-                continue
-            try:
-                processed_bytes += self._execute_next_jobs(self._write_group_max_bytes - processed_bytes)
-            except HistoryConflict:
-                raise  # this log is intact
-            except Corrupt as error:
-                raise RaftStateLost(error.message) from None
+        # Reads get an iteration of their own, so that their results leave before the next fsync starts.
+        self._has_just_read = bool(self._reads) and not (self._has_just_read and self._jobs)
+        try:
+            while self._has_just_read and self._reads and processed_bytes < self._write_group_max_bytes:
+                processed_bytes += self._execute_job(self._reads.pop(0))
+            while not self._has_just_read and self._jobs and processed_bytes < self._write_group_max_bytes:
+                if self._lost_file and not isinstance(self._jobs[0], _DURABLE_READ_JOBS):
+                    self._jobs.popleft()
+                else:
+                    processed_bytes += self._execute_next_jobs(self._write_group_max_bytes - processed_bytes)
+        except HistoryConflict:
+            raise  # this log is intact
+        except Corrupt as error:
+            raise RaftStateLost(error.message) from None
         self._bytes_until_disk_space_check -= processed_bytes
         if self._measure_free_bytes is not None and (
             now >= self._next_disk_space_check_at or self._bytes_until_disk_space_check < 0
@@ -195,7 +206,7 @@ class LogWriter(Handler):
 
     def next_timer(self) -> int:
         """Now, if jobs are left; else when the durable mark, the file check or the space check is due."""
-        if self._jobs:
+        if self._jobs or self._reads:
             return self._now
         return min(self._durable_mark_keeper.tick_at, self._next_disk_space_check_at, self._next_file_check_at)
 

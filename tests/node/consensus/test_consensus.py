@@ -12,6 +12,7 @@ from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
 from danube_raft.node.consensus.peers.known_nodes import FIRST_LOG_DELAY_MS
 from danube_raft.node.handler import KV, LINKS, LinkDown, SendFailed, SetPeers
 from danube_raft.wire import local, peer
+from danube_raft.wire.commands import EMPTY_BATCH
 from danube_raft.wire.entry import KIND_BATCH, Entry
 from tests.support.stepped.stepped_consensus import (
     BOOTSTRAP_RECORD,
@@ -66,6 +67,32 @@ def test_leader_appends_duplicate_forwarded_batch_once():
     assert [(entry.kind, entry.origin, entry.payload) for entry in entries] == [(KIND_BATCH, (3, 1, 1), b"batch")]
     node.receive_from_peer(3, peer.ForwardBatch((3, 2, 1), b"after a restart"), boot_epoch=2)
     assert len(node.pop_sent(local.Write)) == 1, "seq restarts in a new boot epoch"
+
+
+def test_leader_appends_probe_only_after_a_lost_batch():
+    node = SteppedConsensus()
+    node.win_election()
+    for seq, payload in ((1, b"batch"), (2, EMPTY_BATCH), (2, EMPTY_BATCH), (4, EMPTY_BATCH), (4, EMPTY_BATCH)):
+        node.receive_from_peer(3, peer.ForwardBatch((3, 1, seq), payload))
+    assert [entry.origin for write in node.pop_sent(local.Write) for entry in write.entries] == [(3, 1, 1), (3, 1, 4)]
+
+
+def test_leader_empties_batch_only_if_all_its_writes_are_duplicates():
+    node = SteppedConsensus()
+    node.win_election()
+    node.receive(KV, local.Propose(1, b"ab", ("a", "b")))
+    for seq, write_ids in enumerate((("b", "c"), ("a", "c"), ()), 1):
+        node.receive_from_peer(3, peer.ForwardBatch((3, 1, seq), b"batch", write_ids))
+    payloads = [entry.payload for write in node.pop_sent(local.Write) for entry in write.entries]
+    assert payloads == [b"ab", b"batch", EMPTY_BATCH, b"batch"]
+
+
+def test_follower_forwards_payload_of_repeated_write_once():
+    node = SteppedConsensus()
+    node.follow(1)
+    for seq in (1, 2):
+        node.receive(KV, local.Propose(seq, b"batch", ("a",)))
+    assert [batch.payload for _, batch in node.pop_peer_messages(peer.ForwardBatch)] == [b"batch", EMPTY_BATCH]
 
 
 def test_batch_with_forged_origin_is_rejected():
@@ -215,7 +242,7 @@ def test_initial_member_with_empty_log_accepts_entries():
     assert node.pop_sent(SetPeers) == [], "nothing has changed"
 
 
-def test_entries_are_resent_after_send_failure():
+def test_entries_are_resent_after_send_failure_once_a_probe_is_rejected():
     node = SteppedConsensus()
     node.win_election()
     node.receive_from_peer(3, peer.AppendReply(True, 2, 0, 0, True))
@@ -225,6 +252,9 @@ def test_entries_are_resent_after_send_failure():
     node.sent.clear()
     node.now += 100
     node.receive_from_peer(3, peer.HeartbeatReply(0, 2, 2, True))
+    (probe,) = [message for to, message in node.pop_peer_messages(peer.AppendEntries) if to == 3]
+    assert (probe.prev_index, probe.entries) == (3, ())
+    node.receive_from_peer(3, peer.AppendReply(False, 3, 2, 2, True, attempt=probe.attempt))
     resent_entries = [message.entries for to, message in node.pop_peer_messages(peer.AppendEntries) if to == 3]
     assert [entry.payload for entry in resent_entries[0]] == [b"x"]
 

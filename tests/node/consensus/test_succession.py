@@ -8,6 +8,7 @@ from danube_raft.config import NEVER, Config
 from danube_raft.node.consensus.leadership.link_monitor import MIN_HOLD_OFF_MS
 from danube_raft.node.handler import KV, LINKS, LOG, PEER_SENT_BYTES, SendFailed, ToPeer
 from danube_raft.wire import features, local, peer
+from danube_raft.wire.commands import EMPTY_BATCH
 from danube_raft.wire.entry import VOTER, Configuration, Member, pack_configuration
 from tests.support.stepped.stepped_consensus import FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
 
@@ -91,8 +92,8 @@ def follow(config=None, **conditions):
     return Peers(node, **conditions)
 
 
-def repeat_a_proposal(node):
-    node.receive(KV, local.Propose(1, b"batch"), local.Propose(1, b"batch"))
+def send_probe(node):
+    node.receive(KV, local.Propose(1, b"batch"), local.Propose(2, EMPTY_BATCH))
 
 
 # ---------------------------------------------------------------- the leader transfers
@@ -221,7 +222,7 @@ def test_stalled_leader_steps_down_if_its_transfer_fails():
 @pytest.mark.parametrize("heartbeat_ms", [20, 150])
 def test_follower_takes_over_if_large_packets_to_the_leader_are_lost(heartbeat_ms):
     peers = follow(Config(heartbeat_ms=heartbeat_ms), mtu_ids=(1,), between_ms=UNREACHABLE_MS)
-    repeat_a_proposal(peers.node)
+    send_probe(peers.node)
     assert peers.run(2_000) == peer.RequestVote(1, 1, transfer=True, is_takeover=True)
 
 
@@ -244,14 +245,14 @@ def test_follower_takes_over_from_a_leader_that_pauses_again_and_again():
 
 def test_follower_stays_if_only_its_own_link_to_the_leader_fails():
     peers = follow(mtu_ids=(1,))
-    repeat_a_proposal(peers.node)
+    send_probe(peers.node)
     assert peers.run(10_000) is None
     assert peers.last_report().worst_ms[0] == UNREACHABLE_MS, "the follower has stopped measuring"
 
 
 def test_follower_that_reaches_no_quorum_does_not_take_over():
     peers = follow(mtu_ids=(1, 3), between_ms=UNREACHABLE_MS)
-    repeat_a_proposal(peers.node)
+    send_probe(peers.node)
     assert peers.run(10_000) is None
 
 

@@ -1,18 +1,22 @@
-"""Batches in flight: retries, fencing, deadlines, and the outcome that may be reported for each."""
+"""Batches in flight: probes, the window, fencing, deadlines, and the outcome that may be reported for each."""
 
+import random
+from collections import deque
 from dataclasses import replace
 
 import pytest
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import NoLeader, Overloaded, Timeout, Uncertain
-from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.node.kv_server.data.writes import BatchQueue
+from danube_raft.node.kv_server.clients.requests import ClientRequest, SlowRequestLog
+from danube_raft.node.kv_server.data.batch_queue import BatchQueue
+from danube_raft.node.kv_server.data.proposal_window import INITIAL_WINDOW_BYTES
 from danube_raft.wire.client import VERSION
-from danube_raft.wire.commands import pack_batch
+from danube_raft.wire.commands import EMPTY_BATCH, pack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Propose
 from tests.support.kv.payloads import command, payload
+from tests.support.suite.seeds import series
 
 CONFIG = Config()
 
@@ -23,9 +27,16 @@ def add_put(batches, number, deadline=5_000, size=10, client=b"client"):
     return waiter
 
 
+class RecordingQueue(BatchQueue):
+    def __init__(self, config=CONFIG):
+        self.failures = []
+        super().__init__(config, SlowRequestLog(config), lambda each, error: self.failures.append((each, type(error))))
+
+
 def queue_with_leader(config=CONFIG):
-    batches = BatchQueue(config)
-    assert list(batches.leader_changed(has_leader=True, now=0)) == []
+    batches = RecordingQueue(config)
+    batches.leader_changed(1, has_leader=True, now=0)
+    assert batches.tick(0) == []
     return batches
 
 
@@ -33,11 +44,11 @@ def test_requests_of_one_iteration_form_one_batch():
     batches = queue_with_leader()
     add_put(batches, 1)
     add_put(batches, 2)
-    (proposal_message,) = batches.flush(0)
+    (proposal_message,) = batches.tick(0)
     assert proposal_message == Propose(
         1, pack_batch((command("put", "/k1", b"v" * 10), command("put", "/k2", b"v" * 10)))
     )
-    assert list(batches.flush(1)) == []
+    assert batches.tick(1) == []
 
 
 def test_batches_split_at_size_limit_and_oversized_command_gets_own_batch():
@@ -45,109 +56,130 @@ def test_batches_split_at_size_limit_and_oversized_command_gets_own_batch():
     for number in range(4):
         add_put(batches, number, size=900)
     add_put(batches, 9, size=5_000)
-    sizes = [len(proposal.payload) for proposal in batches.flush(0)]
+    sizes = [len(proposal.payload) for proposal in batches.tick(0)]
     assert len(sizes) == 3
     assert all(size <= 2_048 for size in sizes[:2])
     assert sizes[2] > 5_000
 
 
-def test_unacknowledged_proposal_is_retried_unchanged():
+def test_timer_sends_only_probes_until_the_loss_is_certain():
     batches = queue_with_leader()
     add_put(batches, 1)
-    (first_proposal,) = batches.flush(0)
+    (proposal,) = batches.tick(0)
     assert batches.next_tick_at == CONFIG.propose_retry_ms
-    assert batches.tick(CONFIG.propose_retry_ms - 1) == ([], [])
-    assert batches.tick(CONFIG.propose_retry_ms) == ([first_proposal], [])
+    assert batches.tick(CONFIG.propose_retry_ms - 1) == []
+    for count in (1, 2, 3):
+        assert batches.tick(count * CONFIG.propose_retry_ms) == [Propose(2, EMPTY_BATCH)]
+    assert batches.pop_applied(2, 1_600) is None
+    assert batches.tick(1_600) == [Propose(3, proposal.payload)]
 
 
-def test_pending_batches_are_reproposed_to_new_leader():
+def test_new_leader_gets_a_probe_and_then_the_lost_batches_in_order():
+    batches = queue_with_leader()
+    for number in (1, 2, 3):
+        add_put(batches, number)
+        batches.tick(number)
+    batches.leader_changed(2, has_leader=True, now=4)
+    add_put(batches, 4)
+    assert batches.tick(4) == [Propose(4, EMPTY_BATCH)]
+    assert batches.pop_applied(1, 5) is not None
+    assert batches.tick(5) == []
+    batches.pop_applied(4, 6)
+    assert [each.payload for each in batches.tick(6)] == [payload("put", f"/k{n}", b"v" * 10) for n in (2, 3, 4)]
+
+
+def test_repeated_role_sends_nothing():
+    """Consensus repeats the role whenever a fault changes, as when a disk stalls."""
     batches = queue_with_leader()
     add_put(batches, 1)
-    list(batches.flush(0))
-    add_put(batches, 2)
-    list(batches.flush(1))
-    assert list(batches.leader_changed(has_leader=False, now=2)) == []
-    assert [proposal.seq for proposal in batches.leader_changed(has_leader=True, now=3)] == [1, 2]
+    batches.tick(0)
+    batches.leader_changed(1, has_leader=True, now=1)
+    assert batches.tick(1) == []
 
 
 def test_batch_overtaken_by_later_batch_gets_new_sequence_number():
     """The state machine accepts only increasing seqs, so it would never apply the old seq."""
     batches = queue_with_leader()
     add_put(batches, 1)
-    (first_proposal,) = batches.flush(0)
+    (first_proposal,) = batches.tick(0)
     add_put(batches, 2)
-    list(batches.flush(0))
-    assert batches.pop_applied(2) is not None
-    (retry,) = batches.fence(2, 1)
-    assert (retry.seq, retry.payload) == (3, first_proposal.payload)
-    assert batches.pop_applied(1) is None
-    batch = batches.pop_applied(3)
-    assert batch is not None
+    batches.tick(0)
+    assert batches.pop_applied(2, 1) is not None
+    assert batches.tick(1) == [Propose(3, first_proposal.payload)]
+    assert batches.pop_applied(1, 1) is None
+    assert batches.pop_applied(3, 1) is not None
     assert batches.waiting_commands == batches.waiting_bytes == 0
 
 
 def test_leaderless_request_expires_and_leaves_its_batch():
-    batches = BatchQueue(CONFIG)
+    batches = RecordingQueue()
     early_waiter, late_waiter = add_put(batches, 1, deadline=100), add_put(batches, 2, deadline=900)
-    assert list(batches.flush(0)) == []
+    assert batches.tick(0) == []
     assert batches.next_tick_at == 100
-    retry, expired = batches.tick(100)
-    assert not retry
-    assert [(waiter, type(error)) for waiter, error in expired] == [(early_waiter, NoLeader)]
-    (proposal_message,) = batches.leader_changed(has_leader=True, now=200)
-    assert proposal_message.payload == payload("put", "/k2", b"v" * 10), "the expired write has left the batch"
-    batch = batches.pop_applied(proposal_message.seq)
-    assert batch.waiters == [late_waiter]
+    assert batches.tick(100) == []
+    assert batches.failures == [(early_waiter, NoLeader)]
+    batches.leader_changed(1, has_leader=True, now=200)
+    (proposal,) = batches.tick(200)
+    assert proposal.payload == payload("put", "/k2", b"v" * 10), "the expired write has left the batch"
+    assert batches.pop_applied(proposal.seq, 201).waiters == [late_waiter]
 
 
 def test_proposed_request_expires_as_uncertain_and_stays_in_batch():
     batches = queue_with_leader()
     waiter = add_put(batches, 1, deadline=100)
-    (proposal_message,) = batches.flush(0)
-    _, expired = batches.tick(100)
-    assert [(expired_waiter, type(error)) for expired_waiter, error in expired] == [(waiter, Uncertain)]
-    (retry,) = batches.tick(600)[0]
-    assert retry == proposal_message
-    batch = batches.pop_applied(1)
-    assert batch.waiters == [None]
+    (proposal,) = batches.tick(0)
+    batches.tick(100)
+    assert batches.failures == [(waiter, Uncertain)]
+    batch = batches.pop_applied(1, 101)
+    assert (batch.waiters, pack_batch(batch.commands)) == ([None], proposal.payload)
+
+
+def test_lost_write_is_not_resent_after_its_deadline():
+    batches = queue_with_leader()
+    add_put(batches, 1, deadline=100)
+    add_put(batches, 2)
+    batches.tick(0)
+    (probe,) = batches.tick(500)
+    batches.pop_applied(probe.seq, 501)
+    assert batches.tick(501) == [Propose(3, payload("put", "/k2", b"v" * 10))]
 
 
 def test_locally_rejected_proposal_expires_as_timeout():
     batches = queue_with_leader()
     waiter = add_put(batches, 1, deadline=100)
-    (proposal_message,) = batches.flush(0)
-    batches.schedule_retry(proposal_message.seq, "overloaded", False, 10)
-    assert batches.tick(10 + CONFIG.retry_min_ms - 1) == ([], [])
-    (retry,) = batches.tick(10 + CONFIG.retry_min_ms)[0]
-    assert retry == proposal_message
-    batches.schedule_retry(proposal_message.seq, "overloaded", False, 70)
-    _, expired = batches.tick(100)
-    assert [(expired_waiter, type(error)) for expired_waiter, error in expired] == [(waiter, Timeout)]
+    (proposal,) = batches.tick(0)
+    batches.on_rejected(1, False, 10)
+    assert batches.tick(10 + CONFIG.retry_min_ms - 1) == []
+    assert batches.tick(10 + CONFIG.retry_min_ms) == [Propose(2, EMPTY_BATCH)]
+    batches.pop_applied(2, 65)
+    assert batches.tick(65) == [Propose(3, proposal.payload)]
+    batches.on_rejected(3, False, 70)
+    batches.tick(100)
+    assert batches.failures == [(waiter, Timeout)]
     assert batches.waiting_commands == 0
-    assert batches.tick(10_000) == ([], [])
+    assert batches.tick(10_000) == []
 
 
 def test_remotely_rejected_proposal_expires_as_uncertain():
-    """The network may duplicate the rejection of one proposal while another proposal is in a log."""
+    """The network may duplicate a proposal, so that one copy is rejected while another is in a log."""
     batches = queue_with_leader()
-    add_put(batches, 1, deadline=2_000)
-    list(batches.flush(0))
+    waiter = add_put(batches, 1, deadline=2_000)
+    batches.tick(0)
     for now in (10, 11):
-        batches.schedule_retry(1, "not-leader", True, now)
-    (retry,) = batches.tick(11 + CONFIG.retry_min_ms)[0]
-    assert retry.seq == 1
-    _, expired = batches.tick(2_000)
-    assert [type(error) for _, error in expired] == [Uncertain]
+        batches.on_rejected(1, True, now)
+    assert batches.tick(11 + CONFIG.retry_min_ms) == [Propose(2, EMPTY_BATCH)]
+    batches.tick(2_000)
+    assert batches.failures == [(waiter, Uncertain)]
 
 
-def test_write_expires_as_uncertain_if_only_its_reproposal_was_rejected():
+def test_write_expires_as_uncertain_if_only_its_probe_was_rejected():
     batches = queue_with_leader()
-    add_put(batches, 1, deadline=2_000)
-    list(batches.flush(0))
-    batches.tick(500)
-    batches.schedule_retry(1, "not-leader", False, 501)
-    _, expired = batches.tick(2_000)
-    assert [type(error) for _, error in expired] == [Uncertain]
+    waiter = add_put(batches, 1, deadline=2_000)
+    batches.tick(0)
+    (probe,) = batches.tick(500)
+    batches.on_rejected(probe.seq, False, 501)
+    batches.tick(2_000)
+    assert batches.failures == [(waiter, Uncertain)]
 
 
 def test_full_queue_rejects_writes_until_batch_is_applied():
@@ -156,8 +188,8 @@ def test_full_queue_rejects_writes_until_batch_is_applied():
     add_put(batches, 2, client=b"2")
     with pytest.raises(Overloaded, match="2 commands"):
         add_put(batches, 3, client=b"1")
-    list(batches.flush(0))
-    batches.pop_applied(1)
+    batches.tick(0)
+    batches.pop_applied(1, 1)
     add_put(batches, 3, client=b"3")
 
 
@@ -169,10 +201,10 @@ def test_one_client_is_limited_to_quarter_of_queue():
         add_put(batches, 3)
     for number in range(9):
         add_put(batches, number, client=b"%d" % number)
-    list(batches.flush(0))
+    batches.tick(0)
     with pytest.raises(Overloaded, match="12 commands"):
         add_put(batches, 9, client=b"1")
-    batches.pop_applied(1)
+    batches.pop_applied(1, 1)
     add_put(batches, 3)
 
 
@@ -197,35 +229,50 @@ def test_per_client_byte_quota_exempts_first_request():
     add_put(batches, 2, size=900, client=b"other")
 
 
-def test_batch_older_than_request_timeout_is_not_reproposed():
-    """The clients' sessions have expired by then, so the duplicate would go undetected and restore an old value."""
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_batch_older_than_longest_timeout_is_dropped(is_fenced):
+    """The sessions may have expired by then, so a duplicate would go undetected and restore an old value."""
     batches = queue_with_leader()
-    add_put(batches, 1)
-    list(batches.flush(0))
-    list(batches.leader_changed(has_leader=False, now=1_000))
-    assert len(batches.tick(5_000)[1]) == 1
-    assert [proposal.seq for proposal in batches.leader_changed(has_leader=True, now=MAX_REQUEST_DURATION_MS - 1)] == [
-        1
-    ]
-    assert list(batches.leader_changed(has_leader=True, now=MAX_REQUEST_DURATION_MS)) == []
-    assert batches.tick(MAX_REQUEST_DURATION_MS) == ([], [])
-    assert (batches.waiting_commands, batches.waiting_bytes) == (0, 0)
-    assert batches.next_tick_at == NEVER
+    batches.add(command("put", "/k", b"v"), INITIAL_WINDOW_BYTES, lambda: None)
+    batches.tick(0)
+    (probe,) = batches.tick(MAX_REQUEST_DURATION_MS - 1)
+    if is_fenced:
+        batches.pop_applied(probe.seq, MAX_REQUEST_DURATION_MS)
+    batches.leader_changed(2, has_leader=True, now=MAX_REQUEST_DURATION_MS)
+    assert batches.tick(MAX_REQUEST_DURATION_MS) == []
+    assert (batches.waiting_commands, batches.waiting_bytes, batches.next_tick_at) == (0, 0, NEVER)
+    add_put(batches, 1, deadline=2 * MAX_REQUEST_DURATION_MS)
+    assert len(batches.tick(MAX_REQUEST_DURATION_MS)) == 1
 
 
-def test_expired_batch_overtaken_by_later_batch_is_not_reproposed():
-    batches = queue_with_leader()
-    add_put(batches, 1)
-    list(batches.flush(0))
-    add_put(batches, 2, deadline=MAX_REQUEST_DURATION_MS + 5_000)
-    list(batches.flush(MAX_REQUEST_DURATION_MS - 1))
-    assert batches.pop_applied(2) is not None
-    assert list(batches.fence(2, MAX_REQUEST_DURATION_MS)) == []
+def run_behind_bottleneck(arrivals, bytes_per_ms, delay_ms, timeout_ms):
+    """Serve (time, size) arrivals through one link. Returns (time, size) of each success."""
+    batches, arrivals, in_flight, successes, link_free_at = queue_with_leader(), deque(arrivals), deque(), [], 0
+    for now in range(0, int(arrivals[-1][0]) + timeout_ms, 5):
+        while arrivals and arrivals[0][0] <= now:
+            _, size = arrivals.popleft()
+            add_put(batches, 1, now + timeout_ms, size, b"%d" % len(arrivals))
+        while in_flight and in_flight[0][0] <= now:
+            if batch := batches.pop_applied(in_flight.popleft()[1], now):
+                successes += [(now, waiter.size) for waiter in batch.waiters if waiter]
+        for proposal in batches.tick(now):
+            link_free_at = max(link_free_at, now) + len(proposal.payload) / bytes_per_ms
+            in_flight.append((link_free_at + delay_ms, proposal.seq))
+    return successes
 
 
-def test_large_batch_is_retried_later():
-    batches = queue_with_leader()
-    add_put(batches, 1, size=4 << 20)
-    (proposal_message,) = batches.flush(0)
-    assert batches.tick(2 * CONFIG.propose_retry_ms - 1) == ([], [])
-    assert batches.tick(2 * CONFIG.propose_retry_ms) == ([proposal_message], [])
+@pytest.mark.parametrize("seed", series(6, long=200))
+def test_overload_keeps_the_link_busy_with_writes_that_succeed(seed):
+    rng = random.Random(seed)
+    bytes_per_ms, timeout_ms, factor = rng.randint(300, 800), rng.choice((2_000, 5_000)), rng.uniform(1.1, 10)
+    size = bytes_per_ms * rng.randint(30, 150)
+    puts = [(rng.uniform(0, 30_000), size) for _ in range(int(30_000 * factor * bytes_per_ms / size))]
+    renewals = [(now, 50) for now in range(10_000, 30_000, 1_000)]
+    successes = run_behind_bottleneck(sorted(puts + renewals), bytes_per_ms, rng.randint(1, 300), timeout_ms)
+    assert sum(size for now, size in successes if 10_000 <= now < 30_000) >= 0.9 * 20_000 * bytes_per_ms
+    assert sum(size == 50 for _, size in successes) == len(renewals)
+
+
+@pytest.mark.parametrize(("delay_ms", "count"), [(1, 400), (300, 200), (600, 100)])
+def test_burst_that_can_meet_its_deadline_is_served_whole(delay_ms, count):
+    assert len(run_behind_bottleneck([(0, 100_000)] * count, 12_000, delay_ms, 5_000)) == count

@@ -22,7 +22,7 @@ TTL_MS = 100
 
 def take_proposals(node):
     """Return the seq and first command of each batch since the last call."""
-    return {(proposal.seq, unpack(proposal.payload)[0][NAME]) for proposal in node.pop_sent(local.Propose)}
+    return {(each.seq, first[NAME]) for each in node.pop_sent(local.Propose) for first in unpack(each.payload)[:1]}
 
 
 @pytest.mark.slow
@@ -55,9 +55,9 @@ def test_lost_lease_expiry_proposal_is_retried(tmp_path):
     node.advance(TTL_MS)
     assert take_proposals(node) == {(1, "expire")}
     node.advance(MAX_REQUEST_DURATION_MS - 1)
-    assert take_proposals(node) <= {(1, "expire")}, "only the same batch is retried"
+    assert not take_proposals(node), "only probes are sent"
     node.advance(1)
-    assert take_proposals(node) == {(2, "expire")}
+    assert take_proposals(node) == {(3, "expire")}
 
 
 def test_compaction_repeats_until_history_fits_limit(monkeypatch):

@@ -8,8 +8,8 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, RATE_LIMIT_WINDOW_MS
 from danube_raft.node.handler import CONSENSUS, KV, LOG
-from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.node.kv_server.data.writes import BatchQueue
+from danube_raft.node.kv_server.clients.requests import ClientRequest, SlowRequestLog
+from danube_raft.node.kv_server.data.batch_queue import BatchQueue
 from danube_raft.wire.local import ReadIndex, ReadReady, Role
 from tests.support.kv.payloads import command
 from tests.support.stepped.stepped_kv import SteppedKv, put
@@ -134,11 +134,11 @@ def test_slow_requests_over_log_rate_limit_are_summarized_in_one_line(log_lines)
 
 
 def test_write_with_rejected_proposal_is_logged_as_waiting_for_leader(log_lines):
-    batches = BatchQueue(CONFIG)
-    list(batches.leader_changed(has_leader=True, now=0))
+    batches = BatchQueue(CONFIG, SlowRequestLog(CONFIG), lambda *_: None)
+    batches.leader_changed(1, has_leader=True, now=0)
     batches.add(command("put", "/k", b"v"), 10, ClientRequest((1, "put", 1), (), 10, 2_000))
-    list(batches.flush(0))
-    batches.schedule_retry(1, "overloaded", False, 1)
+    batches.tick(0)
+    batches.on_rejected(1, False, 1)
     batches.tick(2_000)
     assert log_lines == ["slow request: put took 2000 ms, 2000 ms of it waiting for a leader to accept the proposal"]
 

@@ -11,6 +11,7 @@ from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
 from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.wire import local
+from danube_raft.wire.commands import EMPTY_BATCH
 from tests.simulator.memory_files import READ, MemoryDirectory, MemorySnapshots
 from tests.support.kv.kv_snapshots import encode_snapshot
 from tests.support.kv.payloads import payload
@@ -126,7 +127,8 @@ def test_install_completes_pending_writes_from_session_results(tmp_path):
     assert node.replies(1) == [(0, 8, 8, 1, None)]
     assert node.replies(2)[0][0] == Uncertain.code
     assert node.replies(3) == []
-    assert node.pop_sent(local.Propose) == [third]
+    node.advance(node.kv.replica.config.propose_retry_ms)
+    assert node.pop_sent(local.Propose) == [local.Propose(third.seq + 1, EMPTY_BATCH)]
     assert node.kv.writes.batches.waiting_commands == 1
     node.commit(batch(21, third.payload, (1, 1, third.seq)))
     assert node.replies(3)[0][0] == 0

@@ -206,34 +206,20 @@ def test_oversized_write_gets_its_own_group(log):
     assert run_iteration(writer) == [Durable(2)]
 
 
-def test_log_read_reflects_earlier_queued_writes_but_not_later_ones(log):
+def test_reads_leave_before_the_next_fsync_and_alternate_with_writes(log):
     writer = start_writer(log)
-    messages = (
-        FIRST_WRITE,
-        write(2, entry(2)),
-        ReadLog(1, 9, MAX_BYTES),
-        write(3, entry(2, 3), truncate_from=2, hard_state=HardState(3, 0)),
-        ReadLog(2, 9, MAX_BYTES),
-    )
-    assert run_iteration(writer, *messages) == [
-        Durable(2),
-        LogChunk(1, (entry(1), entry(2))),
-        Durable(3),
-        LogChunk(2, (entry(2, 3),)),
-    ]
+    run_iteration(writer, FIRST_WRITE, write(2, entry(2)))
+    replacing_write = write(3, entry(2, 3), truncate_from=2, hard_state=HardState(3, 0))
+    assert run_iteration(writer, replacing_write, ReadLog(1, 9, MAX_BYTES)) == [LogChunk(1, (entry(1), entry(2)))]
+    assert run_iteration(writer, ReadLog(2, 9, MAX_BYTES)) == [Durable(3)]
+    assert writer.next_timer() == 1_001
+    assert run_iteration(writer) == [LogChunk(2, (entry(2, 3),))]
 
 
 def test_read_outside_log_returns_empty_chunk(log):
     writer = start_writer(log)
-    messages = (
-        FIRST_WRITE,
-        write(2, entry(2), entry(3)),
-        Purge(2, 0, b""),
-        ReadLog(2, 3, MAX_BYTES),
-        ReadLog(3, 3, MAX_BYTES),
-    )
-    assert run_iteration(writer, *messages, ReadLog(4, 9, MAX_BYTES)) == [
-        Durable(2),
+    assert run_iteration(writer, FIRST_WRITE, write(2, entry(2), entry(3)), Purge(2, 0, b"")) == [Durable(2)]
+    assert run_iteration(writer, ReadLog(2, 3, MAX_BYTES), ReadLog(3, 3, MAX_BYTES), ReadLog(4, 9, MAX_BYTES)) == [
         LogChunk(2, ()),
         LogChunk(3, (entry(3),)),
         LogChunk(4, ()),
@@ -249,11 +235,9 @@ def test_reads_per_iteration_are_limited_in_bytes(log):
 
 def test_snapshot_install_is_ordered_with_log_writes(log):
     writer = start_writer(log)
-    messages = (FIRST_WRITE, InstallPoint(2, 10, 1, CHAIN, 0, b""), write(3, entry(11)), ReadLog(1, 20, MAX_BYTES))
-    assert run_iteration(writer, *messages, ReadLog(11, 20, MAX_BYTES)) == [
-        Durable(1),
-        Durable(2),
-        Durable(3),
+    messages = (FIRST_WRITE, InstallPoint(2, 10, 1, CHAIN, 0, b""), write(3, entry(11)))
+    assert run_iteration(writer, *messages) == [Durable(1), Durable(2), Durable(3)]
+    assert run_iteration(writer, ReadLog(1, 20, MAX_BYTES), ReadLog(11, 20, MAX_BYTES)) == [
         LogChunk(1, ()),
         LogChunk(11, (entry(11),)),
     ]
@@ -276,7 +260,7 @@ def test_failed_write_is_never_acknowledged(log, failure_point):
     assert run_iteration(writer, FIRST_WRITE) == [Durable(1)]
     log.database.fail_next_write(failure_point)
     with pytest.raises(DiskFailed):
-        run_iteration(writer, write(2, entry(2)), ReadLog(1, 2, MAX_BYTES), write(3, entry(3)))
+        run_iteration(writer, write(2, entry(2)), GetChain(1), write(3, entry(3)))
     assert writer.outbox == []
     with pytest.raises(DiskFailed):
         writer.tick(2_000)

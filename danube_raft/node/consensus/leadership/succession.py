@@ -39,6 +39,7 @@ from danube_raft.node.handler import PEER_SENT_BYTES
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import RandomSource
 from danube_raft.wire import features, local, peer
+from danube_raft.wire.commands import EMPTY_BATCH
 from danube_raft.wire.entry import Configuration
 
 MIN_NETWORK_BYTES_PER_MS = 10_000
@@ -95,7 +96,6 @@ class Succession(Collaborator):
         self._leadership: _Leadership | None = None
         self._operator_chosen_term = 0
         self._patience = Patience(state.config)
-        self._last_proposed_seq = 0
         self._awaited_index = self._awaited_since = 0
         """A commit index of the leader, and when this follower noticed it."""
         self._takeover_at = NEVER
@@ -130,10 +130,8 @@ class Succession(Collaborator):
         return self._takeover_at
 
     def _on_proposal(self, proposal: local.Propose, now: int) -> None:
-        """The kv-server repeats a batch that is overdue, which may never have reached the leader."""
-        if proposal.seq > self._last_proposed_seq:
-            self._last_proposed_seq = proposal.seq
-        else:
+        """The kv-server sends a probe for a batch that is overdue, which may never have reached the leader."""
+        if proposal.payload == EMPTY_BATCH:
             self._monitor.request_measurement(now)
 
     # ---------------------------------------------------------------- the leader

@@ -1,0 +1,407 @@
+"""The batches of this node, from the first request to the applied entry.
+
+The writes of one event-loop iteration form a batch. It is *queued* until there is a leader and space in the window
+(`proposal_window.py`), and then *in flight* under a new sequence number, `seq`. The state machine applies a batch only
+if its (boot epoch, seq) is the highest so far from this node, so applying a seq *fences* all lower ones.
+
+    queued ─── proposed ──► in flight ──► applied
+       ▲                        │
+       └────────────────────────┘ fenced, or rejected by this node's consensus
+
+Invariants:
+- A queued batch is in no entry that can be applied, and only a queued batch is proposed. A payload is therefore sent
+  again only after its loss is certain. A timer sends a *probe*, an empty batch that fences what was lost.
+- After a rejection or a change of term, only probes are sent until the affected batches are applied or fenced.
+- Only an entry that was applied locally fences, because a snapshot does not record which batches were skipped.
+- A request gets exactly one response. At its deadline, that is `Uncertain` if it is in flight. A queued request is
+  rejected and removed, at its deadline or when it cannot meet it any more.
+- A batch is dropped after `MAX_REQUEST_DURATION_MS`. `housekeeping.py` retries its own commands from such a batch.
+- Pending commands and bytes are bounded. Requests beyond the limit are rejected with `Overloaded`.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections import deque
+from collections.abc import Callable, Container, Iterator
+from operator import attrgetter
+from typing import NamedTuple
+
+from danube_raft.config import NEVER, Config
+from danube_raft.errors import DanubeRaftError, NoLeader, Overloaded, Timeout, Uncertain
+from danube_raft.kv.results import Result
+from danube_raft.node.histogram import Histogram
+from danube_raft.node.kv_server.clients.queues import QueueLimit
+from danube_raft.node.kv_server.clients.requests import (
+    STAGE_APPLY,
+    STAGE_COMMIT,
+    STAGE_WAITING_FOR_LEADER,
+    ClientRequest,
+    SlowRequestLog,
+)
+from danube_raft.node.kv_server.data.proposal_window import ProposalWindow
+from danube_raft.wire.commands import EMPTY_BATCH, NAME, SERIAL, SESSION, Command, pack_batch
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from danube_raft.wire.local import Propose
+
+OnApplied = Callable[[], None]
+"""Callback for a command that this node proposed on its own behalf, called when the command is applied."""
+
+
+class ResultWaiter(NamedTuple):
+    """Like `OnApplied`, for a callback that needs the command's result."""
+
+    on_result: Callable[[Result], None]
+
+
+MIN_IDENTIFIED_WRITE_BYTES = 1 << 10
+"""A duplicate of a smaller write costs too little to detect it before it is replicated."""
+LATENCY_MARGIN_FACTOR = 1.5
+"""In a backlog, a write is proposed only if it has this multiple of the current latency left."""
+
+
+class Batch:
+    """Commands that share a log entry, with their request sizes and waiters. A waiter is None after its response."""
+
+    __slots__ = (
+        "arrived_at",
+        "commands",
+        "deadline",
+        "load_bytes",
+        "may_be_duplicate",
+        "number",
+        "proposed_at",
+        "request_sizes",
+        "size",
+        "timeout_ms",
+        "waiters",
+    )  # fmt: skip
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        """The position in the order of arrival."""
+        self.commands: list[Command] = []
+        self.request_sizes: list[int] = []
+        self.waiters: list[ClientRequest | OnApplied | ResultWaiter | None] = []
+        self.size = 0
+        self.deadline = NEVER
+        self.arrived_at = 0
+        """Arrival time of the requests, taken at the end of their event-loop iteration."""
+        self.proposed_at = NEVER
+        """NEVER while the batch is queued."""
+        self.timeout_ms = self.load_bytes = 0
+        """The shortest timeout of its requests, and the bytes in flight, when it was proposed."""
+        self.may_be_duplicate = True
+
+    def list_requests(self) -> list[tuple[int, ClientRequest]]:
+        """Return the client requests that have no response yet, with their positions."""
+        return [(position, each) for position, each in enumerate(self.waiters) if isinstance(each, ClientRequest)]
+
+    def list_write_ids(self) -> tuple[str, ...]:
+        """Return `Propose.write_ids`."""
+        commands = self.commands
+        if not self.may_be_duplicate or not all(command[SERIAL] for command in commands):
+            return ()
+        return tuple([f"{command[SESSION]}/{command[SERIAL]}" for command in commands])
+
+
+class BatchQueue:
+    """The queued batches and the batches in flight. `reject` sends an error response."""
+
+    def __init__(
+        self, config: Config, slow_log: SlowRequestLog, reject: Callable[[ClientRequest, DanubeRaftError], None]
+    ) -> None:
+        self._config = config
+        self._slow_log = slow_log
+        self._reject = reject
+        self._open_batch = Batch(0)
+        self._closed_batches: list[Batch] = []
+        self.queued: deque[Batch] = deque()
+        self._in_flight: dict[int, Batch] = {}
+        """By seq, in ascending order."""
+        self._window = ProposalWindow()
+        self._backlog_latency_ms = 0
+        """The latency of the last batch that was proposed out of the present backlog, or 0. A stall or an election
+        that has caused the backlog does not count, because it says nothing about the batches that follow."""
+        self.last_seq = 0
+        """The seq of the newest proposal."""
+        self._awaited_seq = 0
+        """No batch is proposed until this seq is applied or fenced. 0 if there is none."""
+        self._probe_seq = -1
+        self._probe_at = NEVER
+        self._term = 0
+        self._has_leader = False
+        self._expiry_at = NEVER
+        self.waiting_commands = 0
+        self.waiting_bytes = 0
+        self._limit = QueueLimit(config, "{} commands are already pending; retry shortly", self)
+        self._latency_histogram = Histogram()
+        self._command_count_by_latency_ms: dict[int, int] = {}
+        """Command counts by latency in ms, not yet added to `_latency_histogram`."""
+        self.timed_out_command_count = 0
+        """Number of client commands that could not be applied by their deadline."""
+
+    @property
+    def next_tick_at(self) -> int:
+        """When to call `tick`, unless a command is added or the state of a batch changes before."""
+        return min(self._probe_at, self._expiry_at)
+
+    @property
+    def durations(self) -> Histogram:
+        """Latency of commands, from arrival to response."""
+        while self._command_count_by_latency_ms:
+            duration_ms, count = self._command_count_by_latency_ms.popitem()
+            self._latency_histogram.observe(duration_ms * 1_000_000, count)
+        return self._latency_histogram
+
+    def unapplied(self) -> list[Batch]:
+        """Return all batches with pending commands, including the open batch."""
+        batches = (*self._in_flight.values(), *self.queued, *self._closed_batches, self._open_batch)
+        return [batch for batch in batches if batch.commands]
+
+    def waiters(self) -> Iterator[ClientRequest]:
+        """Yield the client requests of all pending commands."""
+        for batch in self.unapplied():
+            yield from (waiter for waiter in batch.waiters if isinstance(waiter, ClientRequest))
+
+    def add(self, command: Command, size: int, waiter: ClientRequest | OnApplied | ResultWaiter) -> None:
+        """Add a command to the open batch. `size` is the size of its request in bytes. Raises Overloaded."""
+        config, batch = self._config, self._open_batch
+        deadline = NEVER
+        if isinstance(waiter, ClientRequest):
+            deadline = waiter.deadline
+            # Fast path: most puts need only these two comparisons.
+            limit = self._limit
+            if (
+                self.waiting_commands >= limit.max_commands_per_owner
+                or self.waiting_bytes + size > limit.max_bytes_per_owner
+            ):
+                limit.check(waiter)
+        if batch.size and batch.size + size > config.batch_max_bytes:
+            self._close_batch()
+            batch = self._open_batch
+        batch.commands.append(command)
+        batch.request_sizes.append(size)
+        batch.waiters.append(waiter)
+        batch.size += size
+        if deadline < batch.deadline:  # noqa: PLR1730 -- avoids the cost of calling min()
+            batch.deadline = deadline
+        self.waiting_commands += 1
+        self.waiting_bytes += size
+
+    def _close_batch(self) -> None:
+        self._closed_batches.append(self._open_batch)
+        self._open_batch = Batch(self._open_batch.number + 1)
+
+    # ---------------------------------------------------------------- proposing
+
+    def tick(self, now: int) -> list[Propose]:
+        """Queue this iteration's batches, fail overdue requests, and return the proposals to send."""
+        if self._open_batch.commands:
+            self._close_batch()
+            for batch in self._closed_batches:
+                batch.arrived_at = now
+                self._expiry_at = min(self._expiry_at, batch.deadline, now + MAX_REQUEST_DURATION_MS)
+            self.queued += self._closed_batches
+            self._closed_batches.clear()
+            self._probe_at = min(self._probe_at, now + self._config.propose_retry_ms)
+        if now >= self._expiry_at:
+            self._expire(now)
+        proposals = self._probe_if_overdue(now) if now >= self._probe_at else []
+        queued = self.queued
+        while queued and self._has_leader and not self._awaited_seq and self._window.has_space(queued[0].size):
+            batch = queued.popleft()
+            if queued and self._backlog_latency_ms:
+                self._shed_late_requests(batch, now)
+            if batch.commands:
+                proposals.append(self._propose(batch, now))
+        if not queued:
+            self._backlog_latency_ms = 0
+        return proposals
+
+    def _propose(self, batch: Batch, now: int) -> Propose:
+        self.last_seq += 1
+        self._in_flight[self.last_seq] = batch
+        self._window.used_bytes += batch.size
+        batch.proposed_at, batch.load_bytes = now, self._window.used_bytes
+        batch.timeout_ms = batch.deadline - batch.arrived_at
+        payload = pack_batch(batch.commands)
+        has_large_writes = len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
+        return Propose(self.last_seq, payload, batch.list_write_ids() if has_large_writes else ())
+
+    def _probe_if_overdue(self, now: int) -> list[Propose]:
+        interval_ms = self._config.propose_retry_ms
+        if not self._has_leader or not self.waiting_commands:
+            # Without a pending batch there is no order to keep, and the next batch tests the leader as a probe would.
+            self._probe_at, self._awaited_seq = NEVER, 0
+            return []
+        oldest_proposed_at = next((batch.proposed_at for batch in self._in_flight.values()), now)
+        if not self._awaited_seq and now < oldest_proposed_at + interval_ms:
+            self._probe_at = oldest_proposed_at + interval_ms
+            return []
+        self._probe_at = now + interval_ms
+        if self._probe_seq != self.last_seq:
+            self._probe_seq = self.last_seq = self.last_seq + 1
+        return [Propose(self._probe_seq, EMPTY_BATCH)]
+
+    def leader_changed(self, term: int, has_leader: bool, now: int) -> None:
+        """Record the current role. The leader of a new term may lack the batches that are in flight."""
+        if has_leader and (term != self._term or not self._has_leader):
+            self._term, self._probe_at = term, now
+            self._awaited_seq = max(self._in_flight, default=0)
+        self._has_leader = has_leader
+
+    def on_rejected(self, seq: int, by_other_node: bool, now: int) -> None:
+        """Handle a rejected proposal. Another node's rejection proves no loss, because it may concern a copy."""
+        if seq in self._in_flight:
+            self._awaited_seq = max(self._awaited_seq, seq)
+            if not by_other_node:
+                self._requeue(self._pop_in_flight(seq))
+        self._probe_at = min(self._probe_at, now + self._config.retry_min_ms)
+
+    # ---------------------------------------------------------------- applying
+
+    def pop_applied(self, seq: int, now: int) -> Batch | None:
+        """Queue the batches that the entry of `seq` fences, and remove and return its own batch, if it is in flight."""
+        if seq >= self._awaited_seq:
+            self._awaited_seq = 0
+        in_flight = self._in_flight
+        while in_flight and (oldest_seq := next(iter(in_flight))) < seq:
+            self._requeue(self._pop_in_flight(oldest_seq))
+        if seq not in in_flight:
+            return None
+        batch = self._pop_in_flight(seq)
+        self._release_queue_space(len(batch.commands), batch.size)
+        latency_ms = now - batch.proposed_at
+        if batch.timeout_ms <= MAX_REQUEST_DURATION_MS:
+            self._window.adapt(batch.load_bytes, latency_ms, batch.timeout_ms)
+        if self.queued and batch.proposed_at > batch.arrived_at:
+            self._backlog_latency_ms = latency_ms
+        return batch
+
+    def requeue_unapplied(self, batch: Batch) -> None:
+        """Take back a batch from `pop_applied`, because its entry was empty although it is no duplicate."""
+        self.waiting_commands += len(batch.commands)
+        self.waiting_bytes += batch.size
+        self._requeue(batch)
+
+    def pop_covered(self, seq: int) -> list[Batch]:
+        """Remove and return the batches up to `seq`, which is this node's last seq in an installed snapshot."""
+        if seq >= self._awaited_seq:
+            self._awaited_seq = 0
+        batches = [self._pop_in_flight(batch_seq) for batch_seq in list(self._in_flight) if batch_seq <= seq]
+        for batch in batches:
+            self._release_queue_space(len(batch.commands), batch.size)
+        return batches
+
+    def _pop_in_flight(self, seq: int) -> Batch:
+        batch = self._in_flight.pop(seq)
+        self._window.used_bytes -= batch.size
+        return batch
+
+    def _requeue(self, batch: Batch) -> None:
+        # Consensus would take the batch for a duplicate of its own lost proposal.
+        batch.proposed_at, batch.may_be_duplicate = NEVER, False
+        self._remove_finished_commands(batch)
+        if batch.commands:
+            insort(self.queued, batch, key=attrgetter("number"))
+
+    def _release_queue_space(self, command_count: int, size: int) -> None:
+        self.waiting_commands -= command_count
+        self.waiting_bytes -= size
+        self._limit.invalidate_owner_usage()
+        assert self.waiting_commands >= 0 <= self.waiting_bytes, "each command is counted once"
+
+    def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
+        """Record the latency of completed batches, and log their slow requests."""
+        for batch in batches:
+            duration_ms = now - batch.arrived_at
+            self._command_count_by_latency_ms[duration_ms] = self._command_count_by_latency_ms.get(
+                duration_ms, 0
+            ) + len(batch.commands)
+            if duration_ms < self._slow_log.threshold_ms:
+                continue
+            stages = (
+                (STAGE_WAITING_FOR_LEADER, batch.proposed_at),
+                (STAGE_COMMIT, committed_at),
+                (STAGE_APPLY, now),
+            )
+            for command, waiter in zip(batch.commands, batch.waiters, strict=True):
+                if isinstance(waiter, ClientRequest):
+                    self._slow_log.record(command[NAME], batch.arrived_at, now, stages)
+
+    # ---------------------------------------------------------------- deadlines
+
+    def expire_all(self, now: int) -> None:
+        """Make the next `tick` fail every pending request."""
+        for batch in (*self._in_flight.values(), *self.queued):
+            for position, request in batch.list_requests():
+                batch.waiters[position] = request._replace(deadline=now)
+                batch.deadline = self._expiry_at = now
+
+    def _expire(self, now: int) -> None:
+        self._expiry_at = NEVER
+        for batch in (*self._in_flight.values(), *self.queued):
+            if now >= batch.deadline:
+                overdue_positions = {position for position, each in batch.list_requests() if each.deadline <= now}
+                self._fail_requests(batch, overdue_positions, self._deadline_error(batch), now)
+            dropped_at = batch.arrived_at + MAX_REQUEST_DURATION_MS
+            if now >= dropped_at:
+                self._drop(batch)
+            elif batch.commands:
+                self._expiry_at = min(self._expiry_at, batch.deadline, dropped_at)
+        self._in_flight = {seq: batch for seq, batch in self._in_flight.items() if batch.commands}
+        self.queued = deque([batch for batch in self.queued if batch.commands])
+
+    def _drop(self, batch: Batch) -> None:
+        if batch.proposed_at != NEVER:
+            self._window.used_bytes -= batch.size
+        self._release_queue_space(len(batch.commands), batch.size)
+        batch.commands = []
+
+    def _deadline_error(self, batch: Batch) -> DanubeRaftError:
+        if batch.proposed_at != NEVER:
+            return Uncertain("the deadline passed before the write was applied; it may still be applied")
+        if not self._has_leader:
+            return NoLeader("timed out waiting for a leader; the write was not applied")
+        return Timeout("timed out before the write could be proposed; it was not applied")
+
+    def _shed_late_requests(self, batch: Batch, now: int) -> None:
+        """Reject the requests that would take the capacity of later ones and still miss their deadlines.
+
+        Writes far below the average size, such as lease renewals among large puts, cost too little to be rejected.
+        """
+        completes_at = now + LATENCY_MARGIN_FACTOR * self._backlog_latency_ms
+        if batch.deadline < completes_at:
+            min_size = self.waiting_bytes // self.waiting_commands // 4
+            requests = batch.list_requests()
+            positions = {
+                position for position, each in requests if each.deadline < completes_at and each.size >= min_size
+            }
+            error = Overloaded("the write was not applied: it would time out behind other writes; retry shortly")
+            self._fail_requests(batch, positions, error, now)
+
+    def _fail_requests(self, batch: Batch, positions: Container[int], error: DanubeRaftError, now: int) -> None:
+        stages = ((STAGE_WAITING_FOR_LEADER, min(batch.proposed_at, now)), (STAGE_COMMIT, now))
+        batch.deadline = NEVER
+        for position, request in batch.list_requests():
+            if position not in positions:
+                batch.deadline = min(batch.deadline, request.deadline)
+                continue
+            batch.waiters[position] = None
+            self.timed_out_command_count += 1
+            self._reject(request, error)
+            if self._slow_log.is_slow(now - batch.arrived_at):
+                self._slow_log.record(batch.commands[position][NAME], batch.arrived_at, now, stages)
+        if batch.proposed_at == NEVER:
+            self._remove_finished_commands(batch)
+
+    def _remove_finished_commands(self, batch: Batch) -> None:
+        """Remove the commands whose requests have had their response from a batch that is not in flight."""
+        positions = [position for position, waiter in enumerate(batch.waiters) if waiter is not None]
+        batch.request_sizes = [batch.request_sizes[position] for position in positions]
+        remaining_bytes = sum(batch.request_sizes)
+        self._release_queue_space(len(batch.commands) - len(positions), batch.size - remaining_bytes)
+        batch.commands = [batch.commands[position] for position in positions]
+        batch.waiters = [batch.waiters[position] for position in positions]
+        batch.size = remaining_bytes
