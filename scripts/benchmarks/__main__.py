@@ -57,8 +57,10 @@ from scripts.benchmarks.peak_memory import MEMORY_ROWS, memory_limit, peak_memor
 from scripts.benchmarks.results import Results, Run
 from scripts.benchmarks.scenarios import SCENARIOS, Measurement
 from scripts.benchmarks.sick_node import command as sick_node
+from scripts.benchmarks.sick_node import overload_report
 from scripts.benchmarks.sick_node.availability_report import format_summary
 from scripts.benchmarks.sick_node.combinations import is_combination
+from scripts.benchmarks.sick_node.overload_cases import is_overload_case
 from scripts.benchmarks.slow_watcher import slow_watcher
 from scripts.benchmarks.soak import soak
 from scripts.benchmarks.standalone_cases import STANDALONE_CASES
@@ -294,6 +296,9 @@ def _show_record(parser: argparse.ArgumentParser, path: Path) -> int:
         parser.error(f"{path} has an older format: show it with the checkout that recorded it")
     if results.runs and all(is_combination(run.case) for run in results.runs):
         print(format_summary(results.runs))
+        return 0
+    if results.runs and all(is_overload_case(run.case) for run in results.runs):
+        print(overload_report.format_tables(results.runs, is_brief=True))
         return 0
     if any(run.timeline for run in results.runs):
         print(performance_page.format_sick_node_table(results))

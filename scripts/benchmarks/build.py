@@ -34,7 +34,7 @@ def _run(*command: str | Path, cwd: Path = BENCH_DIR) -> None:
 
 @functools.cache
 def build_go_program(name: str) -> Path:
-    """The program `server` (etcd), `load`, `sick-node`, `pinned` or `delay`. Raises BuildError."""
+    """The program `server` (etcd), `load`, `sick-node`, `pinned`, `puts` or `delay`. Raises BuildError."""
     program = CACHE / "go-bench" / name
     _run("go", "build", "-buildvcs=false", "-o", program, f"./{name}", cwd=BENCH_DIR / "etcd")
     return program

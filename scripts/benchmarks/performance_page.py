@@ -17,6 +17,8 @@ from scripts.benchmarks.comparison import CASES, DEFAULT_PLAN, Step, select_step
 from scripts.benchmarks.results import Results, Run
 from scripts.benchmarks.sick_node.combinations import is_combination
 from scripts.benchmarks.sick_node.figures import TIMELINE_STEP_S, TIMEOUT_MS
+from scripts.benchmarks.sick_node.overload_cases import OFFERED, is_overload_case
+from scripts.benchmarks.sick_node.overload_report import get_case
 from scripts.benchmarks.sick_node.report import build_table
 from scripts.benchmarks.systems import DANUBE, ETCD, Figures
 
@@ -30,6 +32,11 @@ PUT_PANELS = {
     "1 client on loopback": (0, "put-1"),
     "1 client, 60 ms between the nodes": (60, "put-1"),
 }
+OVERLOAD_LINES = {
+    (ETCD, GO): ("etcd, Go client", COLOURS[ETCD]),
+    (DANUBE, GO): ("danube-raft, Go client", COLOURS[DANUBE]),
+    (DANUBE, "asyncio"): ("danube-raft, native client", "#1a8a5a"),
+}
 RATIO_TICKS = (0.25, 0.5, 1, 2, 4, 8)
 SICK_NODE_FIGURES = {"p99_ms": ",.0f", "failed_percent": ".0f", "watch_lag_s": ".1f", "lost_leases": "g"}
 
@@ -39,6 +46,8 @@ def draw_charts(results: Results) -> dict[str, str]:
     charts = {}
     if runs := [run for run in results.runs if (run.case, run.client) == (HUNG_DISK, GO) and run.timeline]:
         charts["sick-node.svg"] = _draw_hung_disk(runs, results.conditions["seconds"])
+    if runs := [run for run in results.runs if run.case.startswith(OFFERED) and run.figures]:
+        charts["overload.svg"] = _draw_overload(runs)
     steps = [step for step in select_steps(CASES, LIBRARIES, DEFAULT_PLAN) if table.ratios(results, step)]
     if any((step.delay_ms, step.case) in PUT_PANELS.values() for step in steps):
         charts["puts.svg"] = _draw_puts(results, steps)
@@ -93,6 +102,37 @@ def _draw_hung_disk(runs: Sequence[Run], fault_s: float) -> str:
                 samples[to_x(offset + TIMELINE_STEP_S / 2)].append(y_axis.to_pixel(min(latency_ms, TIMEOUT_MS)))
         parts += [dot(x, y, COLOURS[system], 2, " opacity='0.35'") for x in sorted(samples) for y in samples[x]]
         parts.append(polyline([(x, statistics.median(samples[x])) for x in sorted(samples)], COLOURS[system]))
+    return document(parts, bottom + 52)
+
+
+def _draw_overload(runs: Sequence[Run]) -> str:
+    """The y-axis is linear, because a store that collapses has no successes at all."""
+    left, right, top, bottom = 50, WIDTH - MARGIN, 92, 280
+    case, loads = get_case(runs[0]), sorted({get_case(run).utilization for run in runs})
+    x_axis = Axis(loads[0], loads[-1], left + 20, right - 20)
+    max_rate = max(case.capacity_per_s, *(run.figures["successes_per_s"] for run in runs))
+
+    def to_y(rate: float) -> float:
+        return round(bottom - rate / max_rate * (bottom - top), 1)
+
+    parts = _heading(
+        "Successful puts per second, by offered load",
+        f"Values of {case.value_bytes // 1000} kB, uplinks of {case.link_mbit} Mbit/s, and a timeout of 5 s.",
+    )
+    for tick in range(0, int(max_rate) + 1, 2):
+        parts += [line(left, to_y(tick), right, to_y(tick), GRID), text(left - 8, to_y(tick) + 4, str(tick), "end")]
+    parts += [text(x_axis.to_pixel(load), bottom + 18, f"{load:g}×", "middle") for load in loads]
+    x_title = f"offered load, relative to the {case.capacity_per_s:.0f} puts per second that the links carry"
+    parts.append(text((left + right) / 2, bottom + 38, x_title, "middle", GREY))
+    for number, (series, (label, colour)) in enumerate(OVERLOAD_LINES.items()):
+        samples: dict[float, list[float]] = defaultdict(list)
+        for run in runs:
+            if (run.system, run.client) == series:
+                samples[x_axis.to_pixel(get_case(run).utilization)].append(to_y(run.figures["successes_per_s"]))
+        legend_x = left + 180 * number
+        parts += [rectangle(legend_x, 62, 10, 10, colour), text(legend_x + 15, 71, label, "start")]
+        parts.append(polyline([(x, statistics.median(samples[x])) for x in sorted(samples)], colour))
+        parts += [dot(x, y, colour, 3) for x in sorted(samples) for y in samples[x]]
     return document(parts, bottom + 52)
 
 
@@ -160,7 +200,8 @@ def _draw_ratios(results: Results, steps: Sequence[Step]) -> str:
 def format_sick_node_table(results: Results) -> str:
     """A row for each scenario, with the medians of its runs. The last column has the worst of the native clients."""
     columns: dict[str, list[list[Figures]]] = defaultdict(lambda: [[], [], []])
-    for row, figures in build_table(run for run in results.runs if not is_combination(run.case)).items():
+    runs = [run for run in results.runs if not is_combination(run.case) and not is_overload_case(run.case)]
+    for row, figures in build_table(runs).items():
         if row.system in COLOURS:
             columns[row.case][0 if row.system == ETCD else 1 if row.client == GO else 2].append(figures)
     cells = [["scenario", "etcd, Go client", "danube-raft, Go client", "danube-raft, native clients"]]

@@ -12,7 +12,9 @@ from scripts.benchmarks.build import ROOT
 from scripts.benchmarks.charts import Chart, choose_ticks, draw
 from scripts.benchmarks.comparison import Step
 from scripts.benchmarks.results import Results, Run
+from scripts.benchmarks.sick_node import overload_report
 from scripts.benchmarks.sick_node.availability_report import format_summary
+from scripts.benchmarks.sick_node.overload_cases import is_overload_case
 from scripts.benchmarks.standalone_cases import STANDALONE_CASES
 from scripts.benchmarks.table import TargetRow, comparison_table, standalone_table
 
@@ -177,6 +179,9 @@ def test_performance_docs_match_recorded_benchmark_results():
     assert table.format_tables(Results.read(RECORDS / "throughput.json")) in page
     assert performance_page.format_sick_node_table(Results.read(RECORDS / "sick-node.json")) in page
     assert format_summary(run for path in RECORDS.glob("combined-*.json") for run in Results.read(path).runs) in page
+    for path in RECORDS.glob("*.json"):
+        runs = [run for run in Results.read(path).runs if is_overload_case(run.case)]
+        assert overload_report.format_tables(runs, is_brief=True) in page
 
 
 def test_committed_charts_match_recorded_benchmark_results():
@@ -185,7 +190,7 @@ def test_committed_charts_match_recorded_benchmark_results():
     for record in RECORDS.glob("*.json"):
         charts |= performance_page.draw_charts(Results.read(record))
     assert charts == {path.name: path.read_text() for path in RECORDS.glob("*.svg")}
-    assert [ET.fromstring(svg).tag for svg in charts.values()] == ["{http://www.w3.org/2000/svg}svg"] * 4
+    assert [ET.fromstring(svg).tag for svg in charts.values()] == ["{http://www.w3.org/2000/svg}svg"] * len(charts)
 
 
 @pytest.mark.parametrize("client", ["go", "rust", "python"])

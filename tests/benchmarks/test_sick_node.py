@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import subprocess
+import time
 from contextlib import ExitStack, closing, suppress
 
 import pytest
@@ -16,7 +17,7 @@ from scripts.benchmarks.sick_node.capture import TCP_HEADER, TCP_SYN, join_strea
 from scripts.benchmarks.sick_node.client_log import check_log, parse_log
 from scripts.benchmarks.sick_node.combinations import DISK_KINDS, LINK_KINDS, PROCESS_KINDS, parse_combinations
 from scripts.benchmarks.sick_node.figures import compute_figures, compute_timeline
-from scripts.benchmarks.sick_node.network import Impairment, Network, host_address
+from scripts.benchmarks.sick_node.network import CLIENT_HOST, Impairment, Network, host_address
 from scripts.benchmarks.sick_node.report import COLUMNS, Row, build_table, find_misses
 from scripts.benchmarks.sick_node.scenarios import parse_scenarios
 from tests.support.host.namespaces import needs_namespaces
@@ -283,3 +284,39 @@ def test_batch_of_combined_faults_reaches_real_nodes(tmp_path, private_network):
     command.main(["cut-black-hole", *options, "--record", str(path), "--logs", str(tmp_path)])
     runs = Results.read(path).runs
     assert [bool(run.figures) and run.figures.get("all_serve_s") != 0 for run in runs] == [True, True]
+
+
+@needs_namespaces
+def test_uplink_limits_and_counts_only_traffic_to_peers(private_network):
+    def send_to(host):
+        with network.on_host(host):
+            listener = stack.enter_context(socket.create_server((host_address(host), 0)))
+        with network.on_host(0), socket.create_connection(listener.getsockname(), WAIT_S) as sender:
+            sender.sendall(bytes(20_000))
+        with listener.accept()[0] as receiver, receiver.makefile("rb") as stream:
+            receiver.settimeout(WAIT_S)
+            assert len(stream.read()) == 20_000
+
+    with closing(asyncio.new_event_loop()) as loop, ExitStack() as stack:
+        network = Network(3, loop, stack)
+        network.limit_uplink(0, 1000)
+        network.limit_uplink(0, 1)
+        send_to(CLIENT_HOST)
+        assert network.count_sent_bytes(0) == 0
+        started_at = time.monotonic()
+        send_to(1)
+        send_to(2)
+        assert time.monotonic() - started_at > 0.3
+        assert 40_000 < network.count_sent_bytes(0) < 60_000
+
+
+@pytest.mark.nightly
+@pytest.mark.process
+@needs_namespaces
+def test_narrow_link_carries_puts_of_real_nodes(tmp_path, private_network):
+    path = tmp_path / "record.json"
+    options = "--stores", "danube-raft", "--clients", "asyncio", "--record", str(path), "--logs", str(tmp_path)
+    command.main(["stall-20mbit", *options])
+    (run,) = Results.read(path).runs
+    assert run.figures["baseline_ms"] > 20
+    assert run.figures["sent_mb"] > 0.1 * (run.figures["puts"] - run.figures["failed_puts"])

@@ -1,4 +1,4 @@
-"""A new cluster of etcd or danube-raft with default settings, in which each node has its own host and disk."""
+"""A new cluster of etcd or danube-raft, in which each node has its own host and disk."""
 
 from __future__ import annotations
 
@@ -38,10 +38,12 @@ def build_environment(variables: dict[str, str]) -> dict[str, str]:
 
 
 @contextmanager
-def create_cluster(programs: Sequence[NodeProgram], log_dir: Path) -> Iterator[Cluster]:
-    """Start one node for each program, and remove everything except the logs afterwards."""
+def create_cluster(
+    programs: Sequence[NodeProgram], log_dir: Path, settings: dict[str, str] | None = None
+) -> Iterator[Cluster]:
+    """Start one node for each program, with `settings` in its environment. Only the logs remain afterwards."""
     with ExitStack() as stack, closing(asyncio.new_event_loop()) as loop:
-        cluster = Cluster(programs, log_dir, loop, stack)
+        cluster = Cluster(programs, log_dir, settings or {}, loop, stack)
         thread = threading.Thread(target=loop.run_forever, name="disks and links")
         thread.start()
         try:
@@ -59,7 +61,12 @@ class Cluster:
     """Nodes are identified by their number, from 0."""
 
     def __init__(
-        self, programs: Sequence[NodeProgram], log_dir: Path, loop: asyncio.AbstractEventLoop, stack: ExitStack
+        self,
+        programs: Sequence[NodeProgram],
+        log_dir: Path,
+        settings: dict[str, str],
+        loop: asyncio.AbstractEventLoop,
+        stack: ExitStack,
     ) -> None:
         self.nodes = range(len(programs))
         self.network = Network(len(programs), loop, stack)
@@ -68,6 +75,7 @@ class Cluster:
         self._stack = stack
         self._programs = programs
         self._log_dir = log_dir
+        self._settings = settings
         self.data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self._guard = stack.enter_context(closing(Guard()))
         self._running: dict[int, psutil.Popen] = {}
@@ -80,7 +88,7 @@ class Cluster:
         else:
             command, variables = [str(program), *self._build_etcd_flags(node)], {}
         command.append(f"--data-dir={self.data_dir / str(node)}")
-        environment = build_environment(variables)
+        environment = build_environment(variables | self._settings)
         with (self._log_dir / f"node{node}.log").open("ab") as log, self.network.on_host(node):
             self._running[node] = self.disks[node].attach(
                 lambda: psutil.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
@@ -122,12 +130,34 @@ class Cluster:
             "a node to report its term",
         )
 
-    def start_put(self, node: int, value_bytes: int) -> None:
+    def fetch_revision(self, node: int) -> int:
+        """The revision that a node has applied, or 0 if it does not respond."""
+        return int(self._fetch_statuses([node])[node].get("header", {}).get("revision", 0))
+
+    def await_revision(self, revision: int) -> None:
+        """Wait until all nodes have applied a revision."""
+        until(lambda: min(map(self.fetch_revision, self.nodes)) >= revision, f"the nodes to apply revision {revision}")
+
+    def await_peer_port(self, node: int) -> None:
+        """Wait until a starting node listens for its peers."""
+        sockets = Path(f"/proc/{self._running[node].pid}/net/tcp")
+        listener = f":{PEER_PORT:04X} 00000000:0000"
+        until(lambda: listener in sockets.read_text(), f"node {node} to listen", BOOTSTRAP_WAIT_S)
+
+    def put(self, node: int, value_bytes: int) -> None:
+        """Like `start_put`, and wait for the acknowledgement."""
+        with closing(self.start_put(node, value_bytes)) as connection:
+            connection.sock.settimeout(BOOTSTRAP_WAIT_S)
+            response = connection.getresponse()
+            assert response.status == http.client.OK, f"a put at node {node} failed: {response.read()!r}"
+
+    def start_put(self, node: int, value_bytes: int) -> http.client.HTTPConnection:
         """Send a node a put to a key that no load program uses, without waiting for the response."""
         connection = self._stack.enter_context(closing(http.client.HTTPConnection(host_address(node), ETCD_PORT)))
         fields = {"key": b"/large", "value": os.urandom(value_bytes)}
         body = json.dumps({name: base64.b64encode(value).decode() for name, value in fields.items()})
         connection.request("POST", "/v3/kv/put", body)
+        return connection
 
     def _fetch_statuses(self, nodes: Iterable[int]) -> dict[int, dict[str, Any]]:
         for node in nodes:

@@ -141,8 +141,13 @@ def parse_combinations(text: str, node_count: int) -> list[Combination]:
     """The named combinations, one of them, or those of `GROUP:SEED` or `GROUP:FIRST-LAST`. Raises ValueError."""
     if named := [each for name, each in NAMED_COMBINATIONS.items() if text in (NAMED, name)]:
         return named
+    return [draw_combination(text.partition(":")[0], seed, node_count) for seed in parse_seeds(text)]
+
+
+def parse_seeds(text: str) -> range:
+    """The seeds of `GROUP`, `GROUP:SEED` or `GROUP:FIRST-LAST`. Raises ValueError."""
     group, colon, seeds = text.partition(":")
     match = re.fullmatch(r"(\d+)(?:-(\d+))?", seeds if colon else DEFAULT_SEEDS)
     if not match or int(match[1]) > int(match[2] or match[1]):
         raise ValueError(f"{text}: expected a seed, or a range of seeds such as {group}:1-100")
-    return [draw_combination(group, seed, node_count) for seed in range(int(match[1]), int(match[2] or match[1]) + 1)]
+    return range(int(match[1]), int(match[2] or match[1]) + 1)

@@ -39,6 +39,14 @@ targets of combined faults:
   five nodes         one healthy node serves within 10 s
   follower-faults    also no new term, or one if a fault is on the link to the leader but not on those to all peers
 
+narrow links:
+  Each of three nodes sends to its peers through one token bucket. A case sets its own load and duration, and
+  docs/reference/performance.md describes the method. A cell shows a figure, in bold if it misses, and its bound:
+    puts/s           successes under a steady load: at least 80 % of the load or, if that is less, of the capacity
+    recovery         the time until the latency is normal: at most twice what the backlog needs, plus 3 s
+    sent             the bytes on the worst uplink: at most 1.2 times those of the undisturbed load
+    catch-up         the time until a restarted follower has applied its lag: at most 1.3 times what the link needs
+
 The exit code is 1 if a run fails, a history is not linearizable, or this checkout misses a target.
 """
 
@@ -61,6 +69,7 @@ from pathlib import Path
 from scripts.benchmarks import build
 from scripts.benchmarks.guarantees import GuaranteeViolation
 from scripts.benchmarks.results import Results, Run
+from scripts.benchmarks.sick_node import overload_report
 from scripts.benchmarks.sick_node.availability import measure_availability
 from scripts.benchmarks.sick_node.availability_report import format_runs, format_summary, is_available
 from scripts.benchmarks.sick_node.cluster import ETCD_PORT, NATIVE_PORT
@@ -75,15 +84,30 @@ from scripts.benchmarks.sick_node.combinations import (
     parse_combinations,
 )
 from scripts.benchmarks.sick_node.measurement import LoadProgram, Setup, measure
+from scripts.benchmarks.sick_node.overload import measure_overload
+from scripts.benchmarks.sick_node.overload_cases import (
+    DISTURBED,
+    NAMED_CASES,
+    NARROW,
+    OFFERED,
+    OFFERED_PERCENTS,
+    OverloadCase,
+    is_overload_case,
+    parse_overload_cases,
+)
 from scripts.benchmarks.sick_node.report import GO, MIXED, RELEASE, build_table, format_report, is_success
 from scripts.benchmarks.sick_node.scenarios import KINDS, Scenario, parse_scenarios
 from scripts.benchmarks.systems import DANUBE, ETCD
 from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
 
+RELEASE_ASYNCIO = "release-asyncio"
 CLIENTS = (GO, "sync", "asyncio", "rust")
-PINNED_CLIENTS = (GO, "asyncio")
+PINNED_CLIENTS = (GO, "asyncio", RELEASE_ASYNCIO)
 RATE, PINNED_RATE = 20, 4
 MIN_COMBINATION_S = 3
+MEASUREMENTS = {Scenario: measure, Combination: measure_availability, OverloadCase: measure_overload}
+
+Case = Scenario | Combination | OverloadCase
 
 
 def _build_parser() -> argparse.ArgumentParser:
@@ -96,16 +120,30 @@ def _build_parser() -> argparse.ArgumentParser:
         f"  {LEADER_FAULTS + ':N[-N]':<30}drawn from these seeds (default: {DEFAULT_SEEDS}); the leader is sick",
         f"  {FOLLOWER_FAULTS + ':N[-N]':<30}drawn likewise; only followers are sick",
     ]
+    overload_cases = [
+        *(f"  {name:<16}{NARROW:<14}{case.describe()}" for name, case in NAMED_CASES.items()),
+        f"  {DISTURBED + ':N[-N]':<30}drawn from these seeds: a load below capacity, and one passing disturbance",
+        f"  {OFFERED + ':N':<30}an open loop at N % of capacity (default: {','.join(map(str, OFFERED_PERCENTS))})",
+    ]
     parser = argparse.ArgumentParser(
         prog="scripts/bench sick-node",
         description=__doc__,
         epilog="\n".join(
-            ["single faults, with their group and default N:", *kinds, "", "combined faults:", *combinations]
+            [
+                *("single faults, with their group and default N:", *kinds),
+                *("", "combined faults:", *combinations),
+                *("", "narrow links:", *overload_cases),
+            ]
         ),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("names", nargs="*", metavar="SCENARIO[:N]", help="scenarios or groups (default: all that have no seed)")
+    add(
+        "names",
+        nargs="*",
+        metavar="SCENARIO[:N]",
+        help="scenarios or groups (default: all single and named combined faults)",
+    )
     add(
         "--stores",
         nargs="+",
@@ -117,8 +155,9 @@ def _build_parser() -> argparse.ArgumentParser:
     add(
         "--clients",
         nargs="+",
-        choices=CLIENTS,
-        help="danube-raft's clients (default: all at once); for combined faults, go (default) or asyncio",
+        choices=(*CLIENTS, RELEASE_ASYNCIO),
+        help="danube-raft's clients (default: all at once); for combined faults and narrow links, go (default), "
+        "asyncio, or release-asyncio, which is the release's client on any nodes",
     )
     add("--nodes", type=int, choices=(3, 5), default=3, help="number of nodes (default: 3)")
     add("--seconds", type=float, default=15, metavar="S", help="duration of a fault (default: 15)")
@@ -143,30 +182,18 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     if options.show:
         return _print_report([run for path in options.show for run in Results.read(path).runs])
-    scenarios, combinations = [], []
     try:
-        for name in options.names or (*KINDS, NAMED):
-            if is_combination(name):
-                combinations += parse_combinations(name, options.nodes)
-            else:
-                scenarios += parse_scenarios(name)
+        cases = [case for name in options.names or (*KINDS, NAMED) for case in _parse_cases(name, options.nodes)]
     except ValueError as error:
         parser.error(str(error))
-    numbers = options.seconds, options.warm_up, options.rate, options.rounds, options.jobs
-    if any(number is not None and number < 1 for number in numbers):
-        parser.error("--seconds, --warm-up, --rate, --rounds and --jobs must be at least 1")
-    if combinations and options.seconds < MIN_COMBINATION_S:
-        parser.error(f"combined faults need --seconds {MIN_COMBINATION_S} or more")
-    if combinations and not set(options.clients or ()) <= set(PINNED_CLIENTS):
-        parser.error(f"combined faults support only --clients {' '.join(PINNED_CLIENTS)}")
-    if os.geteuid() or not shutil.which("ip"):
-        parser.error("creating network namespaces requires root and the ip command")
+    types = set(map(type, cases))
+    _validate_options(parser, options, types)
     results = Results(options.record, seconds=options.seconds)
-    rate = options.rate or (RATE if scenarios else PINNED_RATE)
+    rate = options.rate or (RATE if Scenario in types else PINNED_RATE)
     results.conditions |= {"release": options.release, "requests_per_s": rate, "jobs": options.jobs}
     with tempfile.TemporaryDirectory() as directory:
         try:
-            plan = _plan_runs(scenarios, combinations, options, Path(directory))
+            plan = _plan_runs(cases, options, Path(directory))
         except (build.BuildError, ReleaseUnavailableError) as error:
             parser.error(str(error))
         arguments_by_run = [(*each, number, options.logs) for number in range(1, options.rounds + 1) for each in plan]
@@ -176,39 +203,61 @@ def main(arguments: Sequence[str]) -> int:
     return _print_report(results.runs)
 
 
-def _plan_runs(
-    scenarios: Sequence[Scenario], combinations: Sequence[Combination], options: argparse.Namespace, release_dir: Path
-) -> list[tuple[Setup, Scenario | Combination]]:
+def _parse_cases(name: str, node_count: int) -> Sequence[Case]:
+    if is_combination(name):
+        return parse_combinations(name, node_count)
+    return parse_overload_cases(name) if is_overload_case(name) else parse_scenarios(name)
+
+
+def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespace, types: set[type]) -> None:
+    numbers = options.seconds, options.warm_up, options.rate, options.rounds, options.jobs
+    if any(number is not None and number < 1 for number in numbers):
+        parser.error("--seconds, --warm-up, --rate, --rounds and --jobs must be at least 1")
+    if Combination in types and options.seconds < MIN_COMBINATION_S:
+        parser.error(f"combined faults need --seconds {MIN_COMBINATION_S} or more")
+    if types != {Scenario} and not set(options.clients or ()) <= set(PINNED_CLIENTS):
+        parser.error(f"combined faults and narrow links support only --clients {' '.join(PINNED_CLIENTS)}")
+    if Scenario in types and RELEASE_ASYNCIO in (options.clients or ()):
+        parser.error(f"single faults support only --clients {' '.join(CLIENTS)}")
+    if OverloadCase in types and (options.nodes != 3 or not shutil.which("tc")):
+        parser.error("narrow links require three nodes and the tc command")
+    if os.geteuid() or not shutil.which("ip"):
+        parser.error("creating network namespaces requires root and the ip command")
+
+
+def _plan_runs(cases: Sequence[Case], options: argparse.Namespace, release_dir: Path) -> list[tuple[Setup, Case]]:
     """The runs of one round. The stores alternate, so that all meet the same noise."""
-    needs_release = {RELEASE, MIXED} & set(options.stores)
+    needs_release = {RELEASE, MIXED, RELEASE_ASYNCIO} & {*options.stores, *(options.clients or ())}
     release = extract_release(options.release, release_dir) if needs_release else CHECKOUT
     compileall.compile_dir(release_dir, quiet=1)  # Otherwise all nodes of the first batch would compile the release.
     plan = []
-    for scenario, system in itertools.product((*scenarios, *combinations), options.stores):
-        is_combined = isinstance(scenario, Combination)
-        setup = _prepare_setup(system, options, release, is_combined)
-        has_one_client = is_combined or scenario.kind.has_one_client
+    for scenario, system in itertools.product(cases, options.stores):
+        setup = _prepare_setup(system, options, release, scenario)
+        has_one_client = not isinstance(scenario, Scenario) or scenario.kind.has_one_client
         loads_by_run = [[load] for load in setup.loads] if has_one_client else [setup.loads]
         plan += [(setup._replace(loads=loads), scenario) for loads in loads_by_run]
     return plan
 
 
-def _prepare_setup(system: str, options: argparse.Namespace, release: Release, is_combined: bool) -> Setup:
+def _prepare_setup(system: str, options: argparse.Namespace, release: Release, case: Case) -> Setup:
     version = release if system == RELEASE else CHECKOUT
     if system == ETCD:
         nodes, clients = [build.build_go_program("server")] * options.nodes, [GO]
     else:
         nodes = [release if node % 2 and system == MIXED else version for node in range(options.nodes)]
-        clients = options.clients or ([GO] if is_combined else CLIENTS)
-    prepare_load, rate = (_prepare_pinned_load, PINNED_RATE) if is_combined else (_prepare_load, RATE)
-    loads = [prepare_load(client, version) for client in clients]
+        clients = options.clients or (CLIENTS if isinstance(case, Scenario) else [GO])
+    if isinstance(case, Scenario):
+        loads, rate = [_prepare_load(client, version) for client in clients], RATE
+    else:
+        program, rate = "pinned" if isinstance(case, Combination) else "puts", PINNED_RATE
+        loads = [_prepare_put_load(program, each, release if each == RELEASE_ASYNCIO else version) for each in clients]
     return Setup(system, nodes, loads, options.rate or rate, options.warm_up, options.seconds)
 
 
-def _prepare_pinned_load(client: str, version: Release) -> LoadProgram:
+def _prepare_put_load(program: str, client: str, version: Release) -> LoadProgram:
     if client == GO:
-        return LoadProgram(client, [build.build_go_program("pinned")], ETCD_PORT, {})
-    command = [sys.executable, build.BENCH_DIR / "python" / "pinned.py"]
+        return LoadProgram(client, [build.build_go_program(program)], ETCD_PORT, {})
+    command = [sys.executable, build.BENCH_DIR / "python" / f"{program}.py"]
     return LoadProgram(client, command, NATIVE_PORT, version.variables)
 
 
@@ -234,10 +283,10 @@ def _run_batch(batch: Sequence[tuple]) -> Iterator[Run]:
 
 
 def _run_scenario(
-    setup: Setup, scenario: Scenario | Combination, round_number: int, logs: Path | None, barrier: threading.Barrier
+    setup: Setup, scenario: Case, round_number: int, logs: Path | None, barrier: threading.Barrier
 ) -> list[Run]:
     await_batch = functools.cache(barrier.wait)
-    measure_run = measure_availability if isinstance(scenario, Combination) else measure
+    measure_run = MEASUREMENTS[type(scenario)]
     if logs:
         logs.mkdir(parents=True, exist_ok=True)
     log_dir = Path(tempfile.mkdtemp(prefix=f"{scenario.name}-{setup.system}-", dir=logs))
@@ -256,9 +305,13 @@ def _run_scenario(
 
 
 def _print_report(runs: Sequence[Run]) -> int:
-    table = build_table(run for run in runs if not is_combination(run.case))
+    table = build_table(run for run in runs if not is_combination(run.case) and not is_overload_case(run.case))
+    overload_runs = [run for run in runs if is_overload_case(run.case)]
     combined_runs = [run for run in runs if is_combination(run.case)]
     reports = [format_report(table)] if table else []
     reports += [format_runs(combined_runs), format_summary(combined_runs)] if combined_runs else []
+    reports += [overload_report.format_tables(overload_runs)] if overload_runs else []
     print(*reports, sep="\n\n")
-    return 0 if is_success(table) and is_available(combined_runs) else 1
+    return (
+        0 if is_success(table) and is_available(combined_runs) and overload_report.meets_targets(overload_runs) else 1
+    )

@@ -1,4 +1,4 @@
-"""A private network whose links can delay or drop packets.
+"""A private network whose links can delay or drop packets, or limit their rate.
 
 Every host is a network namespace with one link to a router, which is a namespace too. None has a name or a route to the
 outside, so several networks can exist at once, and each disappears with its processes.
@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import fcntl
+import json
 import os
 import random
 import socket
@@ -27,6 +28,8 @@ CLONE_NEWNET = 0x4000_0000
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x4004_54CA, 0x0001, 0x1000
 DETOUR_TABLE = 100
 MAX_PACKET_BYTES = 1 << 17
+MAX_QUEUE_BYTES = 1 << 26
+"""More than TCP queues on its own host, so a narrow uplink loses no packet."""
 IP_ADDRESSES = slice(12, 20)
 """The source and destination in an IPv4 header."""
 CLIENT_HOST = 100
@@ -55,6 +58,10 @@ def _run_ip(*commands: str) -> None:
     subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
 
+def _run_tc(*commands: str) -> str:
+    return subprocess.check_output(["tc", "-json", "-statistics", "-batch", "-"], input="\n".join(commands), text=True)
+
+
 class Impairment(NamedTuple):
     """What one direction of a link does to packets."""
 
@@ -77,6 +84,7 @@ class Network:
         self.impaired_packet_count = 0
         self._loop = loop
         self._stack = stack
+        self._limited_nodes: set[int] = set()
         self._impairments: dict[bytes, Impairment] = {}
         """By source and destination address."""
         stack.callback(call_libc, "setns", self._open_current_namespace(), CLONE_NEWNET)
@@ -113,6 +121,27 @@ class Network:
         """End all impairments."""
         _run_ip(f"rule flush table {DETOUR_TABLE}")
         self._impairments.clear()
+
+    def limit_uplink(self, node: int, rate_mbit: int) -> None:
+        """Pass all that a node sends to its peers through one token bucket. Its clients are not affected."""
+        with self.on_host(node):
+            if node not in self._limited_nodes:
+                self._limited_nodes.add(node)
+                classify = "filter add dev uplink parent 1: protocol ip u32 match ip dst {} flowid 1:1".format
+                _run_tc(
+                    "qdisc add dev uplink root handle 1: htb",
+                    "class add dev uplink parent 1: classid 1:1 htb rate 20gbit burst 10m cburst 10m quantum 65536",
+                    *(classify(host_address(peer)) for peer in self._hosts if peer != CLIENT_HOST),
+                )
+            burst_bytes = rate_mbit * 2_500  # 20 ms, so that a late timer costs no bandwidth.
+            bucket = f"tbf rate {rate_mbit}mbit burst {burst_bytes} limit {MAX_QUEUE_BYTES}"
+            _run_tc(f"qdisc replace dev uplink parent 1:1 handle 2: {bucket}")
+
+    def count_sent_bytes(self, node: int) -> int:
+        """The bytes that have passed the token bucket of `limit_uplink`, including all headers."""
+        with self.on_host(node):
+            queues = json.loads(_run_tc("qdisc show dev uplink"))
+        return next(queue["bytes"] for queue in queues if queue["kind"] == "tbf")
 
     def _open(self, path: str, flags: int) -> int:
         descriptor = os.open(path, flags)
