@@ -36,7 +36,8 @@ from danube_raft.wire.status import ConsensusDiagnostics
 MEASURE_WINDOWS = 10
 """For how many windows of `response_times.py` a node measures after a request, or longer if requests come rarely."""
 PADDING = bytes(9_216)
-"""Larger than a jumbo frame. To save traffic, a link whose padded ping has recently returned gets small pings."""
+"""Larger than a jumbo frame. A link whose padded ping has returned gets small pings while entries keep committing,
+because padding would add to an overload."""
 MIN_HOLD_OFF_MS = 30_000
 MAX_HOLD_OFF_MS = 86_400_000
 HOLD_OFF_RESET_MS = 3_600_000
@@ -94,6 +95,7 @@ class LinkMonitor(Collaborator):
         self._reports: dict[int, tuple[int, Latencies]] = {}
         """By voter: when its last report arrived, and the report."""
         self._padded_echo_at: dict[int, int] = {}
+        self._commit_index = self._committed_at = 0
         self._measure_until = 0
         self._is_request_due = False
         self._measure_ms = max(MEASURE_WINDOWS * window_ms(state.config), 2 * state.config.propose_retry_ms)
@@ -188,6 +190,8 @@ class LinkMonitor(Collaborator):
             if node_id in peer_ids and now - received_at < state.config.election_min_ms
         }
         own_report = self._build_report(core, self._response_times, reports, margin_ms, now)
+        if core.commit_index > self._commit_index:
+            self._commit_index, self._committed_at = core.commit_index, now
         self._send_round(own_report, now)
         self._track_unresponsive_voters(own_report.lasting_ms if core.role == "leader" else {})
         return {**reports, self._node_id: own_report}
@@ -211,7 +215,8 @@ class LinkMonitor(Collaborator):
         for peer_id in peer_ids:
             if self._is_request_due:
                 state.send(peer_id, peer.MeasureLatency())
-            is_verified = now - self._padded_echo_at.get(peer_id, -NEVER) < state.config.election_min_ms
+            echo_at = self._padded_echo_at.get(peer_id)
+            is_verified = echo_at is not None and now - max(echo_at, self._committed_at) < state.config.election_min_ms
             state.send(peer_id, peer.Ping(now, b"" if is_verified else PADDING))
             state.send(peer_id, message)
         self._is_request_due = False
