@@ -403,9 +403,8 @@ def _maybe_send_append(state: RaftState, peer_id: int, progress: PeerProgress) -
     log = state.log
     if progress.state == PROBE and not progress.paused:
         entries = log.slice(progress.next_index, min(MAX_PROBE_BYTES, state.config.append_max_bytes))
-        _send_append(
-            state, peer_id, progress, entries if entries and len(entries[0].payload) <= MAX_PROBE_BYTES else ()
-        )
+        is_small = not entries or len(entries[0].payload) <= MAX_PROBE_BYTES
+        _send_append(state, peer_id, progress, entries if is_small else ())
     while progress.state == REPLICATE and progress.next_index <= log.last_index:
         if log.purged_index < progress.next_index < log.first_cached_index and not progress.prefetched:
             # The read starts even if the window is full, so that the disk and the link work at the same time.

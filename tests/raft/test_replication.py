@@ -311,6 +311,7 @@ def test_lagging_follower_is_streamed_from_disk_at_full_window():
     node.core.report_unreachable(3, cluster.now)
     cluster.cut_links.clear()
     cluster.run(HEARTBEAT_MS // 2)
+    cluster.inject(1, 3, 2, peer.AppendReply(False, node.core.leadership.peers[3].next_index - 1, 202, 2, True))
     cluster.pop_sent()
     cluster.inject(1, 3, 2, peer.HeartbeatReply(0, 202, 2, True))
     while node.log_reads:
@@ -583,8 +584,8 @@ def test_is_waiting_for_peers_is_false_while_leader_reads_log_from_disk():
     node = cluster.world.nodes[1]
     node.core.report_unreachable(3, cluster.now)
     assert node.core.leadership.is_waiting_for_peers
-    cluster.world.now += HEARTBEAT_MS
     cluster.inject(1, 3, 2, peer.AppendReply(False, node.core.leadership.peers[3].next_index - 1, 2, 2, True))
     cluster.inject(1, 3, 2, peer.HeartbeatReply(0, 2, 2, True))
+    cluster.flush_deferred()
     assert node.log_reads
     assert not node.core.leadership.is_waiting_for_peers
