@@ -409,10 +409,11 @@ class Config:
     snapshot_chunk_bytes: int = setting(SNAPSHOTS, MIB, low=16,
         doc="Size of the chunks in which a snapshot is sent to another node.")
     snapshot_window_chunks: int = setting(SNAPSHOTS, 2, low=1, high=64,
-        doc="Maximum number of snapshot chunks in flight to one node.")
+        doc="Number of snapshot chunks in flight to one node on a slow link. The window grows with the transfer "
+            "rate, up to 32 chunks or half of `unacked_write_max_bytes`.")
     snapshot_pin_ms: int = setting(SNAPSHOTS, 600_000, low=1_000, high=86_400_000,
         doc="Maximum time for which the log that follows a snapshot is retained for a node that receives the "
-            "snapshot. It grows in proportion for a snapshot above 2 GiB.")
+            "snapshot and makes no progress. It grows in proportion for a snapshot above 2 GiB.")
     snapshot_pin_bytes: int = setting(SNAPSHOTS, 1_024 * MIB, low=1_024,
         doc="Maximum size of the log that is retained for a node that receives a snapshot. It grows in proportion "
             "for a snapshot above 2 GiB. The default is at most 1/4 of the volume.")

@@ -214,7 +214,7 @@ class SnapshotChunk(NamedTuple):
     """The chunk at `offset` of the snapshot whose last entry is (index, last_term, chain).
 
     `size_bytes` and `sha256` describe the whole file. `stamp_ms` and `configuration` are the cluster time and
-    configuration payload at the snapshot's last entry.
+    configuration payload at the snapshot's last entry. A chunk without data is a probe, which only prompts a reply.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index

@@ -184,7 +184,13 @@ def test_hash_chain_request_is_relayed_to_log_writer():
 
 
 def take_chunk_offsets(node):
-    return [message.offset for _, message in complete_chunk_reads(node, b"x" * 250)]
+    return [message.offset for _, message in complete_chunk_reads(node, b"x" * 250) if message.data]
+
+
+def take_probe_offsets(node):
+    messages = [message for _, message in complete_chunk_reads(node, b"x" * 250)]
+    assert not any(message.data for message in messages)
+    return [message.offset for message in messages]
 
 
 def deliver_chunk_reply(node, offset, *, installed=False, index=15, boot_epoch=1):
@@ -220,18 +226,22 @@ def test_snapshot_transfer_resumes_at_receiver_offset():
     assert take_chunk_offsets(node) == [200]
 
 
-def test_chunk_is_resent_after_timeout():
+def test_chunk_is_resent_once_a_probe_proves_its_loss():
     node = leader_with_purged_log()
     assert take_chunk_offsets(node) == [0]
     deliver_chunk_reply(node, 100)
     assert take_chunk_offsets(node) == [100, 200]
     node.advance_as_leader(SILENCE_MS - 1)
-    assert take_chunk_offsets(node) == []
+    assert take_probe_offsets(node) == []
     node.advance_as_leader(2)
+    assert take_probe_offsets(node) == [250]
+    deliver_chunk_reply(node, 100)
     assert take_chunk_offsets(node) == [100], "a resend starts with one chunk"
+    deliver_chunk_reply(node, 100)
+    assert take_chunk_offsets(node) == [], "a second report of the same loss resends nothing"
 
 
-def test_unsendable_chunk_is_resent_only_after_timeout():
+def test_unsendable_chunk_is_resent_only_after_a_reply():
     """A link that is down rejects every message, which must not put the leader in a busy loop."""
     node = leader_with_purged_log()
     (item,) = [ToPeer(peer.Header(7, 2, 3, 2, 4), message) for _, message in complete_chunk_reads(node, b"x" * 250)]
@@ -239,6 +249,8 @@ def test_unsendable_chunk_is_resent_only_after_timeout():
     node.receive(LINKS, SendFailed(*item))
     assert take_chunk_offsets(node) == []
     node.advance_as_leader(SILENCE_MS + 1)
+    assert take_probe_offsets(node) == [100]
+    deliver_chunk_reply(node, 0)
     assert take_chunk_offsets(node) == [0]
 
 
@@ -256,13 +268,13 @@ def test_restarted_receiver_gets_whole_snapshot_again(offset, caplog):
     assert caplog.text == ""
 
 
-def test_leader_resends_last_snapshot_byte_if_install_is_unconfirmed():
+def test_leader_probes_if_install_is_unconfirmed():
     node = leader_with_purged_log()
     take_chunk_offsets(node)
     deliver_chunk_reply(node, 250)
     assert take_chunk_offsets(node) == []
     node.advance_as_leader(SILENCE_MS + 1)
-    assert take_chunk_offsets(node) == [249]
+    assert take_probe_offsets(node) == [250]
     deliver_chunk_reply(node, 250, installed=True)
     node.advance_as_leader(50)
     assert take_chunk_offsets(node) == []
@@ -323,6 +335,14 @@ def test_log_retention_expires_if_snapshot_receiver_never_catches_up():
     assert node.pop_sent(local.Purge) == []
     node.advance_as_leader(200)
     assert [purge.index for purge in node.pop_sent(local.Purge)] == [15]
+
+
+def test_log_retention_lasts_while_snapshot_receiver_makes_progress():
+    node = leader_with_pinned_log(replace(SMALL_LIMITS, snapshot_pin_ms=2_000))
+    for match_index in (12, 14, 16):
+        node.receive_from_peer(3, peer.AppendReply(True, match_index, 0, 0, True))
+        node.advance_as_leader(1_500)
+    assert node.pop_sent(local.Purge) == []
 
 
 def test_log_retention_lasts_longer_for_a_large_snapshot(monkeypatch):

@@ -74,9 +74,11 @@ def test_leader_requests_verification_of_unreadable_snapshot():
 
 
 def test_rejected_single_chunk_snapshot_is_verified():
-    """The peer requests offset 0 both before and after receiving the chunk."""
+    """The last byte travels alone, so that a rejection differs from the loss of the only chunk."""
     node = leader_with_purged_log(size=90)
     assert take_sent_chunks(node) == [(15, 0)]
+    node.receive_from_peer(3, peer.SnapshotChunkReply(15, 2, 89, False))
+    assert take_sent_chunks(node) == [(15, 89)]
     node.receive_from_peer(3, peer.SnapshotChunkReply(15, 2, 0, False))
     assert node.pop_sent(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
-from danube_raft.node.consensus.snapshots.snapshot_sender import HEARTBEATS_BEFORE_RESEND
+from danube_raft.node.consensus.snapshots.snapshot_sender import HEARTBEATS_BEFORE_PROBE
 from danube_raft.node.handler import KV, LINKS, LOG, PEERS, FromPeer, ToPeer
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
@@ -33,7 +33,7 @@ CHAIN = bytes(range(16))
 SHA = bytes(32)
 NO_TERM_STARTS = pack_term_starts([TermStart(0, 0)])
 SMALL_LIMITS = replace(Config(), snapshot_tail_entries=2, snapshot_chunk_bytes=100)
-SILENCE_MS = HEARTBEATS_BEFORE_RESEND * SMALL_LIMITS.heartbeat_ms
+SILENCE_MS = HEARTBEATS_BEFORE_PROBE * SMALL_LIMITS.heartbeat_ms
 
 
 def recovered(purged=0, last=9, term=1):

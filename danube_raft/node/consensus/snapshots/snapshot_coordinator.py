@@ -41,7 +41,7 @@ from danube_raft.wire.status import ConsensusStatus
 
 SNAPSHOT_REQUEST_INTERVAL_MS = 1_000
 MAX_UNSTAGED_CHUNKS = 64
-"""The largest `snapshot_window_chunks`. More are dropped, because the leader keeps resending while the disk hangs."""
+"""The largest `snapshot_window_chunks`. More are dropped, because the leader keeps probing while the disk hangs."""
 SOLE_VOTER_DIVERGED_MESSAGE = (
     "the state of this node diverged at or before entry {index}. This node is the only voter, so no other node has "
     "the correct state: restore a backup into a new cluster (`danube-raft node recover`)"
@@ -362,8 +362,8 @@ class Retention:
       about `snapshot_tail_bytes` if that is less. Sizes are tracked only for entries committed in this boot, in steps
       of 1/64 of the tail. For older entries only the count applies.
     - A snapshot that is being sent pins the log after it, which the receiver needs next. A peer that never catches up
-      must not fill this disk, so the pin expires after `snapshot_pin_ms` or `snapshot_pin_bytes`. That peer then needs
-      a newer snapshot.
+      must not fill this disk, so the pin expires after `snapshot_pin_ms` without progress, or at `snapshot_pin_bytes`.
+      That peer then needs a newer snapshot.
     """
 
     def __init__(self, config: Config) -> None:

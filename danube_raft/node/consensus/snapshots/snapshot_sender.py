@@ -9,11 +9,12 @@
   Otherwise the fault lies with the peer's disk or the network, and the transfer restarts after
   `snapshot_backoff_max_ms`. A leader that replaced its snapshot in that case would fill its own disk.
 - The receiver reports the offset that it needs next, and the leader relies on nothing else, so a new leader resumes
-  where the previous one stopped. One chunk is in flight until the first reply, then up to `snapshot_window_chunks`.
-- Lost messages are detected by timeout: after `HEARTBEATS_BEFORE_RESEND` heartbeat intervals without progress, the
-  leader resends from the receiver's offset, starting with a single chunk.
+  where the previous one stopped.
+- After `HEARTBEATS_BEFORE_PROBE` heartbeat intervals without progress, the leader sends a probe. Only its reply can
+  cause a resend (`snapshot_transfer.py`).
 - A transfer ends once the peer's log is known to start after the snapshot, because the peer then needs only entries.
-  The leader retains those entries until the peer has reached the newest snapshot, for at most `snapshot_pin_ms`.
+  The leader retains those entries until the peer has reached the newest snapshot, or has made no progress for
+  `snapshot_pin_ms`.
 
 This module does no I/O. The log-writer reads the chunks, and the kv-server verifies whole files.
 """
@@ -25,10 +26,11 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from danube_raft.config import NEVER, Config, scale_snapshot_limit
+from danube_raft.node.consensus.snapshots.snapshot_transfer import SnapshotTransfer
 from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
 
-HEARTBEATS_BEFORE_RESEND = 10
+HEARTBEATS_BEFORE_PROBE = 10
 REQUEST_TTL_MS = 5_000
 """How long a peer's snapshot request stays valid. The peer repeats it every second."""
 
@@ -42,43 +44,12 @@ class _SnapshotRequest(NamedTuple):
     expires_at: int
 
 
-class SnapshotTransfer:
-    """The transfer of one snapshot to one peer."""
+class _LogPin(NamedTuple):
+    """A peer needs the log after `snapshot`. It reached `match_index` at `progress_at`."""
 
-    def __init__(self, snapshot: local.SnapshotDone, now: int) -> None:
-        self.snapshot = snapshot
-        self.started_at = now
-        """When the transfer started; reset when the first reply arrives."""
-        self.boot_epoch = 0
-        """Boot epoch in the last reply of the receiver; 0: no reply yet."""
-        self.resend_at = now
-        """When to resend if there is no progress."""
-        self.acked_offset = 0
-        """The offset that the receiver needs next."""
-        self.next_offset = 0
-        self.window = 1
-        self.pending_read_offsets: set[int] = set()
-        """Offsets of the chunks that the log-writer is reading."""
-        self.is_installed = False
-
-    @property
-    def is_awaiting_confirmation(self) -> bool:
-        """Whether the whole snapshot was sent, and the receiver has not confirmed it."""
-        return self.acked_offset < self.snapshot.size_bytes <= self.next_offset and not self.pending_read_offsets
-
-    def is_for_snapshot(self, index: int, term: int) -> bool:
-        """Whether this transfer sends the snapshot whose last entry has this index and term."""
-        return self.snapshot.index == index and self.snapshot.term == term
-
-    def rewind(self, offset: int, window: int = 1) -> None:
-        """Resend from `offset`, starting with a single chunk. With `window` 0, wait until `resend_at` first.
-
-        If the receiver has everything, the last byte is resent to prompt a reply.
-        """
-        self.acked_offset = offset
-        self.next_offset = min(offset, self.snapshot.size_bytes - 1)
-        self.window = window
-        self.pending_read_offsets.clear()
+    snapshot: local.SnapshotDone
+    progress_at: int
+    match_index: int = 0
 
 
 class SnapshotSender:
@@ -95,12 +66,12 @@ class SnapshotSender:
         self._outbox = outbox
         self._send = send
         self._describe_node = describe_node
-        self._resend_timeout_ms = HEARTBEATS_BEFORE_RESEND * config.heartbeat_ms
+        self._probe_interval_ms = HEARTBEATS_BEFORE_PROBE * config.heartbeat_ms
         self._transfers: dict[int, SnapshotTransfer] = {}
         self._snapshot_requests: dict[int, _SnapshotRequest] = {}
         """By peer: its latest request."""
-        self._log_retention_pins: dict[int, tuple[int, int]] = {}
-        """By peer, after its transfer: the index after which it needs the log, and how long the log is kept."""
+        self._log_retention_pins: dict[int, _LogPin] = {}
+        """By peer, while it catches up after its transfer."""
 
     @property
     def is_busy(self) -> bool:
@@ -115,18 +86,16 @@ class SnapshotSender:
     def next_timer(self) -> int:
         if not self._transfers:
             return NEVER
-        return min(transfer.resend_at for transfer in self._transfers.values())
+        return min(transfer.probe_at for transfer in self._transfers.values())
 
     def pinned_index(self, now: int) -> int | None:
         """Index of the oldest snapshot after which the log must be kept; None: there is none."""
-        pinned_indexes = [
-            transfer.snapshot.index for transfer in self._transfers.values() if now < self._pin_expires_at(transfer)
-        ]
-        pinned_indexes += [index for index, expires_at in self._log_retention_pins.values() if now < expires_at]
-        return min(pinned_indexes, default=None)
+        pins = [_LogPin(transfer.snapshot, transfer.progress_at) for transfer in self._transfers.values()]
+        pins += self._log_retention_pins.values()
+        return min((pin.snapshot.index for pin in pins if now < self._pin_expires_at(pin)), default=None)
 
-    def _pin_expires_at(self, transfer: SnapshotTransfer) -> int:
-        return transfer.started_at + scale_snapshot_limit(self._config.snapshot_pin_ms, transfer.snapshot.size_bytes)
+    def _pin_expires_at(self, pin: _LogPin) -> int:
+        return pin.progress_at + scale_snapshot_limit(self._config.snapshot_pin_ms, pin.snapshot.size_bytes)
 
     def record_request(self, peer_id: int, index: int, now: int) -> None:
         """Record that peer `peer_id`, which has no state, requests a snapshot that reaches `index`."""
@@ -157,11 +126,7 @@ class SnapshotSender:
         purged_index: int,
         now: int,
     ) -> None:
-        """Start, retry and end transfers, and request the chunks to send from the log-writer.
-
-        `progress_states` is `progress_states` and `match_indexes` is `match_indexes`. `newest_snapshot` is
-        the snapshot to send, if any.
-        """
+        """Start and end transfers, send their chunks and probes, and request further chunks from the log-writer."""
         if newest_snapshot is None:
             self._transfers.clear()
             self._log_retention_pins.clear()
@@ -169,31 +134,25 @@ class SnapshotSender:
         peer_ids = self._peers_needing_snapshot(progress_states, newest_snapshot, now)
         for peer_id in [peer_id for peer_id in self._transfers if peer_id not in peer_ids]:
             self._finish_transfer(peer_id, now)
-        newest_index = newest_snapshot.index
-        self._log_retention_pins = {
-            peer_id: log_retention_pin
-            for peer_id, log_retention_pin in self._log_retention_pins.items()
-            if match_indexes.get(peer_id, newest_index) < newest_index
-        }
+        for peer_id, pin in list(self._log_retention_pins.items()):
+            match_index = match_indexes.get(peer_id, newest_snapshot.index)
+            if match_index >= newest_snapshot.index:
+                del self._log_retention_pins[peer_id]
+            elif match_index > pin.match_index:
+                self._log_retention_pins[peer_id] = _LogPin(pin.snapshot, now, match_index)
         for peer_id in peer_ids:
             self._continue_transfer(peer_id, newest_snapshot, purged_index, now)
-        for transfer in self._transfers.values():
-            self._read_chunks(transfer, purged_index)
+        for peer_id, transfer in self._transfers.items():
+            if transfer.snapshot.index >= purged_index:
+                for chunk in transfer.take_chunks(self._config):
+                    self._send(peer_id, chunk)
+                self._outbox.extend((LOG, read) for read in transfer.take_reads(self._config))
 
     def on_chunk_read(self, chunk: local.Chunk, now: int) -> None:
-        """Send a chunk that the log-writer has read to the peer that is waiting for it."""
-        for peer_id, transfer in self._transfers.items():
-            if (
-                not transfer.is_for_snapshot(chunk.index, chunk.term)
-                or chunk.offset not in transfer.pending_read_offsets
-            ):
-                continue
-            if not chunk.data:
+        """Pass a chunk that the log-writer has read to the transfers that are waiting for it."""
+        for transfer in self._transfers.values():
+            if transfer.is_for_snapshot(chunk.index, chunk.term) and not transfer.record_read(chunk):
                 self._verify_snapshot_and_back_off(transfer, now)
-                continue
-            transfer.pending_read_offsets.discard(chunk.offset)
-            self._send(peer_id, peer.SnapshotChunk(*transfer.snapshot, chunk.offset, chunk.data))
-            return
 
     def on_reply(self, header: peer.Header, reply: peer.SnapshotChunkReply, now: int) -> None:
         """Process a receiver's reply: the offset that it needs next, or that it has installed the snapshot."""
@@ -203,14 +162,15 @@ class SnapshotSender:
             return
         has_peer_restarted = transfer.boot_epoch not in (0, header.boot_epoch)
         if not transfer.boot_epoch:
-            transfer.started_at = now
+            transfer.started_at = transfer.progress_at = now
         transfer.boot_epoch = header.boot_epoch
         snapshot_bytes = transfer.snapshot.size_bytes
+        transfer.is_installed = reply.installed
         if reply.installed:
             # A peer without a state reports this once it loads the snapshot.
             self._snapshot_requests.pop(sender, None)
-            transfer.is_installed = True
-            transfer.resend_at = now + self._resend_timeout_ms
+            transfer.rewind(snapshot_bytes)
+            transfer.probe_at = now + self._probe_interval_ms
         elif reply.offset <= 0 and transfer.is_awaiting_confirmation and not has_peer_restarted:
             log.warning(
                 "%s rejected the snapshot at index %d after receiving all of it: verifying the local file",
@@ -222,16 +182,19 @@ class SnapshotSender:
             # The receiver has lost its partial snapshot, for example in a restart.
             transfer.rewind(max(reply.offset, 0), window=0)
         elif transfer.acked_offset < reply.offset <= snapshot_bytes:
-            transfer.acked_offset = reply.offset
-            transfer.next_offset = max(transfer.next_offset, reply.offset)
-            transfer.window = self._config.snapshot_window_chunks
-            transfer.resend_at = now + self._resend_timeout_ms
+            transfer.record_progress(self._config, reply.offset, now)
+            transfer.probe_at = now + self._probe_interval_ms
+        elif reply.offset == transfer.acked_offset:
+            transfer.record_repeated_offset()
+            if transfer.acked_offset < transfer.sent_offset:
+                # The reply may have been matched with a lost chunk, and then only further replies reveal a new loss.
+                transfer.probe_at = min(transfer.probe_at, now + self._config.heartbeat_ms)
 
     def on_send_failed(self, peer_id: int) -> None:
-        """Record that the link could not send a chunk to peer `peer_id`. It is resent after the usual timeout."""
+        """Record that the link could not send a chunk or a probe to peer `peer_id`."""
         transfer = self._transfers.get(peer_id)
         if transfer is not None:
-            transfer.rewind(transfer.acked_offset, window=0)
+            transfer.record_send_failure()
 
     def discard_snapshot(self, index: int, term: int) -> None:
         """Drop the transfers of an unusable snapshot. They restart with the newest remaining snapshot."""
@@ -244,7 +207,7 @@ class SnapshotSender:
     def _verify_snapshot_and_back_off(self, transfer: SnapshotTransfer, now: int) -> None:
         """Request verification of a possibly corrupt snapshot. If it is intact, it is resent after a backoff."""
         transfer.rewind(0, window=0)
-        transfer.resend_at = now + max(self._resend_timeout_ms, self._config.snapshot_backoff_max_ms)
+        transfer.probe_at = now + max(self._probe_interval_ms, self._config.snapshot_backoff_max_ms)
         self._outbox.append((KV, local.CheckSnapshot(transfer.snapshot.index, transfer.snapshot.term)))
 
     def _continue_transfer(
@@ -262,11 +225,18 @@ class SnapshotSender:
             self._start_transfer(peer_id, newest_snapshot, now)
         elif transfer.window == 0 and transfer.acked_offset == 0 and newest_snapshot != transfer.snapshot:
             self._start_transfer(peer_id, newest_snapshot, now)
-        elif now >= transfer.resend_at:
-            # A peer that has installed the snapshot and still needs one has lost it, so start over.
-            transfer.rewind(0 if transfer.is_installed else transfer.acked_offset)
-            transfer.is_installed = False
-            transfer.resend_at = now + self._resend_timeout_ms
+        elif now >= transfer.probe_at:
+            self._probe(peer_id, transfer, now)
+
+    def _probe(self, peer_id: int, transfer: SnapshotTransfer, now: int) -> None:
+        transfer.probe_at = now + self._probe_interval_ms
+        if transfer.sent_offset == transfer.acked_offset:
+            transfer.window = max(transfer.window, 1)
+        if transfer.sent_offset:
+            self._send(peer_id, transfer.take_probe())
+            # Reading a byte keeps the file open, so that a slow transfer survives the deletion of its snapshot.
+            snapshot = transfer.snapshot
+            self._outbox.append((LOG, local.ReadChunk(snapshot.index, snapshot.term, snapshot.size_bytes - 1, 1)))
 
     def _start_transfer(self, peer_id: int, snapshot: local.SnapshotDone, now: int) -> None:
         self._log_retention_pins.pop(peer_id, None)
@@ -274,8 +244,8 @@ class SnapshotSender:
         transfer = self._transfers[peer_id] = SnapshotTransfer(snapshot, now)
         if previous_transfer is not None and not previous_transfer.boot_epoch:
             # The peer has never replied, so the new transfer must not extend the time for which the log is pinned.
-            transfer.started_at = previous_transfer.started_at
-        transfer.resend_at = now + self._resend_timeout_ms
+            transfer.progress_at = previous_transfer.progress_at
+        transfer.probe_at = now + self._probe_interval_ms
         log.info(
             "sending the snapshot at index %d (%d bytes) to %s",
             snapshot.index,
@@ -286,7 +256,7 @@ class SnapshotSender:
     def _finish_transfer(self, peer_id: int, now: int) -> None:
         transfer = self._transfers.pop(peer_id)
         elapsed_ms = now - transfer.started_at
-        self._log_retention_pins[peer_id] = (transfer.snapshot.index, self._pin_expires_at(transfer))
+        self._log_retention_pins[peer_id] = _LogPin(transfer.snapshot, transfer.progress_at)
         if transfer.is_installed:
             log.info(
                 "%s installed the snapshot at index %d after %d ms",
@@ -298,15 +268,3 @@ class SnapshotSender:
             log.info(
                 "%s no longer needs the snapshot at index %d", self._describe_node(peer_id), transfer.snapshot.index
             )
-
-    def _read_chunks(self, transfer: SnapshotTransfer, purged_index: int) -> None:
-        snapshot, chunk_bytes = transfer.snapshot, self._config.snapshot_chunk_bytes
-        if transfer.is_installed or transfer.window == 0 or snapshot.index < purged_index:
-            return
-        end_offset = min(transfer.acked_offset + transfer.window * chunk_bytes, snapshot.size_bytes)
-        while transfer.next_offset < end_offset:
-            self._outbox.append(
-                (LOG, local.ReadChunk(snapshot.index, snapshot.term, transfer.next_offset, chunk_bytes))
-            )
-            transfer.pending_read_offsets.add(transfer.next_offset)
-            transfer.next_offset += chunk_bytes
