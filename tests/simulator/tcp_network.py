@@ -16,7 +16,7 @@ A *path* is one direction between two nodes, and has the faults. It carries one 
 
 from collections import Counter, deque
 
-from danube_raft.node.transport import peers
+from danube_raft.node.transport import dealer
 from danube_raft.wire import peer
 from tests.simulator.bottleneck import Bottleneck
 from tests.simulator.schedule import MS, SECOND
@@ -60,7 +60,7 @@ class _Connection:
 
     @property
     def is_full(self):
-        return len(self.segments) >= peers.MAX_SEND_QUEUE_MESSAGES and self.queued_bytes >= SOCKET_BUFFER_BYTES
+        return len(self.segments) >= dealer.MAX_SEND_QUEUE_MESSAGES and self.queued_bytes >= SOCKET_BUFFER_BYTES
 
 
 class _Segment:
@@ -144,7 +144,7 @@ class TcpNetwork:
         self._start_transmission(connection, connection.waiting_segments[0])
 
     def _start_transmission(self, connection, segment):
-        segment.times_out_at = self._schedule.now + peers.LINK_TIMEOUT_MS * MS
+        segment.times_out_at = self._schedule.now + dealer.LINK_TIMEOUT_MS * MS
         backoff_us = MIN_RETRANSMISSION_US + self._round_trip_us(connection.path)
         self._transmit(connection, connection.generation, segment, backoff_us)
 
@@ -185,7 +185,7 @@ class TcpNetwork:
         for path in self.paths.values():
             if path.sender == node_id:
                 for connection in path.connections:
-                    self._connect(connection, connection.generation, peers.RECONNECT_INTERVAL_MS * MS)
+                    self._connect(connection, connection.generation, dealer.RECONNECT_INTERVAL_MS * MS)
 
     def stop(self, node_id):
         self._running_node_ids.discard(node_id)
@@ -201,7 +201,7 @@ class TcpNetwork:
         path = self.paths[sender, receiver]
         path.is_cut, path.sends_resets = True, reset
         # Keep-alive probes detect a silent cut even on an idle connection.
-        delay_us = self._latency_us if reset else peers.LINK_TIMEOUT_MS * MS
+        delay_us = self._latency_us if reset else dealer.LINK_TIMEOUT_MS * MS
         for connection in path.connections:
             if connection.is_open:
                 self._schedule.after(delay_us, self._reset_if_cut, connection, connection.generation)
@@ -218,7 +218,7 @@ class TcpNetwork:
         if generation == connection.generation:
             self.counts["connections_reset"] += 1
             self._close(connection)
-            self._retry(connection, connection.generation, peers.RECONNECT_INTERVAL_MS * MS)
+            self._retry(connection, connection.generation, dealer.RECONNECT_INTERVAL_MS * MS)
 
     @staticmethod
     def _close(connection):
@@ -235,13 +235,13 @@ class TcpNetwork:
             return
         if connection.lane == peer.CONTROL:
             self._on_connection_closed(connection.path.sender, connection.path.receiver)
-        next_backoff_us = min(2 * backoff_us, peers.MAX_RECONNECT_MS * MS)
+        next_backoff_us = min(2 * backoff_us, dealer.MAX_RECONNECT_MS * MS)
         self._schedule.after(backoff_us, self._connect, connection, generation, next_backoff_us)
 
     def _connect(self, connection, generation, backoff_us):
         if generation != connection.generation:
             return
-        path, timeout_us = connection.path, peers.CONNECT_TIMEOUT_MS * MS
+        path, timeout_us = connection.path, dealer.CONNECT_TIMEOUT_MS * MS
         response_us = round_trip_us = self._round_trip_us(path)
         while response_us < timeout_us and self._rng.random() < path.loss_chance:
             response_us += SYN_RETRANSMISSION_US

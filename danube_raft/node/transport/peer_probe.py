@@ -20,8 +20,9 @@ from danube_raft.net import is_ip_address, resolve_in_background
 from danube_raft.node.handler import FromPeer, NotRaftPort, PeerProbe
 from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.client_port import read_frames
+from danube_raft.node.transport.dealer import configure_reconnect
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, close_context, open_context
-from danube_raft.node.transport.peers import MAX_FRAMES_PER_PEER_MESSAGE, configure_reconnect, unpack_peer_message
+from danube_raft.node.transport.peers import MAX_FRAMES_PER_PEER_MESSAGE, unpack_peer_message
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import PEER_PORT_LABEL, ClusterKey
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
@@ -122,6 +123,7 @@ class ProbeSocket:
                 except zmq.Again:
                     self._counters[PEER_MESSAGES_UNSENT] += 1
         except zmq.ZMQError:
+            # libzmq drops the routing ID of a connection that it has abandoned. The next probe connects again.
             self._counters[PEER_MESSAGES_UNSENT] += 1
             self._connections.pop(address, None)
 

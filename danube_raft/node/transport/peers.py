@@ -9,7 +9,6 @@ Every socket therefore has a small frame limit, and large messages travel in chu
 
 from __future__ import annotations
 
-import itertools
 import logging
 import time
 from collections import Counter
@@ -22,7 +21,6 @@ import zmq
 
 from danube_raft.config import Config, is_same_address
 from danube_raft.config.peer_urls import MemberUrls, list_dial_addresses
-from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import describe_dns_failures, enable_keepalive, is_ip_address, resolve_in_background
 from danube_raft.node.handler import (
@@ -40,8 +38,9 @@ from danube_raft.node.handler import (
     SetUnchunkedPeers,
     ToPeer,
 )  # fmt: skip
-from danube_raft.node.transport.authenticator import Authenticator, connect, require_authentication
+from danube_raft.node.transport.authenticator import Authenticator, require_authentication
 from danube_raft.node.transport.client_port import ReceivedFrames, listen, read_frames, rebind
+from danube_raft.node.transport.dealer import MAX_RECONNECT_MS, MONITOR_ID_PREFIX, Dealer
 from danube_raft.node.transport.local_edge import (
     DEFAULT_IO_THREAD_MASK,
     PEER_IO_THREAD_COUNT,
@@ -49,129 +48,76 @@ from danube_raft.node.transport.local_edge import (
 )  # fmt: skip
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.wire import peer
-from danube_raft.wire.codec import Buffer, Malformed, new_tuple, pack_view
+from danube_raft.wire.codec import Buffer, Malformed, new_tuple
 from danube_raft.wire.credentials import PEER_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
-MAX_SEND_QUEUE_MESSAGES = 96
-"""Above the window of unacknowledged AppendEntries, so that the window fills first."""
 MAX_RECEIVE_QUEUE = 64
 """The receive queue length per connection. Further messages wait at the sender."""
-MAX_HANDSHAKE_FRAME_BYTES = 64 << 10
-"""The frame limit of a link, which receives only the handshake."""
-RECONNECT_INTERVAL_MS = 20
-MAX_RECONNECT_MS = 500
-CONNECT_TIMEOUT_MS = 2_000
-"""If a host does not react for this long, the connection counts as refused."""
-LINK_TIMEOUT_MS = 5_000
-"""A link is lost when the peer's host has been unreachable for this long."""
 RESOLVE_INTERVAL_S = 10.0
 """How often a node re-resolves the host names of all peers, including connected ones."""
-
-_link_id_counter = itertools.count()
-"""Each link has an inproc address for its events."""
 
 log = logging.getLogger("danube_raft.links")
 
 
-class _Dealer:
-    """A DEALER socket to a node's port. It can send once `connect_to` has set the address."""
-
-    def __init__(
-        self,
-        context: zmq.Context[Any],
-        io_thread: int,
-        keys: NodeKeys | None,
-        secret_key: bytes | None,
-        frame_max_bytes: int = MAX_HANDSHAKE_FRAME_BYTES,
-    ) -> None:
-        self.socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
-        self.socket.affinity = 1 << io_thread
-        self.socket.linger = 0
-        self.socket.sndhwm = MAX_SEND_QUEUE_MESSAGES
-        self.socket.setsockopt(zmq.MAXMSGSIZE, frame_max_bytes)
-        self.socket.setsockopt(zmq.IMMEDIATE, 1)
-        configure_reconnect(self.socket)
-        self._credentials = keys, PEER_PORT_LABEL, secret_key
-        self._endpoints: list[str] = []
-
-    def connect_to(self, ip_address: str) -> None:
-        """Connect to this address, and disconnect from the previous one."""
-        for endpoint in self._endpoints:
-            retry_on_eintr(self.socket.disconnect, endpoint)
-        self._endpoints = connect(self.socket, ip_address, *self._credentials)
-
-    def try_send(self, message: ToPeer, *, can_chunk: bool = False) -> int:
-        """Send a message. Returns its size; 0 if there is no connection, or if its queue is full."""
-        packed = pack_view(peer.to_array(message.header, message.message))
-        size_bytes = len(packed)
-        try:
-            if can_chunk and size_bytes > peer.MAX_CHUNK_BYTES:
-                offsets = range(0, size_bytes, peer.MAX_CHUNK_BYTES)
-                chunks = [packed[offset : offset + peer.MAX_CHUNK_BYTES] for offset in offsets]
-                self.socket.send_multipart([peer.CHUNKS_MARKER, *chunks], zmq.NOBLOCK)
-            else:
-                self.socket.send(packed, zmq.NOBLOCK)
-        except zmq.Again:
-            return 0
-        return size_bytes
+def _open_event_socket(context: zmq.Context[Any]) -> zmq.Socket[bytes]:
+    event_socket: zmq.Socket[bytes] = context.socket(zmq.ROUTER)
+    event_socket.linger = 0
+    # A full queue would block libzmq's I/O thread. The reconnect interval limits the rate of events.
+    event_socket.rcvhwm = 0
+    return event_socket
 
 
-def configure_reconnect(socket: zmq.Socket[bytes]) -> None:
-    """Configure the socket to reconnect with exponential backoff and to detect a vanished host."""
-    socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_INTERVAL_MS)
-    socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_MS)
-    socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
-    enable_keepalive(socket, LINK_TIMEOUT_MS)
+def _read_event(event_socket: zmq.Socket[bytes]) -> list[bytes] | None:
+    """Receive a routing ID, and the two frames of a connection event or of a name resolution result."""
+    try:
+        return event_socket.recv_multipart(zmq.NOBLOCK)
+    except zmq.Again:
+        return None
 
 
 class _Link:
     """The connections to one peer: `control`, `bulk` and `ping`."""
 
-    def __init__(
-        self,
-        context: zmq.Context[Any],
-        address: str,
-        io_thread: int,
-        monitor_socket: zmq.Socket[bytes],
-        keys: NodeKeys | None,
-    ) -> None:
+    def __init__(self, address: str, io_thread: int, event_socket: zmq.Socket[bytes], keys: NodeKeys | None) -> None:
         self.address = address
         self.io_thread = io_thread
         self.ip_address = ""
         """The resolved address; empty until there is one."""
-        self._create_dealer = partial(_Dealer, context, io_thread, keys, keys and keys.node_secret)
-        self.control = self._create_dealer()
-        self.bulk = self._create_dealer()
-        self.ping = self._create_dealer()
-        # ZeroMQ reports a retry whenever a connection is lost or refused. It documents a PAIR socket for these
-        # events, but a PAIR could monitor only one link.
-        monitor_address = f"inproc://link-{next(_link_id_counter)}"
-        retry_on_eintr(self.control.socket.monitor, monitor_address, zmq.EVENT_CONNECT_RETRIED)
-        monitor_socket.connect(monitor_address)
+        self._create_dealer = partial(Dealer, event_socket, io_thread, keys, keys and keys.node_secret)
+        self.dealers = [self._create_dealer() for _ in peer.CONNECTIONS]
 
     @property
     def is_down(self) -> bool:
         """Whether `control` can send nothing: there is no connection, or the peer has long stopped receiving."""
-        events: Any = self.control.socket.get(zmq.EVENTS)
-        return not events & zmq.POLLOUT
+        return not self.dealers[peer.CONTROL].can_send
 
     def connect_to(self, ip_address: str) -> None:
         """Connect to this address, unless it is already the link's target."""
         if ip_address != self.ip_address:
-            if self.ip_address:
-                # libzmq 4.3.5 aborts if a connection with a half-sent multipart message breaks after `disconnect`.
-                old_bulk, self.bulk = self.bulk, self._create_dealer()
-                old_bulk.socket.close()
+            for connection in peer.CONNECTIONS:
+                if self.ip_address:
+                    self._replace_dealer(connection)
+                self.dealers[connection].connect_to(ip_address)
             self.ip_address = ip_address
-            self.control.connect_to(ip_address)
-            self.bulk.connect_to(ip_address)
-            self.ping.connect_to(ip_address)
+
+    def reconnect_abandoned(self) -> None:
+        """Open the connections again that libzmq has abandoned."""
+        for connection in peer.CONNECTIONS:
+            if self.dealers[connection].is_abandoned:
+                # If the process has no descriptor left, the next call retries.
+                with suppress(zmq.ZMQError):
+                    self._replace_dealer(connection)
+                    self.dealers[connection].connect_to(self.ip_address)
+
+    def _replace_dealer(self, connection: int) -> None:
+        # libzmq 4.3.5 aborts if a connection with a half-sent multipart message breaks after `disconnect`.
+        old_dealer, self.dealers[connection] = self.dealers[connection], self._create_dealer()
+        old_dealer.close()
 
     def close(self) -> None:
-        self.control.socket.close()
-        self.bulk.socket.close()
-        self.ping.socket.close()
+        for dealer in self.dealers:
+            dealer.close()
 
 
 class PeerLinks:
@@ -192,10 +138,11 @@ class PeerLinks:
       all links, so the loop has only one to poll.
     - The delay between connection attempts grows up to `MAX_RECONNECT_MS`. TCP drops a connection whose peer has been
       unreachable for `LINK_TIMEOUT_MS`. It cannot detect a stalled peer process; only Raft's replies reveal that.
+    - A connection that ends with a protocol error is opened again too (`dealer.py`).
     """
 
     def __init__(self, context: zmq.Context[Any], counters: Counter[str], keys: NodeKeys | None = None) -> None:
-        self.socket = context.socket(zmq.PULL)
+        self.socket = _open_event_socket(context)
         self._node_keys = keys
         self._context = context
         self._counters = counters
@@ -204,21 +151,27 @@ class PeerLinks:
         self._resolving_addresses: set[str] = set()
         self._logged_failure_addresses: set[str] = set()
         """Addresses whose connection failure has already been logged."""
-        self._next_resolve_at = 0.0
+        self._next_resolve_at = self._next_reconnect_at = 0.0
 
     def receive(self) -> Sequence[LinkDown] | None:
         """Receive one event. If a connection was lost or refused, return all peers without a connection.
 
         The other kind of event is a name resolution result. If it contains an address, the link connects to it.
         """
-        received_frames = read_frames(self.socket, 2)
-        if received_frames is None:
+        event = _read_event(self.socket)
+        if event is None:
             return None
-        leading_frames, _, resolved_ip_frame = received_frames
-        address = b"".join(leading_frames or ()).decode(errors="replace")
-        if address in self._resolving_addresses:
-            self._resolving_addresses.remove(address)
-            return self._connect_links(address, resolved_ip_frame.bytes.decode())
+        source_id, first_frame, last_frame = event
+        if not source_id.startswith(MONITOR_ID_PREFIX):
+            self._resolving_addresses.remove(first_frame.decode())
+            return self._connect_links(first_frame.decode(), last_frame.decode())
+        for link in self._links.values():
+            for connection, dealer in enumerate(link.dealers):
+                if dealer.monitor_id == source_id and dealer.record_event(first_frame) and connection == peer.CONTROL:
+                    return self._report_down_links()
+        return ()
+
+    def _report_down_links(self) -> list[LinkDown]:
         down_links = {node_id: link for node_id, link in self._links.items() if link.is_down}
         for link in down_links.values():
             self._resolve(link.address)
@@ -230,6 +183,10 @@ class PeerLinks:
             self._next_resolve_at = now + RESOLVE_INTERVAL_S
             for link in self._links.values():
                 self._resolve(link.address)
+        if now >= self._next_reconnect_at:
+            self._next_reconnect_at = now + MAX_RECONNECT_MS / 1000
+            for link in self._links.values():
+                link.reconnect_abandoned()
         send_failures = []
         for message in messages:
             if isinstance(message, ToPeer):
@@ -267,9 +224,8 @@ class PeerLinks:
         if link is None:
             return 0
         connection = peer.connection_for(message.message)
-        if connection == peer.BULK:
-            return link.bulk.try_send(message, can_chunk=message.header.receiver not in self._unchunked_ids)
-        return (link.control if connection == peer.CONTROL else link.ping).try_send(message)
+        can_chunk = connection == peer.BULK and message.header.receiver not in self._unchunked_ids
+        return link.dealers[connection].try_send(message, can_chunk=can_chunk)
 
     def _set_peers(self, peers: SetPeers) -> None:
         """Connect to new peers, and disconnect from those that left or have a new address."""
@@ -279,9 +235,7 @@ class PeerLinks:
                 self._links.pop(node_id).close()
         for node_id, address in addresses.items():
             if node_id not in self._links:
-                self._links[node_id] = _Link(
-                    self._context, address, self._choose_io_thread(), self.socket, self._node_keys
-                )
+                self._links[node_id] = _Link(address, self._choose_io_thread(), self.socket, self._node_keys)
                 if is_ip_address(address):
                     self._connect_links(address, address)
                 else:
@@ -452,14 +406,14 @@ class SeedLink:
         self._counters = counters
         self._context = context
         self._address = address
-        self._ip_address = ""
-        self._dealer = _Dealer(context, 0, keys, None, config.peer_frame_max_bytes)
-        self.socket = self._dealer.socket
-        self._resolver_socket: zmq.Socket[bytes] = context.socket(zmq.PULL)
         self._is_resolving = not is_ip_address(address)
+        self._ip_address = "" if self._is_resolving else address
+        self._event_socket = _open_event_socket(context)
+        self._dealer = Dealer(self._event_socket, 0, keys, None, config.peer_frame_max_bytes)
+        self.socket = self._dealer.socket
         try:
             if self._is_resolving:
-                resolve_in_background(context, address, self._resolver_socket)
+                resolve_in_background(context, address, self._event_socket)
             else:
                 self._dealer.connect_to(address)
         except (zmq.ZMQError, ValueError) as error:
@@ -474,29 +428,31 @@ class SeedLink:
 
         This also keeps re-resolving the seed's name, because the seed may move and another node may take its address.
         """
-        resolver_result = read_frames(self._resolver_socket, 2)
-        if resolver_result is not None:
-            self._is_resolving = False
-            _, _, result_frame = resolver_result
-            ip_address = result_frame.bytes.decode()
-            if ip_address not in ("", self._ip_address):
-                self._ip_address = ip_address
-                self._dealer.connect_to(ip_address)
+        ip_address = self._ip_address
+        while event := _read_event(self._event_socket):
+            source_id, first_frame, last_frame = event
+            if source_id == self._dealer.monitor_id:
+                self._dealer.record_event(first_frame)
+            else:
+                self._is_resolving, ip_address = False, last_frame.decode() or ip_address
+        if ip_address != self._ip_address or self._dealer.is_abandoned:
+            self._ip_address = ip_address
+            self._dealer.connect_to(ip_address)
         send_failures = [SendFailed(*message) for message in messages if not self._dealer.try_send(message)]
         if not self._is_resolving and not is_ip_address(self._address):
             preferred_address = "" if send_failures else self._ip_address
             # If no resolver thread can be started, the next request retries.
             with suppress(RuntimeError):
                 resolve_in_background(
-                    self._context, self._address, self._resolver_socket, MAX_RECONNECT_MS / 1000, preferred_address
+                    self._context, self._address, self._event_socket, MAX_RECONNECT_MS / 1000, preferred_address
                 )
                 self._is_resolving = True
         return send_failures
 
     def close(self) -> None:
         """Close the connection and drop its queued messages."""
-        self.socket.close()
-        self._resolver_socket.close()
+        self._dealer.close()
+        self._event_socket.close()
 
 
 @contextmanager

@@ -82,4 +82,4 @@ def test_connections_use_tcp_keepalive_not_heartbeats(context, kind, connect, co
             # ZeroMQ sets the options only after it has established a connection.
             until(lambda: keepalive_states(port_number) == [True] * count, "keepalive on all connections")
             for endpoint in (port, sender):
-                assert endpoint.socket.get(zmq.HEARTBEAT_IVL) <= 0 or endpoint.socket.type == zmq.PULL
+                assert endpoint.socket.get(zmq.HEARTBEAT_IVL) <= 0

@@ -147,7 +147,7 @@ def test_link_survives_a_new_ip_address_during_a_large_message(stack, context, a
         send(links, batch(bytes(size)))
     assert old_router.poll(WAIT_S * 1000)
     link = links._links[HEADER.receiver]
-    old_socket = link.bulk.socket
+    old_socket = link.dealers[peer.BULK].socket
     link.connect_to(new_address)
     assert old_socket.closed, "after a mere `disconnect`, libzmq may abort when the old connection breaks"
     send(links, batch(b"next"))

@@ -202,7 +202,7 @@ def test_probe_reaches_the_node_that_the_link_is_connected_to(tmp_path, monkeypa
         links.send([SetPeers(((2, address),))])
         assert links.socket.poll(WAIT_S * 1000)
         links.receive()
-        assert links._links[2].control.socket.poll(WAIT_S * 1000, zmq.POLLOUT)
+        assert links._links[2].dealers[peer.CONTROL].socket.poll(WAIT_S * 1000, zmq.POLLOUT)
         resolver.addresses["member"] = later_ips
         probes.send([PeerProbe(address, HEADER, peer.GetNodeInfo(1))])
         assert zmq.select([endpoints[PEERS].socket, probes.socket], [], [], WAIT_S)[0] == [endpoints[PEERS].socket]
