@@ -13,6 +13,7 @@ import itertools
 from danube_raft.errors import Timeout, Uncertain, from_wire
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.retry_backoff import RetryBackoff
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire.client import ARGS, OP
 from danube_raft.wire.cluster_operations import (
@@ -44,6 +45,10 @@ class MemberService(Service):
         self._unsent_leader_requests: dict[WireArray, LeaderRequest] = {}
         """Requests that arrived in this iteration, by operation and arguments."""
         self._next_query_retry_at = 0
+        self._backoff: RetryBackoff[LeaderRequest] = RetryBackoff()
+
+    def role_changed(self, now: int) -> None:  # noqa: ARG002
+        self._backoff.reset()
 
     def queue_request(self, request: ClientRequest, now: int) -> None:
         op_and_args = (request.fields[OP], *request.fields[ARGS:])
@@ -82,7 +87,7 @@ class MemberService(Service):
             return
         requests_to_send = list(self._unsent_leader_requests.values())
         if now >= self._next_query_retry_at:
-            for pending_request in self._pending_requests.keys():  # noqa: SIM118 -- not a dict
+            for pending_request in self._backoff.start_round(self._pending_requests.keys()):
                 op_name, *_ = pending_request.request
                 if op_name not in MEMBER_CHANGE_OPS and pending_request not in requests_to_send:
                     requests_to_send.append(pending_request)

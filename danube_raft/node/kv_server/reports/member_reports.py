@@ -16,6 +16,7 @@ from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimi
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.reports.status import StatusService
 from danube_raft.node.kv_server.reports.usage_service import UsageService
+from danube_raft.node.kv_server.retry_backoff import RetryBackoff
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire import codec
 from danube_raft.wire.cluster_operations import MemberReportOp, MemberReportResult
@@ -40,6 +41,7 @@ class MemberReportService(Service):
         )
         self._request_ids = itertools.count(1)
         self._retry_at = 0
+        self._backoff: RetryBackoff[FetchReport] = RetryBackoff()
 
     def request_report(self, op: MemberReportOp, request: ClientRequest, now: int) -> None:
         if not len(self._pending_requests):
@@ -60,7 +62,7 @@ class MemberReportService(Service):
             return
         if now >= self._retry_at:
             self._retry_at = now + RETRY_INTERVAL_MS
-            self._replica.send(*self._pending_requests.keys())
+            self._replica.send(*self._backoff.start_round(self._pending_requests.keys()))
         self.wake(min(self._retry_at, self._pending_requests.deadline))
 
     def _build_report(self, message: BuildReport, now: int) -> None:
