@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from danube_raft.node.transport.peers import MAX_SEND_QUEUE_MESSAGES
+from danube_raft.node.transport.dealer import MAX_SEND_QUEUE_MESSAGES
 from danube_raft.wire.peer import BULK
 from tests.simulator.bottleneck import Bottleneck
 from tests.simulator.schedule import MS, SECOND, Schedule
