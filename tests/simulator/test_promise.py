@@ -3,12 +3,17 @@
 On links of limited bandwidth, an overload ends with its cause.
 """
 
+from collections import Counter
+
 import pytest
 
 from danube_raft.node.consensus.leadership.leader_ranking import LeaderRanking
+from danube_raft.node.handler import PEER_RECEIVED_BYTES, PEER_SENT_BYTES
 from tests.simulator.overload.cases import COLLAPSES
+from tests.simulator.overload.simulation import OverloadSimulation
 from tests.simulator.promise.campaign import ENUMERATED_COUNTS, run_combination
 from tests.simulator.promise.combinations import KNOWN_EPISODES
+from tests.simulator.schedule import SECOND
 from tests.support.suite.seeds import series
 
 pytestmark = pytest.mark.slow
@@ -51,7 +56,7 @@ def test_cluster_survives_known_causes_of_collapse(seed):
     _assert_passes("collapses", seed)
 
 
-@pytest.mark.parametrize("seed", series([8], long=48))
+@pytest.mark.parametrize("seed", series([5, 12], long=48))
 def test_normal_load_is_served_again_after_a_disturbance(seed):
     _assert_passes("disturbed", seed)
 
@@ -59,6 +64,17 @@ def test_normal_load_is_served_again_after_a_disturbance(seed):
 @pytest.mark.parametrize("seed", series([0], long=18))
 def test_overload_does_not_lower_the_rate_of_successes(seed):
     _assert_passes("overloaded", seed)
+
+
+def test_byte_counters_of_the_nodes_match_the_network():
+    simulation = OverloadSimulation(0, COLLAPSES["stall_on_fast_links"])
+    simulation._set_up()
+    for _ in range(3):
+        simulation._writers.put()
+    simulation._run_for(SECOND)
+    counters = sum((node.peer_counters for node in simulation._nodes), Counter())
+    sent_bytes = pytest.approx(simulation._network.sent_bytes.total(), rel=0.02)
+    assert (counters[PEER_SENT_BYTES], counters[PEER_RECEIVED_BYTES]) == (sent_bytes, sent_bytes)
 
 
 def test_check_detects_a_leader_that_ignores_an_unreached_voter(monkeypatch):

@@ -5,7 +5,8 @@ An undisturbed phase first measures the normal latency, and the bytes that each 
 - Recovery: every put succeeds with normal latency once twice the backlog's time, plus 3 s, has passed since the end of
   the disturbance. The backlog's time is what the spare capacity needs for the load that may have been held up.
 - Bytes: unless a connection or the leadership was lost, no path carries more than 1.2 times what the same puts need
-  without the disturbance. A repeating client's put counts once for each node that it reaches.
+  without the disturbance. A repeating client's put counts once for each node that it reaches. The current client
+  sends at most 1.2 times its puts, apart from the attempts that a node has rejected.
 - Catch-up: a lagging follower needs at most 1.3 times the bytes that it lacks, and 1.3 times their time on the link.
 - Overload: the rate of successes stays at 80 % of the rate of a few writers that just fill the links.
 
@@ -16,6 +17,8 @@ from collections import Counter
 from dataclasses import replace
 from math import inf
 
+from danube_raft.wire.client import pack_operation
+from danube_raft.wire.cluster_operations import SnapshotTakeOp
 from tests.simulator.checks.archive import EventArchive
 from tests.simulator.checks.exactly_once import check_exactly_once
 from tests.simulator.checks.facts import Violation
@@ -47,6 +50,7 @@ MAX_LAG_PUT_BYTES = 250_000
 SMALL_LOG_CACHE_BYTES = 4 << 20
 """Scaled down with the lags, so that a catch-up reads from the disk."""
 POLL_INTERVAL_US = 100 * MS
+OPERATOR_ENVELOPE = (b"operator", b"")
 HOST_FAULTS = {cases.DISK_STALL: faults.HUNG_DISK, cases.PAUSE: faults.PAUSED, cases.KILL: faults.DOWN}
 
 
@@ -77,8 +81,13 @@ class OverloadSimulation(SteadyScenario):
     def _choose_config(self, node_count):
         config, lag = super()._choose_config(node_count), self._case.lag
         if lag and lag.needs_snapshot:
-            return replace(config, snapshot_log_bytes=lag.size_bytes // 4, snapshot_tail_entries=0)
+            return replace(config, snapshot_tail_entries=0, snapshot_tail_bytes=0)
         return replace(config, log_cache_bytes=SMALL_LOG_CACHE_BYTES) if lag else config
+
+    def _deliver_response(self, node_id, envelope, body, sent_at):
+        if envelope != OPERATOR_ENVELOPE:
+            self._writers.observe_response(envelope, body)
+            super()._deliver_response(node_id, envelope, body, sent_at)
 
     def run(self):
         case = self._case
@@ -148,6 +157,9 @@ class OverloadSimulation(SteadyScenario):
         for number in range(put_count):
             self._writers.put(LEADER, cases.SEND_ONCE, f"/lag/{number}", lag.size_bytes // put_count)
             self._finish_puts()
+            # The log is purged up to the older of two snapshots.
+            if lag.needs_snapshot and number in (1, put_count - 1):
+                self._take_snapshots()
         self._lag_bytes = lag.size_bytes
         if lag.needs_snapshot:
             self._wait_for("a purge of the log", lambda: leader.disk.log_bounds[0] > follower.disk.log_bounds[1])
@@ -157,6 +169,12 @@ class OverloadSimulation(SteadyScenario):
         leader.disk.min_sync_us = self._case.leader_fsync_ms * MS
         follower.boot()
         self._poll_catch_up(follower, [])
+
+    def _take_snapshots(self):
+        self._run_for(SECOND)
+        for node in self._nodes:
+            node.receive_from_client(OPERATOR_ENVELOPE, pack_operation(SnapshotTakeOp(), 1))
+        self._run_for(SECOND)
 
     def _poll_catch_up(self, follower, commit_indexes):
         """The follower has caught up when it lags by no more than the normal latency."""
@@ -230,7 +248,7 @@ class OverloadSimulation(SteadyScenario):
 
     @property
     def _transmissions(self):
-        return {key: count for key, count in self._writers.transmissions.items() if key[0] >= self._first_put_index}
+        return [each for each in self._writers.transmissions.values() if each.put_index >= self._first_put_index]
 
     def _count_losses(self):
         return self.elections + self._network.counts["connections_reset"]
@@ -255,7 +273,7 @@ class OverloadSimulation(SteadyScenario):
     def _count_value_bytes(self):
         """By (sender, receiver): the bytes that it takes to forward and replicate each put of this phase once."""
         case, leader, value_bytes = self._case, self._leader or self._nodes[LEADER], Counter()
-        put_counts = Counter(address for _, address in self._transmissions)
+        put_counts = Counter(address for _, address in {(each.put_index, each.address) for each in self._transmissions})
         replicated_count = put_counts.total() if case.client_kind == cases.REPEATING else len(self._puts)
         for node in self._nodes:
             if node is not leader:
@@ -307,7 +325,7 @@ class OverloadSimulation(SteadyScenario):
             f"a path without loss carries too much: {sent_bytes[pair]} B for {needed_bytes[pair]:.0f} on {pair}",
         )
         if self._case.client_kind == cases.CURRENT:
-            ratio = sum(self._transmissions.values()) / len(self._puts)
+            ratio = sum(not each.is_rejected for each in self._transmissions) / len(self._puts)
             self._report(f"client bytes x{ratio:.2f}", ratio <= MAX_BYTES_RATIO, "the clients resend too much")
 
     def _check_catch_up(self, needed_s):

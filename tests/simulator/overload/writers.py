@@ -3,10 +3,14 @@
 Each value is random, so that it identifies its put and cannot be compressed. Client links have unlimited bandwidth.
 """
 
-from collections import Counter
+from dataclasses import dataclass
 from itertools import cycle
 
+from danube_raft.client.core.call import decode_error
 from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.errors import Rejected
+from danube_raft.wire import codec
+from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_STATUS, REQUEST_ID, STATUS_OK, unpack_replies
 from tests.simulator.application import Application
 from tests.simulator.client import Client
 from tests.simulator.overload.cases import CURRENT, PUT_TIMEOUT_MS, REPEATING, SEND_ONCE
@@ -16,14 +20,23 @@ from tests.simulator.schedule import SECOND
 CLIENT_CLASSES = {SEND_ONCE: SendOnceClient, CURRENT: Client, REPEATING: RepeatingClient}
 
 
+@dataclass
+class Transmission:
+    """One attempt of a put."""
+
+    put_index: int
+    address: str
+    is_rejected: bool = False
+
+
 class Writers:
     """`addresses` are ordered by position. Each client is added to `clients`, by envelope, to receive its responses."""
 
     def __init__(self, case, addresses, schedule, rng, clients, send_request):
         self.puts = []
         self.in_flight_count = 0
-        self.transmissions = Counter()
-        """By (index in `puts`, address): how often the value was sent there."""
+        self.transmissions = {}
+        """By (index in `puts`, request ID)."""
         self._case = case
         self._schedule = schedule
         self._rng = rng
@@ -70,6 +83,12 @@ class Writers:
         client.invoke("put", (key, self._rng.randbytes(size_bytes or self._case.put_bytes)), None, PUT_TIMEOUT_MS)
         self.puts.append(client.operations[0])
 
+    def observe_response(self, envelope, body):
+        for reply in unpack_replies(body):
+            transmission = self.transmissions.get((self._clients[envelope].number, reply[REPLY_REQUEST_ID]))
+            if transmission is not None and reply[REPLY_STATUS] != STATUS_OK:
+                transmission.is_rejected = isinstance(decode_error(reply), Rejected)
+
     def _put_periodically(self, generation, interval_us, interval_starts_at):
         if generation == self._load_generation:
             self.put()
@@ -88,5 +107,5 @@ class Writers:
     def _send(self, client_number, address, body):
         was_sent = self._send_request(client_number, address, body)
         if was_sent and len(body) >= self._case.put_bytes:
-            self.transmissions[client_number, address] += 1
+            self.transmissions[client_number, codec.unpack(body)[REQUEST_ID]] = Transmission(client_number, address)
         return was_sent

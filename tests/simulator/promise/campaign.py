@@ -21,6 +21,8 @@ STALEMATE = "stalemate"
 SERIES = (*CHOOSERS, STALEMATE, *CASE_CHOOSERS)
 ENUMERATED_COUNTS = {"known": len(KNOWN_EPISODES), "three": len(COARSE_COMBINATIONS), "collapses": len(COLLAPSES)}
 """By series: the number of consecutive seeds that cover it."""
+OVERLOAD_CPU_LIMIT_S = 3 * CPU_LIMIT_S
+"""Repeating clients at ten times the capacity send hundreds of megabytes."""
 MEDIAN_RECOVERY_LIMIT_MS = 3_000
 MIN_RECOVERIES_FOR_MEDIAN = 20
 
@@ -37,7 +39,7 @@ def run_combination(series, seed, print_trace_line=None):
     if series in CASE_CHOOSERS:
         case = choose_case(series, seed)
         simulation = OverloadSimulation(seed, case, print_trace_line)
-        failure = _run_simulation(simulation, series, seed)
+        failure = _run_simulation(simulation, series, seed, OVERLOAD_CPU_LIMIT_S)
         return Outcome(simulation.elections, [], failure, f"seed {seed}: {case}: {', '.join(simulation.figures)}")
     if series == STALEMATE:
         simulation = StalemateSimulation(seed, print_trace_line)
@@ -47,10 +49,10 @@ def run_combination(series, seed, print_trace_line=None):
     return Outcome(simulation.elections, simulation.recoveries, failure)
 
 
-def _run_simulation(simulation, series, seed):
+def _run_simulation(simulation, series, seed, cpu_limit_s=CPU_LIMIT_S):
     """Returns the failure, or an empty string."""
     try:
-        with cpu_time_limit(CPU_LIMIT_S, lambda: simulation.schedule.now):
+        with cpu_time_limit(cpu_limit_s, lambda: simulation.schedule.now):
             simulation.run()
     except Exception as error:  # noqa: BLE001 -- any exception of the product is a failure
         replay = f"replay with: scripts/simulate --promise {series} --seed {seed} --trace"
