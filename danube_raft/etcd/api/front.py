@@ -35,11 +35,11 @@ from danube_raft.etcd.api.metrics import FetchMetrics, serve_metrics
 from danube_raft.etcd.api.monitoring import serve_monitoring
 from danube_raft.etcd.api.node_link import NodeLink
 from danube_raft.etcd.api.redirects import (
-    LOGIN_PATH,
     REQUIRE_LEADER_HEADER,
     Redirects,
     fail_with_no_leader_error,
     is_leader_needed,
+    reject_without_leader,
 )
 from danube_raft.etcd.api.request_limits import max_message_bytes
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, Client, Service, serve_unary
@@ -144,7 +144,11 @@ class EtcdRouter:
                 for path, service in {**UNARY_METHODS, "/etcdserverpb.KV/Txn": txn_service}.items()
                 if path.startswith(("/etcdserverpb.KV/", "/etcdserverpb.Lease/", "/etcdserverpb.Cluster/"))
             },
-            LOGIN_PATH: partial(self.redirects.serve, self._handlers[LOGIN_PATH], lambda _: True),
+            **{
+                path: partial(self.redirects.serve, handler, lambda _: True)
+                for path, handler in self._handlers.items()
+                if path.startswith("/etcdserverpb.Auth/")
+            },
         }
         self._health_check_client = Client(link, INTERNAL_SUPERUSER)
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
@@ -263,7 +267,7 @@ class EtcdRouter:
     def _admit_call_needing_leader(self, call: Rpc, method: Method) -> bool:
         """Admit a call that requires a leader. If there is no leader, fail the call and return False."""
         if not self.has_leader:
-            fail_with_no_leader_error(call)
+            reject_without_leader(call)
             return False
         if method.is_server_streaming:
             self._calls_needing_leader.add(call)

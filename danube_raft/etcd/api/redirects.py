@@ -7,9 +7,8 @@ after one error, which means that the call was not sent. To *redirect* a call is
 - Calls that need no leader and connections are not affected.
 - Nothing is redirected while an election may be in progress, because the next endpoint may be the dead leader.
 - A call is held briefly at first, and longer if it returns (`retries.py`). A client with a healthy endpoint thus loses
-  little time, and any other keeps most of its 100 attempts. The last attempt before the deadline is served as usual.
-- A write fails with `no leader` 7 s after its first attempt, which is when etcd fails it. A starting node has no such
-  limit, because a starting etcd accepts no connection.
+  little time. Any other client keeps trying until its deadline, as on etcd, which makes it retry every 7 s. The last
+  attempt before the deadline is served as usual.
 - A keep-alive stream stays at its node, so it is ended. The client then renews its leases on a new stream.
 - A node that is blocked by its disk also redirects writes that require a leader, new streams, and the watches that can
   resume exactly. If they keep returning, their client has no other endpoint, and the node serves or rejects them.
@@ -18,7 +17,6 @@ after one error, which means that the call was not sent. To *redirect* a call is
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from time import monotonic
@@ -34,6 +32,7 @@ from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.node.condition import Condition
 from danube_raft.wire.client import LINEARIZABLE, STALE
 from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import NodeStatus
 
 NOT_SENT_ERROR: Final = "there is no connection available"
@@ -41,19 +40,22 @@ NOT_SENT_ERROR: Final = "there is no connection available"
 REQUIRE_LEADER_HEADER: Final = "hasleader"
 """The metadata key that marks a call which must fail when the node has no leader."""
 LOGIN_PATH: Final = "/etcdserverpb.Auth/Authenticate"
+WATCH_PATH: Final = "/etcdserverpb.Watch/Watch"
 WRITE_PATHS: Final = {LOGIN_PATH} | {f"/etcdserverpb.KV/{name}" for name in ("Put", "DeleteRange", "Txn", "Compact")}
-"""The methods that the Go client treats as writes. It retries the other redirected methods after `no leader` too."""
+"""The writes of applications, which the Go client does not retry after `no leader`."""
 MIN_WAIT_MS: Final = 10
+MIN_STARTING_WAIT_MS: Final = 500
+"""A starting node usually catches up in this time."""
 MAX_WAIT_DOUBLINGS: Final = 10
-PACED_WAIT_FRACTION: Final = 1 / 16
-"""A call that is retried until its deadline is held for this part of its remaining time, within the next two limits."""
-MIN_PACED_WAIT_MS: Final = 50
-MAX_PACED_WAIT_MS: Final = 500
-FAIL_FAST_TIMEOUT_MS: Final = 1_000
-"""How long a blocked node redirects a write that it would otherwise reject at once."""
+MAX_WAIT_FRACTION: Final = 1 / 4
+"""A call is held for at most this part of its remaining time, because another endpoint may recover first."""
+MAX_FAIL_FAST_REDIRECTS: Final = 30
+"""How often a blocked node redirects a write that it would otherwise reject at once."""
+WATCH_REJECTION_DELAY_S: Final = 0.25
+"""Paces kube-apiserver, which reopens a rejected watch without a backoff."""
 RETRY_GAP_S: Final = 1.0
 """Covers the client's backoff, which is 25 ms by default. A longer gap would take more equal calls for retries."""
-STREAM_RETRY_LIMITS: Final = {"/etcdserverpb.Watch/Watch": (10, 0.3), "/etcdserverpb.Lease/LeaseKeepAlive": (3, 0.8)}
+STREAM_RETRY_LIMITS: Final = {WATCH_PATH: (10, 0.3), "/etcdserverpb.Lease/LeaseKeepAlive": (3, 0.8)}
 """How often a new stream is redirected, and the seconds in which it returns. The backoffs are up to 0.1 s and 0.5 s."""
 MIN_TRACKED_STREAMS_TO_PRUNE: Final = 100
 MIN_RETRY_TIME_MS: Final = 100
@@ -94,6 +96,16 @@ def _redirect(call: Rpc) -> None:
 def fail_with_no_leader_error(call: Rpc) -> None:
     """Fail a call as etcd does if it requires a leader and there is none."""
     call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
+
+
+def reject_without_leader(call: Rpc) -> None:
+    """Reject a new call that requires a leader."""
+    fields = call.exchange.headers.fields
+    if fields[":path"] == WATCH_PATH and _is_go_client(fields):
+        timer = asyncio.get_running_loop().call_later(WATCH_REJECTION_DELAY_S, fail_with_no_leader_error, call)
+        call.exchange.on_close = timer.cancel
+    else:
+        fail_with_no_leader_error(call)
 
 
 class _HeldCall(NamedTuple):
@@ -191,32 +203,32 @@ class Redirects:
             serve(request)
 
     def _should_fail_fast(self, call: Rpc, attempt: Attempt) -> bool:
-        """Whether the call only looks for another endpoint, and does not wait for this node to recover."""
+        """Whether the call only looks for another endpoint, and does not wait for this node to recover.
+
+        Equal calls without a deadline of their own look like retries, so waiting would expose them to a hung disk.
+        """
         if self._is_starting:
             return False
         requires_leader = call.exchange.headers.fields.get(REQUIRE_LEADER_HEADER) == "true"
-        return requires_leader or (self._is_blocked and attempt.first_timeout_ms > NODE_REQUEST_TIMEOUT_MS)
+        return requires_leader or (self._is_blocked and attempt.timeout_ms > MAX_REQUEST_DURATION_MS)
 
-    def _time_to_failure_ms(self, call: Rpc, attempt: Attempt) -> float:
-        """The time until the call fails with `no leader`."""
+    def _choose_wait_ms(self, attempt: Attempt) -> float:
+        wait_ms = MIN_WAIT_MS << min(attempt.redirect_count, MAX_WAIT_DOUBLINGS)
         if self._is_starting:
-            return math.inf
-        limit_ms = FAIL_FAST_TIMEOUT_MS if self._should_fail_fast(call, attempt) else NODE_REQUEST_TIMEOUT_MS
-        return limit_ms - 1_000 * (monotonic() - (attempt.first_arrived_at if _is_write(call) else attempt.arrived_at))
-
-    def _choose_wait_ms(self, call: Rpc, attempt: Attempt) -> float:
-        if self._should_fail_fast(call, attempt):
-            return MIN_WAIT_MS
-        if self._is_starting or (attempt.redirect_count and attempt.first_timeout_ms <= NODE_REQUEST_TIMEOUT_MS):
-            return max(MIN_PACED_WAIT_MS, min(MAX_PACED_WAIT_MS, attempt.timeout_ms * PACED_WAIT_FRACTION))
-        return MIN_WAIT_MS << min(attempt.redirect_count, MAX_WAIT_DOUBLINGS)
+            wait_ms = max(wait_ms, MIN_STARTING_WAIT_MS)
+        return min(wait_ms, attempt.timeout_ms * MAX_WAIT_FRACTION, NODE_REQUEST_TIMEOUT_MS)
 
     def _hold(self, call: Rpc, serve: Callable[[], None], attempt: Attempt, size_bytes: int) -> None:
-        if self._should_fail_fast(call, attempt) and not _is_write(call):
-            serve()  # If the node rejects the call, the client retries it elsewhere.
+        if not self._should_fail_fast(call, attempt):
+            wait_ms = max(self._choose_wait_ms(attempt), self._election_left_ms)
+        elif self._is_blocked and _is_write(call) and attempt.redirect_count < MAX_FAIL_FAST_REDIRECTS:
+            wait_ms = MIN_WAIT_MS
+        elif _is_write(call):
+            fail_with_no_leader_error(call)
             return
-        wait_ms = max(self._choose_wait_ms(call, attempt), self._election_left_ms)
-        wait_ms = max(0, min(wait_ms, self._time_to_failure_ms(call, attempt)))
+        else:
+            serve()  # If the node rejects a read, the client retries it elsewhere.
+            return
         spare_ms = attempt.timeout_ms - 1_000 * (monotonic() - attempt.arrived_at) - MIN_RETRY_TIME_MS
         if (self._is_starting or self._is_blocked) and spare_ms > MIN_WAIT_MS:
             # Unlike a node that only lacks a leader, this node would reject the call without waiting.
@@ -230,11 +242,7 @@ class Redirects:
 
     def _on_wait_end(self, call: Rpc) -> None:
         held = self._release(call)
-        if self._time_to_failure_ms(call, held.attempt) < MIN_WAIT_MS:
-            if not _is_write(call):
-                self._retries.expect_retry(held.attempt, RETRY_GAP_S)
-            fail_with_no_leader_error(call)
-        elif self._election_left_ms > 0:
+        if self._election_left_ms > 0:
             self._hold(call, held.serve, held.attempt, held.size_bytes)
         else:
             self._retries.expect_retry(held.attempt, RETRY_GAP_S)

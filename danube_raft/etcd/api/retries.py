@@ -20,6 +20,7 @@ from time import monotonic
 from typing import Final, NamedTuple
 
 from danube_raft.etcd.grpc.exchange import Exchange
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 MAX_EXPECTED_RETRIES: Final = 20_000
 """Beyond this, the oldest is forgotten, because its call has most likely been served elsewhere."""
@@ -38,14 +39,8 @@ class Attempt(NamedTuple):
     call_key: Hashable
     timeout_ms: float
     arrived_at: float
-    first_arrived_at: float
     redirect_count: int
     """How often this node has redirected the call before."""
-
-    @property
-    def first_timeout_ms(self) -> float:
-        """The timeout at the first arrival."""
-        return self.timeout_ms + 1_000 * (self.arrived_at - self.first_arrived_at)
 
 
 class _ExpectedRetry(NamedTuple):
@@ -73,12 +68,12 @@ class Retries:
         candidates = self._expected_by_call.get(call_key, [])
         position = bisect_left(candidates, (timeout_ms,))
         if position == len(candidates):
-            return Attempt(call_key, timeout_ms, now, now, 0)
+            return Attempt(call_key, timeout_ms, now, 0)
         previous = candidates[position].previous
         if timeout_ms > previous.timeout_ms - 1_000 * (now - previous.arrived_at) + MAX_DELAY_VARIATION_MS:
-            return Attempt(call_key, timeout_ms, now, now, 0)
+            return Attempt(call_key, timeout_ms, now, 0)
         self._forget(candidates[position])
-        return Attempt(call_key, timeout_ms, now, previous.first_arrived_at, previous.redirect_count + 1)
+        return Attempt(call_key, timeout_ms, now, previous.redirect_count + 1)
 
     def expect_retry(self, attempt: Attempt, gap_s: float) -> None:
         """Record that `attempt` is being redirected, and that its client needs up to `gap_s` to retry."""
@@ -86,6 +81,9 @@ class Retries:
         retry = _ExpectedRetry(attempt.timeout_ms - 1_000 * held_s + ROUNDING_MS, next(self._serials), attempt)
         insort(self._expected_by_call.setdefault(attempt.call_key, []), retry)
         window_s = gap_s + RETRY_WINDOW_HOLDS * held_s
+        if attempt.redirect_count and attempt.timeout_ms <= MAX_REQUEST_DURATION_MS:
+            # If no node has a leader, a call that is forgotten while the others hold it could use up its attempts.
+            window_s = attempt.timeout_ms / 1_000
         self._expiry_timers[retry] = asyncio.get_running_loop().call_later(window_s, self._forget, retry)
         if len(self._expiry_timers) > MAX_EXPECTED_RETRIES:
             self._forget(next(iter(self._expiry_timers)))

@@ -113,6 +113,7 @@ def assert_fails_after(clock, call, duration_s, error=NOT_SENT_ERROR):
         ("Cluster/MemberList", {"linearizable": True}),
         ("KV/DeleteRange", KEY | {"range_end": b"c", "prev_kv": True}),
         ("Auth/Authenticate", {"name": "a", "password": "b"}),
+        ("Auth/RoleAdd", {"name": "a"}),
     ],
 )
 async def test_redirected_call_never_reaches_node(clock, method, fields):
@@ -244,6 +245,7 @@ async def test_sequential_clients_match_model(clock, seed):
     for kind, deadline, healthy_count in itertools.product(CLIENT_KINDS, ("own", "shared", "none"), (0, 2)):
         create_endpoint, method, requires_leader = kind
         is_blocked, are_equal = create_endpoint is blocked_endpoint, rng.random() < 0.7
+        fails_fast = is_blocked and (requires_leader == "true" or deadline != "own")
         pause_s = rng.choice((0, 0.03, 0.1, 0.6))
         endpoints = itertools.cycle([create_endpoint(), *[None] * healthy_count])
         shared_deadline, calls = clock.now + 3_600, []
@@ -251,7 +253,7 @@ async def test_sequential_clients_match_model(clock, seed):
             timeout_s = {"own": 34, "shared": shared_deadline - clock.now, "none": math.inf}[deadline]
             key = b"a" if are_equal else b"%d" % number
             call = GoCall(clock, endpoints.__next__, timeout_s, method, key, {"hasleader": requires_leader})
-            if not healthy_count and not is_blocked and method == "Range":
+            if not healthy_count and not fails_fast:
                 clock.advance(30)
                 assert call.outcome is None
                 break
@@ -260,37 +262,47 @@ async def test_sequential_clients_match_model(clock, seed):
         case = kind, deadline, healthy_count, are_equal, pause_s
         if healthy_count:
             look_like_retries = are_equal and deadline != "own" and pause_s < 0.5
-            max_failures = len(calls) // 4 if look_like_retries and method == "Put" else 0
+            max_failures = len(calls) // 4 if look_like_retries and is_blocked and method == "Put" else 0
             max_duration_s = 7.1 if look_like_retries and not is_blocked else 0.05
             assert sum(call.outcome != "ok" for call in calls) <= max_failures, case
             assert max(call.duration_s for call in calls) < max_duration_s, case
         else:
-            duration_s = pytest.approx(2.5 if method == "Range" else 1 if is_blocked else 7, abs=0.1)
+            duration_s = pytest.approx(2.5 if method == "Range" else 1, abs=0.1)
             assert all((call.outcome, call.duration_s) == (NO_LEADER_ERROR, duration_s) for call in calls), case
 
 
-async def test_write_waits_for_leader_within_ten_attempts(clock):
-    endpoints = iter([leaderless_endpoint()] * 10)
-    call = await_outcome(clock, GoCall(clock, endpoints.__next__, 34))
-    assert (call.outcome, call.duration_s) == (NO_LEADER_ERROR, pytest.approx(7, abs=0.1))
+@pytest.mark.parametrize("seed", series(30, long=2_000))
+async def test_write_is_served_if_outage_ends_before_its_deadline(clock, seed):
+    rng = random.Random(seed)
+    timeout_s, backoff_s = rng.choice((3, 8, 34, 60, math.inf)), rng.choice((0, 0.025, 0.2, 1))
+    create_endpoint = rng.choice((leaderless_endpoint, blocked_endpoint if timeout_s <= 60 else leaderless_endpoint))
+    endpoints = [create_endpoint() for _ in range(rng.randint(1, 5))]
+    choose_endpoint = rng.choice((itertools.cycle(endpoints).__next__, lambda: rng.choice(endpoints)))
+    call = GoCall(clock, choose_endpoint, timeout_s, backoff_s=backoff_s)
+    clock.advance(min(timeout_s, 60) - backoff_s - 0.2)
+    assert (call.outcome, sent_operations(call)) == (None, [])
+    for endpoint in endpoints:
+        endpoint.status_changed({"serves": True})
+        endpoint.leader_changed(True, 0)
+    clock.advance(backoff_s + 0.01)
+    assert (call.outcome, sent_operations(call)) == (None, ["put"])
 
 
-@pytest.mark.parametrize("timeout_s", [34, math.inf])
-@pytest.mark.parametrize("backoff_s", [0.2, 1])
-async def test_write_fails_in_time_with_long_backoff(clock, backoff_s, timeout_s):
+async def test_write_without_deadline_is_retried_for_ten_minutes(clock):
     endpoint = leaderless_endpoint()
-    call = await_outcome(clock, GoCall(clock, lambda: endpoint, timeout_s, backoff_s=backoff_s))
-    assert call.outcome == NO_LEADER_ERROR
-    assert 6.9 < call.duration_s < 7.1 + backoff_s
+    call = GoCall(clock, lambda: endpoint, math.inf)
+    clock.advance(700)
+    assert call.outcome == NOT_SENT_ERROR
+    assert call.duration_s > 600
 
 
-async def test_write_of_earlier_outage_does_not_shorten_wait(clock):
+async def test_write_of_earlier_outage_does_not_lengthen_wait(clock):
     endpoint = leaderless_endpoint()
-    endpoints = iter([endpoint] * 8 + [None])
+    endpoints = iter([endpoint] * 8 + [None, endpoint, None])
     assert await_outcome(clock, GoCall(clock, endpoints.__next__, math.inf)).outcome == "ok"
     endpoint.leader_changed(True, 0)
     endpoint.leader_changed(False, 0)
-    assert await_outcome(clock, GoCall(clock, lambda: endpoint, math.inf)).duration_s > 6.9
+    assert await_outcome(clock, GoCall(clock, endpoints.__next__, math.inf)).duration_s < 0.05
 
 
 async def test_blocked_node_redirects_login_without_deadline(clock):
@@ -316,24 +328,10 @@ def run_random_puts(clock, seed, endpoints):
 
 
 @pytest.mark.parametrize("seed", series(3, long=200))
-async def test_call_is_not_retried_for_longer_than_on_etcd(clock, seed):
-    for call in run_random_puts(clock, seed, [leaderless_endpoint()]):
-        assert (call.outcome, sent_operations(call)) == (NO_LEADER_ERROR, [])
-        assert call.duration_s == pytest.approx(7, abs=0.5)
-
-
-@pytest.mark.parametrize("seed", series(3, long=200))
 async def test_write_with_any_deadline_reaches_healthy_endpoint(clock, seed):
     calls = run_random_puts(clock, seed, [leaderless_endpoint(), None, None])
     assert all((call.outcome, sent_operations(call)) == ("ok", []) for call in calls)
     assert statistics.median(call.duration_s for call in calls) < 0.05
-
-
-async def test_write_fails_in_time_if_no_endpoint_has_leader(clock):
-    endpoints = itertools.cycle([leaderless_endpoint() for _ in range(5)])
-    call = GoCall(clock, lambda: next(endpoints), math.inf)
-    clock.advance(7.5)
-    assert call.outcome == NO_LEADER_ERROR
 
 
 async def test_equal_write_with_new_deadline_is_no_retry(clock):
@@ -425,6 +423,16 @@ async def test_watch_that_requires_leader_fails_sooner_at_partitioned_node(clock
     assert_fails_after(clock, call, grace_s, "etcdserver: no leader")
 
 
+async def test_only_rejection_of_go_watch_is_delayed(clock):
+    requires_leader = {"hasleader": "true"}
+    for method, metadata in (("KV/Put", GO_METADATA), ("Watch/Watch", {})):
+        call = FakeNodeCall(f"/etcdserverpb.{method}", metadata | requires_leader, lose_leader)
+        assert read_error(call) == NO_LEADER_ERROR
+    call = start_call("Watch/Watch", {"create_request": KEY}, GO_METADATA | requires_leader)
+    assert_fails_after(clock, call, 0.25, NO_LEADER_ERROR)
+    assert call.link.watch_callbacks == []
+
+
 def block_node(router):
     router.redirects.status_changed({"serves": True, "blocked_by_disk": True, "compaction_revision": 5})
     lose_leader(router)
@@ -436,12 +444,12 @@ async def test_blocked_node_redirects_write_that_requires_leader(clock):
     assert sent_operations(call) == []
 
 
-def open_streams(clock, call, path, metadata, count=1):
+def open_streams(clock, call, path, metadata, count=1, wait_s=0.011):
     """Open streams together on the connection of `call`, and return their errors."""
     headers, errors = tuple((dict(REQUEST) | {":path": path} | metadata).items()), set()
     stream_ids = [call.client.request(headers=headers, end=False) for _ in range(count)]
     call.client.step()
-    clock.advance(0.011)
+    clock.advance(wait_s)
     for stream_id in stream_ids:
         call.stream_id = stream_id
         errors.add(read_error(call))
@@ -463,7 +471,8 @@ async def test_blocked_node_redirects_stream_unless_it_keeps_returning(
     assert read_error(call) == NOT_SENT_ERROR
     for error in [NOT_SENT_ERROR] * count + [last_error]:
         clock.advance(backoff_s)
-        assert open_streams(clock, call, path, metadata) == {error}
+        wait_s = 0.011 if error == NOT_SENT_ERROR else 0.26
+        assert open_streams(clock, call, path, metadata, wait_s=wait_s) == {error}
 
 
 async def test_blocked_node_redirects_all_independent_streams(clock):
@@ -512,9 +521,6 @@ def test_go_client_retries_put_at_partitioned_node_and_applies_it_once(tmp_path,
         until(lambda: not reported_leader(address), "the node to lose its leader", START_S)
         for arguments in (["endpoint", "status"], ["get", "a", "--consistency=s"]):
             subprocess.run([*command, *arguments], check=True)
-        # Only a starting node redirects a write for long enough for a slow machine.
-        node.kill_supervisor()
-        node.spawn()
         with subprocess.Popen([*command, "put", "a", "1"], stderr=subprocess.PIPE, text=True) as put:
             assert NOT_SENT_ERROR in put.stderr.readline()
             cluster.heal()
