@@ -25,6 +25,7 @@
     startup_probes.py     serves that address while a new node waits for its cluster
     node_link.py, batch_window.py     the connection to the kv-server, and how long it holds requests to batch them
     backlog.py    the requests that wait because a queue of the node was full
+    adaptive_lifo.py  lets new requests go first in a queue whose clients give up
     reply_queue.py, client_ids.py     shares the time for large replies among the connections; numbers the connections
     sockets.py    binds the URLs
     tls.py, auto_tls.py   load and reload the certificates; generate a self-signed one
@@ -39,6 +40,8 @@ Rules:
   node's other processes.
 - It communicates only with its own node, and does not retry a request that may have had an effect, because etcd
   clients have their own retry logic.
+- A request is sent again only after an error, never because its response is slow. A call that was cancelled or has
+  expired starts no more work, except to clean up.
 - Watches and keep-alives survive the failure of anything but this process, because Danube brokers up to 0.7.3 never
   reopen them. Only the Go client, which does, is moved to another node.
 """

@@ -4,7 +4,7 @@ The node rejects a request with Overloaded before it has any effect, and native 
 not, and expect a burst to be served. The link therefore sends such a request again when there is room:
 
 - Each response to a request frees its slot in the node, and releases a waiting request of the same kind. Connections
-  share the slots by fair queuing (`node/fair_queue.py`), and the oldest request of a connection goes first.
+  get the slots in turn, and the oldest request goes first unless clients are giving up (`adaptive_lifo.py`).
 - Other clients free slots too, so a timer also releases requests: one after a rejection, then twice as many each time.
 - Urgent requests go first, so that a burst of writes lets no lease expire and fails no probe.
 
@@ -14,49 +14,62 @@ A read also waits here while its connection has replies in a full `ReplyQueue`.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from bisect import bisect_left, insort
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable
-from heapq import heappop, heappush
+from random import uniform
 from typing import Final
 
-from danube_raft.node.fair_queue import FairQueue
+from danube_raft.etcd.api.adaptive_lifo import AdaptiveLifo
 
 RELEASE_INTERVAL_S: Final = 0.05
 
 
 class _WaitingRequests:
-    """The IDs of the waiting requests of one kind. They are in heaps, because a request may be rejected again."""
+    """The IDs of the waiting requests of one kind. They are sorted, because a request may be rejected again."""
 
     def __init__(self) -> None:
-        self._urgent_ids: list[int] = []
-        self._ids_by_client: dict[int | None, list[int]] = {}
-        self._clients: FairQueue[int | None] = FairQueue()
+        self._urgent_ids: OrderedDict[int, None] = OrderedDict()
+        self._ranks_by_client: OrderedDict[int | None, list[int]] = OrderedDict()
+        """A rank is the request's ID, which is negated if the request overtakes."""
+        self.lifo = AdaptiveLifo(self._ranks_by_client)
 
     def __bool__(self) -> bool:
-        return bool(self._urgent_ids or self._ids_by_client)
+        return bool(self._urgent_ids or self._ranks_by_client)
 
     def push(self, request_id: int, client_id: int | None, is_urgent: bool) -> None:
         if is_urgent:
-            heappush(self._urgent_ids, request_id)
-        else:
-            heappush(self._ids_by_client.setdefault(client_id, []), request_id)
-            self._clients.push(client_id, client_id)
+            self._urgent_ids[request_id] = None
+            return
+        overtakes = self.lifo.try_overtake(client_id)
+        if client_id not in self._ranks_by_client:
+            self._ranks_by_client[client_id] = []
+            self._ranks_by_client.move_to_end(client_id, last=not overtakes)
+        insort(self._ranks_by_client[client_id], -request_id if overtakes else request_id)
 
-    def pop(self) -> int:
+    def select_next(self) -> int:
         if self._urgent_ids:
-            return heappop(self._urgent_ids)
-        client_id = self._clients.pop()
-        self._clients.charge(1)
-        request_id = heappop(self._ids_by_client[client_id])
-        if not self._ids_by_client[client_id]:
-            del self._ids_by_client[client_id]
-        return request_id
+            return next(iter(self._urgent_ids))
+        client_id, ranks = next(iter(self._ranks_by_client.items()))
+        self._ranks_by_client.move_to_end(client_id)
+        return abs(ranks[0])
+
+    def remove(self, request_id: int, client_id: int | None) -> None:
+        if request_id in self._urgent_ids:
+            del self._urgent_ids[request_id]
+            return
+        ranks = self._ranks_by_client[client_id]
+        position = bisect_left(ranks, -request_id)
+        del ranks[position if ranks[position] == -request_id else bisect_left(ranks, request_id)]
+        if not ranks:
+            del self._ranks_by_client[client_id]
+            self.lifo.forget(client_id)
 
 
 class Backlog:
-    """Decides when each rejected request is sent again. `resend` returns False if the request no longer waits."""
+    """Decides when each rejected request is sent again. `resend` must `remove` the request."""
 
-    def __init__(self, resend: Callable[[int], bool]) -> None:
+    def __init__(self, resend: Callable[[int], None]) -> None:
         self._resend = resend
         self.queues: defaultdict[str, _WaitingRequests] = defaultdict(_WaitingRequests)
         """By the kind of operation, and never empty."""
@@ -68,19 +81,34 @@ class Backlog:
         self.queues[kind].push(request_id, client_id, is_urgent)
         self._timed_release_count = 1
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(RELEASE_INTERVAL_S, self._release_on_timer)
+            self._start_timer()
+
+    def _start_timer(self) -> None:
+        # In step with the responses, the timer would always release the same connection, into a full queue.
+        delay_s = RELEASE_INTERVAL_S * uniform(0.2, 1.8)  # noqa: S311 -- jitter
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._release_on_timer)
+
+    def remove(self, kind: str, request_id: int, client_id: int | None) -> None:
+        """Remove a waiting request."""
+        self.queues[kind].remove(request_id, client_id)
+        if not self.queues[kind]:
+            del self.queues[kind]
+
+    def record_loss(self, kind: str, client_id: int | None) -> None:
+        """Record that a request has expired or was cancelled, here or in the node."""
+        if kind in self.queues:
+            self.queues[kind].lifo.record_loss(client_id)
 
     def release(self, kind: str, count: int = 1) -> None:
         """Send up to `count` requests of this kind again."""
         while count and kind in self.queues:
-            request_id = self.queues[kind].pop()
-            if not self.queues[kind]:
-                del self.queues[kind]
-            count -= self._resend(request_id)
+            self._resend(self.queues[kind].select_next())
+            count -= 1
 
     def _release_on_timer(self) -> None:
         for kind in list(self.queues):
             self.release(kind, self._timed_release_count)
         self._timed_release_count *= 2
-        loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(RELEASE_INTERVAL_S, self._release_on_timer) if self.queues else None
+        self._timer = None
+        if self.queues:
+            self._start_timer()

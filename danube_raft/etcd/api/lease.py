@@ -128,7 +128,7 @@ class KeepAliveCalls:
     """Starts the rounds of all keep-alive calls, once per event-loop iteration.
 
     The rounds of equal clients share operations, because the node checks the same credentials for all of them. A shared
-    operation belongs to no call, so closing a call does not affect it. It is attempted once; each call retries alone.
+    operation belongs to no call, so closing a call does not affect it. Its retries are shared too.
     """
 
     def __init__(self) -> None:
@@ -163,18 +163,23 @@ class KeepAliveCalls:
                         batch_by_stream, lease_count = {}, 0
                     batch_by_stream[stream] = batch
                     lease_count += len(batch)
-            if batch_by_stream:
-                _renew_together(client, batch_by_stream, now)
+            _renew_together(client, batch_by_stream, now)
 
 
 def _renew_together(client: Client, batch_by_stream: Mapping[KeepAlive, list[int]], requested_at: float) -> None:
     """Renew one batch of leases of each call with a single operation."""
+    batch_by_stream = {stream: batch for stream, batch in batch_by_stream.items() if stream.is_open}
+    if not batch_by_stream:
+        return
 
     def on_renewal(responses: Mapping[int, bytes]) -> None:
         for stream, batch in batch_by_stream.items():
             stream.respond({lease: responses[lease] for lease in batch})
 
     def on_error(error: EtcdError) -> None:
+        if error.code in _TRANSIENT_ERRORS:
+            asyncio.get_running_loop().call_later(RETRY_DELAY_S, _renew_together, client, batch_by_stream, requested_at)
+            return
         for stream, batch in batch_by_stream.items():
             if error.code in _ERRORS_OF_ONE_LEASE and len(batch_by_stream) > 1:
                 stream.renew([batch], requested_at)
@@ -225,12 +230,16 @@ class KeepAlive:
         if self._is_idle():
             self._call.finish()
 
+    @property
+    def is_open(self) -> bool:
+        return not self._call.exchange.is_finished
+
     def _is_idle(self) -> bool:
         return not (self._round_requests or self._waiting_requests)
 
     def start_round(self) -> list[list[int]]:
         """Start a round with the waiting requests. Returns its leases in batches; all but the last are full."""
-        if self._call.exchange.is_finished:
+        if not self.is_open:
             return []
         self._round_requests, self._waiting_requests = self._waiting_requests, self._round_requests
         leases = list(dict.fromkeys(self._round_requests))
@@ -239,7 +248,7 @@ class KeepAlive:
 
     def renew(self, batches: list[list[int]], requested_at: float) -> None:
         """Renew batches of leases sequentially, with one operation each, until the first final error."""
-        if batches and not self._call.exchange.is_finished:
+        if batches and self.is_open:
             self._client.run(
                 _try_renewal(batches[0], requested_at),
                 partial(self._on_renewal, batches, requested_at),

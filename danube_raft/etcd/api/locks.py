@@ -97,7 +97,8 @@ def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRe
             same_mod_revision_condition = short_condition(
                 field="mod_revision", key=key, expected=put_step.read_result(step_result).mod_revision
             )
-            yield NodeRequest(TxnOp(compare=(same_mod_revision_condition,), then=(DeleteOp(key=key).to_step(0),)))
+            leave_txn = TxnOp(compare=(same_mod_revision_condition,), then=(DeleteOp(key=key).to_step(0),))
+            yield NodeRequest(leave_txn, is_cleanup=True)
         raise
     return QueueHead(key, lease, record[CREATE_REVISION], reply)
 

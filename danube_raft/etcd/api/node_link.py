@@ -9,7 +9,7 @@ Each request gets exactly one response: the node's, or Uncertain if the connecti
 A watch gets all of its frames, and `CONNECTION_LOST_REPLY` after a lost connection so that it can restart.
 
 While the node is down or not reading, requests are queued here and not in ZeroMQ. This gives the queue a limit, beyond
-which requests fail with Overloaded, and ensures that a request that timed out in the queue is never sent.
+which requests fail with Overloaded, and ensures that a request that has timed out or was cancelled is never sent.
 
 `client_id` names the connection that a request is charged to wherever it waits: in the backlog, in the node's read
 queue, and with a large reply in `reply_queue.py`. Replies to requests without it are delivered in the node's order.
@@ -24,6 +24,7 @@ import asyncio
 import io
 import itertools
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator
 from time import monotonic
@@ -35,7 +36,7 @@ from zmq.utils.monitor import recv_monitor_message
 
 from danube_raft.config import Config
 from danube_raft.eintr import retry_on_eintr
-from danube_raft.errors import Overloaded, RequestTooLarge, Uncertain
+from danube_raft.errors import Overloaded, RequestTooLarge, Timeout, Uncertain
 from danube_raft.etcd.api.backlog import Backlog
 from danube_raft.etcd.api.batch_window import (
     SLOW_NETWORK_READ_WAIT_FRACTION,
@@ -83,6 +84,9 @@ _READ_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items
 _CALLBACK_TUPLE_INDEX: Final = 0
 """The position of the callback in the entry of a pending request or a watch."""
 _OVERLOADED: Final = Overloaded.code
+_TIMEOUT_CODES: Final = Timeout.code, Uncertain.code
+_CANCELLED: Final = -math.inf
+"""The deadline of a call whose client is gone."""
 _REPLY_HEADER_BYTES: Final = 2
 """A reply has fewer than 16 fields and a version below 128, so each takes one byte."""
 _UINT_SIZE_BY_FIRST_BYTE: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
@@ -102,12 +106,15 @@ WATCH_KEEP_ALIVE_INTERVAL_S = MIN_WATCH_IDLE_TIMEOUT_MS / 3_000
 """How often keep-alives for the watches are sent to the node."""
 REPLY_GRACE_MS = 1_000
 """The node responds by the deadline. A response that is this much later is considered lost."""
+MAX_RESERVED_TIME_S = 1.5
+"""A request leaves the backlog with half of its timeout left, or with this much of its call's time if that is less.
+Otherwise a lasting overload would give writes an unknown outcome."""
 RECONNECT_INTERVAL_MS = 20
 CONNECTION_LOST_REPLY: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
 """The response to every request that was in flight when the connection was lost."""
 OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
 BACKLOG_TIMEOUT_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "a queue of this node is full", None)
-"""The response to a request that has been in the backlog for half of its timeout."""
+"""The response to a request that has waited in the backlog for too long."""
 _TOO_LARGE_MESSAGE: Final = f"the limit is {MAX_COMMAND_BYTES} bytes after the translation for the node"
 TOO_LARGE_REPLY: Final = (VERSION, 0, RequestTooLarge.code, 0, 0, 0, 0, _TOO_LARGE_MESSAGE, None)
 
@@ -134,7 +141,7 @@ def _pack_with_timeout(request: WireArray, timeout_ms: int) -> bytes:
     return codec.pack((*request[:TIMEOUT_MS], timeout_ms, *request[TIMEOUT_MS + 1 :]))
 
 
-def _split_into_frames(requests: list[bytes]) -> Iterator[list[bytes]]:
+def _split_into_frames(requests: Iterable[bytes]) -> Iterator[list[bytes]]:
     """Split packed requests into frames that every node accepts."""
     frame: list[bytes] = []
     frame_bytes = 0
@@ -233,11 +240,12 @@ class NodeLink:
         self._loop = asyncio.get_running_loop()
         self._context = open_context(io_threads=1)
         self._request_ids = itertools.count(1)
-        self._pending_requests: dict[int, tuple[ReplyCallback, float, bytes, int | None, WireArray]] = {}
-        """By id: the callback, when the response counts as lost, the user, the client ID, and the request."""
+        self._pending_requests: dict[int, tuple[ReplyCallback, float, bytes, int | None, float | None, WireArray]] = {}
+        """By ID: the callback, when the response counts as lost, user, client ID, the call's deadline, the request."""
         self._reply_queue = ReplyQueue(self._dispatch_deferred_reply)
         self._backlog = Backlog(self._resend)
-        self._backlog_bytes_by_id: dict[int, int] = {}
+        self._backlog_entries: dict[int, tuple[int, asyncio.TimerHandle]] = {}
+        """By ID: the size of a request in the backlog, and the timer that ends its wait."""
         self._watches: dict[int, tuple[ReplyCallback, bytes]] = {}
         """By ID: the callback for the watch's frames, and the user."""
         self._next_keep_alive_at = 0.0
@@ -269,8 +277,12 @@ class NodeLink:
         consistency: str | None = None,
         timeout_ms: int = 5_000,
         client_id: int | None = None,
+        call_deadline: float | None = None,
     ) -> int:
-        """Send a request on behalf of `user` and return its ID. `callback` is called with the response."""
+        """Send a request on behalf of `user` and return its ID. `callback` is called with the response.
+
+        With `call_deadline`, a monotonic time, a wait in the backlog counts against that instead of `timeout_ms`.
+        """
         request_id = next(self._request_ids)
         # The process's own few requests have no user. They bypass the limit, or overload would look like leader loss.
         if user and (len(self._pending_requests) >= MAX_PENDING_REQUESTS or self._queued_bytes >= MAX_QUEUE_BYTES):
@@ -290,6 +302,7 @@ class NodeLink:
             monotonic() + (min(timeout_ms, MAX_REQUEST_DURATION_MS) + REPLY_GRACE_MS) / 1_000,
             user,
             client_id,
+            call_deadline,
             request,
         )
         if self._reply_queue.is_full and self._reply_queue.has_replies_for(reader_id):
@@ -330,7 +343,7 @@ class NodeLink:
 
     def _time_request(self, batcher: _Batcher, request_id: int) -> None:
         """Report the latency of a request that is sent now to the batch window, if the request succeeds."""
-        callback, reply_deadline, user, client_id, request = self._pending_requests[request_id]
+        callback, reply_deadline, user, client_id, call_deadline, request = self._pending_requests[request_id]
         sent_at = monotonic()
         is_alone = len(batcher.pending_ids) == 1
 
@@ -342,47 +355,71 @@ class NodeLink:
             callback(reply)
 
         batcher.is_timing = True
-        self._pending_requests[request_id] = on_reply, reply_deadline, user, client_id, request
+        self._pending_requests[request_id] = on_reply, reply_deadline, user, client_id, call_deadline, request
 
     def _add_to_backlog(self, request_id: int) -> None:
-        _, _, user, client_id, request = self._pending_requests[request_id]
-        size = self._backlog_bytes_by_id[request_id] = len(codec.pack(request)) + REQUEST_OVERHEAD_BYTES
+        _, reply_deadline, user, client_id, call_deadline, request = self._pending_requests[request_id]
+        half_timeout_s = min(request[TIMEOUT_MS], MAX_REQUEST_DURATION_MS) / 2_000
+        if call_deadline is None:
+            wait_s = _remaining_ms(reply_deadline) / 1_000 - half_timeout_s
+        else:
+            wait_s = call_deadline - monotonic() - min(half_timeout_s, MAX_RESERVED_TIME_S)
+        size = len(codec.pack(request)) + REQUEST_OVERHEAD_BYTES
+        self._backlog_entries[request_id] = size, self._loop.call_later(max(0, wait_s), self._expire, request_id)
         self._queued_bytes += size
         is_urgent = request[OP] == LeaseKeepAliveOp.declaration.name or user == pack_caller(SUPERUSER)
         self._backlog.add(OPERATIONS[request[OP]].kind, request_id, client_id, is_urgent)
 
-    def _resend(self, request_id: int) -> bool:
-        """Send a request of the backlog again. Returns False if it is gone, or has waited for half of its timeout.
-
-        If requests waited for all of it, a lasting overload would give every write an unknown outcome.
-        """
-        if request_id not in self._backlog_bytes_by_id:
-            return False
-        _, reply_deadline, user, _, request = self._pending_requests[request_id]
-        remaining_ms = _remaining_ms(reply_deadline)
-        if 2 * remaining_ms < min(request[TIMEOUT_MS], MAX_REQUEST_DURATION_MS):
-            self.abandon(request_id, BACKLOG_TIMEOUT_REPLY)
-            return False
-        self._dequeue(user, request_id)
+    def _resend(self, request_id: int) -> None:
+        """Send a request of the backlog again."""
+        callback, reply_deadline, user, client_id, call_deadline, request = self._pending_requests[request_id]
+        _, expiry_timer = self._backlog_entries[request_id]
+        if expiry_timer.when() <= self._loop.time() or call_deadline == _CANCELLED:
+            self._expire(request_id)
+            return
+        if call_deadline is not None:
+            reply_deadline = min(call_deadline, monotonic() + request[TIMEOUT_MS] / 1_000) + REPLY_GRACE_MS / 1_000
+            self._pending_requests[request_id] = callback, reply_deadline, user, client_id, call_deadline, request
+        self._dequeue(request_id)
         if self._reply_queue.is_full and self._reply_queue.has_replies_for(request[CLIENT_ID]):
             self._add_to_backlog(request_id)
         else:
-            self._enqueue(user, request_id, _pack_with_timeout(request, remaining_ms))
-        return True
+            self._enqueue(user, request_id, _pack_with_timeout(request, max(1, _remaining_ms(reply_deadline))))
+
+    def _expire(self, request_id: int) -> None:
+        _, _, _, client_id, _, request = self._pending_requests[request_id]
+        self.abandon(request_id, BACKLOG_TIMEOUT_REPLY)
+        self._backlog.record_loss(OPERATIONS[request[OP]].kind, client_id)
+
+    def cancel(self, request_id: int) -> None:
+        """Abandon a request whose client is gone. If the node has it, await its response, but never send it again."""
+        if request_id not in self._pending_requests:
+            return
+        callback, reply_deadline, user, client_id, _, request = self._pending_requests[request_id]
+        if self._dequeue(request_id):
+            self.abandon(request_id)
+        else:
+            self._pending_requests[request_id] = callback, reply_deadline, user, client_id, _CANCELLED, request
+            self._reply_queue.record_loss(client_id)
+        self._backlog.record_loss(OPERATIONS[request[OP]].kind, client_id)
 
     def abandon(self, request_id: int, reply: WireReply = CONNECTION_LOST_REPLY) -> None:
         """Stop waiting for the response to a request. Its callback receives `reply`."""
-        pending = self._pending_requests.pop(request_id, None)
-        if pending is not None:
-            callback, _, user, _, _ = pending
+        if request_id in self._pending_requests:
             for batcher in self._batchers:
                 batcher.pending_ids.discard(request_id)
-            self._dequeue(user, request_id)
-            _invoke_reply_callback(callback, reply)
+            self._dequeue(request_id)
+            _invoke_reply_callback(self._pending_requests.pop(request_id)[_CALLBACK_TUPLE_INDEX], reply)
 
-    def _dequeue(self, user: bytes, request_id: int) -> None:
-        """Remove a request from the queue, if it is still there."""
-        self._queued_bytes -= self._backlog_bytes_by_id.pop(request_id, 0)
+    def _dequeue(self, request_id: int) -> bool:
+        """Remove a pending request from wherever it waits to be sent. Returns whether it was waiting."""
+        _, _, user, client_id, _, request = self._pending_requests[request_id]
+        previous_bytes = self._queued_bytes
+        if request_id in self._backlog_entries:
+            size, expiry_timer = self._backlog_entries.pop(request_id)
+            expiry_timer.cancel()
+            self._queued_bytes -= size
+            self._backlog.remove(OPERATIONS[request[OP]].kind, request_id, client_id)
         for batcher in self._batchers:
             if request_id in batcher.held:
                 _, packed = batcher.held.pop(request_id)
@@ -392,6 +429,7 @@ class NodeLink:
             self._queued_bytes -= len(queue.pop(request_id)) + REQUEST_OVERHEAD_BYTES
             if not queue:
                 del self._send_queues[user]
+        return self._queued_bytes < previous_bytes
 
     def watch(self, user: bytes, op: str, arguments: WireArray, callback: ReplyCallback) -> int:
         """Start a watch and return its ID. `callback` receives its responses until `remove_watch` is called."""
@@ -520,11 +558,8 @@ class NodeLink:
 
     def _send(self, user: bytes) -> bool:
         """Send the requests of a user. Returns whether the socket took all of them; the rest stays in the queue."""
-        if self._is_send_blocked:
-            self._deduct_queue_time(user)
-        queue = self._send_queues.pop(user, {})
-        requests, sent_count = list(queue.values()), 0
-        for frame in _split_into_frames(requests):
+        queue, sent_count = self._send_queues.pop(user, {}), 0
+        for frame in _split_into_frames(self._deduct_queue_time(queue) if self._is_send_blocked else queue.values()):
             body = b"".join(frame)
             if not self._send_frame(user, body):
                 self._send_queues[user] = dict(itertools.islice(queue.items(), sent_count, None))
@@ -533,18 +568,20 @@ class NodeLink:
             self._queued_bytes -= len(body) + len(frame) * REQUEST_OVERHEAD_BYTES
         return True
 
-    def _deduct_queue_time(self, user: bytes) -> None:
-        """Deduct queueing time from each timeout, because the node counts from arrival. Drop expired requests."""
-        queue = self._send_queues[user]
-        for request_id in queue.keys() & self._pending_requests.keys():
-            _, reply_deadline, _, _, request = self._pending_requests[request_id]
-            remaining_ms = _remaining_ms(reply_deadline)
-            if remaining_ms <= 0:
-                self._dequeue(user, request_id)
-                continue
-            packed = _pack_with_timeout(request, remaining_ms)
-            self._queued_bytes += len(packed) - len(queue[request_id])
-            queue[request_id] = packed
+    def _deduct_queue_time(self, queue: dict[int, bytes]) -> Iterator[bytes]:
+        """Yield each request with the time that it has left, because the node counts from arrival. Drop expired ones.
+
+        This is lazy, or a node that reads slowly would make this process pack the whole queue for every frame.
+        """
+        for request_id, packed in list(queue.items()):
+            if request_id in self._pending_requests:
+                _, reply_deadline, _, _, _, request = self._pending_requests[request_id]
+                if (remaining_ms := _remaining_ms(reply_deadline)) <= 0:
+                    self._queued_bytes -= len(queue.pop(request_id)) + REQUEST_OVERHEAD_BYTES
+                    continue
+                queue[request_id] = _pack_with_timeout(request, remaining_ms)
+                self._queued_bytes += len(queue[request_id]) - len(packed)
+            yield queue[request_id]
 
     def _send_frame(self, user: bytes, body: bytes) -> bool:
         """Return whether the socket accepted the frame. Only the first part of a message can block."""
@@ -564,7 +601,7 @@ class NodeLink:
         request_id = _read_request_id(reply)
         if request_id not in self._pending_requests:
             return False
-        _, _, _, client_id, _ = self._pending_requests[request_id]
+        _, _, _, client_id, _, _ = self._pending_requests[request_id]
         if client_id is None:
             return False
         for batcher in self._batchers:
@@ -574,6 +611,14 @@ class NodeLink:
         return True
 
     def _dispatch_deferred_reply(self, reply: bytes) -> None:
+        request_id = _read_request_id(memoryview(reply))
+        if request_id not in self._pending_requests:
+            return
+        *_, call_deadline, request = self._pending_requests[request_id]
+        if call_deadline == _CANCELLED and request[OP] in _READ_OPERATIONS:
+            self.abandon(request_id)
+            self._backlog.release(READ)
+            return
         newest_term = self.term
         self._dispatch_replies((msgpack.unpackb(reply, use_list=False, max_ext_len=0),))
         self.term = max(self.term, newest_term)
@@ -589,7 +634,9 @@ class NodeLink:
                 if status == _OVERLOADED:
                     self._add_to_backlog(request_id)
                     continue
-                *_, request = self._pending_requests[request_id]
+                _, _, _, client_id, _, request = self._pending_requests[request_id]
+                if status in _TIMEOUT_CODES:
+                    self._backlog.record_loss(OPERATIONS[request[OP]].kind, client_id)
                 self._backlog.release(OPERATIONS[request[OP]].kind)
             pending = self._pending_requests.pop(request_id, None) or self._watches.get(request_id)
             if pending is not None:
@@ -612,10 +659,11 @@ class NodeLink:
     def _reset_connection(self) -> None:
         """Replace the socket, and fail all requests and watches."""
         self._replace_socket()
+        for request_id in list(self._backlog_entries):
+            self._dequeue(request_id)
         pending_requests, self._pending_requests = self._pending_requests, {}
         watches, self._watches = self._watches, {}
         self._send_queues.clear()
-        self._backlog_bytes_by_id.clear()
         for batcher in self._batchers:
             batcher.held.clear()
             batcher.pending_ids.clear()
@@ -628,7 +676,9 @@ class NodeLink:
     def _sweep_timeouts(self) -> None:
         now = monotonic()
         for request_id in [
-            request_id for request_id, (_, deadline, _, _, _) in self._pending_requests.items() if deadline < now
+            request_id
+            for request_id, (_, deadline, _, _, _, _) in self._pending_requests.items()
+            if deadline < now and request_id not in self._backlog_entries
         ]:
             self.abandon(request_id)
         if now >= self._next_keep_alive_at and self._queued_bytes < MAX_QUEUE_BYTES:

@@ -50,7 +50,7 @@ class RangeStream:
 
     def __init__(self, call: Rpc, client: Client, request: Any) -> None:
         self._call = call
-        self._client = client
+        self._client = client._replace(deadline=call.exchange.deadline)
         self._request = request
         self._header_and_count_response: Any = None
         """A RangeResponse with the header and the count of the whole range."""

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from time import thread_time
 from typing import Final
 
+from danube_raft.etcd.api.adaptive_lifo import AdaptiveLifo
 from danube_raft.node.fair_queue import FairQueue
 
 MAX_IMMEDIATE_REPLY_BYTES: Final = 2 << 10
@@ -30,16 +31,23 @@ class ReplyQueue:
 
     def __init__(self, deliver: Callable[[bytes], None]) -> None:
         self._deliver = deliver
-        self._replies: FairQueue[bytes] = FairQueue()
+        self._replies: FairQueue[tuple[int, bytes]] = FairQueue()
+        self._lifo = AdaptiveLifo(self._replies.items_by_client)
         self._queued_bytes = 0
         self._next_slice: asyncio.Handle | None = None
         self.is_full = False
 
     def add(self, client_id: int, reply: bytes) -> None:
         """Queue a reply for a later event-loop iteration."""
-        self._replies.push(client_id, reply)
+        overtakes = self._lifo.try_overtake(client_id)
+        self._replies.push(client_id, (client_id, reply), overtakes=overtakes)
         self._count_bytes(len(reply))
         self._schedule_slice()
+
+    def record_loss(self, client_id: int | None) -> None:
+        """Record that a client has cancelled a request. Its reply stays, and is cheap to deliver."""
+        if replies := self._replies.items_by_client.get(client_id):
+            self._lifo.record_loss(client_id if len(replies) > 1 else None)
 
     def has_replies_for(self, client_id: int | None) -> bool:
         """Whether a reply to this client is waiting."""
@@ -57,11 +65,13 @@ class ReplyQueue:
         now = thread_time()
         ends_at = now + TIME_SLICE_S
         while self._replies.items_by_client and now < ends_at:
-            reply = self._replies.pop()
+            client_id, reply = self._replies.pop()
             self._count_bytes(-len(reply))
             self._deliver(reply)
             started_at, now = now, thread_time()
             self._replies.charge(now - started_at)
+            if client_id not in self._replies.items_by_client:
+                self._lifo.forget(client_id)
         self._next_slice = None
         self._schedule_slice()
 

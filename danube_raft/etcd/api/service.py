@@ -18,13 +18,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
+from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.etcd.api.chunks import ChunkedMessage
 from danube_raft.etcd.api.client_ids import assign_client_id
-from danube_raft.etcd.api.node_link import BACKLOG_TIMEOUT_REPLY, CONNECTION_LOST_REPLY, NodeLink
+from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.etcd.api.records import (
     ACCESS_DENIED_CODES,
     EtcdError,
@@ -54,8 +56,6 @@ After it the call fails with UNAVAILABLE, so that its client tries another node.
 """
 REQUEST_BYTES_PER_ADDED_MS = 256
 """A large request waits longer, because it can take seconds even with a quorum."""
-MIN_TIMEOUT_AFTER_BACKLOG_MS = 2_000
-"""A request that has waited in vain for room in the node waits again if this much is left of its client's deadline."""
 WAIT_UNTIL_CLIENT_DEADLINE = -1
 """A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
 MAX_DEADLINE_MARGIN_S = 0.5
@@ -65,7 +65,7 @@ SHORT_DEADLINE_S = 1.0
 _WATCH_POLL_OP_NAME = WatchPollOp.declaration.name
 """The operation with which a procedure waits for changes by other clients."""
 _CANCELLABLE_READ_OP_NAMES = tuple(op.declaration.name for op in (RangeOp, LockWaiterOp, LeadershipPollOp))
-"""The reads that fail once the client is gone."""
+"""The reads whose result is dropped once the client is gone."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -81,6 +81,8 @@ class NodeRequest(NamedTuple):
     """The user on whose behalf the node serves the request. None means the client."""
     retries_denial: bool = True
     """Whether a denial is retried after `READ_BARRIER`, which needs a quorum."""
+    is_cleanup: bool = False
+    """Whether the request is sent even if its call was cancelled or has expired."""
 
 
 INTERNAL_SUPERUSER = pack_caller(SUPERUSER)
@@ -127,6 +129,8 @@ class Client(NamedTuple):
     """In a call of the Auth service: the monotonic time after which it no longer retries."""
     observer: bytes | None = None
     """Replaces `user` in the requests that name `OBSERVER`."""
+    deadline: float | None = None
+    """In a call that runs several procedures: `Exchange.deadline`."""
 
     def user_for_watch(self, is_resumed: bool) -> bytes:
         """The user for all requests of a watch. As in etcd, an open watch neither needs nor renews its token."""
@@ -150,8 +154,12 @@ class Client(NamedTuple):
     async def result(self, procedure: Procedure) -> Any:
         """Run a procedure, and return its result. Raises EtcdError."""
         outcomes: asyncio.Queue[Any] = asyncio.Queue(1)
-        self.run(procedure, outcomes.put_nowait, outcomes.put_nowait)
-        outcome = await outcomes.get()
+        execution = self.run(procedure, outcomes.put_nowait, outcomes.put_nowait)
+        try:
+            outcome = await outcomes.get()
+        except asyncio.CancelledError:
+            execution.cancel()
+            raise
         if isinstance(outcome, EtcdError):
             raise outcome
         return outcome
@@ -176,6 +184,7 @@ class Execution:
         "_client",
         "_exchange",
         "_is_cancelled",
+        "_is_cleaning_up",
         "_last_op_name",
         "_on_error",
         "_on_result",
@@ -184,6 +193,7 @@ class Execution:
         "_retryable_request",
         "_timeout_ms",
         "_turn",
+        "deadline",
         "node_timeout_ms",
         "write_error",
     )
@@ -197,7 +207,7 @@ class Execution:
         timeout_ms: int,
         exchange: Exchange | None = None,
     ) -> None:
-        """A procedure that takes turns needs the `exchange` of its call."""
+        """`timeout_ms` limits each request. A procedure that takes turns needs the `exchange` of its call."""
         self._exchange = exchange
         self._turn: Turn | None = None
         self._client = client
@@ -205,6 +215,8 @@ class Execution:
         self._on_result = on_result
         self._on_error = on_error
         self._timeout_ms = timeout_ms
+        self.deadline = client.deadline
+        self._is_cleaning_up = False
         self._is_cancelled = False
         """Whether the client has cancelled or disconnected."""
         self._last_op_name, self._request_id = "", 0
@@ -218,7 +230,7 @@ class Execution:
     def cancel(self) -> None:
         """Handle the loss of the client.
 
-        The procedure runs to completion, but its waits, pauses and reads of pages and lock queues fail immediately.
+        The procedure runs to completion, but its waits and unsent requests fail immediately, except for a cleanup.
         """
         self._is_cancelled = True
         if self._last_op_name == _WATCH_POLL_OP_NAME:
@@ -226,6 +238,8 @@ class Execution:
         elif self._turn is not None and self._turn.resume is not None:
             self._turn.release()
             self.step(CONNECTION_LOST_REPLY)
+        elif self._last_op_name and not self._is_cleaning_up:
+            self._client.link.cancel(self._request_id)
 
     def step(self, reply: WireReply | None, turn_error: EtcdError | None = None) -> None:
         """Resume the procedure with a reply or with the outcome of `TakeTurn`, or start it."""
@@ -241,12 +255,6 @@ class Execution:
         ):
             self._send(READ_BARRIER, partial(self._resend_after_read_barrier, last_request))
             return
-        if reply is BACKLOG_TIMEOUT_REPLY and last_request is not None and last_request.timeout_ms is None:
-            self._timeout_ms -= min(self._timeout_ms, self.node_timeout_ms) // 2
-            if self._timeout_ms >= MIN_TIMEOUT_AFTER_BACKLOG_MS and not self._is_cancelled:
-                self._retryable_request = last_request
-                self._send(last_request, self.step)
-                return
         try:
             if reply is None:
                 node_request = next(self._procedure) if turn_error is None else self._procedure.throw(turn_error)
@@ -276,6 +284,8 @@ class Execution:
         self._last_op_name = ""
         if self._turn is not None:
             self._turn.release()
+            if self._is_cancelled or (self.deadline is not None and self.deadline <= monotonic()):
+                self._turn.lane.lifo.record_loss(self._turn.exchange.connection)
         self._on_error(error)
 
     def _take_turn(self, turn_request: TakeTurn) -> None:
@@ -298,12 +308,20 @@ class Execution:
             self._send(node_request, self.step)
 
     def _send(self, node_request: NodeRequest, on_reply: Callable[[WireReply], None]) -> None:
-        operation, consistency, timeout_ms, user, _ = node_request
+        operation, consistency, timeout_ms, user, _, is_cleanup = node_request
         op_name = operation.declaration.name
+        self._is_cleaning_up |= is_cleanup
+        now, remaining_ms, call_deadline = monotonic(), self._timeout_ms, None
+        if not self._is_cleaning_up:
+            if self.deadline is not None:
+                remaining_ms = min(remaining_ms, math.ceil(1_000 * (self.deadline - now)))
+            if self._is_cancelled or remaining_ms <= 0:
+                on_reply(CONNECTION_LOST_REPLY)
+                return
         if timeout_ms is None:
-            timeout_ms = min(self._timeout_ms, self.node_timeout_ms)
+            timeout_ms, call_deadline = min(remaining_ms, self.node_timeout_ms), now + remaining_ms / 1_000
         elif timeout_ms == WAIT_UNTIL_CLIENT_DEADLINE:
-            timeout_ms = self._timeout_ms
+            timeout_ms = remaining_ms
         link = self._client.link
         if user is OBSERVER:
             user = self._client.observer
@@ -312,11 +330,9 @@ class Execution:
             # A lane counts as a client, or else all of it would wait for the other reads of one connection.
             client_id = assign_client_id(self._exchange.connection if self._turn is None else self._turn.lane)
         request_id = link.request(
-            user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms, client_id
+            user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms, client_id, call_deadline
         )
         self._last_op_name, self._request_id = op_name, request_id
-        if self._is_cancelled and op_name in (_WATCH_POLL_OP_NAME, *_CANCELLABLE_READ_OP_NAMES):
-            link.abandon(request_id)
 
 
 def _is_write(node_request: NodeRequest | TakeTurn) -> bool:
@@ -354,6 +370,7 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
         except EtcdError as error:
             on_error(error)
             return
+        execution.deadline = exchange.deadline
         execution.node_timeout_ms += exchange.message_bytes // REQUEST_BYTES_PER_ADDED_MS
         execution.write_error = find_write_size_error(exchange.message_bytes, client.link.config)
         exchange.on_close = execution.cancel
@@ -380,7 +397,7 @@ def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc,
     def on_request(request: Any) -> None:
         call.on_message = call.on_end = ignore
         call.exchange.is_working = True
-        task = asyncio.ensure_future(service(request, client))
+        task = asyncio.ensure_future(service(request, client._replace(deadline=call.exchange.deadline)))
         task.add_done_callback(finish)
         call.exchange.on_close = partial(_cancel_task, task)
 

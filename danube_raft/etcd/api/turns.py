@@ -6,6 +6,7 @@ one page and longer reads wait in separate lanes, so that a burst of lists does 
 Rules of a lane:
 - Connections share the lane by fair queuing (`node/fair_queue.py`), and each page costs the same. At most `MAX_READERS`
   turns read at a time. A read that waits for its turn holds no records and has no revision yet.
+- While clients give up, new reads go first (`adaptive_lifo.py`).
 - The lane is *full* if its turns, except the largest, hold `budget_bytes`. Then no turn starts, and only the largest
   may read another page. The largest turn therefore always completes, and partly read ranges cannot deadlock:
 
@@ -37,6 +38,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from weakref import WeakSet
 
 from danube_raft.config import MIB
+from danube_raft.etcd.api.adaptive_lifo import AdaptiveLifo
 from danube_raft.etcd.api.chunks import ChunkedMessage
 from danube_raft.etcd.api.client_ids import assign_client_id
 from danube_raft.etcd.api.records import EtcdError, server_error
@@ -155,6 +157,7 @@ class Lane:
         """Returns the memory that slow clients may hold, given what they hold now."""
         self._waiting: dict[object, OrderedDict[Turn, int]] = {}
         """By connection: the turns that have not started, each with its position in the order of arrival."""
+        self.lifo = AdaptiveLifo(self._waiting)
         self._clock = FairClock()
         self._finish_tags: dict[object, float] = {}
         """For each connection in `_waiting`."""
@@ -178,12 +181,7 @@ class Lane:
             if self._waiting_bytes >= MAX_WAITING_BYTES:
                 resume(server_error(Status.RESOURCE_EXHAUSTED, "too many requests"))
                 return
-            connection = turn.exchange.connection
-            if connection not in self._waiting:
-                self._waiting[connection] = OrderedDict()
-                self._finish_tags[connection], _ = self._clock.assign_tags(assign_client_id(connection))
-            self._waiting[connection][turn] = next(self._positions)
-            self._waiting_bytes += turn.waiting_bytes
+            self._start_waiting(turn)
         elif held_bytes > self.budget_bytes and (cause := self._find_memory(turn, held_bytes)):
             text = f"the response exceeds {held_bytes // MIB} MiB, and {cause}; use a limit, or RangeStream"
             resume(server_error(Status.RESOURCE_EXHAUSTED, text))
@@ -240,11 +238,23 @@ class Lane:
             self._stall_timer.cancel()
             self._stall_timer = None
 
+    def _start_waiting(self, turn: Turn) -> None:
+        connection, position = turn.exchange.connection, next(self._positions)
+        overtakes = self.lifo.try_overtake(connection)
+        if connection not in self._waiting:
+            self._waiting[connection] = OrderedDict()
+            finish_tag, _ = self._clock.assign_tags(assign_client_id(connection))
+            self._finish_tags[connection] = -position if overtakes else finish_tag
+        self._waiting[connection][turn] = position
+        self._waiting[connection].move_to_end(turn, last=not overtakes)
+        self._waiting_bytes += turn.waiting_bytes
+
     def _stop_waiting(self, turn: Turn) -> None:
         queue = self._waiting[turn.exchange.connection]
         del queue[turn]
         if not queue:
             del self._waiting[turn.exchange.connection], self._finish_tags[turn.exchange.connection]
+            self.lifo.forget(turn.exchange.connection)
         self._waiting_bytes -= turn.waiting_bytes
 
     @property

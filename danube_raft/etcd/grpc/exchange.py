@@ -46,6 +46,7 @@ class Exchange(ABC):
 
     __slots__ = (
         "caller",
+        "deadline",
         "deadline_timer",
         "headers",
         "is_finished",
@@ -61,6 +62,8 @@ class Exchange(ABC):
     def __init__(self, headers: Headers, caller: Caller) -> None:
         self.headers = headers
         self.caller = caller
+        self.deadline = None if headers.timeout_ms is None else monotonic() + headers.timeout_ms / 1_000
+        """The monotonic time at which the client gives up, if it has sent a timeout."""
         self.is_finished = False
         """Whether the response is complete or aborted, so that nothing more can be sent."""
         self.is_working = False

@@ -28,6 +28,9 @@ class FakeLink:
         self.requests.append((op, arguments, on_reply))
         return len(self.requests)
 
+    def cancel(self, request_id):
+        """Do nothing, because the node has every request at once."""
+
     def send_one_way(self, user, op, *arguments):
         self.one_way_requests.append((op, *arguments))
 

@@ -15,11 +15,14 @@ class SteppedLink:
         self.op_names = set()
         self._callbacks = {}
 
-    def request(self, user, op, arguments, on_reply, consistency=None, timeout_ms=None, client_id=None):
+    def request(self, user, op, arguments, on_reply, consistency=None, timeout_ms=None, *_):
         request_id = self.node.send(op, *arguments, consistency=consistency, timeout_ms=timeout_ms)
         self._callbacks[request_id] = on_reply
         self.op_names.add(op)
         return request_id
+
+    def cancel(self, request_id):
+        """Do nothing, because the node has every request at once."""
 
     def abandon(self, request_id):
         self._callbacks.pop(request_id)(CONNECTION_LOST_REPLY)

@@ -118,7 +118,7 @@ async def test_only_streams_of_the_same_caller_share_an_operation(monkeypatch):
     assert tuple([response.TTL for response in call.take_responses()] for call in calls) == batches
 
 
-@pytest.mark.parametrize("error", [None, PermissionDenied, ProtocolVersion, NoLeader])
+@pytest.mark.parametrize("error", [None, PermissionDenied, ProtocolVersion])
 async def test_cancelled_or_rejected_stream_does_not_affect_the_others(monkeypatch, error):
     """Stream 1 is cancelled while the shared operation is in flight, and the node rejects lease 2."""
     monkeypatch.setattr(lease_service, "RETRY_DELAY_S", 0)
@@ -137,6 +137,22 @@ async def test_cancelled_or_rejected_stream_does_not_affect_the_others(monkeypat
     assert [[response.ID for response in call.take_responses()] for call in calls] == [[], [] if error else [2], [3]]
     has_ended = ["grpc-status" in call.client.response(call.stream_id)[2] for call in calls[1:]]
     assert has_ended == [error in (PermissionDenied, ProtocolVersion), False]
+
+
+async def test_open_streams_share_the_retry_of_their_renewal(monkeypatch):
+    monkeypatch.setattr(lease_service, "RETRY_DELAY_S", 0)
+    calls = open_streams("a", "a", "a")
+    requests = calls[0].link.requests
+    for lease_id, call in enumerate(calls, 1):
+        call.send(ID=lease_id)
+    await next_iteration()
+    calls[0].client.h2.reset_stream(calls[0].stream_id)
+    calls[0].client.step()
+    requests.pop()[2](error_reply(NoLeader))
+    await next_iteration()
+    assert [op.leases for _, op, _ in requests] == [(2, 3)]
+    requests.pop()[2](reply((5_000, 5_000)))
+    assert [[response.ID for response in call.take_responses()] for call in calls] == [[], [2], [3]]
 
 
 async def test_half_closed_stream_ends_after_its_last_response():

@@ -4,8 +4,11 @@ All calls run concurrently, because many take 7 s.
 """
 
 import http.client
+import json
+import signal
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 
 import pytest
@@ -15,6 +18,7 @@ from tests.etcd.api.calls import call
 from tests.etcd.api.etcd_cluster import NODES
 from tests.etcd.api.gateway import reported_leader
 from tests.etcd.api.real_etcd import RealEtcd
+from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import START_S, until
 
 pytestmark = pytest.mark.process
@@ -108,3 +112,33 @@ def test_calls_without_quorum_match_etcd(cluster, find_executable, tmp_path):
             assert rows, f"{name}\nnode: {actual}\netcd: {expected}"
             explained_rows |= rows
     assert explained_rows == set(differences.NO_QUORUM)
+
+
+def put_during_quorum_loss(etcdctl, address, signal_others):
+    """Start six puts with kube-apiserver's deadline, 10 s before the quorum returns. Returns the keys' versions."""
+    command = [etcdctl, f"--endpoints={address}", "--command-timeout=34s", "--write-out=json"]
+    until(lambda: reported_leader(address), "a leader", START_S)
+    subprocess.run([*command, "put", "other", ""], check=True)
+    signal_others(signal.SIGSTOP)
+    until(lambda: not reported_leader(address), "the loss of the leader", START_S)
+    with ExitStack() as stack:
+        puts = [stack.enter_context(subprocess.Popen([*command, "put", f"k{number}", ""])) for number in range(6)]
+        stack.callback(signal_others, signal.SIGCONT)
+        with pytest.raises(subprocess.TimeoutExpired):
+            puts[0].wait(10)
+    assert [put.returncode for put in puts] == [0] * 6
+    return [each["version"] for each in json.loads(subprocess.check_output([*command, "get", "--prefix", "k"]))["kvs"]]
+
+
+@pytest.mark.nightly
+def test_go_client_writes_when_quorum_returns_before_deadline(find_executable, tmp_path):
+    etcdctl, server = find_executable("bin/etcdctl"), find_executable("bin/server")
+    with RealEtcd(server, tmp_path, NODES) as etcd:
+        expected = put_during_quorum_loss(
+            etcdctl, etcd.addresses[0], lambda number: [etcd.signal_member(index, number) for index in (1, 2)]
+        )
+    with RealCluster(tmp_path, etcd=True) as cluster:
+        first, *others = cluster.nodes
+        address = first.environment["DANUBE_RAFT_ETCD_LISTEN"]
+        actual = put_during_quorum_loss(etcdctl, address, lambda number: [node.signal(number) for node in others])
+    assert actual == expected == [1] * 6

@@ -4,15 +4,13 @@ import asyncio
 import errno
 import random
 from time import monotonic
-from types import SimpleNamespace
 
 import pytest
 import zmq.asyncio
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.etcd.api import backlog, kv, messages, node_link
-from danube_raft.etcd.api.service import Client, Execution
+from danube_raft.etcd.api import backlog, node_link
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     ARGS,
@@ -46,7 +44,7 @@ class AbsentNode:
         self.context.destroy(linger=0)
 
     def put(self, key, value=b"", timeout_ms=30_000, user=b"user"):
-        self.link.request(user, "put", (key, value), self.replies.put_nowait, timeout_ms=timeout_ms)
+        return self.link.request(user, "put", (key, value), self.replies.put_nowait, timeout_ms=timeout_ms)
 
     async def reply(self):
         return await asyncio.wait_for(self.replies.get(), 20)
@@ -161,19 +159,18 @@ async def test_rejected_request_is_retried_for_half_of_its_timeout(address, monk
         assert node.link._queued_bytes == 0
 
 
-@pytest.mark.parametrize(("is_cancelled", "timeouts_ms"), [(False, [7_000, 6_500, 3_250]), (True, [7_000])])
-def test_call_waits_for_room_until_near_its_deadline_or_cancelled(is_cancelled, timeouts_ms):
-    requests, errors = [], []
-    link = SimpleNamespace(request=lambda *arguments: requests.append(arguments[3:]))
-    execution = Execution(Client(link, b"user"), kv.put(messages.PutRequest(key=b"a")), None, errors.append, 10_000)
-    execution.step(None)
-    if is_cancelled:
-        execution.cancel()
-    while not errors:
-        on_reply, *_ = requests[-1]
-        on_reply(node_link.BACKLOG_TIMEOUT_REPLY)
-    assert [timeout_ms for *_, timeout_ms, _ in requests] == timeouts_ms
-    assert [error.text for error in errors] == ["etcdserver: too many requests"]
+async def test_cancelled_request_is_never_sent(address):
+    with AbsentNode(address) as node:
+        node.link.cancel(node.put("held"))
+        request_id = node.put("queued")
+        node.link._send_batch()
+        node.link.cancel(request_id)
+        request_id = node.put("rejected")
+        (request,) = await node.start(1)
+        node.link.cancel(request_id)
+        await node.respond_with_status(request, Overloaded.code)
+        assert [(await node.reply())[REPLY_STATUS] for _ in range(3)] == [Uncertain.code] * 2 + [Overloaded.code]
+        assert (request[ARGS], node.link._queued_bytes) == ("rejected", 0)
 
 
 @pytest.fixture

@@ -196,7 +196,9 @@ class GoCall:
             return
         left_s = self._started_at + self._timeout_s - self._clock.now
         headers = SimpleNamespace(fields=self._fields, timeout_ms=int(1_000 * left_s) if left_s < math.inf else None)
-        self.exchange = SimpleNamespace(headers=headers, connection=endpoint, message_bytes=1, caller=Caller())
+        self.exchange = SimpleNamespace(
+            headers=headers, connection=endpoint, message_bytes=1, caller=Caller(), deadline=None
+        )
         endpoint.serve(front.HANDLERS[self._path], lambda _: True, self, Client(self.link, b""))
         self.on_message(METHODS[self._path].request(key=self._key))
         if self.link.requests and endpoint._is_blocked:
