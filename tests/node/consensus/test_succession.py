@@ -274,6 +274,14 @@ def test_healthy_or_mixed_cluster_is_not_asked_to_measure(round_trip_ms, feature
     assert not peers.measurements
 
 
+def test_late_echo_causes_no_further_padded_ping():
+    peers = follow(round_trip_ms={1: 2_000, 3: 2_000})
+    peers.node.receive_from_peer(1, peer.MeasureLatency())
+    peers.run(1_500)
+    pings = [message for message in peers.measurements if isinstance(message, peer.Ping)]
+    assert sum(bool(ping.padding) for ping in pings) == 2 < len(pings)
+
+
 def test_measurement_ends_and_pads_few_pings_on_healthy_links():
     peers = follow()
     peers.node.receive_from_peer(1, peer.MeasureLatency())

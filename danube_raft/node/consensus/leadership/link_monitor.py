@@ -6,6 +6,8 @@ of entries does not delay them, and a ping that is stuck blocks nothing else.
 
 - A node that suspects a fault requests a measurement from all voters, and repeats the request while the suspicion
   lasts. Nothing is measured while all voters respond promptly.
+- One padded ping per link is in flight, and small pings queue behind it. If a small ping returns first, the padded ping
+  was lost and is resent. That echo does not count, because the path may drop only large packets.
 - A measurement starts over in each term, so it holds nothing against a new leader from the time before its election.
 - The hold-off prevents flapping under a load that overwhelms any leader. If this node becomes fast as soon as it has
   been replaced, it reports its earlier commit latency for a while, which doubles each time. That latency is limited to
@@ -17,6 +19,7 @@ of entries does not delay them, and a ping that is stuck blocks nothing else.
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 
 from danube_raft.config import NEVER, Config
@@ -68,6 +71,36 @@ class _HoldOff:
         return max(commit_ms, self._expected_ms) if now < self._ends_at else commit_ms
 
 
+class _Padding:
+    """Decides which pings to one peer are padded."""
+
+    def __init__(self) -> None:
+        self._echo_at: int | None = None
+        self._awaited_since = NEVER
+        """When the first padded ping after the last padded echo was sent."""
+        self._in_flight_since = NEVER
+
+    def build_ping(self, committed_at: int, max_age_ms: int, now: int) -> peer.Ping:
+        is_verified = (
+            self._echo_at is not None
+            and self._awaited_since == NEVER
+            and now - max(self._echo_at, committed_at) < max_age_ms
+        )
+        if is_verified or self._in_flight_since != NEVER:
+            return peer.Ping(now)
+        self._awaited_since, self._in_flight_since = min(self._awaited_since, now), now
+        return peer.Ping(now, PADDING)
+
+    def record_echo(self, reply: peer.PingReply, now: int) -> bool:
+        """Process an echo. Returns whether it counts as a response."""
+        # The time identifies the padded ping, because a node of 0.6.0 does not pad its echo.
+        if reply.padding or reply.time_ms == self._in_flight_since:
+            self._echo_at, self._awaited_since = now, NEVER
+        if reply.time_ms >= self._in_flight_since:
+            self._in_flight_since = NEVER
+        return reply.time_ms < self._awaited_since
+
+
 class LinkMonitor(Collaborator):
     """Pings the other voters and collects their reports. `Succession` calls `run_round` once per heartbeat interval."""
 
@@ -94,7 +127,7 @@ class LinkMonitor(Collaborator):
         self._response_times: ResponseTimes | None = None
         self._reports: dict[int, tuple[int, Latencies]] = {}
         """By voter: when its last report arrived, and the report."""
-        self._padded_echo_at: dict[int, int] = {}
+        self._paddings: defaultdict[int, _Padding] = defaultdict(_Padding)
         self._commit_index = self._committed_at = 0
         self._measure_until = 0
         self._is_request_due = False
@@ -120,7 +153,7 @@ class LinkMonitor(Collaborator):
     def _start_over(self) -> None:
         self._response_times = None
         self._reports.clear()
-        self._padded_echo_at.clear()
+        self._paddings.clear()
         self._unresponsive_ids.clear()
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
@@ -150,10 +183,12 @@ class LinkMonitor(Collaborator):
     def _on_ping_reply(self, core: Core, header: peer.Header, reply: peer.PingReply, now: int) -> bool:
         if reply.time_ms == peer.UNKNOWN_TIME:
             self._on_state_ping(core, header.sender, reply, now)
-        elif self._response_times is not None and 0 <= reply.time_ms <= now:
+        elif (
+            self._response_times is not None
+            and 0 <= reply.time_ms <= now
+            and self._paddings[header.sender].record_echo(reply, now)
+        ):
             self._response_times.record_echo(header.sender, reply.time_ms, now)
-            if reply.padding:
-                self._padded_echo_at[header.sender] = now
         return True
 
     def _on_report(self, core: Core, header: peer.Header, report: peer.LatencyReport, now: int) -> bool:
@@ -215,9 +250,8 @@ class LinkMonitor(Collaborator):
         for peer_id in peer_ids:
             if self._is_request_due:
                 state.send(peer_id, peer.MeasureLatency())
-            echo_at = self._padded_echo_at.get(peer_id)
-            is_verified = echo_at is not None and now - max(echo_at, self._committed_at) < state.config.election_min_ms
-            state.send(peer_id, peer.Ping(now, b"" if is_verified else PADDING))
+            padding = self._paddings[peer_id]
+            state.send(peer_id, padding.build_ping(self._committed_at, state.config.election_min_ms, now))
             state.send(peer_id, message)
         self._is_request_due = False
 
