@@ -157,10 +157,14 @@ class SnapshotUnusable(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """Committed entries in index order, with no-ops and configurations. Sent at monotonic `at_ms` (0: unknown)."""
+    """Committed entries in index order, with no-ops and configurations. Sent at monotonic `at_ms` (0: unknown).
+
+    `disk_latency_ms` is the duration of this node's last log write.
+    """
 
     entries: tuple[Entry, ...]
     at_ms: int = 0
+    disk_latency_ms: int = 0
 
 
 class ProposeRejected(NamedTuple):

@@ -105,6 +105,7 @@ class Forwarding(Collaborator):
             response = self._serve_member_request(core, codec.unpack(message.question), now)
             self._send(header.sender, peer.LeaderReply(message.id, codec.pack(response)))
         elif isinstance(message, peer.ForwardRejected) and message.origin[:ORIGIN_SEQ] == self._own_id_and_epoch:
+            self._write_ids.clear()
             self._kv_outbox.append(
                 local.ProposeRejected(message.origin[ORIGIN_SEQ], message.reason, message.hint, by_other_node=True)
             )
@@ -119,6 +120,7 @@ class Forwarding(Collaborator):
     def on_send_failed(self, message: peer.Message) -> bool:
         """Fail a batch or read that the link could not forward. Returns False for any other message."""
         if isinstance(message, peer.ForwardBatch):
+            self._write_ids.clear()
             self._kv_outbox.append(local.ProposeRejected(message.origin[ORIGIN_SEQ], "no-leader", 0))
         elif isinstance(message, peer.ForwardReadIndex):
             self._kv_outbox.append(local.ReadReady(message.id[ORIGIN_SEQ], NOT_LEADER))
@@ -174,7 +176,8 @@ class Forwarding(Collaborator):
         rejection = core.propose(origin, payload, self._state.wall_clock_ms(), now)
         if rejection is None:
             self._last_epoch_and_seq_by_node[node_id] = (boot_epoch, seq)
-            self._remember_writes(write_ids)
+            if payload != EMPTY_BATCH:
+                self._remember_writes(write_ids)
         else:
             self._reject_batch(origin, *rejection)
 

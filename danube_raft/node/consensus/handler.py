@@ -381,17 +381,18 @@ class Consensus(Handler):
         if output.committed:
             self._committed_entry_count += len(output.committed)
             self._snapshot_coordinator.record_committed(output.committed)
-            self._deliver_committed_entries(output.committed, now)
+            self._deliver_committed_entries(core, output.committed, now)
         if output.read_results:
             self._forwarding.deliver_read_results(core, output.read_results, now)
         for node_id, index in output.lost_acks:
             self._data_losses.record_lost_ack(node_id, index, now)
         return output.messages
 
-    def _deliver_committed_entries(self, entries: tuple[Entry, ...], now: int) -> None:
+    def _deliver_committed_entries(self, core: Core, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
         state = self._state
-        state.kv_outbox.append(local.Committed(entries, now))
+        _, disk_latency_ms = core.disk.last_write
+        state.kv_outbox.append(local.Committed(entries, now, disk_latency_ms))
         node_id = state.identity.node_id
         if (
             state.is_kv_state_loaded

@@ -381,6 +381,7 @@ class KvServer(Handler):
     def _apply_committed(self, message: local.Committed, now: int) -> None:
         started_ns = self._progress_reported_at = self._stopwatch()
         replica, applied_bytes = self.replica, 0
+        self.writes.batches.window.disk_latency_ms = message.disk_latency_ms
         # A garbage collection in the middle of a large delete would be slow.
         with gc_paused():
             for entry in message.entries:

@@ -87,6 +87,14 @@ def test_leader_empties_batch_only_if_all_its_writes_are_duplicates():
     assert payloads == [b"ab", b"batch", EMPTY_BATCH, b"batch"]
 
 
+def test_write_that_arrived_only_as_an_empty_batch_is_no_duplicate():
+    node = SteppedConsensus()
+    node.win_election()
+    node.receive_from_peer(3, peer.ForwardBatch((3, 1, 2), EMPTY_BATCH, ("a",)))
+    node.receive(KV, local.Propose(1, b"a", ("a",)))
+    assert node.pop_sent(local.Write)[-1].entries[-1].payload == b"a"
+
+
 def test_follower_forwards_payload_of_repeated_write_once():
     node = SteppedConsensus()
     node.follow(1)

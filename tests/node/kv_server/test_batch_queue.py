@@ -246,8 +246,9 @@ def test_batch_older_than_longest_timeout_is_dropped(is_fenced):
 
 
 def run_behind_bottleneck(arrivals, bytes_per_ms, delay_ms, timeout_ms):
-    """Serve (time, size) arrivals through one link. Returns (time, size) of each success."""
+    """Serve (time, size) arrivals through one link and a disk. Returns (time, size) of each success."""
     batches, arrivals, in_flight, successes, link_free_at = queue_with_leader(), deque(arrivals), deque(), [], 0
+    batches.window.disk_latency_ms = delay_ms
     for now in range(0, int(arrivals[-1][0]) + timeout_ms, 5):
         while arrivals and arrivals[0][0] <= now:
             _, size = arrivals.popleft()
@@ -267,12 +268,32 @@ def test_overload_keeps_the_link_busy_with_writes_that_succeed(seed):
     bytes_per_ms, timeout_ms, factor = rng.randint(300, 800), rng.choice((2_000, 5_000)), rng.uniform(1.1, 10)
     size = bytes_per_ms * rng.randint(30, 150)
     puts = [(rng.uniform(0, 30_000), size) for _ in range(int(30_000 * factor * bytes_per_ms / size))]
-    renewals = [(now, 50) for now in range(10_000, 30_000, 1_000)]
-    successes = run_behind_bottleneck(sorted(puts + renewals), bytes_per_ms, rng.randint(1, 300), timeout_ms)
+    small_puts = [(now, 50) for now in range(10_000, 30_000, 1_000)]
+    successes = run_behind_bottleneck(sorted(puts + small_puts), bytes_per_ms, rng.randint(1, 300), timeout_ms)
     assert sum(size for now, size in successes if 10_000 <= now < 30_000) >= 0.9 * 20_000 * bytes_per_ms
-    assert sum(size == 50 for _, size in successes) == len(renewals)
+    assert sum(size == 50 for _, size in successes) == len(small_puts)
 
 
 @pytest.mark.parametrize(("delay_ms", "count"), [(1, 400), (300, 200), (600, 100)])
 def test_burst_that_can_meet_its_deadline_is_served_whole(delay_ms, count):
     assert len(run_behind_bottleneck([(0, 100_000)] * count, 12_000, delay_ms, 5_000)) == count
+
+
+@pytest.mark.parametrize(
+    ("size", "per_s", "delay_ms"), [(600_000, 2, 1_000), (100_000, 10, 2_000), (1_000, 200, 2_500)]
+)
+def test_slow_disk_does_not_limit_the_rate_once_the_window_has_grown(size, per_s, delay_ms):
+    arrivals = [(number * 1_000 / per_s, size) for number in range(30 * per_s)]
+    successes = run_behind_bottleneck(arrivals, 100_000, delay_ms, 5_000)
+    assert sum(now >= 15_000 + delay_ms for now, _ in successes) >= 15 * per_s
+
+
+def test_lease_renewal_passes_a_backlog():
+    batches = queue_with_leader()
+    for number in range(3):
+        add_put(batches, number, size=CONFIG.batch_max_bytes)
+    assert len(batches.tick(0)) == 1
+    renewal = ("lease_keep_alive", 0, 0, 0, 7)
+    batches.add(renewal, 10, lambda: None)
+    add_put(batches, 3)
+    assert batches.tick(1) == [Propose(2, pack_batch([renewal]))]

@@ -40,6 +40,18 @@ def test_rejected_transactions_consume_read_budget_of_loop_iteration(tmp_path):
     assert node.kv.reads.report()["reads_pending"] == 1
 
 
+def test_overloaded_node_serves_reads_while_their_responses_can_still_arrive():
+    node = node_with_keys(1, size=30_000, turn_reply_max_bytes=1 << 16)
+    slack_ms = []
+    for _ in range(300):
+        node.now += 2
+        send_body(node, ENVELOPE, *[pack_request("get", node.now + 200, "/k0000", timeout_ms=200)] * 10)
+        node.step(KV)
+        slack_ms += [reply[1] - node.now for reply in node.replies.pop(ENVELOPE) if reply[2] == 0]
+    assert len(slack_ms) >= 300
+    assert min(slack_ms) >= 20
+
+
 def test_reads_beyond_budget_are_deferred_in_order():
     """A rejection would not help, because the retries would be rejected too."""
     node = node_with_keys(1, size=300_000, turn_reply_max_bytes=1 << 20)

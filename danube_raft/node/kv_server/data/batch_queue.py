@@ -12,6 +12,7 @@ Invariants:
 - A queued batch is in no entry that can be applied, and only a queued batch is proposed. A payload is therefore sent
   again only after its loss is certain. A timer sends a *probe*, an empty batch that fences what was lost.
 - After a rejection or a change of term, only probes are sent until the affected batches are applied or fenced.
+- Batches are proposed in order of arrival, but lease renewals pass a backlog, so that it does not expire their leases.
 - Only an entry that was applied locally fences, because a snapshot does not record which batches were skipped.
 - A request gets exactly one response. At its deadline, that is `Uncertain` if it is in flight. A queued request is
   rejected and removed, at its deadline or when it cannot meet it any more.
@@ -41,6 +42,7 @@ from danube_raft.node.kv_server.clients.requests import (
 )
 from danube_raft.node.kv_server.data.proposal_window import ProposalWindow
 from danube_raft.wire.commands import EMPTY_BATCH, NAME, SERIAL, SESSION, Command, pack_batch
+from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Propose
 
@@ -58,6 +60,8 @@ MIN_IDENTIFIED_WRITE_BYTES = 1 << 10
 """A duplicate of a smaller write costs too little to detect it before it is replicated."""
 LATENCY_MARGIN_FACTOR = 1.5
 """In a backlog, a write is proposed only if it has this multiple of the current latency left."""
+RENEWALS_NUMBER = -1
+"""The `Batch.number` of renewals that pass the queue and the window."""
 
 
 class Batch:
@@ -115,14 +119,15 @@ class BatchQueue:
         self._slow_log = slow_log
         self._reject = reject
         self._open_batch = Batch(0)
+        self._open_renewals = Batch(RENEWALS_NUMBER)
         self._closed_batches: list[Batch] = []
         self.queued: deque[Batch] = deque()
         self._in_flight: dict[int, Batch] = {}
         """By seq, in ascending order."""
-        self._window = ProposalWindow()
+        self.window = ProposalWindow()
         self._backlog_latency_ms = 0
-        """The latency of the last batch that was proposed out of the present backlog, or 0. A stall or an election
-        that has caused the backlog does not count, because it says nothing about the batches that follow."""
+        """The latency that a queued batch can expect. Only a batch that was queued itself raises it, because the stall
+        or election that starts a backlog says nothing about the batches that follow."""
         self.last_seq = 0
         """The seq of the newest proposal."""
         self._awaited_seq = 0
@@ -156,7 +161,13 @@ class BatchQueue:
 
     def unapplied(self) -> list[Batch]:
         """Return all batches with pending commands, including the open batch."""
-        batches = (*self._in_flight.values(), *self.queued, *self._closed_batches, self._open_batch)
+        batches = (
+            *self._in_flight.values(),
+            *self.queued,
+            *self._closed_batches,
+            self._open_batch,
+            self._open_renewals,
+        )
         return [batch for batch in batches if batch.commands]
 
     def waiters(self) -> Iterator[ClientRequest]:
@@ -177,7 +188,10 @@ class BatchQueue:
                 or self.waiting_bytes + size > limit.max_bytes_per_owner
             ):
                 limit.check(waiter)
-        if batch.size and batch.size + size > config.batch_max_bytes:
+        is_passing = self.queued and command[NAME] == LeaseKeepAliveOp.declaration.name
+        if is_passing and self._open_renewals.size + size <= config.batch_max_bytes:
+            batch = self._open_renewals
+        elif batch.size and batch.size + size > config.batch_max_bytes:
             self._close_batch()
             batch = self._open_batch
         batch.commands.append(command)
@@ -200,30 +214,38 @@ class BatchQueue:
         if self._open_batch.commands:
             self._close_batch()
             for batch in self._closed_batches:
-                batch.arrived_at = now
-                self._expiry_at = min(self._expiry_at, batch.deadline, now + MAX_REQUEST_DURATION_MS)
+                self._start_timers(batch, now)
             self.queued += self._closed_batches
             self._closed_batches.clear()
-            self._probe_at = min(self._probe_at, now + self._config.propose_retry_ms)
+        if self._open_renewals.commands:
+            self._start_timers(self._open_renewals, now)
+            self.queued.appendleft(self._open_renewals)
+            self._open_renewals = Batch(RENEWALS_NUMBER)
         if now >= self._expiry_at:
             self._expire(now)
         proposals = self._probe_if_overdue(now) if now >= self._probe_at else []
         queued = self.queued
-        while queued and self._has_leader and not self._awaited_seq and self._window.has_space(queued[0].size):
+        while queued and self._has_leader and not self._awaited_seq:
+            must_wait = queued[0].number != RENEWALS_NUMBER
+            if must_wait and self.window.is_full:
+                break
             batch = queued.popleft()
-            if queued and self._backlog_latency_ms:
+            if must_wait and queued and now > batch.arrived_at:
                 self._shed_late_requests(batch, now)
             if batch.commands:
                 proposals.append(self._propose(batch, now))
-        if not queued:
-            self._backlog_latency_ms = 0
         return proposals
+
+    def _start_timers(self, batch: Batch, now: int) -> None:
+        batch.arrived_at = now
+        self._expiry_at = min(self._expiry_at, batch.deadline, now + MAX_REQUEST_DURATION_MS)
+        self._probe_at = min(self._probe_at, now + self._config.propose_retry_ms)
 
     def _propose(self, batch: Batch, now: int) -> Propose:
         self.last_seq += 1
         self._in_flight[self.last_seq] = batch
-        self._window.used_bytes += batch.size
-        batch.proposed_at, batch.load_bytes = now, self._window.used_bytes
+        self.window.used_bytes += batch.size
+        batch.proposed_at, batch.load_bytes = now, self.window.used_bytes
         batch.timeout_ms = batch.deadline - batch.arrived_at
         payload = pack_batch(batch.commands)
         has_large_writes = len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
@@ -252,7 +274,7 @@ class BatchQueue:
         self._has_leader = has_leader
 
     def on_rejected(self, seq: int, by_other_node: bool, now: int) -> None:
-        """Handle a rejected proposal. Another node's rejection proves no loss, because it may concern a copy."""
+        """Handle a rejected proposal. Another node's rejection proves no loss if the network repeats messages."""
         if seq in self._in_flight:
             self._awaited_seq = max(self._awaited_seq, seq)
             if not by_other_node:
@@ -273,9 +295,9 @@ class BatchQueue:
         batch = self._pop_in_flight(seq)
         self._release_queue_space(len(batch.commands), batch.size)
         latency_ms = now - batch.proposed_at
-        if batch.timeout_ms <= MAX_REQUEST_DURATION_MS:
-            self._window.adapt(batch.load_bytes, latency_ms, batch.timeout_ms)
-        if self.queued and batch.proposed_at > batch.arrived_at:
+        if batch.timeout_ms <= MAX_REQUEST_DURATION_MS and batch.number != RENEWALS_NUMBER:
+            self.window.adapt(batch.load_bytes, latency_ms, batch.timeout_ms)
+        if batch.proposed_at > batch.arrived_at or latency_ms < self._backlog_latency_ms:
             self._backlog_latency_ms = latency_ms
         return batch
 
@@ -296,7 +318,7 @@ class BatchQueue:
 
     def _pop_in_flight(self, seq: int) -> Batch:
         batch = self._in_flight.pop(seq)
-        self._window.used_bytes -= batch.size
+        self.window.used_bytes -= batch.size
         return batch
 
     def _requeue(self, batch: Batch) -> None:
@@ -355,7 +377,7 @@ class BatchQueue:
 
     def _drop(self, batch: Batch) -> None:
         if batch.proposed_at != NEVER:
-            self._window.used_bytes -= batch.size
+            self.window.used_bytes -= batch.size
         self._release_queue_space(len(batch.commands), batch.size)
         batch.commands = []
 
@@ -369,7 +391,7 @@ class BatchQueue:
     def _shed_late_requests(self, batch: Batch, now: int) -> None:
         """Reject the requests that would take the capacity of later ones and still miss their deadlines.
 
-        Writes far below the average size, such as lease renewals among large puts, cost too little to be rejected.
+        Writes far below the average size cost too little to be rejected.
         """
         completes_at = now + LATENCY_MARGIN_FACTOR * self._backlog_latency_ms
         if batch.deadline < completes_at:

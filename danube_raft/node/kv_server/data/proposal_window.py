@@ -3,8 +3,9 @@
 A proposal cannot be withdrawn. Without a limit, an overload would fill the links and the log with writes that commit
 only after their clients have given up. The excess therefore waits in `batch_queue.py`, where it can still be rejected.
 
-The window holds what the cluster completes within a *target latency*, which is a fraction of the writes' timeout.
-Each applied batch measures that amount by Little's law, whether the bottleneck is a link, a disk or a CPU:
+The window holds what the cluster completes within a *target latency*, which is a quarter of the writes' timeout.
+A slow fsync adds up to half of the timeout, because fewer bytes would not shorten it. Each applied batch measures that
+amount by Little's law, whether the bottleneck is a link, a disk or a CPU:
 
     bytes in flight when it was proposed × target latency / its latency
 
@@ -13,32 +14,37 @@ A light load measures too little, so only a batch that has missed its target shr
 
 from __future__ import annotations
 
-INITIAL_WINDOW_BYTES = 1 << 20
+INITIAL_WINDOW_BYTES = 256 << 10
 MIN_WINDOW_BYTES = 64 << 10
 """If so few bytes are late, their number is not the cause."""
 MAX_GROWTH_FACTOR = 4
 """The window grows to at most this multiple of a proven load, because a shaped link passes short bursts unshaped."""
-TIMEOUT_TO_TARGET_RATIO = 3
 MIN_TARGET_LATENCY_MS = 500
 """Exceeds the round trip between continents, so that a client with a short timeout does not throttle the others."""
+MAX_TARGET_LATENCY_MS = 3_000
+"""Clients with long timeouts must not delay lease renewals without limit."""
 
 
 class ProposalWindow:
     """The bytes in flight, and their limit."""
 
-    __slots__ = ("limit_bytes", "used_bytes")
+    __slots__ = ("disk_latency_ms", "limit_bytes", "used_bytes")
 
     def __init__(self) -> None:
         self.limit_bytes = INITIAL_WINDOW_BYTES
         self.used_bytes = 0
+        self.disk_latency_ms = 0
+        """As in the last `local.Committed`."""
 
-    def has_space(self, size: int) -> bool:
-        """Whether a batch of `size` bytes may be proposed. An empty window admits any batch."""
-        return not self.used_bytes or self.used_bytes + size <= self.limit_bytes
+    @property
+    def is_full(self) -> bool:
+        """The last batch may overshoot, or else a window of one large batch could never measure a second."""
+        return self.used_bytes >= self.limit_bytes
 
     def adapt(self, load_bytes: int, latency_ms: int, timeout_ms: int) -> None:
         """Adapt to a batch that was applied `latency_ms` after it had brought the window to `load_bytes`."""
-        target_ms = max(timeout_ms // TIMEOUT_TO_TARGET_RATIO, MIN_TARGET_LATENCY_MS)
+        target_ms = min(max(timeout_ms // 4, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
+        target_ms += min(2 * self.disk_latency_ms, timeout_ms // 2)
         capacity_bytes = load_bytes * target_ms // max(latency_ms, 1)
         if latency_ms <= target_ms:
             self.limit_bytes = max(self.limit_bytes, min(capacity_bytes, MAX_GROWTH_FACTOR * load_bytes))

@@ -50,8 +50,8 @@ from danube_raft.wire.peer import UNKNOWN_TIME
 from danube_raft.wire.status import KvStatus
 
 READ_INDEX_RETRY_MS = 200
-DEADLINE_MARGIN_DIVISOR = 10
-"""While other reads are queued, a read needs this fraction (1/n) of its timeout left. An overloaded node would
+MAX_DEADLINE_MARGIN_MS = 100
+"""While other reads are queued, a read needs this time or a tenth of its timeout left. An overloaded node would
 otherwise serve every read at the last moment, and no response would arrive in time."""
 
 ReadBarrier = tuple[int, int, bool]
@@ -379,8 +379,10 @@ class ReadService(Service):
 
     def _serve_read(self, request: ClientRequest, now: int) -> None:
         """Serve a read from the current state. Raises Timeout, and any error of the read."""
-        margin_ms = (request.deadline - request.arrived_at) // DEADLINE_MARGIN_DIVISOR
-        if now >= request.deadline - (margin_ms if self._read_queue.waiting_commands else 0):
+        deadline = request.deadline
+        if self._read_queue.waiting_commands:
+            deadline -= min((deadline - request.arrived_at) // 10, MAX_DEADLINE_MARGIN_MS)
+        if now >= deadline:
             raise Timeout("the read timed out in the queue behind other reads; retry shortly")
         if request.fields[OP] in self.query_handlers:
             fields, work_units = self.query_handlers[request.fields[OP]](request)
