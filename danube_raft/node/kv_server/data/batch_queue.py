@@ -60,6 +60,8 @@ MIN_IDENTIFIED_WRITE_BYTES = 1 << 10
 """A duplicate of a smaller write costs too little to detect it before it is replicated."""
 LATENCY_MARGIN_FACTOR = 1.5
 """In a backlog, a write is proposed only if it has this multiple of the current latency left."""
+MIN_BATCHES_PER_WINDOW = 4
+"""A burst is split, because one batch could occupy a narrow link beyond the deadlines of all its writes."""
 RENEWALS_NUMBER = -1
 """The `Batch.number` of renewals that pass the queue and the window."""
 
@@ -125,6 +127,7 @@ class BatchQueue:
         self._in_flight: dict[int, Batch] = {}
         """By seq, in ascending order."""
         self.window = ProposalWindow()
+        self._max_batch_bytes = min(config.batch_max_bytes, self.window.limit_bytes // MIN_BATCHES_PER_WINDOW)
         self._backlog_latency_ms = 0
         """The latency that a queued batch can expect. Only a batch that was queued itself raises it, because the stall
         or election that starts a backlog says nothing about the batches that follow."""
@@ -191,7 +194,7 @@ class BatchQueue:
         is_passing = self.queued and command[NAME] == LeaseKeepAliveOp.declaration.name
         if is_passing and self._open_renewals.size + size <= config.batch_max_bytes:
             batch = self._open_renewals
-        elif batch.size and batch.size + size > config.batch_max_bytes:
+        elif batch.size and batch.size + size > self._max_batch_bytes:
             self._close_batch()
             batch = self._open_batch
         batch.commands.append(command)
@@ -297,6 +300,7 @@ class BatchQueue:
         latency_ms = now - batch.proposed_at
         if batch.timeout_ms <= MAX_REQUEST_DURATION_MS and batch.number != RENEWALS_NUMBER:
             self.window.adapt(batch.load_bytes, latency_ms, batch.timeout_ms)
+            self._max_batch_bytes = min(self._config.batch_max_bytes, self.window.limit_bytes // MIN_BATCHES_PER_WINDOW)
         if batch.proposed_at > batch.arrived_at or latency_ms < self._backlog_latency_ms:
             self._backlog_latency_ms = latency_ms
         return batch
