@@ -190,6 +190,9 @@ class Trial:
         figures: Figures = {}
         while time.time() < start + limit_s + CALM_S + 1:
             threading.Event().wait(POLL_S)
+            if self._case.leader_fsync_s:
+                # The leader's disk must be busy even if the lagging follower forwards no put.
+                self._cluster.start_put(self._nodes[LEADER], 1)
             if missed_revision and not figures:
                 if self._cluster.fetch_revision(self._nodes[F2]) >= missed_revision:
                     figures["catch_up_s"] = time.time() - start

@@ -111,7 +111,7 @@ NAMED_CASES = {
         OverloadCase("3-writers", 100, 500_000, writer_count=3),
         OverloadCase("24-writers", 100, 500_000, writer_count=24),
         OverloadCase("snapshot", 5, 1_000, 4, lag_bytes=20_000_000, needs_snapshot=True),
-        OverloadCase("catch-up", 200, 1_000, 4, lag_bytes=100_000_000, leader_fsync_s=0.6, client_position=F2),
+        OverloadCase("catch-up", 100, 1_000, 4, lag_bytes=100_000_000, leader_fsync_s=0.6, client_position=F2),
     )
 }
 
