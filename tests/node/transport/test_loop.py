@@ -466,8 +466,8 @@ def dealer(context, address):
 
 
 def receive_messages(port, count):
-    messages = []
-    while len(messages) < count and port.socket.poll(WAIT_MS):
+    messages, deadline = [], time.monotonic() + WAIT_MS / 1_000
+    while len(messages) < count and time.monotonic() < deadline and port.socket.poll(WAIT_MS):
         messages += drain(port)
     return messages
 
