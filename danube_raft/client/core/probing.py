@@ -29,6 +29,8 @@ ROUND_INTERVAL_FRACTION = 0.5
 RESPONSE_TIME_FRACTION = 0.4
 GRACE_FRACTION = 0.1
 """A node has the response time from the start of the round, and the grace period from the first node's response."""
+GRACE_LATENCY_FACTOR = 4
+"""The grace period grows with the fastest response, because a congested link also loses packets of the probes."""
 JUDGE_INTERVAL_FRACTION = 0.05
 
 
@@ -61,6 +63,7 @@ class ProbeRound:
         self.ends_at = now + timeout_ms
         self.probes: list[Probe] = []
         self._cluster_id, self._started_at, self._timeout_ms = session.cluster_id, now, timeout_ms
+        self._grace_ms = 0.0
         self._response_times: dict[str, dict[int, float]] = {wire.STALE: {}, wire.LINEARIZABLE: {}}
         """By consistency level and endpoint index, in order of arrival."""
         self._read_by_request_id: dict[int, tuple[str, int]] = {}
@@ -79,8 +82,10 @@ class ProbeRound:
         is_own_cluster = self._cluster_id in (0, reply[wire.REPLY_CLUSTER_ID])
         if read is not None and is_own_cluster and reply[wire.REPLY_STATUS] in (wire.STATUS_OK, Overloaded.code):
             level, index = read
+            if not self._grace_ms:
+                self._grace_ms = max(GRACE_FRACTION * self._timeout_ms, GRACE_LATENCY_FACTOR * (now - self._started_at))
             self._response_times[level][index] = now
-            self.ends_at = max(self.ends_at, now + GRACE_FRACTION * self._timeout_ms)
+            self.ends_at = max(self.ends_at, now + self._grace_ms)
 
     def judge(self, verdicts: Verdicts, now: float) -> None:
         """Replace the verdicts, unless it is too early. The caller has delivered all replies that have arrived."""
@@ -89,7 +94,7 @@ class ProbeRound:
         replacements = {}
         for response_times in self._response_times.values():
             first_index, responded_at = next(iter(response_times.items()), (0, math.inf))
-            if now >= responded_at + GRACE_FRACTION * self._timeout_ms:
+            if now >= responded_at + self._grace_ms:
                 for index in range(len(self.probes)):
                     if index not in response_times:
                         replacements[index] = (first_index, now + self._timeout_ms)

@@ -92,6 +92,14 @@ def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, is_p
     assert world.max_latency_ms() <= 1_005
 
 
+def test_probe_that_loses_a_packet_on_congested_link_causes_no_retry(world):
+    world.latency_ms = lambda _: 4_000
+    world.probe_latency_ms = lambda endpoint, _: 1_400 if endpoint == A else 400
+    world.start(*LARGE_PUT)
+    world.run()
+    assert world.sent_to == [A]
+
+
 def test_writes_leave_node_that_completes_only_probes(world):
     world.latency_ms = lambda endpoint: math.inf if endpoint == A else 5
     for number in range(40):
