@@ -14,7 +14,7 @@ import secrets
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import msgpack
@@ -22,7 +22,12 @@ import zmq
 
 PROTOCOL_VERSION = 1
 ATTEMPT_MS = 1_000
-"""How long one node may take to respond, before the client fails over."""
+"""How long a failed node may delay a request, before the client fails over."""
+SMALL_REQUEST_BYTES = 1_024
+LARGE_ATTEMPT_MS = 10_000
+"""How long a working node may take for a larger request, because each retry would add to its load."""
+EMPTY_READ = ["", None, None, None, False, False, False, "", ""]
+"""The arguments of a `range` that needs no permission."""
 POLL_MS = 2_000
 RETRY_S = 30.0
 """Must stay below 3 minutes, after which nodes may no longer recognize a write as a duplicate."""
@@ -56,6 +61,7 @@ class Client:
         self._endpoints, self._curve = list(endpoints), curve
         self._seen: list[int] | None = None
         """The cluster ID and the highest revision so far. No node responds from an older state."""
+        self._deadline = 0.0
         self._start_session()
 
     def close(self) -> None:
@@ -71,8 +77,10 @@ class Client:
             self._start_session()
         # Every attempt has the same client ID and serial, so the cluster applies a write once.
         self._serial += 1
-        header = [PROTOCOL_VERSION, op, self._serial, ATTEMPT_MS + wait_ms, consistency]
-        deadline, backoff_s, may_be_applied = time.monotonic() + RETRY_S, 0.01, False
+        is_small = len(msgpack.packb(args)) <= SMALL_REQUEST_BYTES
+        timeout_ms = (ATTEMPT_MS if is_small else LARGE_ATTEMPT_MS) + wait_ms
+        header = [PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency]
+        self._deadline, backoff_s, may_be_applied = time.monotonic() + RETRY_S, 0.01, False
         while True:
             # Once an attempt may have been applied, its revision identifies all later attempts as duplicates.
             if not may_be_applied:
@@ -84,10 +92,12 @@ class Client:
             can_retry = status in (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN) or status >= FIRST_FATAL
             if can_retry:
                 self._fail_over()
+                if status in (OVERLOADED, TIMEOUT):
+                    backoff_s = max(backoff_s, min(len(request) / 500_000, 1))  # a retry uploads the request again
                 time.sleep(backoff_s * random.uniform(0.5, 1))
                 backoff_s = min(2 * backoff_s, 0.5)
             # The deadline is checked last, because the process may have been paused during the sleep.
-            if not can_retry or time.monotonic() > deadline:
+            if not can_retry or time.monotonic() > self._deadline:
                 if may_be_applied and status not in FINAL_STATUSES:
                     raise Uncertain(f"{op}: {result[0]}")
                 raise Rejected(status, result[0])
@@ -117,14 +127,11 @@ class Client:
         # the writes of a child would be discarded as duplicates.
         self._client_id = 1 + secrets.randbelow(2**53)
         self._serial = 0
-        self._socket = self._connect()
+        self._socket = self._connect(self._endpoints[0])
         self._pid = os.getpid()
 
     def _attempt(self, request: bytes, timeout_ms: int) -> tuple[int, Sequence[Any]]:
-        # ZeroMQ does not reconnect after some failed handshakes. A blocking send would then never return.
-        with suppress(zmq.Again):
-            self._socket.send(request, zmq.DONTWAIT)
-        if not self._socket.poll(timeout_ms):
+        if not self._send_and_wait(request, timeout_ms):
             return UNCERTAIN, [f"no response from {self._endpoints[0]}; check the endpoints and the access key"]
         _version, _request_id, status, cluster_id, _node_id, _term, revision, *result = msgpack.unpackb(
             self._socket.recv()
@@ -133,22 +140,53 @@ class Client:
             self._seen = [cluster_id, revision]
         return status, result
 
+    def _send_and_wait(self, request: bytes, timeout_ms: int) -> bool:
+        """Return True once a response has arrived, or False once the connection or the node has failed."""
+        monitor = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED, f"inproc://{secrets.token_hex()}")
+        try:
+            # ZeroMQ does not reconnect after some failed handshakes. A blocking send would then never return.
+            self._socket.send(request, zmq.DONTWAIT)
+            self._socket.poll(timeout_ms - ATTEMPT_MS // 2)
+            # A socket that ZeroMQ has given up is not writable, and one that it has reconnected has an event.
+            while self._socket.get(zmq.EVENTS) == zmq.POLLOUT and not monitor.poll(0):
+                if self._has_node_failed(len(request)) or time.monotonic() > self._deadline:
+                    break
+            return bool(self._socket.poll(0))
+        except zmq.Again:
+            return False
+        finally:
+            self._socket.disable_monitor()
+            monitor.close()
+
+    def _has_node_failed(self, request_bytes: int) -> bool:
+        """Probe all nodes on new connections, where the probes do not wait behind a large request or response."""
+        probe = msgpack.packb([PROTOCOL_VERSION, "range", 1, ATTEMPT_MS, "linearizable", *[None] * 4, *EMPTY_READ])
+        with ExitStack() as stack:
+            sockets = [stack.enter_context(self._connect(endpoint)) for endpoint in self._endpoints]
+            for socket in sockets:
+                with suppress(zmq.Again):
+                    socket.send(probe, zmq.DONTWAIT)
+            self._socket.poll(ATTEMPT_MS // 2)
+            successes = [socket.poll(0) and msgpack.unpackb(socket.recv())[2] == 0 for socket in sockets]
+        # While no node succeeds, a large request would only add to the backlog.
+        return not successes[0] and (any(successes) or request_bytes <= SMALL_REQUEST_BYTES)
+
     def _fail_over(self) -> None:
         self._socket.close()
         self._endpoints.append(self._endpoints.pop(0))
-        self._socket = self._connect()
+        self._socket = self._connect(self._endpoints[0])
 
-    def _connect(self) -> zmq.Socket[bytes]:
+    def _connect(self, endpoint: str) -> zmq.Socket[bytes]:
         socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REQ)
         socket.linger = 0
         # The socket stays usable if an exception, such as KeyboardInterrupt, abandons a request.
         socket.req_relaxed = socket.req_correlate = True
-        socket.ipv6 = self._endpoints[0].startswith("[")
+        socket.ipv6 = endpoint.startswith("[")
         if self._curve is not None:
             socket.curve_serverkey = self._curve["ZMQ_CURVE_SERVERKEY"].encode()
             socket.curve_publickey = self._curve["ZMQ_CURVE_PUBLICKEY"].encode()
             socket.curve_secretkey = self._curve["ZMQ_CURVE_SECRETKEY"].encode()
-        socket.connect(f"tcp://{self._endpoints[0]}")
+        socket.connect(f"tcp://{endpoint}")
         return socket
 
 

@@ -1,10 +1,14 @@
-"""Both stores probe the nodes on separate connections before they send a large request again."""
+"""Both stores and the REQ example probe the nodes before they send a large request again."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
 
 from danube_raft.client.core import probing
 from danube_raft.wire import client as wire
-from tests.support.client.fake_node import DROP, HOLD, TIMEOUT_S
+from examples import req_client
+from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, TIMEOUT_S
 
 LARGE_VALUE = "v" * 200_000
 TIMEOUT_MS = 60_000
@@ -35,3 +39,22 @@ def test_large_write_leaves_silent_node(node, other_node, open_store):
         assert store.put("/a", LARGE_VALUE).version == 1
     (first,), (retry,) = node.requests_for("put"), other_node.requests_for("put")
     assert first[wire.CLIENT_ID :] == retry[wire.CLIENT_ID :]
+
+
+def test_req_example_sends_large_write_once_to_slow_node(node, monkeypatch):
+    monkeypatch.setattr(req_client, "ATTEMPT_MS", 100)
+    node.script.append(HOLD)
+    with closing(req_client.Client([node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
+        put = pool.submit(client.call, "put", "/a", LARGE_VALUE.encode())
+        node.until(lambda: len(node.requests_for("range")) >= 3)
+        node.release()
+        assert put.result(TIMEOUT_S)[1] == 1
+    assert len(node.requests_for("put")) == 1
+
+
+@pytest.mark.parametrize("script", [[DROP] * 1_000, [DISCONNECT]], ids=["silent", "restarted"])
+def test_req_example_takes_large_write_from_failed_node(node, other_node, script):
+    node.script += script
+    with closing(req_client.Client([node.endpoint, other_node.endpoint])) as client:
+        assert client.call("put", "/a", LARGE_VALUE.encode())[1] == 1
+    assert len(other_node.requests_for("put")) == 1
