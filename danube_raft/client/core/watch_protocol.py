@@ -49,6 +49,8 @@ PROBE_TIMEOUT_MS = 3_000
 MAX_TRANSFER_TIMEOUT_MS = 60_000
 """A large event can take longer than that to arrive, and a new subscription would start its transfer again. So the
 timeout doubles up to this limit whenever it passes although the node has announced more revisions."""
+AUTH_GRACE_PERIOD_MS = 30_000
+"""A watch that has worked outlasts failed handshakes for this long, because a node may briefly run with a wrong key."""
 RESUME_BACKOFF_MIN_MS = 20
 MAX_RESUME_BACKOFF_MS = 1_000
 """Bounds of the exponential backoff before the watch tries the next endpoint. The minimum also gives
@@ -165,6 +167,8 @@ class WatchProtocol:
         """The number of lost connections since a node of the watch's cluster last replied."""
         self._auth_failure_count = 0
         """The number of authentication failures since that reply."""
+        self._has_worked = False
+        self._auth_grace_ends_at = now
         self._watch_id = 0
         self._control_request_ids: deque[int] = deque(maxlen=8)
         self._incomplete_revision_events: dict[str | bytes, WireEvent] = {}
@@ -237,9 +241,12 @@ class WatchProtocol:
             self._transfer_timeout_ms = min(2 * self._transfer_timeout_ms, MAX_TRANSFER_TIMEOUT_MS)
         self.connected = self.has_node_replied = self._is_awaiting_events = False
         self._disconnect_count += 1
-        self._auth_failure_count += bool(auth_failure)
-        if auth_failure and self._auth_failure_count >= MAX_AUTH_FAILURES * self._endpoint_count:
-            self.error = errors.Unauthenticated(auth_failure)
+        if auth_failure:
+            if self._has_worked and not self._auth_failure_count:
+                self._auth_grace_ends_at = now + AUTH_GRACE_PERIOD_MS
+            self._auth_failure_count += 1
+            if self._auth_failure_count >= MAX_AUTH_FAILURES * self._endpoint_count and now >= self._auth_grace_ends_at:
+                self.error = errors.Unauthenticated(auth_failure)
         self.retry_at = now + self._backoff_ms
         self._backoff_ms = min(2 * self._backoff_ms, MAX_RESUME_BACKOFF_MS)
 
@@ -283,6 +290,7 @@ class WatchProtocol:
             self._on_error_reply(request_id, decode_error(reply), now)
             return size_bytes
         self._disconnect_count = self._auth_failure_count = 0
+        self._has_worked = True
         self.has_node_replied = self.connected
         self._reply_deadline = max(self._reply_deadline, max(self._next_probe_at, now) + PROBE_TIMEOUT_MS)
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
