@@ -22,11 +22,12 @@ use crate::inbox::Inbox;
 use crate::io_thread::{receive_until, IoThread};
 use crate::key::Keyring;
 use crate::mutex::lock_mutex;
+use crate::probing::PROBE_CONNECTION_PREFIX;
 use crate::session::{InFlightWrite, Session};
 use crate::state;
 use crate::wire::zmtp::Failure;
 use crate::wire::{payload_bytes, Arguments};
-use crate::write_order::{QueuePosition, WriteOrder};
+use crate::write_order::{QueuePosition, WriteOrder, MAX_LIGHT_WRITE_BYTES};
 
 /// The total weight of the writes in flight. A node appends the writes that arrive together as one entry, so a wide
 /// window saves CPU time.
@@ -34,8 +35,6 @@ const MAX_IN_FLIGHT_WRITE_WEIGHT: usize = 1_024;
 /// The weight of a write that is large or may touch many keys. With more than 256 such writes in flight, attempts would
 /// time out while they wait in the node.
 const HEAVY_WRITE_WEIGHT: u32 = 4;
-/// A write is large if its key and values together exceed this size.
-const MAX_LIGHT_WRITE_BYTES: usize = 1_024;
 /// Lock requests can block for a long time. They have their own limit so that they cannot starve reads.
 const MAX_IN_FLIGHT_LOCKS: usize = 16_384;
 /// Lease renewals have their own limit so that they do not wait behind a backlog of reads. Confirmations have the
@@ -145,7 +144,7 @@ impl Dispatcher {
             return connection.clone();
         }
         let connection = Connection::open(
-            endpoint.clone(),
+            endpoint.trim_start_matches(PROBE_CONNECTION_PREFIX).into(),
             self.keyring.clone(),
             self.batching.clone(),
             self.io_thread.clone(),
@@ -374,8 +373,13 @@ impl Dispatcher {
         let mut inbox = Inbox::new();
         let mut queued_attempt: Option<QueuedAttempt> = None;
         let mut queued_hedges: Vec<QueuedAttempt> = Vec::new();
+        let mut queued_probes: Vec<QueuedAttempt> = Vec::new();
         loop {
             let now = Instant::now();
+            if let Some(probes) = call.next_probes(now) {
+                queued_probes.clear();
+                queued_probes.extend(probes.into_iter().map(|probe| self.enqueue_attempt(probe, &inbox)));
+            }
             call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - started_at));
             // The call times out only here, after everything that has arrived was processed below.
             if queued_attempt.is_none() {
@@ -395,15 +399,21 @@ impl Dispatcher {
                 let wake_at = queued_attempt
                     .as_ref()
                     .map_or(call.wait_until, |queued_attempt| queued_attempt.next_check_at);
-                let wake_at = call.hedge_at.map_or(wake_at, |hedge_at| hedge_at.min(wake_at));
+                let wake_at = [call.hedge_at, call.probe_at]
+                    .into_iter()
+                    .flatten()
+                    .fold(wake_at, Instant::min);
+                // The notification of a send does not wake the request, which must start probing in time.
+                let wake_at = if queued_attempt.is_some() {
+                    wake_at.min(call.next_recheck_at(now))
+                } else {
+                    wake_at
+                };
                 let next_notification = async {
-                    let Some(position) = call.hedgeable_position() else {
-                        return Some(inbox.receive().await);
-                    };
                     tokio::select! {
                         biased;
                         notification = inbox.receive() => Some(notification),
-                        () = position.wait_until_hedge_is_due() => None,
+                        () = call.wait_for_write_order() => None,
                     }
                 };
                 match receive_until(wake_at, next_notification).await.flatten() {
@@ -435,6 +445,8 @@ impl Dispatcher {
             };
             if now < attempt_deadline {
                 unsent_attempt.next_check_at = attempt_deadline;
+            } else if is_connected && !call.try_take_turn(now) {
+                unsent_attempt.next_check_at = call.next_recheck_at(now);
             } else if let Some(withdrawn_attempt) =
                 queued_attempt.take_if(|queued_attempt| queued_attempt.send_token.claim())
             {

@@ -18,6 +18,8 @@ use tokio::time::Instant;
 use crate::error::{Error, Reason, Result};
 use crate::hedging::{Hedging, LatencyClass};
 use crate::mutex::lock_mutex;
+use crate::probing::Verdicts;
+use crate::retry_budget::RetryBudget;
 use crate::session::Session;
 
 /// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
@@ -54,6 +56,8 @@ struct EndpointsState {
     /// The time of the last write or refresh of the revision, or else of the first request.
     revision_confirmed_at: Option<Instant>,
     hedging: Hedging,
+    retry_budget: RetryBudget,
+    verdicts: Verdicts,
     /// The index of the endpoint that completed the last write, and when that write started.
     last_write: Option<(usize, Instant)>,
 }
@@ -90,6 +94,8 @@ impl Endpoints {
             next_discovery_at: None,
             revision_confirmed_at: None,
             hedging: Hedging::default(),
+            retry_budget: RetryBudget::default(),
+            verdicts: Verdicts::default(),
             last_write: None,
             names,
         }))
@@ -231,6 +237,14 @@ impl Endpoints {
         let state = lock_mutex(&self.0);
         let (index, started_at) = state.last_write?;
         (*state.names[index] == *name).then_some(started_at)
+    }
+
+    pub fn with_retry_budget<T>(&self, action: impl FnOnce(&mut RetryBudget) -> T) -> T {
+        action(&mut lock_mutex(&self.0).retry_budget)
+    }
+
+    pub fn with_verdicts<T>(&self, action: impl FnOnce(&mut Verdicts) -> T) -> T {
+        action(&mut lock_mutex(&self.0).verdicts)
     }
 
     /// Returns the hedge delay of a request that starts now, or `None` if there is no second endpoint.

@@ -132,6 +132,8 @@ pub(crate) struct ErrorResponse {
 pub(crate) const REQUEST_TOO_LARGE: u64 = 4;
 pub(crate) const TOO_MANY_OPERATIONS: u64 = 5;
 pub(crate) const FUTURE_REVISION: u64 = 8;
+pub(crate) const OVERLOADED: u64 = 13;
+const TIMEOUT: u64 = 14;
 /// The cluster ID in the request differs from the node's.
 pub(crate) const CLUSTER_ID_MISMATCH: u64 = 18;
 /// The nodes have discarded the cached result of this write.
@@ -153,6 +155,11 @@ impl ErrorResponse {
     /// Whether a retry may succeed, on another node or later on this node.
     pub fn is_transient(&self) -> bool {
         matches!(self.status, 11..=14) || (UNCERTAIN_STATUS_MIN..FATAL_STATUS_MIN).contains(&self.status)
+    }
+
+    /// Whether the node has more work than it can complete in time.
+    pub fn is_busy(&self) -> bool {
+        matches!(self.status, OVERLOADED | TIMEOUT | UNCERTAIN_STATUS_MIN)
     }
 
     /// Whether the error may be local to the node: its disk, its data, its version, or a permission change that it has

@@ -5,6 +5,9 @@
 //!
 //! *Before a write is sent to a node, every write ahead of it has been sent to that node, as a hedge if necessary.*
 //!
+//! If the retry budget does not cover those hedges, the write waits for the writes ahead of it instead. Only the first
+//! write in the queue fails over for lack of a response.
+//!
 //! Retries have no order. Otherwise one write that keeps failing would block all others until its deadline. The rule
 //! also does not order a write that a node rejects or loses, or that exceeds the default limits.
 
@@ -13,12 +16,14 @@ use std::future::{poll_fn, Future};
 use std::sync::Mutex;
 use std::task::{Poll, Waker};
 
+use tokio::time::Instant;
+
 use crate::endpoints::Endpoints;
 use crate::hedging::MAX_HEDGED_REQUEST_BYTES;
 use crate::mutex::lock_mutex;
 
-/// While the bulk writes in the queue are larger, a write waits for those ahead of it instead of having them hedged.
-const MAX_MOVABLE_BYTES: usize = 8 << 20;
+/// A write is a *bulk* write if its key and values together exceed this size.
+pub(crate) const MAX_LIGHT_WRITE_BYTES: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteOrder(Mutex<Queue>);
@@ -30,7 +35,7 @@ struct Queue {
     next_number: u64,
     /// The writes below this number have requested their permits.
     permit_number: u64,
-    /// The total size of the writes that are too large to be hedged for their own sake.
+    /// The total size of the bulk writes.
     bulk_bytes: usize,
     progress_by_endpoint: BTreeMap<usize, Progress>,
 }
@@ -50,8 +55,9 @@ impl Queue {
     }
 
     /// Asks all writes below `end_number` to go to the endpoint. They wake together, so that they share a frame.
-    fn request_writes(&mut self, endpoint_index: usize, end_number: u64) {
-        let is_movable = self.bulk_bytes <= MAX_MOVABLE_BYTES;
+    fn request_writes(&mut self, endpoint_index: usize, end_number: u64, endpoints: &Endpoints) {
+        let is_movable = self.bulk_bytes <= MAX_HEDGED_REQUEST_BYTES
+            || endpoints.with_retry_budget(|budget| budget.can_cover(self.bulk_bytes, Instant::now()));
         let progress = self.progress(endpoint_index);
         let start_number = progress.sent_number.max(progress.requested_number);
         if is_movable && start_number < end_number {
@@ -92,7 +98,7 @@ impl WriteOrder {
         let number = queue.next_number;
         queue.next_number += 1;
         queue.writes.insert(number, None);
-        let bulk_bytes = if size_bytes > MAX_HEDGED_REQUEST_BYTES {
+        let bulk_bytes = if size_bytes > MAX_LIGHT_WRITE_BYTES {
             size_bytes
         } else {
             0
@@ -116,8 +122,8 @@ pub(crate) struct QueuePosition<'a> {
 
 impl QueuePosition<'_> {
     /// Asks for hedges of this write and of all writes ahead of it.
-    pub fn request_hedge(&self, endpoint_index: usize) {
-        lock_mutex(self.queue).request_writes(endpoint_index, self.number + 1);
+    pub fn request_hedge(&self, endpoint_index: usize, endpoints: &Endpoints) {
+        lock_mutex(self.queue).request_writes(endpoint_index, self.number + 1, endpoints);
     }
 
     /// Returns the endpoint to which this write must be hedged now, if any.
@@ -125,8 +131,18 @@ impl QueuePosition<'_> {
         lock_mutex(self.queue).find_due_endpoint(self.number)
     }
 
-    pub async fn wait_until_hedge_is_due(&self) {
-        self.wait_for(|queue| queue.find_due_endpoint(self.number)).await;
+    pub fn is_first(&self) -> bool {
+        lock_mutex(self.queue).first_from(0) == Some(self.number)
+    }
+
+    /// Waits until a hedge is due, if the write `can_hedge`, or until the write is first, if it `is_awaiting_turn`.
+    pub async fn wait_until_due(&self, can_hedge: bool, is_awaiting_turn: bool) {
+        self.wait_for(|queue| {
+            let is_due = (can_hedge && queue.find_due_endpoint(self.number).is_some())
+                || (is_awaiting_turn && queue.first_from(0) == Some(self.number));
+            is_due.then_some(())
+        })
+        .await;
     }
 
     /// Lets the next write go to the endpoint. The caller must send this write there without yielding.
@@ -151,7 +167,7 @@ impl QueuePosition<'_> {
         let permits = acquire_permits.await;
         let turn = self.wait_for(|queue| {
             let endpoint_index = endpoints.preferred_index();
-            queue.request_writes(endpoint_index, self.number);
+            queue.request_writes(endpoint_index, self.number, endpoints);
             let sent_number = queue.progress(endpoint_index).sent_number;
             (queue.first_from(sent_number) == Some(self.number)).then_some(endpoint_index)
         });
@@ -270,6 +286,23 @@ mod tests {
         start_write(&dispatcher, 30);
         values.extend(drain_values(&mut other_node, &dispatcher).await);
         assert_eq!(values, (0..=30).collect::<Vec<_>>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_write_fails_over_only_after_the_bulk_write_ahead_of_it() {
+        let _clock_guard = hold_clock();
+        let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+        let request = dispatcher.request("put", vec![0.into(), vec![0_u8; 70_000].into()]);
+        let writer = dispatcher.clone();
+        let bulk_write = tokio::spawn(async move { writer.execute(request).await });
+        let _writes: Vec<_> = (1..4).map(|value| start_write(&dispatcher, value)).collect();
+        assert_eq!(drain_values(&mut node, &dispatcher).await, [0, 1, 2, 3]);
+        for _ in 0..5 {
+            assert!(other_node.drain(&dispatcher).await.is_empty());
+            advance(Duration::from_millis(600)).await;
+        }
+        bulk_write.abort();
+        assert_eq!(drain_values(&mut other_node, &dispatcher).await, [1, 2, 3]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -162,3 +162,16 @@ async fn write_queued_on_a_frozen_node_is_applied_once() {
     assert_eq!(listing.records.len(), 300);
     assert!(listing.records.iter().all(|record| record.version == 1));
 }
+
+/// These writes exceed the retry budget of a new client, so only probes can move them.
+#[tokio::test(flavor = "multi_thread")]
+async fn bulk_writes_leave_a_frozen_node() {
+    let cluster = Cluster::start(3);
+    let store = client(&cluster.endpoints(), WAIT_LIMIT);
+    let put = async |number: usize| store.put(&format!("/{number}"), vec![0; 100_000]).await;
+    put(0).await.unwrap();
+    cluster.nodes[0].signal_all("-STOP");
+    let results = futures_util::future::join_all([put(1), put(2), put(3)]).await;
+    cluster.nodes[0].signal_all("-CONT");
+    assert!(results.into_iter().all(|result| result.unwrap().version == 1));
+}

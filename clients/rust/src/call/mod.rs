@@ -4,7 +4,9 @@
 //! `on_sent`, `on_connection_failure` or `on_stalled`, passes every response to `receive`, and waits until
 //! `wait_until`. The Python client follows the same rules:
 //!
-//! - A request fails over immediately if the connection is refused or lost, and after at most 1 s without a response.
+//! - A request fails over immediately if the connection is refused or lost.
+//! - After at most 1 s without a response, it fails over if the budget covers that (see `retry_budget`), or if its node
+//!   has failed (see `probing`). Otherwise it keeps waiting. The caller sends what `next_probes` returns at `probe_at`.
 //! - A slow first attempt is hedged (see `hedging`). The caller sends what `next_hedge` returns at `hedge_at`.
 //!   A hedge may complete the request, but its failure causes no retry and no error. It counts as sent until the caller
 //!   reports `on_hedge_withdrawn`, because the rejection of the first attempt can overtake the report of the send.
@@ -28,19 +30,26 @@ use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
 use crate::error::{REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use crate::hedging::{LatencyClass, MAX_HEDGED_REQUEST_BYTES};
+use crate::probing::{ProbeRound, JUDGE_INTERVAL_FRACTION};
+use crate::retry_budget::{BASE_COST_BYTES, SUCCESSES_PER_RETRY};
 use crate::session::{random_below, InFlightWrite, Session};
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response};
 use crate::wire::{DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_OPS, MAX_REQUEST_BYTES};
 use crate::write_order::QueuePosition;
 
-/// A request fails over if an endpoint has not responded after this time or half the timeout, whichever is shorter.
+/// A request may fail over if an endpoint has not responded after this time or half the timeout, whichever is shorter.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A request that may not fail over yet checks again after this part of the attempt timeout.
+const RECHECK_INTERVAL_FRACTION: f64 = 0.2;
 /// If a connection is neither established nor refused within this time, the request tries the next endpoint.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The initial backoff after a transient error. It doubles with each retry, with jitter.
 const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(10);
 const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(500);
+/// A busy node's rejection adds a backoff that grows with the size of the request, because a retry uploads it again.
+const BYTES_PER_BACKOFF_MS: usize = 512;
+const MAX_UPLOAD_BACKOFF: Duration = Duration::from_millis(500);
 /// The number of authentication failures after which an endpoint's rejection is final. One is not enough, because a key
 /// file may contain two access keys and the node may be restarting.
 pub(crate) const MAX_AUTH_FAILURES: u32 = 3;
@@ -169,10 +178,13 @@ struct SentAttempt {
 }
 
 #[derive(Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct Call<'a> {
     pub wait_until: Instant,
     /// When to call `next_hedge`.
     pub hedge_at: Option<Instant>,
+    /// When to call `next_probes`.
+    pub probe_at: Option<Instant>,
     /// How long the machine was suspended during the call. The local clock stops then, but the nodes' clocks do not.
     pub suspended_time: Duration,
     /// The position of a write among the client's writes, until its first attempt is over.
@@ -202,6 +214,11 @@ pub(crate) struct Call<'a> {
     hedge_ids: Vec<u64>,
     /// Whether a hedge was due but not possible. Later writes then wait for this one.
     has_refused_hedge: bool,
+    /// Whether the write fails over as soon as no write is ahead of it.
+    is_awaiting_turn: bool,
+    probe_round: Option<Box<ProbeRound>>,
+    /// What the call has taken from the retry budget for a retry that has not started.
+    reserved_bytes: usize,
     attempts: Vec<SentAttempt>,
     /// The IDs of the attempts that may have taken effect.
     unsettled_attempt_ids: Vec<u64>,
@@ -256,6 +273,7 @@ impl<'a> Call<'a> {
         Call {
             wait_until: now,
             hedge_at: None,
+            probe_at: None,
             suspended_time: Duration::ZERO,
             queue_position: None,
             session,
@@ -273,6 +291,9 @@ impl<'a> Call<'a> {
             latency_class: LatencyClass::of(request.op, request.consistency).filter(|_| !request.is_single_attempt),
             hedge_ids: Vec::new(),
             has_refused_hedge: false,
+            is_awaiting_turn: false,
+            probe_round: None,
+            reserved_bytes: 0,
             attempts: Vec::new(),
             unsettled_attempt_ids: Vec::new(),
             current_attempt_id: 0,
@@ -296,7 +317,21 @@ impl<'a> Call<'a> {
 
     /// Returns the attempt to send now, or `None` if the caller should wait until `wait_until`.
     pub fn next_attempt(&mut self, now: Instant) -> Result<Option<Attempt>> {
+        if std::mem::take(&mut self.is_awaiting_turn) {
+            self.wait_until = now;
+        }
+        let mut replacement_index = None;
         if now >= self.wait_until.min(self.deadline) && self.find_attempt(self.current_attempt_id).is_some() {
+            replacement_index = self
+                .endpoints
+                .with_verdicts(|verdicts| verdicts.find_replacement(self.endpoint_index, now));
+            let may_leave = now >= self.deadline || replacement_index.is_some() || self.reserve_retry(now);
+            if !self.try_take_turn(now) || !may_leave {
+                (self.wait_until, self.hedge_at) = (self.next_recheck_at(now), None);
+                self.probe_at.get_or_insert(self.wait_until);
+                return Ok(None);
+            }
+            self.reserved_bytes = 0;
             self.endpoints.deprioritize(self.endpoint_index);
         }
         if now >= self.deadline {
@@ -312,6 +347,7 @@ impl<'a> Call<'a> {
         if self.current_attempt_id != 0 {
             self.schedule_retry(now);
             self.advance_endpoint();
+            self.endpoint_index = replacement_index.unwrap_or(self.endpoint_index);
         }
         if self.is_past_retry_window(now) {
             return Err(self.final_error());
@@ -355,6 +391,83 @@ impl<'a> Call<'a> {
         }))
     }
 
+    /// Returns the reads of a new round of probes, if any. Afterwards, `probe_at` is later than `now` or `None`.
+    pub fn next_probes(&mut self, now: Instant) -> Option<Vec<Attempt>> {
+        self.probe_at.take_if(|probe_at| *probe_at <= now)?;
+        if let Some(round) = &self.probe_round {
+            self.endpoints.with_verdicts(|verdicts| round.judge(verdicts, now));
+        }
+        self.probe_round.take_if(|round| now >= round.ends_at);
+        let (mut probes, timeout) = (None, self.attempt_timeout);
+        if self.probe_round.is_none() {
+            if now >= self.deadline || self.endpoints.count() == 1 || self.reserve_retry(now) {
+                return None;
+            }
+            if self
+                .endpoints
+                .with_verdicts(|verdicts| verdicts.try_reserve_round(timeout, now))
+            {
+                let (round, reads) = ProbeRound::start(self.session, &self.endpoints.names(), timeout, now);
+                (self.probe_round, probes) = (Some(Box::new(round)), Some(reads));
+            }
+        }
+        self.probe_at = Some(self.next_recheck_at(now));
+        probes
+    }
+
+    /// When a request that keeps waiting checks again whether it may fail over.
+    pub fn next_recheck_at(&self, now: Instant) -> Instant {
+        let fraction = if self.probe_round.is_some() {
+            JUDGE_INTERVAL_FRACTION
+        } else {
+            RECHECK_INTERVAL_FRACTION
+        };
+        self.deadline.min(now + self.attempt_timeout.mul_f64(fraction))
+    }
+
+    fn cost_bytes(&self) -> usize {
+        self.request_bytes + BASE_COST_BYTES
+    }
+
+    /// Takes the cost of a retry from the budget, and returns whether the retry needs no evidence of a failure.
+    fn reserve_retry(&mut self, now: Instant) -> bool {
+        if !self.unsettled_attempt_ids.contains(&self.current_attempt_id) {
+            return true;
+        }
+        // The size of a read's response is unknown, and a hedge is already fetching a second copy.
+        let is_open_hedge = |id: &u64| *id > self.current_attempt_id && self.unsettled_attempt_ids.contains(id);
+        if !self.request.has_side_effect() && self.hedge_ids.iter().any(is_open_hedge) {
+            return false;
+        }
+        let cost_bytes = self.cost_bytes();
+        self.endpoints.with_retry_budget(|budget| {
+            if self.reserved_bytes == 0 && budget.can_cover(cost_bytes, now) {
+                budget.spend(cost_bytes, now);
+                self.reserved_bytes = cost_bytes;
+            }
+        });
+        self.reserved_bytes > 0
+    }
+
+    /// Whether a late attempt may end now. Otherwise its retry would overtake a write that is still waiting.
+    pub fn try_take_turn(&mut self, now: Instant) -> bool {
+        self.is_awaiting_turn =
+            now < self.deadline && !self.queue_position.as_ref().is_none_or(QueuePosition::is_first);
+        !self.is_awaiting_turn
+    }
+
+    /// Waits until the order of the writes calls for `next_hedge` or `next_attempt`.
+    pub async fn wait_for_write_order(&self) {
+        match &self.queue_position {
+            Some(position) => {
+                position
+                    .wait_until_due(!self.has_refused_hedge, self.is_awaiting_turn)
+                    .await;
+            }
+            None => std::future::pending().await,
+        }
+    }
+
     /// Returns the hedge to send now, if any. Afterwards, `hedge_at` is later than `now` or `None`.
     pub fn next_hedge(&mut self, now: Instant) -> Result<Option<Attempt>> {
         let is_slow = self.hedge_at.take_if(|hedge_at| *hedge_at <= now).is_some();
@@ -386,6 +499,9 @@ impl<'a> Call<'a> {
             consistency => consistency,
         };
         let body = self.encode_attempt(id, consistency, now)?;
+        if self.queue_position.is_some() {
+            self.endpoints.with_retry_budget(|budget| budget.spend(body.len(), now));
+        }
         self.hedge_ids.push(id);
         self.unsettled_attempt_ids.push(id);
         self.attempts.push(SentAttempt {
@@ -412,7 +528,7 @@ impl<'a> Call<'a> {
                 position,
             ) {
                 (Some(endpoint_index), None) => return Some(endpoint_index),
-                (Some(endpoint_index), Some(position)) => position.request_hedge(endpoint_index),
+                (Some(endpoint_index), Some(position)) => position.request_hedge(endpoint_index, self.endpoints),
                 // By the time the attempt is twice as old, another request's hedge may have found a faster node.
                 (None, _) => self.hedge_at = Some(now + (now - self.current_attempt_started_at)),
             }
@@ -421,8 +537,8 @@ impl<'a> Call<'a> {
         position.due_endpoint().inspect(|index| position.mark_sent(*index))
     }
 
-    /// Returns the write's position if it can be hedged. Call `next_hedge` when a hedge of that position is due.
-    pub fn hedgeable_position(&self) -> Option<&QueuePosition<'a>> {
+    /// Returns the write's position if it can be hedged.
+    fn hedgeable_position(&self) -> Option<&QueuePosition<'a>> {
         self.queue_position.as_ref().filter(|_| !self.has_refused_hedge)
     }
 
@@ -453,6 +569,8 @@ impl<'a> Call<'a> {
             timeout = self.response_timeout(now);
         }
         self.wait_until = self.deadline.min(now.max(self.lock_wait_deadline) + timeout);
+        self.probe_at = (self.wait_until < self.deadline).then(|| self.wait_until - self.attempt_timeout / 2);
+        self.is_awaiting_turn = false;
     }
 
     /// Whether the request exceeds the default limits. Each attempt then first queries the limits of its node, because
@@ -530,6 +648,9 @@ impl<'a> Call<'a> {
     /// Processes a response. Returns the reply if it completes the request.
     pub fn receive(&mut self, response: Response, now: Instant) -> Result<Option<Reply>> {
         let Some(attempt) = self.find_attempt(response.id) else {
+            if let Some(round) = &mut self.probe_round {
+                round.receive(&response, now);
+            }
             return Ok(None);
         };
         self.endpoints.mark_up(attempt.endpoint_index);
@@ -552,6 +673,12 @@ impl<'a> Call<'a> {
                 if self.write.is_some() {
                     self.endpoints.record_write(attempt.endpoint_index, self.started_at);
                 }
+                self.endpoints.with_retry_budget(|budget| {
+                    budget.deposit(self.cost_bytes() / SUCCESSES_PER_RETRY);
+                    if self.write.is_none() && self.unsettled_attempt_ids.len() > 1 {
+                        budget.spend((self.unsettled_attempt_ids.len() - 1) * response.size, now);
+                    }
+                });
                 if let Some(class) = self.latency_class {
                     self.endpoints.record_latency(class, now - attempt.started_at);
                 }
@@ -717,6 +844,7 @@ impl<'a> Call<'a> {
             || error_response.is_node_local()
             || (status == FUTURE_REVISION && !self.request.has_side_effect());
         let is_transient = error_response.is_transient();
+        let upload_bytes = if error_response.is_busy() { self.cost_bytes() } else { 0 };
         let error = error_response.into_error();
         self.error = Some(error.clone());
         if status == STALE_SERIAL {
@@ -735,7 +863,8 @@ impl<'a> Call<'a> {
             // Move new requests off this node: with a short timeout, its errors may come too late for a retry.
             self.endpoints.deprioritize(self.endpoint_index);
             self.advance_endpoint();
-            let half_backoff = self.backoff / 2;
+            let upload_backoff = Duration::from_millis((upload_bytes / BYTES_PER_BACKOFF_MS) as u64);
+            let half_backoff = (self.backoff + upload_backoff.min(MAX_UPLOAD_BACKOFF)) / 2;
             let jitter = Duration::from_micros(random_below(1 + u64::try_from(half_backoff.as_micros()).unwrap_or(0)));
             self.schedule_retry(now + half_backoff + jitter);
             self.backoff = MAX_RETRY_BACKOFF.min(2 * self.backoff);
@@ -749,6 +878,7 @@ impl<'a> Call<'a> {
 
     fn schedule_retry(&mut self, retry_at: Instant) {
         (self.current_attempt_id, self.hedge_at) = (0, None);
+        (self.probe_at, self.probe_round, self.is_awaiting_turn) = (None, None, false);
         self.queue_position = None;
         self.wait_until = retry_at.min(self.deadline);
     }
@@ -802,7 +932,16 @@ impl<'a> Call<'a> {
     }
 }
 
-fn milliseconds(duration: Duration) -> u64 {
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        if self.reserved_bytes > 0 {
+            self.endpoints
+                .with_retry_budget(|budget| budget.deposit(self.reserved_bytes));
+        }
+    }
+}
+
+pub(crate) fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

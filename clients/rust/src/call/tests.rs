@@ -618,6 +618,14 @@ fn lower_limit_of_another_node_leaves_a_large_write_uncertain() {
     assert_eq!(harness.send().fields[1].as_str(), Some("put"));
     harness.wait();
     assert_eq!(harness.elapsed(), ms(2_500));
+    harness
+        .call
+        .on_connection_failure(
+            harness.call.current_attempt_id,
+            Failure::Lost(String::new()),
+            harness.now,
+        )
+        .unwrap();
     harness.report_limits(None).unwrap();
     assert!(is_uncertain(&harness.run_until_error()));
 }
@@ -640,6 +648,14 @@ fn oversized_retry_of_a_sent_write_is_uncertain() {
     let mut harness = start_call_in(session, "a:1,b:2", put.clone());
     harness.report_limits(Some(MAX_REQUEST_BYTES)).unwrap();
     harness.send();
+    harness
+        .call
+        .on_connection_failure(
+            harness.call.current_attempt_id,
+            Failure::Lost(String::new()),
+            harness.now,
+        )
+        .unwrap();
     assert!(is_uncertain(&harness.run_until_error()));
     let error = start_call_in(session, "a:1,b:2", put)
         .call
@@ -844,4 +860,59 @@ fn hedged_write_waits_for_the_records_that_a_duplicate_lacks() {
             assert!(harness.is_completed_by(retry_id, result), "{op}");
         }
     }
+}
+
+fn start_bulk_put() -> Harness {
+    let mut put = request("put", 5_000);
+    put.arguments[1] = Value::Binary(vec![0; 500_000]);
+    start_call_in(leak(Session::new()), "a:1,b:2,c:3", put)
+}
+
+/// Returns when and where a bulk write is sent again, if each node completes this many reads of every probe.
+fn find_bulk_retry(completed_read_counts: [usize; 3]) -> Option<(Duration, Arc<str>)> {
+    let mut harness = start_bulk_put();
+    harness.send();
+    loop {
+        harness.now = harness
+            .call
+            .probe_at
+            .into_iter()
+            .fold(harness.call.wait_until, Instant::min);
+        let reads = harness.call.next_probes(harness.now).unwrap_or_default();
+        for (probe, count) in reads.chunks(2).zip(completed_read_counts) {
+            for read in &probe[..count] {
+                assert!(harness.respond(read.id, CLUSTER_ID, 4).unwrap().is_none());
+            }
+        }
+        if let Some(retry) = harness.call.next_attempt(harness.now).ok()? {
+            return Some((harness.elapsed(), retry.endpoint));
+        }
+    }
+}
+
+#[test]
+fn bulk_write_fails_over_only_to_a_node_with_better_probes() {
+    for combination in 0..27 {
+        let counts = [combination % 3, combination / 3 % 3, combination / 9];
+        let best_endpoint = if counts[1] >= counts[2] { "b:2" } else { "c:3" };
+        let expected_retry = (counts[0] < counts[1].max(counts[2])).then(|| (ATTEMPT_TIMEOUT, best_endpoint.into()));
+        assert_eq!(find_bulk_retry(counts), expected_retry, "{counts:?}");
+    }
+}
+
+#[test]
+fn bulk_write_is_retried_as_often_as_the_budget_covers() {
+    let mut harness = start_bulk_put();
+    harness.endpoints.with_retry_budget(|budget| budget.deposit(600_000));
+    harness.run_until_error();
+    assert_eq!(harness.call.attempts.len(), 2);
+}
+
+#[test]
+fn overloaded_bulk_write_backs_off_longer() {
+    let mut harness = start_bulk_put();
+    let attempt = harness.send();
+    harness.reject(attempt.id, crate::error::OVERLOADED).unwrap();
+    harness.wait();
+    assert!(harness.elapsed() >= MAX_UPLOAD_BACKOFF / 2);
 }

@@ -50,6 +50,8 @@ const MAX_TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The initial delay before trying the next endpoint. It doubles until a node responds.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(20);
 const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
+/// A watch that has worked outlasts failed handshakes for this long, because a node may briefly run with a wrong key.
+const AUTH_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The number of events to process before yielding to other tasks.
 pub(crate) const EVENTS_PER_YIELD: usize = 500;
 /// The maximum connect timeout.
@@ -459,6 +461,7 @@ impl WatchTask {
         let (mut endpoint_index, mut backoff) = (self.dispatcher.endpoints.preferred_index(), RECONNECT_BACKOFF_MIN);
         // The number of consecutive authentication failures.
         let mut auth_failure_count = 0;
+        let (mut has_been_connected, mut auth_grace_ends_at) = (false, Instant::now());
         let mut arrival = None;
         loop {
             let endpoint_names = self.dispatcher.endpoints.names();
@@ -476,6 +479,7 @@ impl WatchTask {
             self.failover_count += 1;
             if self.is_connected_to_node {
                 self.is_connected_to_node = false;
+                has_been_connected = true;
                 let _ = self.deliver_events(Vec::new(), 0);
             }
             let error = match disconnect_reason {
@@ -483,8 +487,12 @@ impl WatchTask {
                 DisconnectReason::Failed(error) => Some(error),
                 DisconnectReason::Lost | DisconnectReason::Lagging(_) => None,
                 DisconnectReason::AuthFailed(cause) => {
+                    if auth_failure_count == 0 && has_been_connected {
+                        auth_grace_ends_at = Instant::now() + AUTH_GRACE_PERIOD;
+                    }
                     auth_failure_count += 1;
-                    let is_final = auth_failure_count >= MAX_AUTH_FAILURES as usize * endpoint_names.len();
+                    let is_final = auth_failure_count >= MAX_AUTH_FAILURES as usize * endpoint_names.len()
+                        && Instant::now() >= auth_grace_ends_at;
                     is_final.then_some(Error::Rejected(Reason::Unauthenticated, cause))
                 }
                 DisconnectReason::WrongCluster(other) => self.check_cluster_change(other, endpoint_names.len()),

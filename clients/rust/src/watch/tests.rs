@@ -615,3 +615,26 @@ async fn watch_stays_while_no_other_node_completes_its_check_first() {
     other_node.respond(hedge.id, Vec::new()).await;
     assert_eq!(other_node.drain(&dispatcher).await, [""; 0]);
 }
+
+#[tokio::test]
+async fn watch_resumes_after_another_server_has_held_the_port() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    for greeting in [
+        &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
+        b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01CURVE",
+    ] {
+        let mut node = FakeNode::start().await;
+        let _watch = node.client().watch("/").from(5).await.unwrap();
+        let subscription = node.expect_request("watch").await;
+        node.send_progress(subscription.id, 4).await;
+        node.connection = None;
+        for _ in 0..=MAX_AUTH_FAILURES {
+            let (mut stream, _) = timeout(WAIT_LIMIT, node.listener.accept()).await.unwrap().unwrap();
+            stream.write_all(&[greeting, &[0; 64]].concat()).await.unwrap();
+            // The client may reset the connection.
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        }
+        node.expect_request("watch").await;
+    }
+}
