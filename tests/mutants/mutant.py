@@ -27,7 +27,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).parent.parent.parent
 BUGS_DIR = Path(__file__).parent / "bugs"
 
-COPIED_PATHS = ("danube_raft", "cli", "scripts", "tests", "pyproject.toml")
+COPIED_PATHS = ("danube_raft", "cli", "examples", "scripts", "tests", "pyproject.toml")
 MUTABLE_PATHS = ("danube_raft/", "cli/", "tests/simulator/memory_")
 """A mutant may change only the product and its in-memory twins."""
 
