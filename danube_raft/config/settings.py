@@ -382,7 +382,7 @@ class Config:
         doc="Size of the in-memory cache of the newest log entries.")
     read_log_max_bytes: int = setting(DISK, MIB, low=1_024,
         doc="Maximum total size of the log entries read from disk in one batch. While fsync is slow, "
-            "it grows up to half of `log_cache_bytes`.")
+            "a value of at least 1 MiB grows up to half of `log_cache_bytes`.")
     drain_max_messages: int = setting(LOOP, 1_000, low=1, high=100_000,
         doc="Maximum number of messages received from one socket per event-loop iteration.")
     drain_max_ms: int = setting(LOOP, 100, low=1, high=1_000,
@@ -409,7 +409,7 @@ class Config:
     snapshot_chunk_bytes: int = setting(SNAPSHOTS, MIB, low=16,
         doc="Size of the chunks in which a snapshot is sent to another node.")
     snapshot_window_chunks: int = setting(SNAPSHOTS, 2, low=1, high=64,
-        doc="Number of snapshot chunks in flight to one node on a slow link. The window grows with the transfer "
+        doc="Maximum number of snapshot chunks in flight to one node. The default value grows with the transfer "
             "rate, up to 32 chunks or half of `unacked_write_max_bytes`.")
     snapshot_pin_ms: int = setting(SNAPSHOTS, 600_000, low=1_000, high=86_400_000,
         doc="Maximum time for which the log that follows a snapshot is retained for a node that receives the "

@@ -12,7 +12,7 @@ Each role's behavior is in its own module. The node's state is in state.py, and 
 
 from __future__ import annotations
 
-from danube_raft.config import Config
+from danube_raft.config import MIB, Config
 from danube_raft.raft import candidate, commit_offer, follower, leader, membership_change, transfer
 from danube_raft.raft.dispatch import (
     COUNTED_REPLIES,
@@ -38,7 +38,8 @@ from danube_raft.wire.entry import (
 )
 
 READ_BYTES_PER_FSYNC_MS = 64 << 10
-"""The log is read only between two fsyncs, so the reads must grow with their duration to keep a follower supplied."""
+"""The log is read only between two fsyncs, so the reads must grow with their duration to keep a follower supplied.
+They do not if the operator has lowered their limit."""
 
 
 class Core:
@@ -324,7 +325,7 @@ class Core:
         messages, state.messages = state.messages, []
         read_results, state.read_results = state.read_results, []
         log_reads, log.read_requests = log.read_requests, []
-        if log_reads:
+        if log_reads and state.config.read_log_max_bytes >= MIB:
             min_bytes = min(
                 READ_BYTES_PER_FSYNC_MS * state.writes.latency_ms(state.now), state.config.log_cache_bytes // 2
             )

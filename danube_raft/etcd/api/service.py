@@ -312,7 +312,10 @@ class Execution:
         op_name = operation.declaration.name
         self._is_cleaning_up |= is_cleanup
         now, remaining_ms, call_deadline = monotonic(), self._timeout_ms, None
-        if not self._is_cleaning_up:
+        if self._is_cleaning_up:
+            # The node drops a write that expires in its queue, and a lock's key would then block all later waiters.
+            timeout_ms = MAX_REQUEST_DURATION_MS
+        else:
             if self.deadline is not None:
                 remaining_ms = min(remaining_ms, math.ceil(1_000 * (self.deadline - now)))
             if self._is_cancelled or remaining_ms <= 0:

@@ -202,4 +202,4 @@ def test_only_cleanup_outlives_its_call(port, sends_deadline):
     assert len(port.link.timeouts_ms) == 1
     Call(port, [PUT, PUT._replace(is_cleanup=True)], 0.02, 2, sends_deadline=sends_deadline)
     port.run_until(3)
-    assert len(port.link.timeouts_ms) == 3
+    assert port.link.timeouts_ms[2:] == [60_000]

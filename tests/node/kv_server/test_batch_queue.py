@@ -297,3 +297,16 @@ def test_lease_renewal_passes_a_backlog():
     batches.add(renewal, 10, lambda: None)
     add_put(batches, 3)
     assert batches.tick(1) == [Propose(2, pack_batch([renewal]))]
+
+
+@pytest.mark.parametrize("stalled_round", range(3))
+def test_one_stall_rejects_nothing_of_a_burst(stalled_round):
+    batches, now = queue_with_leader(), 0
+    for number in range(200):
+        add_put(batches, number, size=64 << 10)
+    for round_number in range(10):
+        proposals = batches.tick(now)
+        now += 3_000 if round_number == stalled_round else 10
+        for proposal in proposals:
+            batches.pop_applied(proposal.seq, now)
+    assert (batches.failures, batches.waiting_commands) == ([], 0)

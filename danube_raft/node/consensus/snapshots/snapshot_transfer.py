@@ -27,6 +27,7 @@ MAX_GROWN_WINDOW_CHUNKS = 32
 """Half of what a receiver queues for its disk, which leaves room for probes."""
 MAX_AWAITED_REPLIES = 256
 """Further probes are taken for lost, because the queues of the link and of the receiver are shorter."""
+_DEFAULTS = Config()
 
 
 class SnapshotTransfer:
@@ -139,5 +140,7 @@ class SnapshotTransfer:
 
 def _max_window_chunks(config: Config) -> int:
     """The limit for chunks that are read and not acknowledged. It shrinks with the node's memory limit."""
+    if config.snapshot_window_chunks != _DEFAULTS.snapshot_window_chunks:
+        return config.snapshot_window_chunks
     affordable_chunks = config.unacked_write_max_bytes // 2 // config.snapshot_chunk_bytes
     return max(config.snapshot_window_chunks, min(affordable_chunks, MAX_GROWN_WINDOW_CHUNKS))

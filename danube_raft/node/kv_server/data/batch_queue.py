@@ -60,8 +60,6 @@ MIN_IDENTIFIED_WRITE_BYTES = 1 << 10
 """A duplicate of a smaller write costs too little to detect it before it is replicated."""
 LATENCY_MARGIN_FACTOR = 1.5
 """In a backlog, a write is proposed only if it has this multiple of the current latency left."""
-MIN_BATCHES_PER_WINDOW = 4
-"""A burst is split, because one batch could occupy a narrow link beyond the deadlines of all its writes."""
 RENEWALS_NUMBER = -1
 """The `Batch.number` of renewals that pass the queue and the window."""
 
@@ -76,6 +74,7 @@ class Batch:
         "load_bytes",
         "may_be_duplicate",
         "number",
+        "previous_latency_ms",
         "proposed_at",
         "request_sizes",
         "size",
@@ -95,8 +94,8 @@ class Batch:
         """Arrival time of the requests, taken at the end of their event-loop iteration."""
         self.proposed_at = NEVER
         """NEVER while the batch is queued."""
-        self.timeout_ms = self.load_bytes = 0
-        """The shortest timeout of its requests, and the bytes in flight, when it was proposed."""
+        self.timeout_ms = self.load_bytes = self.previous_latency_ms = 0
+        """The shortest timeout of its requests, and the state of the window, when it was proposed."""
         self.may_be_duplicate = True
 
     def list_requests(self) -> list[tuple[int, ClientRequest]]:
@@ -126,11 +125,7 @@ class BatchQueue:
         self.queued: deque[Batch] = deque()
         self._in_flight: dict[int, Batch] = {}
         """By seq, in ascending order."""
-        self.window = ProposalWindow()
-        self._max_batch_bytes = min(config.batch_max_bytes, self.window.limit_bytes // MIN_BATCHES_PER_WINDOW)
-        self._backlog_latency_ms = 0
-        """The latency that a queued batch can expect. Only a batch that was queued itself raises it, because the stall
-        or election that starts a backlog says nothing about the batches that follow."""
+        self.window = ProposalWindow(config.batch_max_bytes)
         self.last_seq = 0
         """The seq of the newest proposal."""
         self._awaited_seq = 0
@@ -194,7 +189,7 @@ class BatchQueue:
         is_passing = self.queued and command[NAME] == LeaseKeepAliveOp.declaration.name
         if is_passing and self._open_renewals.size + size <= config.batch_max_bytes:
             batch = self._open_renewals
-        elif batch.size and batch.size + size > self._max_batch_bytes:
+        elif batch.size and batch.size + size > self.window.max_batch_bytes:
             self._close_batch()
             batch = self._open_batch
         batch.commands.append(command)
@@ -249,7 +244,7 @@ class BatchQueue:
         self._in_flight[self.last_seq] = batch
         self.window.used_bytes += batch.size
         batch.proposed_at, batch.load_bytes = now, self.window.used_bytes
-        batch.timeout_ms = batch.deadline - batch.arrived_at
+        batch.timeout_ms, batch.previous_latency_ms = batch.deadline - batch.arrived_at, self.window.last_latency_ms
         payload = pack_batch(batch.commands)
         has_large_writes = len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
         return Propose(self.last_seq, payload, batch.list_write_ids() if has_large_writes else ())
@@ -297,12 +292,9 @@ class BatchQueue:
             return None
         batch = self._pop_in_flight(seq)
         self._release_queue_space(len(batch.commands), batch.size)
-        latency_ms = now - batch.proposed_at
-        if batch.timeout_ms <= MAX_REQUEST_DURATION_MS and batch.number != RENEWALS_NUMBER:
-            self.window.adapt(batch.load_bytes, latency_ms, batch.timeout_ms)
-            self._max_batch_bytes = min(self._config.batch_max_bytes, self.window.limit_bytes // MIN_BATCHES_PER_WINDOW)
-        if batch.proposed_at > batch.arrived_at or latency_ms < self._backlog_latency_ms:
-            self._backlog_latency_ms = latency_ms
+        has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
+        if has_deadline and batch.number != RENEWALS_NUMBER:
+            self.window.adapt(batch.load_bytes, batch.previous_latency_ms, now - batch.proposed_at, batch.timeout_ms)
         return batch
 
     def requeue_unapplied(self, batch: Batch) -> None:
@@ -397,7 +389,7 @@ class BatchQueue:
 
         Writes far below the average size cost too little to be rejected.
         """
-        completes_at = now + LATENCY_MARGIN_FACTOR * self._backlog_latency_ms
+        completes_at = now + LATENCY_MARGIN_FACTOR * self.window.lasting_latency_ms
         if batch.deadline < completes_at:
             min_size = self.waiting_bytes // self.waiting_commands // 4
             requests = batch.list_requests()

@@ -19,6 +19,8 @@ MIN_WINDOW_BYTES = 64 << 10
 """If so few bytes are late, their number is not the cause."""
 MAX_GROWTH_FACTOR = 4
 """The window grows to at most this multiple of a proven load, because a shaped link passes short bursts unshaped."""
+MIN_BATCHES_PER_WINDOW = 4
+"""A burst is split, because one batch could occupy a narrow link beyond the deadlines of all its writes."""
 MIN_TARGET_LATENCY_MS = 500
 """Exceeds the round trip between continents, so that a client with a short timeout does not throttle the others."""
 MAX_TARGET_LATENCY_MS = 3_000
@@ -28,21 +30,26 @@ MAX_TARGET_LATENCY_MS = 3_000
 class ProposalWindow:
     """The bytes in flight, and their limit."""
 
-    __slots__ = ("disk_latency_ms", "limit_bytes", "used_bytes")
-
-    def __init__(self) -> None:
+    def __init__(self, batch_max_bytes: int) -> None:
+        self._configured_batch_bytes = batch_max_bytes
+        self.max_batch_bytes = min(batch_max_bytes, INITIAL_WINDOW_BYTES // MIN_BATCHES_PER_WINDOW)
         self.limit_bytes = INITIAL_WINDOW_BYTES
         self.used_bytes = 0
         self.disk_latency_ms = 0
         """As in the last `local.Committed`."""
+        self.last_latency_ms = 0
+        self.lasting_latency_ms = 0
+        """The lower latency of the last batch and of the batch that completed before it was proposed. One stall or
+        election cannot delay both, and says nothing about the next batches."""
 
     @property
     def is_full(self) -> bool:
         """The last batch may overshoot, or else a window of one large batch could never measure a second."""
         return self.used_bytes >= self.limit_bytes
 
-    def adapt(self, load_bytes: int, latency_ms: int, timeout_ms: int) -> None:
-        """Adapt to a batch that was applied `latency_ms` after it had brought the window to `load_bytes`."""
+    def adapt(self, load_bytes: int, previous_latency_ms: int, latency_ms: int, timeout_ms: int) -> None:
+        """Adapt to an applied batch. The first arguments are `used_bytes` and `last_latency_ms` at its proposal."""
+        self.last_latency_ms, self.lasting_latency_ms = latency_ms, min(latency_ms, previous_latency_ms)
         target_ms = min(max(timeout_ms // 4, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
         target_ms += min(2 * self.disk_latency_ms, timeout_ms // 2)
         capacity_bytes = load_bytes * target_ms // max(latency_ms, 1)
@@ -50,3 +57,4 @@ class ProposalWindow:
             self.limit_bytes = max(self.limit_bytes, min(capacity_bytes, MAX_GROWTH_FACTOR * load_bytes))
         elif load_bytes > MIN_WINDOW_BYTES:
             self.limit_bytes = max(capacity_bytes, MIN_WINDOW_BYTES)
+        self.max_batch_bytes = min(self._configured_batch_bytes, self.limit_bytes // MIN_BATCHES_PER_WINDOW)
