@@ -11,7 +11,7 @@ Three edges lead to other nodes: "peers" receives from them (and replies to thei
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from danube_raft.config import NEVER
@@ -168,6 +168,7 @@ class ClientQueueFull(NamedTuple):
     """The connection's queue is full, so a reply and all later replies of that iteration were dropped."""
 
     identity: bytes
+    dropped: Sequence[tuple[Envelope, bytes]] = ()
 
 
 class FromPeer(NamedTuple):

@@ -46,6 +46,7 @@ from danube_raft.node.kv_server.cleanup.housekeeping import Housekeeping
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.body_splitter import BodySplitter
+from danube_raft.node.kv_server.clients.dropped_replies import DroppedReplies
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES
 from danube_raft.node.kv_server.cluster.digests import DigestService
@@ -151,6 +152,7 @@ class KvServer(Handler):
         self.deletes = DeletePacer(replica, self.writes)
         self._housekeeping = Housekeeping(replica, self.writes, self._memory)
         self.reads = ReadService(replica, read_queue)
+        self._dropped_replies = DroppedReplies(replica, self._is_stream)
         self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
@@ -175,6 +177,7 @@ class KvServer(Handler):
             self.watches,
             # Must follow the services that queue reads in their `tick`.
             read_queue,
+            self._dropped_replies,
             LeadershipService(replica),
             self._status_service,
             self._usage_service,
@@ -224,6 +227,7 @@ class KvServer(Handler):
                 self.reads.heartbeats.connection_closed(message.identity)
             elif isinstance(message, ClientQueueFull):
                 self.watches.connection_full(message.identity, now)
+                self._dropped_replies.record(message, now)
         elif edge == CONSENSUS:
             for handler in self._message_handlers[type(message)]:
                 handler(message, now)
@@ -297,6 +301,11 @@ class KvServer(Handler):
     def is_trusted_key(self, key: str) -> bool:
         """Whether this public key belongs to an admin or a member. Both may always connect."""
         return self.access.is_trusted_key(key)
+
+    def _is_stream(self, envelope: Envelope, request_id: int) -> bool:
+        return self.watches.has_overflowed(envelope, request_id) or self.reads.heartbeats.is_open(
+            envelope[0], request_id
+        )
 
     def _on_client_message(self, message: FromClient, now: int) -> None:
         envelope, body, key, socket_fd, is_req_socket = message

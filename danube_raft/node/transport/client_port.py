@@ -217,6 +217,7 @@ class _RequestRouter(ABC):
         Otherwise a later frame of a watch could arrive without an earlier one.
         """
         send_failures: dict[bytes, ClientDisconnected | ClientQueueFull] = {}
+        dropped: dict[bytes, list[tuple[Envelope, bytes]]] = {}
         for message in messages:
             if isinstance(message, OpenPort):
                 self.start_listening()
@@ -231,11 +232,12 @@ class _RequestRouter(ABC):
                     self.socket.send(body, zmq.NOBLOCK)
                     continue
                 except zmq.Again:
-                    send_failures[identity] = ClientQueueFull(identity)
+                    send_failures[identity] = ClientQueueFull(identity, dropped.setdefault(identity, []))
                 except zmq.ZMQError as error:
                     if error.errno != errno.EHOSTUNREACH:
                         raise
                     send_failures[identity] = ClientDisconnected(identity)
+            dropped.setdefault(identity, []).append(message)
             self._counters["client_replies_dropped"] += 1
         return list(send_failures.values())
 

@@ -536,9 +536,10 @@ def test_full_client_queue_drops_all_later_replies_and_is_reported(context):
         else:
             other = message.envelope
     messages = [(envelope, b"%d" % n + b"x" * 1_000_000) for n in range(200)]
-    assert port.send([*messages, (other, b"fine")]) == [ClientQueueFull(envelope[0])]
+    failures = port.send([*messages, (other, b"fine")])
     queued_count = 200 - counters["client_replies_dropped"]
     assert 0 < queued_count < 200
+    assert failures == [ClientQueueFull(envelope[0], messages[queued_count:])]
     assert fast.poll(WAIT_MS)
     numbers = [int(slow.recv_multipart()[-1].split(b"x")[0]) for _ in range(queued_count)]
     assert numbers == list(range(queued_count))

@@ -15,6 +15,7 @@ from __future__ import annotations
 from danube_raft.config import NEVER
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica
+from danube_raft.wire.client import REQUEST_ID
 from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, HEARTBEAT_STREAM_MS, WatchHeartbeatResult
 
 
@@ -33,6 +34,11 @@ class WatchHeartbeats:
         """Start or replace the stream of the request's connection."""
         self._request_by_connection[request.envelope[0]] = request
         self.next_round_at = min(self.next_round_at, now + HEARTBEAT_INTERVAL_MS)
+
+    def is_open(self, identity: bytes, request_id: int) -> bool:
+        """Whether this request is the stream of its connection."""
+        request = self._request_by_connection.get(identity)
+        return request is not None and request.fields[REQUEST_ID] == request_id
 
     def connection_closed(self, identity: bytes) -> None:
         """Drop the stream of a closed connection."""

@@ -279,6 +279,10 @@ class WatchService(Service):
             self._notify_overflow_at = min(self._notify_overflow_at, now + OVERFLOW_ERROR_RETRY_MS)
             self.wake(self._notify_overflow_at)
 
+    def has_overflowed(self, envelope: Envelope, request_id: int) -> bool:
+        """Whether this request is a watch that `connection_full` has closed."""
+        return (envelope, request_id) in self._overflowed_watches
+
     def _send_overflow_errors(self, now: int) -> None:
         """Send the error for closed watches. Those of the last iteration were sent unless reported as dropped."""
         self._watches_notified_of_overflow = []
