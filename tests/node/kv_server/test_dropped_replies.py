@@ -2,7 +2,7 @@
 
 import pytest
 
-from danube_raft.errors import Uncertain
+from danube_raft.errors import Overloaded, Uncertain
 from danube_raft.node.handler import CLIENTS, ClientQueueFull
 from danube_raft.node.kv_server.clients.dropped_replies import REPORT_INTERVAL_MS
 from danube_raft.wire import codec
@@ -11,7 +11,8 @@ from tests.support.stepped.stepped_node import ENVELOPE, SteppedNode
 
 
 def drop_replies(node):
-    body = b"".join(map(codec.pack, node.replies.pop(ENVELOPE, ())))
+    """Drop all replies but the error that closes a watch, whose loss must be reported in the same iteration."""
+    body = b"".join(codec.pack(reply) for reply in node.replies.pop(ENVELOPE) if reply[2] != Overloaded.code)
     node.kv.receive(CLIENTS, ClientQueueFull(ENVELOPE[0], [(ENVELOPE, body)]), node.now)
     node.advance(REPORT_INTERVAL_MS)
 
