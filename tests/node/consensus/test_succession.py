@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from danube_raft.config import NEVER, Config
+from danube_raft.node.consensus.leadership import succession
 from danube_raft.node.consensus.leadership.link_monitor import MIN_HOLD_OFF_MS
 from danube_raft.node.handler import KV, LINKS, LOG, PEER_SENT_BYTES, SendFailed, ToPeer
 from danube_raft.wire import features, local, peer
@@ -125,6 +126,15 @@ def test_leader_transfers_after_repeated_pauses_but_not_after_one():
 @pytest.mark.parametrize("conditions", [{"between_ms": 100}, {"disk_ms": 400}, {"bytes_per_ms": 20_000}], ids=str)
 def test_leader_stays_unless_a_transfer_clearly_helps(conditions, is_release_0_6):
     assert lead({1: 300, 3: 300}, is_release_0_6=is_release_0_6, **conditions).run(5_000) is None
+
+
+@pytest.mark.parametrize(("earlier_bytes_per_ms", "is_transferred"), [(100, False), (500, True)])
+def test_leader_stays_if_its_latency_rises_with_its_traffic(monkeypatch, earlier_bytes_per_ms, is_transferred):
+    monkeypatch.setattr(succession, "USUAL_TRAFFIC_WINDOWS", 25)
+    peers = lead(bytes_per_ms=earlier_bytes_per_ms)
+    peers.run(15_000)
+    peers.round_trip_ms, peers.bytes_per_ms = {1: 250, 3: 250}, 500
+    assert bool(peers.run(3_000)) == is_transferred
 
 
 def test_leader_chosen_by_operator_leaves_only_if_it_becomes_slower():

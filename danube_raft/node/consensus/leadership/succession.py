@@ -12,7 +12,8 @@ Safety does not depend on this module, because both ways lead to an ordinary ele
 
 - If only a minority would gain, the leader waits for seconds of evidence (`patience.py`).
 - A follower leaves a single pause of the leader to the election timeout, which states what the operator tolerates.
-- The margin grows with the leader's traffic, which would follow the leadership.
+- The margin grows with the leader's traffic, which would follow the leadership. A recent rise counts far more, because
+  a leader that slows down while it sends more than before is overloaded, and a transfer would add to the overload.
 - If an operator chose the leader, the margin includes its distance from a quorum, which the operator has accepted.
 """
 
@@ -44,6 +45,11 @@ from danube_raft.wire.entry import Configuration
 
 MIN_NETWORK_BYTES_PER_MS = 10_000
 """A leader that sends at this rate does not count as slow."""
+RISE_BYTES_PER_MARGIN_MS = 1_000
+MIN_RISE_BYTES = 256 << 10
+MAX_RISE_MARGIN_MS = 700
+USUAL_TRAFFIC_WINDOWS = 200
+"""A rise is the recent traffic above its moving average over this many windows."""
 MAX_ACCEPTED_DISTANCE_MS = 300
 """The round-trip time between continents."""
 
@@ -56,6 +62,7 @@ class _Leadership:
     def __init__(self, heartbeat_times: ResponseTimes, sent_bytes: int) -> None:
         self.heartbeat_times = heartbeat_times
         self.sent_bytes_at_window_starts = deque([sent_bytes], maxlen=MAX_WINDOWS)
+        self.usual_sent_bytes = 0
         self.lowest_distance_ms = NEVER
         """The shortest time in which a quorum has responded to the heartbeats of a window."""
         self.link_ms: dict[int, int] = {}
@@ -143,6 +150,8 @@ class Succession(Collaborator):
     def _run_as_leader(self, core: Core, leadership: _Leadership, now: int) -> None:
         monitor, times = self._monitor, leadership.heartbeat_times
         if times.advance(core.cluster_time(now)):
+            rise_bytes = self._recent_sent_bytes(leadership) - leadership.usual_sent_bytes
+            leadership.usual_sent_bytes += rise_bytes // USUAL_TRAFFIC_WINDOWS
             leadership.sent_bytes_at_window_starts.append(self._state.counters[PEER_SENT_BYTES])
         current_ms = times.current_ms()
         if times.complete_window_count > 1:
@@ -163,9 +172,16 @@ class Succession(Collaborator):
             if not core.leadership.transfer_target:
                 self._transfer_if_outranked(core, leadership, reports, now)
 
+    def _recent_sent_bytes(self, leadership: _Leadership) -> int:
+        return self._state.counters[PEER_SENT_BYTES] - leadership.sent_bytes_at_window_starts[0]
+
     def _margin_ms(self, core: Core, leadership: _Leadership) -> int:
-        sent_bytes = self._state.counters[PEER_SENT_BYTES] - leadership.sent_bytes_at_window_starts[0]
-        margin_ms = MIN_GAIN_MS + sent_bytes // LASTING_WINDOWS // MIN_NETWORK_BYTES_PER_MS
+        sent_bytes = self._recent_sent_bytes(leadership)
+        rise_bytes = sent_bytes - leadership.usual_sent_bytes - MIN_RISE_BYTES
+        margin_ms = MIN_GAIN_MS + max(
+            sent_bytes // LASTING_WINDOWS // MIN_NETWORK_BYTES_PER_MS,
+            min(rise_bytes // RISE_BYTES_PER_MARGIN_MS, MAX_RISE_MARGIN_MS),
+        )
         if core.term == self._operator_chosen_term:
             margin_ms += min(leadership.lowest_distance_ms, MAX_ACCEPTED_DISTANCE_MS)
         return margin_ms
