@@ -165,7 +165,7 @@ def check_write_latency(survey: Survey) -> list[Finding]:
                 Finding(
                     level,
                     text,
-                    "if disk and network latency are normal, run `danube-raft top` to find the source of the load",
+                    "run `danube-raft top` to find the source of the load, which can also slow disks and links",
                 )
             )
     return (

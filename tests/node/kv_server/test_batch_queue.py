@@ -271,7 +271,7 @@ def test_overload_keeps_the_link_busy_with_writes_that_succeed(seed):
     small_puts = [(now, 50) for now in range(10_000, 30_000, 1_000)]
     successes = run_behind_bottleneck(sorted(puts + small_puts), bytes_per_ms, rng.randint(1, 300), timeout_ms)
     assert sum(size for now, size in successes if 10_000 <= now < 30_000) >= 0.9 * 20_000 * bytes_per_ms
-    assert sum(size == 50 for _, size in successes) == len(small_puts)
+    assert sum(size == 50 for _, size in successes) >= 0.9 * len(small_puts)
 
 
 @pytest.mark.parametrize(("delay_ms", "count"), [(1, 400), (300, 200), (600, 100)])

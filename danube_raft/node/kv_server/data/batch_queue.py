@@ -29,7 +29,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from danube_raft.config import NEVER, Config
-from danube_raft.errors import DanubeRaftError, NoLeader, Overloaded, Timeout, Uncertain
+from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
 from danube_raft.kv.results import Result
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.clients.queues import QueueLimit
@@ -58,8 +58,8 @@ class ResultWaiter(NamedTuple):
 
 MIN_IDENTIFIED_WRITE_BYTES = 1 << 10
 """A duplicate of a smaller write costs too little to detect it before it is replicated."""
-LATENCY_MARGIN_FACTOR = 1.5
-"""In a backlog, a write is proposed only if it has this multiple of the current latency left."""
+LATENCY_MARGIN_FACTOR = 2
+"""In an overload, a queued write needs this multiple of the peak latency left, or most of its timeout."""
 RENEWALS_NUMBER = -1
 """The `Batch.number` of renewals that pass the queue and the window."""
 
@@ -74,7 +74,6 @@ class Batch:
         "load_bytes",
         "may_be_duplicate",
         "number",
-        "previous_latency_ms",
         "proposed_at",
         "request_sizes",
         "size",
@@ -94,8 +93,8 @@ class Batch:
         """Arrival time of the requests, taken at the end of their event-loop iteration."""
         self.proposed_at = NEVER
         """NEVER while the batch is queued."""
-        self.timeout_ms = self.load_bytes = self.previous_latency_ms = 0
-        """The shortest timeout of its requests, and the state of the window, when it was proposed."""
+        self.timeout_ms = self.load_bytes = 0
+        """The shortest timeout of its requests, and the bytes in flight, when it was proposed."""
         self.may_be_duplicate = True
 
     def list_requests(self) -> list[tuple[int, ClientRequest]]:
@@ -126,6 +125,8 @@ class BatchQueue:
         self._in_flight: dict[int, Batch] = {}
         """By seq, in ascending order."""
         self.window = ProposalWindow(config.batch_max_bytes)
+        self._shedding_until = 0
+        """Only a failed request proves an overload. A burst, a short stall or an election rejects nothing."""
         self.last_seq = 0
         """The seq of the newest proposal."""
         self._awaited_seq = 0
@@ -228,7 +229,7 @@ class BatchQueue:
             if must_wait and self.window.is_full:
                 break
             batch = queued.popleft()
-            if must_wait and queued and now > batch.arrived_at:
+            if must_wait and batch.arrived_at < now < self._shedding_until:
                 self._shed_late_requests(batch, now)
             if batch.commands:
                 proposals.append(self._propose(batch, now))
@@ -244,7 +245,7 @@ class BatchQueue:
         self._in_flight[self.last_seq] = batch
         self.window.used_bytes += batch.size
         batch.proposed_at, batch.load_bytes = now, self.window.used_bytes
-        batch.timeout_ms, batch.previous_latency_ms = batch.deadline - batch.arrived_at, self.window.last_latency_ms
+        batch.timeout_ms = batch.deadline - batch.arrived_at
         payload = pack_batch(batch.commands)
         has_large_writes = len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
         return Propose(self.last_seq, payload, batch.list_write_ids() if has_large_writes else ())
@@ -294,7 +295,7 @@ class BatchQueue:
         self._release_queue_space(len(batch.commands), batch.size)
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
         if has_deadline and batch.number != RENEWALS_NUMBER:
-            self.window.adapt(batch.load_bytes, batch.previous_latency_ms, now - batch.proposed_at, batch.timeout_ms)
+            self.window.adapt(batch.load_bytes, now - batch.proposed_at, batch.timeout_ms)
         return batch
 
     def requeue_unapplied(self, batch: Batch) -> None:
@@ -382,6 +383,8 @@ class BatchQueue:
             return Uncertain("the deadline passed before the write was applied; it may still be applied")
         if not self._has_leader:
             return NoLeader("timed out waiting for a leader; the write was not applied")
+        if self.window.is_full:
+            return Timeout("timed out behind earlier writes that have yet to commit; the write was not applied")
         return Timeout("timed out before the write could be proposed; it was not applied")
 
     def _shed_late_requests(self, batch: Batch, now: int) -> None:
@@ -389,14 +392,16 @@ class BatchQueue:
 
         Writes far below the average size cost too little to be rejected.
         """
-        completes_at = now + LATENCY_MARGIN_FACTOR * self.window.lasting_latency_ms
+        timeout_ms = max(batch.deadline - batch.arrived_at, self._config.request_timeout_ms)
+        completes_at = now + min(LATENCY_MARGIN_FACTOR * self.window.peak_latency_ms, timeout_ms * 3 // 5)
         if batch.deadline < completes_at:
             min_size = self.waiting_bytes // self.waiting_commands // 4
             requests = batch.list_requests()
             positions = {
                 position for position, each in requests if each.deadline < completes_at and each.size >= min_size
             }
-            error = Overloaded("the write was not applied: it would time out behind other writes; retry shortly")
+            # After Overloaded, the etcd port would send the request again with even less time.
+            error = Timeout("the write was not applied: the cluster is overloaded, and would not commit it in time")
             self._fail_requests(batch, positions, error, now)
 
     def _fail_requests(self, batch: Batch, positions: Container[int], error: DanubeRaftError, now: int) -> None:
@@ -408,6 +413,7 @@ class BatchQueue:
                 continue
             batch.waiters[position] = None
             self.timed_out_command_count += 1
+            self._shedding_until = now + self._config.request_timeout_ms
             self._reject(request, error)
             if self._slow_log.is_slow(now - batch.arrived_at):
                 self._slow_log.record(batch.commands[position][NAME], batch.arrived_at, now, stages)

@@ -3,8 +3,8 @@
 A proposal cannot be withdrawn. Without a limit, an overload would fill the links and the log with writes that commit
 only after their clients have given up. The excess therefore waits in `batch_queue.py`, where it can still be rejected.
 
-The window holds what the cluster completes within a *target latency*, which is a quarter of the writes' timeout.
-A slow fsync adds up to half of the timeout, because fewer bytes would not shorten it. Each applied batch measures that
+The window holds what the cluster completes within a *target latency*, which is a third of the writes' timeout.
+A slow fsync adds up to 40 % of the timeout, because fewer bytes would not shorten it. Each applied batch measures that
 amount by Little's law, whether the bottleneck is a link, a disk or a CPU:
 
     bytes in flight when it was proposed × target latency / its latency
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 INITIAL_WINDOW_BYTES = 256 << 10
 MIN_WINDOW_BYTES = 64 << 10
-"""If so few bytes are late, their number is not the cause."""
+"""A load below half of this says nothing about the capacity, or about the latency of a backlog."""
 MAX_GROWTH_FACTOR = 4
 """The window grows to at most this multiple of a proven load, because a shaped link passes short bursts unshaped."""
 MIN_BATCHES_PER_WINDOW = 4
@@ -37,24 +37,24 @@ class ProposalWindow:
         self.used_bytes = 0
         self.disk_latency_ms = 0
         """As in the last `local.Committed`."""
-        self.last_latency_ms = 0
-        self.lasting_latency_ms = 0
-        """The lower latency of the last batch and of the batch that completed before it was proposed. One stall or
-        election cannot delay both, and says nothing about the next batches."""
+        self.peak_latency_ms = 0
+        """The highest recent latency. It fades with each batch."""
 
     @property
     def is_full(self) -> bool:
         """The last batch may overshoot, or else a window of one large batch could never measure a second."""
         return self.used_bytes >= self.limit_bytes
 
-    def adapt(self, load_bytes: int, previous_latency_ms: int, latency_ms: int, timeout_ms: int) -> None:
-        """Adapt to an applied batch. The first arguments are `used_bytes` and `last_latency_ms` at its proposal."""
-        self.last_latency_ms, self.lasting_latency_ms = latency_ms, min(latency_ms, previous_latency_ms)
-        target_ms = min(max(timeout_ms // 4, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
-        target_ms += min(2 * self.disk_latency_ms, timeout_ms // 2)
+    def adapt(self, load_bytes: int, latency_ms: int, timeout_ms: int) -> None:
+        """Adapt to a batch that was applied `latency_ms` after it had brought the window to `load_bytes`."""
+        if load_bytes < MIN_WINDOW_BYTES // 2:
+            return
+        self.peak_latency_ms = max(latency_ms, self.peak_latency_ms * 15 // 16)
+        target_ms = min(max(timeout_ms // 3, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
+        target_ms += min(2 * self.disk_latency_ms, timeout_ms * 2 // 5)
         capacity_bytes = load_bytes * target_ms // max(latency_ms, 1)
         if latency_ms <= target_ms:
             self.limit_bytes = max(self.limit_bytes, min(capacity_bytes, MAX_GROWTH_FACTOR * load_bytes))
-        elif load_bytes > MIN_WINDOW_BYTES:
+        else:
             self.limit_bytes = max(capacity_bytes, MIN_WINDOW_BYTES)
         self.max_batch_bytes = min(self._configured_batch_bytes, self.limit_bytes // MIN_BATCHES_PER_WINDOW)
