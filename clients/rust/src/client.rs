@@ -10,10 +10,11 @@ use std::time::Duration;
 use rmpv::Value;
 
 use crate::call::{Reply, Request};
-use crate::dispatcher::{empty_range_arguments, Dispatcher};
+use crate::dispatcher::Dispatcher;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
 use crate::key::{KeySource, Keyring, Secret};
+use crate::probing::empty_range_arguments;
 use crate::record::{BinaryKeys, LeaseInfo, Listing, PutResult, Record, SwapResult};
 use crate::transaction::{Outcome, Transaction};
 use crate::wire::{nil_or, Arguments};

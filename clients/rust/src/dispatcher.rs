@@ -12,8 +12,9 @@ use rmpv::Value;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout_at, Instant};
 
+use crate::attempt::Attempt;
 use crate::batching::Batching;
-use crate::call::{Attempt, Call, Reply, Request, CONNECT_TIMEOUT};
+use crate::call::{Call, Reply, Request, CONNECT_TIMEOUT};
 use crate::check_state::WatchChecks;
 use crate::connection::{Connection, ExpectedResponses, Message, Notification, SendToken};
 use crate::endpoints::{choose_cluster, EndpointStatus, Endpoints};
@@ -22,7 +23,7 @@ use crate::inbox::Inbox;
 use crate::io_thread::{receive_until, IoThread};
 use crate::key::Keyring;
 use crate::mutex::lock_mutex;
-use crate::probing::PROBE_CONNECTION_PREFIX;
+use crate::probing::{empty_range_arguments, PROBE_CONNECTION_PREFIX};
 use crate::session::{InFlightWrite, Session};
 use crate::state;
 use crate::wire::zmtp::Failure;
@@ -49,23 +50,6 @@ const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 24 * 60 * 60);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before retrying a request that a node of another cluster rejected.
 const CLUSTER_MISMATCH_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// The arguments of an empty range read, which needs no permission. The response carries the current revision and
-/// confirms that the node serves reads.
-pub(crate) fn empty_range_arguments() -> Arguments {
-    let (nil, false_value, empty_string) = (Value::Nil, Value::Boolean(false), Value::from(""));
-    vec![
-        empty_string.clone(),
-        nil.clone(),
-        nil.clone(),
-        nil,
-        false_value.clone(),
-        false_value.clone(),
-        false_value,
-        empty_string.clone(),
-        empty_string,
-    ]
-}
 
 /// The connections, the session and the settings of a client.
 pub(crate) struct Dispatcher {

@@ -33,6 +33,7 @@
 //!
 //! - `danube`: enables the `danube` module, a metadata store for Danube brokers. Building it requires `protoc`.
 
+mod attempt;
 mod batching;
 mod call;
 mod check_state;

@@ -16,13 +16,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rmpv::Value;
 use tokio::time::Instant;
 
-use crate::call::{milliseconds, Attempt};
-use crate::dispatcher::empty_range_arguments;
+use crate::attempt::{milliseconds, Attempt};
 use crate::error::OVERLOADED;
 use crate::session::Session;
-use crate::wire::{encode, Header, Response};
+use crate::wire::{encode, Arguments, Header, Response};
 
 /// Precedes an address to name a second connection to it.
 pub(crate) const PROBE_CONNECTION_PREFIX: &str = "probe/";
@@ -35,6 +35,23 @@ const GRACE_FRACTION: f64 = 0.1;
 /// The grace period grows with the fastest response, because a congested link also loses packets of the probes.
 const GRACE_LATENCY_FACTOR: u32 = 4;
 pub(crate) const JUDGE_INTERVAL_FRACTION: f64 = 0.05;
+
+/// The arguments of an empty range read, which needs no permission. The response carries the current revision and
+/// confirms that the node serves reads.
+pub(crate) fn empty_range_arguments() -> Arguments {
+    let (nil, false_value, empty_string) = (Value::Nil, Value::Boolean(false), Value::from(""));
+    vec![
+        empty_string.clone(),
+        nil.clone(),
+        nil.clone(),
+        nil,
+        false_value.clone(),
+        false_value.clone(),
+        false_value,
+        empty_string.clone(),
+        empty_string,
+    ]
+}
 
 /// What the rounds of one client have found.
 #[derive(Debug, Default)]

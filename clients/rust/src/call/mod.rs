@@ -20,12 +20,12 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use rmpv::Value;
 use tokio::time::Instant;
 
+use crate::attempt::{milliseconds, Attempt};
 use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
 use crate::error::{REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
@@ -156,17 +156,6 @@ pub(crate) struct Reply {
     pub endpoint_index: usize,
     /// Whether, besides the attempt that completed the call, another attempt may have taken effect.
     pub has_lost_attempt: bool,
-}
-
-/// An instruction to send `body` to `endpoint`. The endpoint is unreachable if not connected by `connect_deadline`.
-#[derive(Debug)]
-pub(crate) struct Attempt {
-    pub id: u64,
-    pub endpoint: Arc<str>,
-    pub body: Vec<u8>,
-    pub connect_deadline: Instant,
-    /// How long the attempt may wait in the send queue of an established connection.
-    pub send_deadline: Instant,
 }
 
 /// An attempt that may get a response.
@@ -939,10 +928,6 @@ impl Drop for Call<'_> {
                 .with_retry_budget(|budget| budget.deposit(self.reserved_bytes));
         }
     }
-}
-
-pub(crate) fn milliseconds(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

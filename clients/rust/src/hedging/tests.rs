@@ -7,7 +7,8 @@ use futures_util::FutureExt as _;
 use rmpv::Value;
 
 use super::*;
-use crate::call::{Attempt, Call, Request, CONNECT_TIMEOUT};
+use crate::attempt::Attempt;
+use crate::call::{Call, Request, CONNECT_TIMEOUT};
 use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Result};
 use crate::session::Session;

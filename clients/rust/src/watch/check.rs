@@ -22,10 +22,11 @@ use tokio::time::{sleep, sleep_until, timeout, Instant};
 use super::{encode_request, MAX_TRANSFER_TIMEOUT};
 use crate::check_state::{CheckState, FasterNode, Schedule};
 use crate::connection::{ExpectedResponses, Message, Notification, SendToken};
-use crate::dispatcher::{empty_range_arguments, Dispatcher};
+use crate::dispatcher::Dispatcher;
 use crate::inbox::{Inbox, Sender};
 use crate::io_thread::receive_until;
 use crate::mutex::lock_mutex;
+use crate::probing::empty_range_arguments;
 use crate::wire::{encode, nil_or, Header, Response};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
