@@ -49,6 +49,7 @@ def checkout(tmp_path, monkeypatch):
     ignored = shutil.ignore_patterns("bugs", "test_*", "__pycache__")
     shutil.copytree(ROOT / "tests/mutants", tmp_path / "tests/mutants", ignore=ignored)
     (tmp_path / "tests/mutants/bugs/area").mkdir(parents=True)
+    (tmp_path / "examples").mkdir()
     for name, text in CHECKOUT_FILES.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)

@@ -199,9 +199,10 @@ def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
         assert shell.run("Python", sys.executable, "-c", modules).count(old_release.variables["PYTHONPATH"]) == 2
         assert code_directories(node) == {str(ROOT)}
         docs = Path(old_release.variables["PYTHONPATH"]) / "docs"
-        # A snapshot file of a newer version is the only thing that old clients cannot use.
+        # A snapshot file of a higher feature level is the only thing that old clients cannot use.
         rejection = f"error: ...{REMEDY}...\nexit code ..."
-        check_clients(old_release, shell, rejection, next(docs.rglob("python.md")))
+        snapshot_status = rejection if old_release.feature_level < CHECKOUT.feature_level else "...keys: 6..."
+        check_clients(old_release, shell, snapshot_status, next(docs.rglob("python.md")))
 
 
 @pytest.mark.parametrize("version", RELEASES)

@@ -160,7 +160,7 @@ def check_new_node(cluster, node, old_release, threads):
 # The clients compete with every step for the CPU, so a busy machine needs minutes. Each step has its own deadline.
 @pytest.mark.timeout(900, method="signal")
 def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monkeypatch, threads):
-    """One node is downgraded in between. Then the feature level rises, and nodes of the release are rejected.
+    """One node is downgraded in between. If the feature level then rises, nodes of the release are rejected.
 
     Throughout, no request of either version's clients fails, and every user keeps exactly its permissions.
     """
@@ -220,5 +220,6 @@ def test_rolling_upgrade_with_users_fails_no_request(old_release, tmp_path, monk
                 with pytest.raises(InvalidArgument):
                     store.put(f"/danube-raft/users/{name}", ADMIN_RECORD)
             assert not store.whoami()["admin"]
-        assert check_downgrade_rejected(first, old_release).endswith(DOWNGRADE_REMEDIES)
-        check_new_node(cluster, late_node, old_release, threads)
+        if old_release.feature_level < CHECKOUT.feature_level:
+            assert check_downgrade_rejected(first, old_release).endswith(DOWNGRADE_REMEDIES)
+            check_new_node(cluster, late_node, old_release, threads)

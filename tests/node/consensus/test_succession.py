@@ -128,12 +128,12 @@ def test_leader_stays_unless_a_transfer_clearly_helps(conditions, is_release_0_6
     assert lead({1: 300, 3: 300}, is_release_0_6=is_release_0_6, **conditions).run(5_000) is None
 
 
-@pytest.mark.parametrize(("earlier_bytes_per_ms", "is_transferred"), [(100, False), (500, True)])
+@pytest.mark.parametrize(("earlier_bytes_per_ms", "is_transferred"), [(100, False), (1_250, True)])
 def test_leader_stays_if_its_latency_rises_with_its_traffic(monkeypatch, earlier_bytes_per_ms, is_transferred):
-    monkeypatch.setattr(succession, "USUAL_TRAFFIC_WINDOWS", 25)
+    monkeypatch.setattr(succession, "USUAL_TRAFFIC_WINDOWS", 15)
     peers = lead(bytes_per_ms=earlier_bytes_per_ms)
     peers.run(15_000)
-    peers.round_trip_ms, peers.bytes_per_ms = {1: 250, 3: 250}, 500
+    peers.round_trip_ms, peers.bytes_per_ms = {1: 300, 3: 300}, 1_250
     assert bool(peers.run(3_000)) == is_transferred
 
 
