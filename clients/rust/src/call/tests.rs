@@ -1,6 +1,6 @@
 //! Tests of the retry rules, with a simulated clock.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use futures_util::FutureExt as _;
 use rmpv::Value;
