@@ -33,6 +33,8 @@ MAX_FRAME_REQUESTS = 1_000
 MAX_FRAMES_PER_RECEIVE = 64
 """Maximum number of frames per `receive`, so that other work is not starved."""
 
+MAX_SUCCESS_GAP_MS = 3_000
+"""While writes succeed this often, their node is merely overloaded, and moving the backlog would add to that."""
 _BUSY_STATUSES = [error.code for error in BUSY_ERRORS]
 
 
@@ -99,6 +101,7 @@ class Multiplexer:
         self._write_order: WriteOrder[PendingCall] = WriteOrder()
         self._has_write_expired = False
         """Whether a write has missed its deadline since the last write started."""
+        self._write_succeeded_at = -math.inf
         self._unsent_probe_by_link: dict[str, bytes] = {}
 
     def start(self, pending: PendingCall, now: float) -> None:
@@ -109,7 +112,8 @@ class Multiplexer:
         if call.is_write and (previous := write_order.newest) is not None:
             if previous.call.endpoint != call.endpoint:
                 # Overlapping writes would otherwise stay forever at a node that completes probes but no writes.
-                may_borrow = self._has_write_expired and call.retry_budget.read_balance(now) > 0
+                is_stuck = self._has_write_expired and now - self._write_succeeded_at > MAX_SUCCESS_GAP_MS
+                may_borrow = is_stuck and call.retry_budget.read_balance(now) > 0
                 call.follow_write(previous.call.endpoint, may_borrow or self._is_movable(pending, now), now)
             self._has_write_expired = False
         self._advance_call(pending, now)
@@ -264,6 +268,8 @@ class Multiplexer:
                 self._complete_call(pending, error)
                 continue
             if pending.call.result is not None:
+                if pending.write_number:
+                    self._write_succeeded_at = now
                 self._complete_call(pending, None)
             elif pending.queue is None and not pending.is_parked:
                 if pending.write_number and reply[REPLY_STATUS] in _BUSY_STATUSES:

@@ -108,6 +108,14 @@ def test_writes_leave_node_that_completes_only_probes(world):
     assert not any(pending.error for pending in world.calls[1:])
 
 
+def test_writes_stay_at_overloaded_node_that_completes_some(world):
+    world.latency_ms = lambda _: 2_000 if len(world.sent_to) % 3 == 0 else math.inf
+    for number in range(60):
+        world.after(number * 200, world.start, *LARGE_PUT)
+    world.run()
+    assert world.sent_to[:60] == [A] * 60
+
+
 def test_earned_budget_retries_large_write_without_evidence(world):
     world.latency_ms = lambda endpoint: math.inf if endpoint == A and world.now >= 200 else 5
     for number in range(21):
