@@ -310,3 +310,12 @@ def test_one_stall_rejects_nothing_of_a_burst(stalled_round):
         for proposal in proposals:
             batches.pop_applied(proposal.seq, now)
     assert (batches.failures, batches.waiting_commands) == ([], 0)
+
+
+def test_retries_that_are_about_to_expire_do_not_fill_the_window():
+    batches = queue_with_leader()
+    for number in range(10):
+        add_put(batches, number, deadline=100, size=50_000)
+    add_put(batches, 10, size=50_000)
+    assert len(batches.tick(0)) == 1
+    assert batches.tick(100) == [Propose(2, payload("put", "/k10", b"v" * 50_000))]

@@ -225,14 +225,15 @@ class BatchQueue:
         proposals = self._probe_if_overdue(now) if now >= self._probe_at else []
         queued = self.queued
         while queued and self._has_leader and not self._awaited_seq:
-            must_wait = queued[0].number != RENEWALS_NUMBER
-            if must_wait and self.window.is_full:
-                break
-            batch = queued.popleft()
+            batch = queued[0]
+            must_wait = batch.number != RENEWALS_NUMBER
             if must_wait and batch.arrived_at < now < self._shedding_until:
                 self._shed_late_requests(batch, now)
             if batch.commands:
+                if must_wait and not self.window.has_space(batch.deadline - now):
+                    break
                 proposals.append(self._propose(batch, now))
+            queued.popleft()
         return proposals
 
     def _start_timers(self, batch: Batch, now: int) -> None:
@@ -383,7 +384,7 @@ class BatchQueue:
             return Uncertain("the deadline passed before the write was applied; it may still be applied")
         if not self._has_leader:
             return NoLeader("timed out waiting for a leader; the write was not applied")
-        if self.window.is_full:
+        if not self.window.has_space(0):
             return Timeout("timed out behind earlier writes that have yet to commit; the write was not applied")
         return Timeout("timed out before the write could be proposed; it was not applied")
 

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 INITIAL_WINDOW_BYTES = 256 << 10
 MIN_WINDOW_BYTES = 64 << 10
-"""A load below half of this says nothing about the capacity, or about the latency of a backlog."""
+LIGHT_LOAD_BYTES = 32 << 10
+"""A lower load says nothing about the capacity, or about the latency of a backlog."""
 MAX_GROWTH_FACTOR = 4
 """The window grows to at most this multiple of a proven load, because a shaped link passes short bursts unshaped."""
 MIN_BATCHES_PER_WINDOW = 4
@@ -35,19 +36,25 @@ class ProposalWindow:
         self.max_batch_bytes = min(batch_max_bytes, INITIAL_WINDOW_BYTES // MIN_BATCHES_PER_WINDOW)
         self.limit_bytes = INITIAL_WINDOW_BYTES
         self.used_bytes = 0
+        self._bytes_per_ms = INITIAL_WINDOW_BYTES / 1_000
         self.disk_latency_ms = 0
         """As in the last `local.Committed`."""
         self.peak_latency_ms = 0
         """The highest recent latency. It fades with each batch."""
 
-    @property
-    def is_full(self) -> bool:
-        """The last batch may overshoot, or else a window of one large batch could never measure a second."""
-        return self.used_bytes >= self.limit_bytes
+    def has_space(self, remaining_ms: int) -> bool:
+        """Whether a batch with this much time left may be proposed: the bytes before it must complete well within it.
+
+        The batch itself may overshoot, or else a window of one large batch could never measure a second.
+        """
+        used_bytes = self.used_bytes
+        return used_bytes < LIGHT_LOAD_BYTES or used_bytes < min(
+            self.limit_bytes, self._bytes_per_ms * remaining_ms * 0.75
+        )
 
     def adapt(self, load_bytes: int, latency_ms: int, timeout_ms: int) -> None:
         """Adapt to a batch that was applied `latency_ms` after it had brought the window to `load_bytes`."""
-        if load_bytes < MIN_WINDOW_BYTES // 2:
+        if load_bytes < LIGHT_LOAD_BYTES:
             return
         self.peak_latency_ms = max(latency_ms, self.peak_latency_ms * 15 // 16)
         target_ms = min(max(timeout_ms // 3, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
@@ -57,4 +64,5 @@ class ProposalWindow:
             self.limit_bytes = max(self.limit_bytes, min(capacity_bytes, MAX_GROWTH_FACTOR * load_bytes))
         else:
             self.limit_bytes = max(capacity_bytes, MIN_WINDOW_BYTES)
+        self._bytes_per_ms = max(capacity_bytes, self.limit_bytes) / target_ms
         self.max_batch_bytes = min(self._configured_batch_bytes, self.limit_bytes // MIN_BATCHES_PER_WINDOW)
