@@ -1,8 +1,6 @@
 """A digest of a node's entire replicated state, which must be bit-for-bit equal on all replicas."""
 
-import pickle
 from hashlib import blake2b
-from types import SimpleNamespace
 
 
 def state_digest(machine):
@@ -37,9 +35,4 @@ def state_digest(machine):
         ],
         sessions.cached_bytes,
     )
-    digest = blake2b(digest_size=16)
-    pickler = pickle.Pickler(SimpleNamespace(write=digest.update), protocol=5)
-    # Without a memo, the bytes do not depend on which equal objects are identical. `repr` is too slow for large values.
-    pickler.fast = True
-    pickler.dump(state_components)
-    return digest.hexdigest()
+    return blake2b(repr(state_components).encode(), digest_size=16).hexdigest()
