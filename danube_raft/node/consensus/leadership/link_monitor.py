@@ -251,7 +251,7 @@ class LinkMonitor(Collaborator):
             if self._is_request_due:
                 state.send(peer_id, peer.MeasureLatency())
             padding = self._paddings[peer_id]
-            state.send(peer_id, padding.build_ping(self._committed_at, state.config.election_min_ms, now))
+            state.send(peer_id, padding.build_ping(self._committed_at, state.config.election_max_ms, now))
             state.send(peer_id, message)
         self._is_request_due = False
 

@@ -49,7 +49,7 @@ class ProposalWindow:
         """
         used_bytes = self.used_bytes
         return used_bytes < LIGHT_LOAD_BYTES or used_bytes < min(
-            self.limit_bytes, self._bytes_per_ms * remaining_ms * 0.75
+            self.limit_bytes, self._bytes_per_ms * remaining_ms * 0.6
         )
 
     def adapt(self, load_bytes: int, latency_ms: int, timeout_ms: int) -> None:
