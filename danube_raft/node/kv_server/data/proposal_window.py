@@ -18,10 +18,11 @@ INITIAL_WINDOW_BYTES = 256 << 10
 MIN_WINDOW_BYTES = 64 << 10
 LIGHT_LOAD_BYTES = 32 << 10
 """A lower load says nothing about the capacity, or about the latency of a backlog."""
-MAX_GROWTH_FACTOR = 4
+MAX_GROWTH_FACTOR = 3
 """The window grows to at most this multiple of a proven load, because a shaped link passes short bursts unshaped."""
-MIN_BATCHES_PER_WINDOW = 4
+MIN_BATCHES_PER_WINDOW = 3
 """A burst is split, because one batch could occupy a narrow link beyond the deadlines of all its writes."""
+REMAINING_TIME_FRACTION = 0.75
 MIN_TARGET_LATENCY_MS = 500
 """Exceeds the round trip between continents, so that a client with a short timeout does not throttle the others."""
 MAX_TARGET_LATENCY_MS = 3_000
@@ -47,10 +48,8 @@ class ProposalWindow:
 
         The batch itself may overshoot, or else a window of one large batch could never measure a second.
         """
-        used_bytes = self.used_bytes
-        return used_bytes < LIGHT_LOAD_BYTES or used_bytes < min(
-            self.limit_bytes, self._bytes_per_ms * remaining_ms * 0.6
-        )
+        timely_bytes = self._bytes_per_ms * remaining_ms * REMAINING_TIME_FRACTION
+        return self.used_bytes < max(LIGHT_LOAD_BYTES, min(self.limit_bytes, timely_bytes))
 
     def adapt(self, load_bytes: int, latency_ms: int, timeout_ms: int) -> None:
         """Adapt to a batch that was applied `latency_ms` after it had brought the window to `load_bytes`."""
