@@ -1,0 +1,21 @@
+//! One transmission of a request or of a probe.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// An instruction to send `body` to `endpoint`. The endpoint is unreachable if not connected by `connect_deadline`.
+#[derive(Debug)]
+pub(crate) struct Attempt {
+    pub id: u64,
+    pub endpoint: Arc<str>,
+    pub body: Vec<u8>,
+    pub connect_deadline: Instant,
+    /// How long the attempt may wait in the send queue of an established connection.
+    pub send_deadline: Instant,
+}
+
+pub(crate) fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
