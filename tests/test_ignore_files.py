@@ -8,7 +8,7 @@ from danube_raft.backup.catalog import backup_name
 from danube_raft.config import Config
 from tests.support.host.build_context import ROOT, is_left_out, read_patterns
 
-NESTED_GITIGNORES = ("clients/rust/.gitignore", "scripts/benchmarks/rust/.gitignore")
+NESTED_GITIGNORES = ("clients/rust/.gitignore", "tests/benchmarks/rust/.gitignore")
 NAME = r"[\"']?(?:\./)?([\w$][\w$.-]*)(?![\w$./:-])"
 FILE_NAME = r"[\"']?(?:\./)?([\w$][\w$.-]*\.[a-z]+)(?![\w$./:-])"
 OUTPUT_PATTERN = rf"(?: >>? | (?:--output|--file|-out|-keyout|-o) |snapshot save |tar -c\w*f ){FILE_NAME}"

@@ -102,11 +102,11 @@ def _package_of_module(module):
     return next((name for name in ("/".join(parts[1:3]), "/".join(parts[1:2])) if name in MAY_IMPORT), "__init__")
 
 
-def assert_no_import(is_forbidden):
+def assert_no_import(is_forbidden, paths=SOURCES):
     """Fail with a list of all imports for which `is_forbidden(path, module)` is true."""
     violations = [
         f"{path.relative_to(ROOT)}:{line} imports {module}"
-        for path in SOURCES
+        for path in paths
         for line, module in _imports(path)
         if is_forbidden(path, module)
     ]
@@ -220,6 +220,13 @@ def test_no_file_imports_a_test_file_or_conftest():
         for text in statement.findall(path.read_text())
         if not test_modules.isdisjoint(re.findall(r"\w+", text))
     ] == []
+
+
+def test_only_tests_import_tests():
+    """A test may import a generator from `scripts/`. A command that needs a harness has its code in `tests/`."""
+    scripts = sorted(ROOT.glob("scripts/**/*.py"))
+    assert scripts
+    assert_no_import(lambda path, module: module.split(".")[0] == "tests", [*SOURCES, *scripts])
 
 
 def test_cli_packages_have_no_import_cycles():

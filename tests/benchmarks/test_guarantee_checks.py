@@ -4,11 +4,11 @@ import pytest
 
 from danube_raft import Event, Record
 from danube_raft.client.value import JSON
-from scripts.benchmarks.background_clients import Write, latencies_between
-from scripts.benchmarks.broker_failover import TopicOwners
-from scripts.benchmarks.broker_load import VersionTracker
-from scripts.benchmarks.guarantees import GuaranteeViolation
-from scripts.benchmarks.slow_watcher import check_slow_watcher_output
+from tests.benchmarks.background_clients import Write, latencies_between
+from tests.benchmarks.broker_failover import TopicOwners
+from tests.benchmarks.broker_load import VersionTracker
+from tests.benchmarks.guarantees import GuaranteeViolation
+from tests.benchmarks.slow_watcher import check_slow_watcher_output
 
 
 def make_event(kind, key, version=1):

@@ -5,12 +5,12 @@ import xml.etree.ElementTree as ET
 
 import pytest
 
-from scripts.benchmarks.performance_page import draw_charts
-from scripts.benchmarks.results import Results, Run
-from scripts.benchmarks.sick_node import command
-from scripts.benchmarks.sick_node.client_log import parse_log
-from scripts.benchmarks.sick_node.overload import compare_traffic, find_recovery_s
-from scripts.benchmarks.sick_node.overload_cases import DISTURBANCES, parse_overload_cases
+from tests.benchmarks.performance_page import draw_charts
+from tests.benchmarks.results import Results, Run
+from tests.benchmarks.sick_node import command
+from tests.benchmarks.sick_node.client_log import parse_log
+from tests.benchmarks.sick_node.overload import compare_traffic, find_recovery_s
+from tests.benchmarks.sick_node.overload_cases import DISTURBANCES, parse_overload_cases
 
 RECOVERED = {"recovery_s": 6, "max_recovery_s": 6, "sent_mb": 12, "expected_mb": 10}
 

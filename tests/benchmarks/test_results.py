@@ -7,16 +7,16 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from scripts.benchmarks import comparison, curves, neighbors, performance_page, table
-from scripts.benchmarks.build import ROOT
-from scripts.benchmarks.charts import Chart, choose_ticks, draw
-from scripts.benchmarks.comparison import Step
-from scripts.benchmarks.results import Results, Run
-from scripts.benchmarks.sick_node import overload_report
-from scripts.benchmarks.sick_node.availability_report import format_summary
-from scripts.benchmarks.sick_node.overload_cases import is_overload_case
-from scripts.benchmarks.standalone_cases import STANDALONE_CASES
-from scripts.benchmarks.table import TargetRow, comparison_table, standalone_table
+from tests.benchmarks import comparison, curves, neighbors, performance_page, table
+from tests.benchmarks.build import ROOT
+from tests.benchmarks.charts import Chart, choose_ticks, draw
+from tests.benchmarks.comparison import Step
+from tests.benchmarks.results import Results, Run
+from tests.benchmarks.sick_node import overload_report
+from tests.benchmarks.sick_node.availability_report import format_summary
+from tests.benchmarks.sick_node.overload_cases import is_overload_case
+from tests.benchmarks.standalone_cases import STANDALONE_CASES
+from tests.benchmarks.table import TargetRow, comparison_table, standalone_table
 
 PUT = Step(0, "go", "put-1")
 RECORDS = ROOT / "docs/reference/performance"

@@ -8,18 +8,18 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
-from scripts.benchmarks.guarantees import GuaranteeViolation
-from scripts.benchmarks.results import Results, Run
-from scripts.benchmarks.sick_node import command
-from scripts.benchmarks.sick_node.availability import compute_baseline_ms, compute_serving_times
-from scripts.benchmarks.sick_node.availability_report import find_run_misses
-from scripts.benchmarks.sick_node.capture import TCP_HEADER, TCP_SYN, join_streams
-from scripts.benchmarks.sick_node.client_log import check_log, parse_log
-from scripts.benchmarks.sick_node.combinations import DISK_KINDS, LINK_KINDS, PROCESS_KINDS, parse_combinations
-from scripts.benchmarks.sick_node.figures import compute_figures, compute_timeline
-from scripts.benchmarks.sick_node.network import CLIENT_HOST, Impairment, Network, host_address
-from scripts.benchmarks.sick_node.report import COLUMNS, Row, build_table, find_misses
-from scripts.benchmarks.sick_node.scenarios import parse_scenarios
+from tests.benchmarks.guarantees import GuaranteeViolation
+from tests.benchmarks.results import Results, Run
+from tests.benchmarks.sick_node import command
+from tests.benchmarks.sick_node.availability import compute_baseline_ms, compute_serving_times
+from tests.benchmarks.sick_node.availability_report import find_run_misses
+from tests.benchmarks.sick_node.capture import TCP_HEADER, TCP_SYN, join_streams
+from tests.benchmarks.sick_node.client_log import check_log, parse_log
+from tests.benchmarks.sick_node.combinations import DISK_KINDS, LINK_KINDS, PROCESS_KINDS, parse_combinations
+from tests.benchmarks.sick_node.figures import compute_figures, compute_timeline
+from tests.benchmarks.sick_node.network import CLIENT_HOST, Impairment, Network, host_address
+from tests.benchmarks.sick_node.report import COLUMNS, Row, build_table, find_misses
+from tests.benchmarks.sick_node.scenarios import parse_scenarios
 from tests.support.host.namespaces import needs_namespaces
 from tests.support.nodes.real_node import WAIT_S
 from tests.support.suite.skip_policy import NO_NAMESPACES

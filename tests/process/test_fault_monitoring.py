@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-from scripts.benchmarks.sick_node.combinations import DISK_KINDS, LEADER, LINK_KINDS, PROCESS_KINDS
+from tests.benchmarks.sick_node.combinations import DISK_KINDS, LEADER, LINK_KINDS, PROCESS_KINDS
 from tests.support.host.namespaces import needs_namespaces
 from tests.support.monitoring.fault_table import ROWS
 from tests.support.monitoring.recording import record

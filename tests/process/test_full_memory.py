@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from danube_raft.config import MIB
-from scripts.benchmarks.node_memory import CgroupUnavailable, PeakMemory, count_oom_kills, memory_cgroup
+from tests.benchmarks.node_memory import CgroupUnavailable, PeakMemory, count_oom_kills, memory_cgroup
 from tests.support.compatibility.release import load_release
 from tests.support.kv.store_shapes import NAMED_SHAPES, StoreShape
 from tests.support.nodes.full_node import NO_MEMORY, OVERTAKEN, FullNode

@@ -9,7 +9,7 @@ from danube_raft.client.core.operation import Request
 from danube_raft.errors import Rejected, RequestTooLarge
 from danube_raft.wire import limits
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID
-from scripts.benchmarks.upgrade import (
+from tests.benchmarks.upgrade import (
     await_level,
     check_digests,
     check_downgrade_rejected,

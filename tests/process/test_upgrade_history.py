@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from scripts.benchmarks.upgrade import LATEST_RELEASE, hold_level, raise_level, released_cluster, replace_node
+from tests.benchmarks.upgrade import LATEST_RELEASE, hold_level, raise_level, released_cluster, replace_node
 from tests.support.compatibility.release import CHECKOUT, load_release
 from tests.support.histories.history import TEST_PAUSE_S, History
 from tests.support.histories.history_checks import check_all

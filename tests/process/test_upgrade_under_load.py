@@ -14,7 +14,7 @@ from danube_raft.errors import (
     Rejected,
     Uncertain,
 )
-from scripts.benchmarks.upgrade import (
+from tests.benchmarks.upgrade import (
     await_level,
     check_digests,
     check_downgrade_rejected,

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from danube_raft.wire.entry import VOTER, Configuration, EtcdMember, Member, pack_configuration
-from scripts.benchmarks.upgrade import check_digests, raise_level, reach_level, replace_node
+from tests.benchmarks.upgrade import check_digests, raise_level, reach_level, replace_node
 from tests.etcd.api.gateway import post_json
 from tests.support.compatibility.release import CHECKOUT, load_release
 from tests.support.nodes.real_cluster import RealCluster

@@ -12,8 +12,8 @@ from unittest.mock import patch
 
 import pytest
 
-from scripts.benchmarks.sick_node.disk import Disk
-from scripts.benchmarks.sick_node.network import call_libc
+from tests.benchmarks.sick_node.disk import Disk
+from tests.benchmarks.sick_node.network import call_libc
 from tests.support.nodes.warm_cli import WarmProcess
 
 PR_SET_NO_NEW_PRIVS = 38

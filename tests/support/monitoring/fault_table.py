@@ -7,9 +7,9 @@ Nodes are identified by their position, as in `combinations.py`: 0 is the leader
 import shutil
 from typing import NamedTuple
 
-from scripts.benchmarks.sick_node import combinations, faults
-from scripts.benchmarks.sick_node.combinations import BOTH, LEADER, NAMED_COMBINATIONS, Fault, FaultKind
-from scripts.benchmarks.sick_node.scenarios import KINDS, parse_scenarios
+from tests.benchmarks.sick_node import combinations, faults
+from tests.benchmarks.sick_node.combinations import BOTH, LEADER, NAMED_COMBINATIONS, Fault, FaultKind
+from tests.benchmarks.sick_node.scenarios import KINDS, parse_scenarios
 
 FOLLOWER = 1
 

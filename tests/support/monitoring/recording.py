@@ -17,11 +17,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 
-from scripts.benchmarks.build import BENCH_DIR
-from scripts.benchmarks.sick_node.cluster import NATIVE_PORT, PEER_PORT, build_environment, create_cluster
-from scripts.benchmarks.sick_node.faults import Injection, write_in_bulk
-from scripts.benchmarks.sick_node.measurement import BATCH_START_WAIT_S, LoadProgram, Setup, run_loads
-from scripts.benchmarks.sick_node.network import CLIENT_HOST, host_address
+from tests.benchmarks.build import BENCH_DIR
+from tests.benchmarks.sick_node.cluster import NATIVE_PORT, PEER_PORT, build_environment, create_cluster
+from tests.benchmarks.sick_node.faults import Injection, write_in_bulk
+from tests.benchmarks.sick_node.measurement import BATCH_START_WAIT_S, LoadProgram, Setup, run_loads
+from tests.benchmarks.sick_node.network import CLIENT_HOST, host_address
 from tests.support.compatibility.release import CHECKOUT
 
 HEALTH_PORT = 7850

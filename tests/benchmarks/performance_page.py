@@ -1,0 +1,220 @@
+"""The charts and the sick-node table of docs/reference/performance.md, from the records in the folder beside it.
+
+`scripts/bench --draw RECORD DIR` writes the charts for which a record has runs, and `scripts/bench --show RECORD`
+prints its tables.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import defaultdict
+from collections.abc import Sequence
+
+from tests.benchmarks import table
+from tests.benchmarks.charts import COLOURS, GREY, GRID, WIDTH, Axis, document, dot, line, polyline, rectangle, text
+from tests.benchmarks.clients import GO, PYTHON, RUST
+from tests.benchmarks.comparison import CASES, DEFAULT_PLAN, Step, select_steps
+from tests.benchmarks.results import Results, Run
+from tests.benchmarks.sick_node.combinations import is_combination
+from tests.benchmarks.sick_node.figures import TIMELINE_STEP_S, TIMEOUT_MS
+from tests.benchmarks.sick_node.overload_cases import OFFERED, is_overload_case
+from tests.benchmarks.sick_node.overload_report import get_case
+from tests.benchmarks.sick_node.report import build_table
+from tests.benchmarks.systems import DANUBE, ETCD, Figures
+
+MARGIN = 20
+BOLD = " font-weight='bold'"
+HUNG_DISK = "leader-hang"
+LATENCY_TICKS = {1: "1 ms", 10: "10 ms", 100: "100 ms", 1_000: "1 s", TIMEOUT_MS: "failed"}
+LIBRARIES = {GO: "Go", RUST: "Rust", PYTHON: "Python"}
+PUT_PANELS = {
+    "1,000 clients on loopback": (0, "put-1000"),
+    "1 client on loopback": (0, "put-1"),
+    "1 client, 60 ms between the nodes": (60, "put-1"),
+}
+OVERLOAD_LINES = {
+    (ETCD, GO): ("etcd, Go client", COLOURS[ETCD]),
+    (DANUBE, GO): ("danube-raft, Go client", COLOURS[DANUBE]),
+    (DANUBE, "asyncio"): ("danube-raft, native client", "#1a8a5a"),
+}
+RATIO_TICKS = (0.25, 0.5, 1, 2, 4, 8)
+SICK_NODE_FIGURES = {"p99_ms": ",.0f", "failed_percent": ".0f", "watch_lag_s": ".1f", "lost_leases": "g"}
+
+
+def draw_charts(results: Results) -> dict[str, str]:
+    """The SVG of each chart for which the record has runs, by file name."""
+    charts = {}
+    if runs := [run for run in results.runs if (run.case, run.client) == (HUNG_DISK, GO) and run.timeline]:
+        charts["sick-node.svg"] = _draw_hung_disk(runs, results.conditions["seconds"])
+    if runs := [run for run in results.runs if run.case.startswith(OFFERED) and run.figures]:
+        charts["overload.svg"] = _draw_overload(runs)
+    steps = [step for step in select_steps(CASES, LIBRARIES, DEFAULT_PLAN) if table.ratios(results, step)]
+    if any((step.delay_ms, step.case) in PUT_PANELS.values() for step in steps):
+        charts["puts.svg"] = _draw_puts(results, steps)
+    if go_steps := [step for step in steps if step.client == GO]:
+        name = "etcd-client-warm.svg" if results.conditions.get("warm") else "etcd-client.svg"
+        charts[name] = _draw_ratios(results, go_steps)
+    return charts
+
+
+def _heading(title: str, subtitle: str) -> list[str]:
+    return [text(MARGIN, 28, title, "start", BOLD + " font-size='15'"), text(MARGIN, 47, subtitle, "start", GREY)]
+
+
+def _legend() -> list[str]:
+    parts = []
+    for system, x in ((ETCD, WIDTH - 180), (DANUBE, WIDTH - 120)):
+        parts += [rectangle(x, 19, 10, 10, COLOURS[system]), text(x + 15, 28, system, "start")]
+    return parts
+
+
+def _draw_hung_disk(runs: Sequence[Run], fault_s: float) -> str:
+    left, right, top, bottom = 70, WIDTH - MARGIN, 92, 280
+    timelines = [(run.system, run.timeline) for run in runs if run.timeline]
+    # Only the time that all runs cover, so that each median has the same runs.
+    first_s = max(timeline[0][0] for _, timeline in timelines)
+    last_s = min(timeline[-1][0] for _, timeline in timelines)
+    y_axis = Axis(1, TIMEOUT_MS, bottom, top)
+
+    def to_x(seconds: float) -> float:
+        return round(left + (seconds - first_s) / (last_s - first_s) * (right - left), 1)
+
+    run_count = sum(run.system == DANUBE for run in runs)
+    parts = _heading(
+        "Client latency while the leader's disk hangs",
+        f"etcd's Go client. Dots: the slowest request in each {TIMELINE_STEP_S} s of {run_count} runs. "
+        "Lines: their median.",
+    )
+    parts += _legend()
+    parts.append(rectangle(to_x(0), top - 30, round(to_x(fault_s) - to_x(0), 1), bottom - top + 30, "#f1f1f1"))
+    parts.append(text(to_x(fault_s / 2), top - 14, "no fsync returns on the leader", "middle", GREY))
+    for tick, label in LATENCY_TICKS.items():
+        y = y_axis.to_pixel(tick)
+        parts += [line(left, y, right, y, GRID), text(left - 8, y + 4, label, "end")]
+    tick_step_s = max(2, round(fault_s / 5))
+    for second in range(int(first_s / tick_step_s) * tick_step_s, int(last_s) + 1, tick_step_s):
+        parts.append(text(to_x(second), bottom + 18, str(second), "middle"))
+    parts.append(text((left + right) / 2, bottom + 38, "seconds since the disk stopped", "middle", GREY))
+    for system in (ETCD, DANUBE):
+        samples: dict[float, list[float]] = defaultdict(list)
+        for offset, latency_ms in (point for each, timeline in timelines if each == system for point in timeline):
+            if first_s <= offset < last_s:
+                samples[to_x(offset + TIMELINE_STEP_S / 2)].append(y_axis.to_pixel(min(latency_ms, TIMEOUT_MS)))
+        parts += [dot(x, y, COLOURS[system], 2, " opacity='0.35'") for x in sorted(samples) for y in samples[x]]
+        parts.append(polyline([(x, statistics.median(samples[x])) for x in sorted(samples)], COLOURS[system]))
+    return document(parts, bottom + 52)
+
+
+def _draw_overload(runs: Sequence[Run]) -> str:
+    """The y-axis is linear, because a store that collapses has no successes at all."""
+    left, right, top, bottom = 50, WIDTH - MARGIN, 92, 280
+    case, loads = get_case(runs[0]), sorted({get_case(run).utilization for run in runs})
+    x_axis = Axis(loads[0], loads[-1], left + 20, right - 20)
+    max_rate = max(case.capacity_per_s, *(run.figures["successes_per_s"] for run in runs))
+
+    def to_y(rate: float) -> float:
+        return round(bottom - rate / max_rate * (bottom - top), 1)
+
+    parts = _heading(
+        "Successful puts per second, by offered load",
+        f"Values of {case.value_bytes // 1000} kB, uplinks of {case.link_mbit} Mbit/s, and a timeout of 5 s.",
+    )
+    for tick in range(0, int(max_rate) + 1, 2):
+        parts += [line(left, to_y(tick), right, to_y(tick), GRID), text(left - 8, to_y(tick) + 4, str(tick), "end")]
+    parts += [text(x_axis.to_pixel(load), bottom + 18, f"{load:g}×", "middle") for load in loads]
+    x_title = f"offered load, relative to the {case.capacity_per_s:.0f} puts per second that the links carry"
+    parts.append(text((left + right) / 2, bottom + 38, x_title, "middle", GREY))
+    for number, (series, (label, colour)) in enumerate(OVERLOAD_LINES.items()):
+        samples: dict[float, list[float]] = defaultdict(list)
+        for run in runs:
+            if (run.system, run.client) == series:
+                samples[x_axis.to_pixel(get_case(run).utilization)].append(to_y(run.figures["successes_per_s"]))
+        legend_x = left + 180 * number
+        parts += [rectangle(legend_x, 62, 10, 10, colour), text(legend_x + 15, 71, label, "start")]
+        parts.append(polyline([(x, statistics.median(samples[x])) for x in sorted(samples)], colour))
+        parts += [dot(x, y, colour, 3) for x in sorted(samples) for y in samples[x]]
+    return document(parts, bottom + 52)
+
+
+def _draw_puts(results: Results, steps: Sequence[Step]) -> str:
+    left, longest_bar, bar_height = 80, 480, 13
+    parts = (
+        _heading("Puts per second", "By client library. Median and range. Each group has its own scale.") + _legend()
+    )
+    y = 56
+    for title, panel in PUT_PANELS.items():
+        rates = {
+            (step.client, system): [*table.figures_by_round(results, step, system, "ops_per_s").values()]
+            for step in steps
+            if (step.delay_ms, step.case) == panel
+            for system in (ETCD, DANUBE)
+        }
+        if not rates:
+            continue
+        scale = longest_bar / max(map(max, rates.values()))
+        parts.append(text(MARGIN, y + 20, title, "start", BOLD))
+        y += 30
+        for (client, system), values in rates.items():
+            if system == ETCD:
+                parts.append(text(left - 8, y + bar_height + 4, LIBRARIES[client], "end"))
+            median, middle = statistics.median(values), y + bar_height / 2
+            low, high = (round(left + value * scale, 1) for value in (min(values), max(values)))
+            parts.append(rectangle(left, y, round(median * scale, 1), bar_height, COLOURS[system]))
+            parts.append(line(low, middle, high, middle, "#222"))
+            parts.append(text(high + 6, middle + 4, table.format_number(median), "start"))
+            y += bar_height + (1 if system == ETCD else 9)
+    return document(parts, y + 8)
+
+
+def _draw_ratios(results: Results, steps: Sequence[Step]) -> str:
+    left, right, top, row_height = 280, WIDTH - MARGIN - 50, 84, 22
+    ratios = {step: table.ratios(results, step) for step in steps}
+    low, high = min(*RATIO_TICKS, *map(min, ratios.values())), max(*RATIO_TICKS, *map(max, ratios.values()))
+    axis = Axis(low, high, left, right)
+    rows, y = [], top
+    for delay_ms in dict.fromkeys(step.delay_ms for step in steps):
+        y += row_height
+        rows.append(text(MARGIN, y - 6, f"{delay_ms} ms between the nodes" if delay_ms else "Loopback", "start", BOLD))
+        for median, step in sorted(
+            (statistics.median(ratios[each]), each) for each in steps if each.delay_ms == delay_ms
+        ):
+            y += row_height
+            values = ratios[step]
+            colour = COLOURS[DANUBE if median > 1 else ETCD]
+            title = "failover after the leader is killed" if step.case == "next-write" else CASES[step.case].title
+            rows.append(text(MARGIN + 10, y - 6, title, "start"))
+            rows.append(line(axis.to_pixel(min(values)), y - 10, axis.to_pixel(max(values)), y - 10, colour))
+            rows.append(dot(axis.to_pixel(median), y - 10, colour, 4))
+            rows.append(text(WIDTH - MARGIN, y - 6, f"{median:.2f}", "end"))
+    parts = _heading("Speed relative to etcd", "etcd's Go client against both stores. Median and range.")
+    for tick in RATIO_TICKS:
+        x = axis.to_pixel(tick)
+        parts += [line(x, top, x, y + 4, "#888" if tick == 1 else GRID), text(x, y + 20, f"{tick:g}×", "middle")]
+    for system, offset, anchor in ((ETCD, -8, "end"), (DANUBE, 8, "start")):
+        parts.append(
+            text(axis.to_pixel(1) + offset, top - 8, f"{system} is faster", anchor, f" fill='{COLOURS[system]}'")
+        )
+    return document(parts + rows, y + 36)
+
+
+def format_sick_node_table(results: Results) -> str:
+    """A row for each scenario, with the medians of its runs. The last column has the worst of the native clients."""
+    columns: dict[str, list[list[Figures]]] = defaultdict(lambda: [[], [], []])
+    runs = [run for run in results.runs if not is_combination(run.case) and not is_overload_case(run.case)]
+    for row, figures in build_table(runs).items():
+        if row.system in COLOURS:
+            columns[row.case][0 if row.system == ETCD else 1 if row.client == GO else 2].append(figures)
+    cells = [["scenario", "etcd, Go client", "danube-raft, Go client", "danube-raft, native clients"]]
+    cells += [[f"`{case}`", *map(_format_worst_figures, row)] for case, row in columns.items()]
+    conditions = results.conditions
+    return f"Measured on {conditions['date']} at commit {conditions['commit']}.\n\n{table.markdown_table(cells)}"
+
+
+def _format_worst_figures(clients: Sequence[Figures]) -> str:
+    if not clients or not all(clients):
+        return "FAILED" if clients else table.MISSING
+    worst = {name: max(figures[name] for figures in clients) for name in SICK_NODE_FIGURES}
+    cells = [format(worst[name], style) for name, style in SICK_NODE_FIGURES.items()]
+    if worst["p99_ms"] >= TIMEOUT_MS:
+        cells[0] = "failed"
+    return " / ".join(cells)

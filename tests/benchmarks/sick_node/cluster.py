@@ -1,0 +1,192 @@
+"""A new cluster of etcd or danube-raft, in which each node has its own host and disk."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import http.client
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from tests.benchmarks.etcd_cluster import fetch_status
+from tests.benchmarks.sick_node.disk import Disk
+from tests.benchmarks.sick_node.network import Network, host_address
+from tests.support.compatibility.release import Release
+from tests.support.nodes.real_cluster import BOOTSTRAP_WAIT_S, Guard
+from tests.support.nodes.real_node import until
+
+ETCD_PORT, NATIVE_PORT, PEER_PORT = 2379, 7750, 7650
+
+NodeProgram = Release | Path
+"""A version of danube-raft, or the executable of etcd."""
+
+
+def build_environment(variables: dict[str, str]) -> dict[str, str]:
+    """The environment of a node or client, without the user's settings, access keys and proxies."""
+    return {"PATH": os.environ["PATH"], **variables}
+
+
+@contextmanager
+def create_cluster(
+    programs: Sequence[NodeProgram], log_dir: Path, settings: dict[str, str] | None = None
+) -> Iterator[Cluster]:
+    """Start one node for each program, with `settings` in its environment. Only the logs remain afterwards."""
+    with ExitStack() as stack, closing(asyncio.new_event_loop()) as loop:
+        cluster = Cluster(programs, log_dir, settings or {}, loop, stack)
+        thread = threading.Thread(target=loop.run_forever, name="disks and links")
+        thread.start()
+        try:
+            for node in cluster.nodes:
+                cluster.start(node)
+            yield cluster
+        finally:
+            for node in cluster.nodes:
+                cluster.kill(node)
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+
+
+class Cluster:
+    """Nodes are identified by their number, from 0."""
+
+    def __init__(
+        self,
+        programs: Sequence[NodeProgram],
+        log_dir: Path,
+        settings: dict[str, str],
+        loop: asyncio.AbstractEventLoop,
+        stack: ExitStack,
+    ) -> None:
+        self.nodes = range(len(programs))
+        self.network = Network(len(programs), loop, stack)
+        self.disks = [Disk(loop, stack) for _ in self.nodes]
+        self.signal_count = 0
+        self._stack = stack
+        self._programs = programs
+        self._log_dir = log_dir
+        self._settings = settings
+        self.data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self._guard = stack.enter_context(closing(Guard()))
+        self._running: dict[int, psutil.Popen] = {}
+
+    def start(self, node: int) -> None:
+        """Start a node, without waiting for it."""
+        program = self._programs[node]
+        if isinstance(program, Release):
+            command, variables = self._build_danube_command(node), program.variables
+        else:
+            command, variables = [str(program), *self._build_etcd_flags(node)], {}
+        command.append(f"--data-dir={self.data_dir / str(node)}")
+        environment = build_environment(variables | self._settings)
+        with (self._log_dir / f"node{node}.log").open("ab") as log, self.network.on_host(node):
+            self._running[node] = self.disks[node].attach(
+                lambda: psutil.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            )
+        self._guard.watch(self._running[node].pid)
+
+    def kill(self, node: int) -> None:
+        """Kill a node if it is running."""
+        if node in self._running:
+            send_signal(self.list_processes(node), signal.SIGKILL)
+            self._running.pop(node).wait()
+
+    def list_processes(self, node: int) -> list[psutil.Process]:
+        """The processes of a node."""
+        parent = self._running[node]
+        return [parent, *parent.children(recursive=True)] if parent.poll() is None else []
+
+    @property
+    def has_met_fault(self) -> bool:
+        """Whether a fault has affected any fsync, packet or process."""
+        delayed_call_count = sum(disk.delayed_call_count for disk in self.disks)
+        return delayed_call_count + self.network.impaired_packet_count + self.signal_count > 0
+
+    def await_leader(self, wait_s: float = BOOTSTRAP_WAIT_S) -> int:
+        """Wait until all nodes agree on a leader, and return it."""
+
+        def find_agreed_leader() -> list[int]:
+            statuses = self._fetch_statuses(self._running)
+            leaders = {status.get("leader") for status in statuses.values()}
+            return [node for node, status in statuses.items() if status and leaders == {status["header"]["member_id"]}]
+
+        return until(find_agreed_leader, "the nodes to elect a leader", wait_s)[0]
+
+    def fetch_term(self, nodes: Sequence[int] = ()) -> int:
+        """The highest term of these nodes, or of all that are running."""
+        nodes = nodes or list(self._running)
+        return until(
+            lambda: max(int(status.get("raftTerm", 0)) for status in self._fetch_statuses(nodes).values()),
+            "a node to report its term",
+        )
+
+    def fetch_revision(self, node: int) -> int:
+        """The revision that a node has applied, or 0 if it does not respond."""
+        return int(self._fetch_statuses([node])[node].get("header", {}).get("revision", 0))
+
+    def await_revision(self, revision: int) -> None:
+        """Wait until all nodes have applied a revision."""
+        until(lambda: min(map(self.fetch_revision, self.nodes)) >= revision, f"the nodes to apply revision {revision}")
+
+    def await_peer_port(self, node: int) -> None:
+        """Wait until a starting node listens for its peers."""
+        sockets = Path(f"/proc/{self._running[node].pid}/net/tcp")
+        listener = f":{PEER_PORT:04X} 00000000:0000"
+        until(lambda: listener in sockets.read_text(), f"node {node} to listen", BOOTSTRAP_WAIT_S)
+
+    def put(self, node: int, value_bytes: int) -> None:
+        """Like `start_put`, and wait for the acknowledgement."""
+        with closing(self.start_put(node, value_bytes)) as connection:
+            connection.sock.settimeout(BOOTSTRAP_WAIT_S)
+            response = connection.getresponse()
+            assert response.status == http.client.OK, f"a put at node {node} failed: {response.read()!r}"
+
+    def start_put(self, node: int, value_bytes: int) -> http.client.HTTPConnection:
+        """Send a node a put to a key that no load program uses, without waiting for the response."""
+        connection = self._stack.enter_context(closing(http.client.HTTPConnection(host_address(node), ETCD_PORT)))
+        fields = {"key": b"/large", "value": os.urandom(value_bytes)}
+        body = json.dumps({name: base64.b64encode(value).decode() for name, value in fields.items()})
+        connection.request("POST", "/v3/kv/put", body)
+        return connection
+
+    def _fetch_statuses(self, nodes: Iterable[int]) -> dict[int, dict[str, Any]]:
+        for node in nodes:
+            process = self._running[node]
+            assert process.poll() is None, f"node {node} exited with code {process.returncode}"
+        return {node: fetch_status(f"{host_address(node)}:{ETCD_PORT}") for node in nodes}
+
+    def _build_danube_command(self, node: int) -> list[str]:
+        return [
+            *(sys.executable, "-m", "danube_raft_cli", "node", "start", "--insecure"),
+            f"--raft-listen={host_address(node)}:{PEER_PORT}",
+            f"--client-listen={host_address(node)}:{NATIVE_PORT}",
+            f"--etcd-listen={host_address(node)}:{ETCD_PORT}",
+            "--seed-nodes=" + ",".join(f"{host_address(peer)}:{PEER_PORT}" for peer in self.nodes),
+        ]
+
+    def _build_etcd_flags(self, node: int) -> list[str]:
+        url = f"http://{host_address(node)}"
+        return [
+            f"--name=n{node}",
+            f"--listen-client-urls={url}:{ETCD_PORT}",
+            f"--advertise-client-urls={url}:{ETCD_PORT}",
+            f"--listen-peer-urls={url}:{PEER_PORT}",
+            f"--initial-advertise-peer-urls={url}:{PEER_PORT}",
+            "--initial-cluster=" + ",".join(f"n{peer}=http://{host_address(peer)}:{PEER_PORT}" for peer in self.nodes),
+        ]
+
+
+def send_signal(processes: Sequence[psutil.Process], number: signal.Signals) -> None:
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.send_signal(number)
