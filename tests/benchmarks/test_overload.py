@@ -66,6 +66,8 @@ def test_traffic_is_judged_on_worst_busy_uplink(sent_mb, has_same_leader, result
         ("offered:50", {"successes_per_s": 4.8}, 0),
         ("offered:1000", {"successes_per_s": 9.6}, 0),
         ("24-writers", {"successes_per_s": 9.5}, 1),
+        ("leader-10mbit", {"replacement_s": 3, "recovery_s": 10}, 0),
+        ("leader-10mbit", {"replacement_s": 3}, 1),
     ],
 )
 def test_missed_target_fails_command(case, figures, exit_code, tmp_path):

@@ -114,13 +114,13 @@ class Cluster:
 
     def await_leader(self, wait_s: float = BOOTSTRAP_WAIT_S) -> int:
         """Wait until all nodes agree on a leader, and return it."""
+        return until(lambda: self.find_leader(self._running), "the nodes to elect a leader", wait_s)[0]
 
-        def find_agreed_leader() -> list[int]:
-            statuses = self._fetch_statuses(self._running)
-            leaders = {status.get("leader") for status in statuses.values()}
-            return [node for node, status in statuses.items() if status and leaders == {status["header"]["member_id"]}]
-
-        return until(find_agreed_leader, "the nodes to elect a leader", wait_s)[0]
+    def find_leader(self, nodes: Iterable[int]) -> list[int]:
+        """The one of these nodes that all of them report as the leader, or an empty list."""
+        statuses = self._fetch_statuses(nodes)
+        leaders = {status.get("leader") for status in statuses.values()}
+        return [node for node, status in statuses.items() if status and leaders == {status["header"]["member_id"]}]
 
     def fetch_term(self, nodes: Sequence[int] = ()) -> int:
         """The highest term of these nodes, or of all that are running."""

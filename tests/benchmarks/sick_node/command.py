@@ -46,6 +46,7 @@ narrow links:
     recovery         the time until the latency is normal: at most twice what the backlog needs, plus 3 s
     sent             the bytes on the worst uplink: at most 1.2 times those of the undisturbed load
     catch-up         the time until a restarted follower has applied its lag: at most 1.3 times what the link needs
+    new leader       the time until a leader whose uplink has narrowed is replaced: at most 10 s, as is that recovery
 
 The exit code is 1 if a run fails, a history is not linearizable, or this checkout misses a target.
 """

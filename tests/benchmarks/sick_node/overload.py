@@ -37,6 +37,7 @@ RAMP_S, STEADY_S = 6, 10
 LEAD_S, CALM_S, POLL_S = 0.5, 3, 0.2
 """The load before a disturbance, the time of normal latency that ends a run, and the interval of that check."""
 LATENCY_MARGIN_S = 0.3
+REPLACEMENT_WAIT_S = 30
 MAX_FRAMING_RATIO, MAX_IDLE_BYTES_PER_S = 1.1, 15_000
 WIDE_LINK_MBIT = 10_000
 MAX_FILL_VALUE_BYTES = 250_000
@@ -54,7 +55,10 @@ def measure_overload(setup: Setup, case: OverloadCase, log_dir: Path, await_batc
         cluster.await_leader(BATCH_START_WAIT_S)
         await_batch()
         trial = Trial(cluster, setup, case, log_dir)
-        figures = trial.measure_recovery() if case.has_recovery else trial.measure_successes()
+        if case.needs_new_leader:
+            figures = trial.measure_replacement()
+        else:
+            figures = trial.measure_recovery() if case.has_recovery else trial.measure_successes()
         figures |= {"new_terms": trial.count_new_terms(), "load_average": os.getloadavg()[0]}
     log = trial.read_log()
     check_log(log)
@@ -91,7 +95,7 @@ class Trial:
         leader = cluster.await_leader()
         self._nodes = [leader, *random.sample([node for node in cluster.nodes if node != leader], 2)]
         self._first_term = cluster.fetch_term()
-        self._limit_uplinks(case.narrow_positions)
+        self._limit_uplinks(() if case.needs_new_leader else case.narrow_positions)
         (log_dir / "fault.log").write_text(f"{case.describe()}\nL, F1 and F2 are the nodes {self._nodes}\n")
 
     def read_log(self) -> ClientLog:
@@ -139,6 +143,23 @@ class Trial:
             node_log = (self._log_dir / f"node{self._nodes[F2]}.log").read_text()
             assert re.search("installed the snapshot|applied snapshot", node_log), "F2 caught up without a snapshot"
         return figures | {"max_recovery_s": limit_s, "baseline_ms": 1000 * baseline_s}
+
+    def measure_replacement(self) -> Figures:
+        """Narrow the links under the load, and time the change of leader and the return to a normal latency."""
+        baseline_s, _ = self._measure_undisturbed()
+        max_latency_s = 2 * baseline_s + LATENCY_MARGIN_S
+        figures = {"baseline_ms": 1000 * baseline_s}
+        with self._run_load(self._case.client_position):
+            threading.Event().wait(self._setup.warm_up_s)
+            assert not self.count_new_terms(), "the leader changed too early"
+            self._limit_uplinks(self._case.narrow_positions)
+            start = time.time()
+            while "recovery_s" not in figures and time.time() < start + REPLACEMENT_WAIT_S + CALM_S:
+                threading.Event().wait(POLL_S)
+                if self._cluster.find_leader(self._nodes[F1:]):
+                    figures.setdefault("replacement_s", time.time() - start)
+                    figures |= self._find_recovery(start, max_latency_s)
+        return figures
 
     def _measure_undisturbed(self) -> tuple[float, list[float]]:
         """The best latency, and the bytes per put on each uplink.
@@ -188,6 +209,7 @@ class Trial:
     def _await_recovery(self, start: float, limit_s: float, max_latency_s: float, missed_revision: int) -> Figures:
         """Wait until the backlog is gone and the latency is normal, or that is overdue. Returns the times."""
         figures: Figures = {}
+        drained_at = start + self._case.compute_drain_s()
         while time.time() < start + limit_s + CALM_S + 1:
             threading.Event().wait(POLL_S)
             if self._case.leader_fsync_s:
@@ -196,14 +218,19 @@ class Trial:
             if missed_revision and not figures:
                 if self._cluster.fetch_revision(self._nodes[F2]) >= missed_revision:
                     figures["catch_up_s"] = time.time() - start
-            elif time.time() > start + self._case.compute_drain_s():
-                puts = self.read_log().operations
-                recovery_s = find_recovery_s(puts, start, max_latency_s)
-                # The log lacks the puts in flight, which may be late if it has a gap or has stopped growing.
-                has_gap = any(put.written[1] > len(puts) for put in puts)
-                if recovery_s < math.inf and not has_gap and time.time() - puts[-1].started_at < max_latency_s:
-                    return figures | {"recovery_s": recovery_s}
+            elif time.time() > drained_at and (recovery := self._find_recovery(start, max_latency_s)):
+                return figures | recovery
         return figures
+
+    def _find_recovery(self, start: float, max_latency_s: float) -> Figures:
+        """The recovery time of the running load, or no figure if it has not recovered yet."""
+        puts = self.read_log().operations
+        recovery_s = find_recovery_s(puts, start, max_latency_s)
+        # The log lacks the puts in flight, which may be late if it has a gap or has stopped growing.
+        has_gap = any(put.written[1] > len(puts) for put in puts)
+        if recovery_s < math.inf and not has_gap and time.time() - puts[-1].started_at < max_latency_s:
+            return {"recovery_s": recovery_s}
+        return {}
 
     def _run_load(self, *positions: int) -> AbstractContextManager[None]:
         nodes = [self._nodes[position] for position in positions]

@@ -58,6 +58,8 @@ class OverloadCase(NamedTuple):
     leader_fsync_s: float = 0.0
     client_position: int = F1
     narrow_positions: Sequence[int] = (LEADER, F1, F2)
+    needs_new_leader: bool = False
+    """Whether the links become narrow only under the load and stay so, and another leader could carry that load."""
 
     @property
     def has_recovery(self) -> bool:
@@ -99,6 +101,8 @@ class OverloadCase(NamedTuple):
             parts.append(f"F2 lacks {self.lag_bytes / 1e6:.0f} MB of {'snapshot' if self.needs_snapshot else 'log'}")
         if self.leader_fsync_s:
             parts.append(f"L's fsync takes {self.leader_fsync_s} s")
+        if self.needs_new_leader:
+            parts.append("only L's uplink narrows, permanently")
         return "; ".join(parts)
 
 
@@ -112,6 +116,7 @@ NAMED_CASES = {
         OverloadCase("24-writers", 100, 500_000, writer_count=24),
         OverloadCase("snapshot", 5, 1_000, 4, lag_bytes=20_000_000, needs_snapshot=True),
         OverloadCase("catch-up", 100, 1_000, 4, lag_bytes=100_000_000, leader_fsync_s=0.6, client_position=F2),
+        OverloadCase("leader-10mbit", 10, 100_000, 10, narrow_positions=(LEADER,), needs_new_leader=True),
     )
 }
 

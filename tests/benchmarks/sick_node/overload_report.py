@@ -14,6 +14,7 @@ from tests.benchmarks.systems import DANUBE
 
 MIN_SUCCESS_SHARE, MAX_TRAFFIC_RATIO, MAX_CATCH_UP_RATIO = 0.8, 1.2, 1.3
 TARGETS = SUCCESSES, RECOVERY, TRAFFIC, CATCH_UP = "puts/s", "recovery, s", "sent, MB", "catch-up, s"
+REPLACEMENT, MAX_REPLACEMENT_S = "new leader, s", 10
 
 
 class Verdict(NamedTuple):
@@ -42,6 +43,9 @@ def judge_run(run: Run) -> dict[str, Verdict]:
     case, figures = get_case(run), run.figures
     if not figures:
         return {}
+    if case.needs_new_leader:
+        names = {REPLACEMENT: "replacement_s", RECOVERY: "recovery_s"}
+        return {target: Verdict(figures.get(name, math.inf), MAX_REPLACEMENT_S) for target, name in names.items()}
     if not case.has_recovery:
         best_rate = min(case.puts_per_s or math.inf, case.capacity_per_s)
         return {SUCCESSES: Verdict(figures["successes_per_s"], MIN_SUCCESS_SHARE * best_rate, is_minimum=True)}
@@ -66,11 +70,12 @@ def _rank_run(run: Run) -> tuple[int | str, ...]:
 
 
 def _format_runs(runs: Sequence[Run], has_descriptions: bool) -> str:
-    lines = [["scenario", "store", "client", *TARGETS, "failed puts", "case"]]
+    targets = (*TARGETS, REPLACEMENT) if any(get_case(run).needs_new_leader for run in runs) else TARGETS
+    lines = [["scenario", "store", "client", *targets, "failed puts", "case"]]
     for run in sorted(runs, key=_rank_run):
         verdicts = judge_run(run)
         failures = "{failed_puts:g} of {puts:g}".format(**run.figures) if run.figures else "the run FAILED"
-        cells = [str(verdicts.get(target, "")) for target in TARGETS]
+        cells = [str(verdicts.get(target, "")) for target in targets]
         lines.append([run.case, run.system, run.client, *cells, failures, get_case(run).describe()])
     return format_markdown([cells if has_descriptions else cells[:-1] for cells in lines])
 
