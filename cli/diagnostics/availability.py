@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from danube_raft.config.thresholds import FSYNC_STUCK_MS
-from danube_raft.node.condition import FULL_DISK, LOST_FILE, Condition
+from danube_raft.node.condition import FULL_DISK, LOST_FILE
 from danube_raft.node.readiness import (
     NOT_CAUGHT_UP_FINDING,
     OUT_OF_MEMORY_REMEDY,
@@ -88,7 +88,7 @@ def _is_down(node: SurveyedNode) -> bool:
 def _misses_pings(node: SurveyedNode, survey: Survey) -> bool:
     """Whether a voter responds to the leader's heartbeats, but not to its larger pings. A read-only node never does."""
     unresponsive_ids = survey.leader.diagnostics.get("unresponsive_voters", ()) if survey.leader else ()
-    is_reachable = bool(node.member.get("reachable")) and Condition(node.status).can_vote
+    is_reachable = bool(node.member.get("reachable")) and node.condition.can_vote
     return is_reachable and node.member.get("node_id") in unresponsive_ids
 
 
@@ -174,7 +174,7 @@ def _advise_on_disks(survey: Survey) -> str:
     """Name the running voters whose disks hinder elections and commits, with the remedy; empty if there are none."""
     steps = []
     for node in survey.voters:
-        condition = Condition(node.status)
+        condition = node.condition
         if condition.has(LOST_FILE):
             steps.append(f"keep {node.name} running, because it has lost files")
         elif condition.has(FULL_DISK):
@@ -199,7 +199,7 @@ def _advise_on_quorum(survey: Survey) -> str:
         advice = "if this lasts for more than a few seconds, check the network between the Raft ports"
     else:
         advice = "start the voters that are down, or repair the network between the hosts"
-    if any(Condition(node.status).has(LOST_FILE) for node in survey.nodes):
+    if any(node.condition.has(LOST_FILE) for node in survey.nodes):
         # The advice on seeds includes a restart, which would discard that node's data.
         return "; ".join(filter(None, (disk_advice, advice)))
     return "; ".join(filter(None, (disk_advice, advice, f"the cluster then resumes automatically. {_SEED_ADVICE}")))
@@ -211,7 +211,7 @@ def _are_all_voters_running(survey: Survey) -> bool:
 
 def _can_persist(node: SurveyedNode) -> bool:
     is_stuck = node.is_waiting_for_disk or node.diagnostics.get("sync_waits_ms", 0) > FSYNC_STUCK_MS
-    return Condition(node.status).can_persist and not is_stuck
+    return node.condition.can_persist and not is_stuck
 
 
 def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
@@ -234,7 +234,7 @@ def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding
 
 def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     status = node.status
-    condition = Condition(status)
+    condition = node.condition
     if condition.has(LOST_FILE):
         pass  # this explains the other symptoms, whose advice to restart the node would discard its data
     elif node.is_empty and not node.member and not status.get("leader_id"):
@@ -311,7 +311,7 @@ def check_nodes(survey: Survey) -> list[Finding]:
 
 def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
     """Whether a voter is part of the quorum, or could be; None if neither the voter nor a leader has reported on it."""
-    if not Condition(node.status).can_vote or not _can_persist(node):
+    if not node.condition.can_vote or not _can_persist(node):
         return False
     if survey.leader is not None and "healthy_voter_ids" in survey.leader.status:
         # The voter may have exited after the leader's report.
@@ -332,7 +332,7 @@ def _diagnose_quorum_loss(
     `is_quorum_possible` means that the `unknown_voter_count` voters could complete a quorum.
     """
     advice = f"{_advise_on_quorum(survey)}. {_SNAPSHOT_ADVICE}"
-    has_lost_files = any(Condition(node.status).has(LOST_FILE) for node in survey.nodes)
+    has_lost_files = any(node.condition.has(LOST_FILE) for node in survey.nodes)
     if not has_lost_files and survey.nodes_with_state and any(node.is_replaced_by_empty_node for node in survey.nodes):
         newest_node = max(survey.nodes_with_state, key=lambda node: node.status.get("applied_index", 0))
         endpoint = newest_node.name if newest_node.relayed_node_id else newest_node.endpoint
@@ -343,9 +343,7 @@ def _diagnose_quorum_loss(
         )
     if not is_quorum_possible:
         # A voter that lags or has a slow disk is not healthy, but may still acknowledge entries.
-        voting_count = sum(
-            bool(node.member.get("reachable")) and Condition(node.status).can_vote for node in survey.voters
-        )
+        voting_count = sum(bool(node.member.get("reachable")) and node.condition.can_vote for node in survey.voters)
         may_commit = survey.leader is not None and voting_count > len(survey.voters) // 2
         effect = "writes are slow or fail" if may_commit else "the cluster cannot accept writes"
         return Finding(PROBLEM, f"{health_text}: {effect}", advice)

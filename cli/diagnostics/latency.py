@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from danube_raft.config.thresholds import FSYNC_STALL_MS
-from danube_raft.node.condition import Condition
 from danube_raft.wire.codec import as_named_tuple
 
 from ..output import format_duration
@@ -80,8 +79,7 @@ def _fsync_latency(node: SurveyedNode) -> _Latency | None:
 def has_slow_disk(node: SurveyedNode) -> bool:
     """Whether `check_fsync_latency` reports a problem for this node."""
     latency = _fsync_latency(node)
-    is_stalled = node.diagnostics.get("sync_waits_ms", 0) > FSYNC_STALL_MS
-    return is_stalled or (latency is not None and latency.mean_ms > FSYNC_THRESHOLDS.problem_ms)
+    return node.has_overdue_fsync or (latency is not None and latency.mean_ms > FSYNC_THRESHOLDS.problem_ms)
 
 
 def has_slow_round_trips(node: SurveyedNode, survey: Survey) -> bool:
@@ -97,8 +95,7 @@ def check_fsync_latency(survey: Survey) -> list[Finding]:
     for node in survey.nodes_with_diagnostics:
         pending_fsync_ms = node.diagnostics["sync_waits_ms"]
         latency = _fsync_latency(node)
-        # A node that has lost files or run out of space abandons its last write.
-        if pending_fsync_ms > FSYNC_STALL_MS and Condition(node.status).can_vote:
+        if node.has_overdue_fsync:
             findings.append(
                 Finding(
                     PROBLEM,

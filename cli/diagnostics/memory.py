@@ -59,7 +59,7 @@ def check_quota_fits_cluster(status: NodeStatus, quota_bytes: int) -> list[Findi
 def _check_capacity(survey: Survey) -> list[Finding]:
     """Warn before the store fills the memory. The `nodes` check reports a store that has filled it."""
     statuses = [node.status for node in survey.nodes_with_state if "memory_capacity_bytes" in node.status]
-    if not statuses or any(Condition(status).has(LOW_MEMORY) for status in statuses):
+    if not statuses or any(Condition.from_status(status).has(LOW_MEMORY) for status in statuses):
         return []
     status = min(statuses, key=lambda status: status["memory_capacity_bytes"])
     state_bytes, capacity_bytes = status["state_bytes"], status["memory_capacity_bytes"]

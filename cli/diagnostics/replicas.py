@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.node.condition import Condition
 from danube_raft.wire import features
 
 from ..output import format_duration
@@ -58,7 +57,7 @@ def check_lag(survey: Survey) -> list[Finding]:
             )
     # A few large entries are enough for a node to fall behind. The check of the nodes reports that with its cause.
     is_any_node_behind = any(
-        not Condition(node.status).can_persist or node.status.get("serves") is False for node in survey.responding_nodes
+        not node.condition.can_persist or node.status.get("serves") is False for node in survey.responding_nodes
     )
     if is_any_node_behind or not lags:
         return findings

@@ -54,7 +54,7 @@ def check_storage_quota(survey: Survey) -> list[Finding]:
 def _check_usage(all_statuses: Iterable[NodeStatus], usage: QuotaStatus) -> list[Finding]:
     """The `nodes` check reports a store or disk that is already full."""
     statuses = [status for status in all_statuses if status.get("disk_free_bytes") is not None]
-    if not statuses or any(Condition(status).has(LOW_SPACE, FULL_DISK, FULL_STORE) for status in statuses):
+    if not statuses or any(Condition.from_status(status).has(LOW_SPACE, FULL_DISK, FULL_STORE) for status in statuses):
         return []
     if usage["state_bytes"] > 0.8 * usage["quota_bytes"]:
         return [Finding(WARNING, describe_usage(usage), f"save a backup, then {FULL_STORE_REMEDY}")]

@@ -24,6 +24,7 @@ from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.port_probe import PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
+from danube_raft.config.thresholds import FSYNC_STALL_MS
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, Unauthenticated
 from danube_raft.net import UNIX_PREFIX, expand_endpoint, is_unix_endpoint, resolve
 from danube_raft.node.condition import Condition
@@ -101,6 +102,15 @@ class SurveyedNode:
         if self.relayed_node_id:
             return store.member_report(self.relayed_node_id, report, self.endpoint)
         return getattr(store, report)(self.endpoint)
+
+    @property
+    def condition(self) -> Condition:
+        return Condition.from_status(self.status)
+
+    @property
+    def has_overdue_fsync(self) -> bool:
+        """False for a node that has lost files or run out of space, because it abandons its last write."""
+        return self.diagnostics.get("sync_waits_ms", 0) > FSYNC_STALL_MS and self.condition.can_vote
 
     @property
     def is_leader(self) -> bool:
@@ -299,9 +309,7 @@ class Surveyor:
     def _recount_voters(self, leader: SurveyedNode, voters: list[SurveyedNode]) -> None:
         """Wait briefly until the leader counts all voters that appear healthy, as after a start or an election."""
         expected_ids = {
-            node.member["node_id"]
-            for node in voters
-            if node.status.get("leader_id") and Condition(node.status).can_persist
+            node.member["node_id"] for node in voters if node.status.get("leader_id") and node.condition.can_persist
         }
         with suppress(DanubeRaftError):
             for _ in range(RECOUNT_ATTEMPTS):

@@ -20,11 +20,10 @@ from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.record import LockInfo, sort_lock_queue
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, when
-from danube_raft.config.thresholds import FSYNC_STALL_MS
 from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
-from danube_raft.node.condition import FULL_DISK, LOW_SPACE, Condition
+from danube_raft.node.condition import FULL_DISK, LOW_SPACE
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
@@ -111,8 +110,8 @@ def _node_json(node: SurveyedNode) -> dict[str, Any]:
             for name in ("role", "term", "disk_free_bytes", "keys", "revision", "state_bytes", "watchers")
         },
         "quota_bytes": node_quota_bytes(status) if "state_bytes" in status and not node.is_empty else None,
-        "is_stuck": diagnostics.get("sync_waits_ms", 0) > FSYNC_STALL_MS,
-        "low_space": Condition(status).has(LOW_SPACE, FULL_DISK),
+        "is_stuck": node.has_overdue_fsync,
+        "low_space": node.condition.has(LOW_SPACE, FULL_DISK),
         "version": status.get("version", "0.1.0") if status else None,
         "connections": status.get("counters", {}).get(CLIENT_CONNECTIONS),
         **{name: diagnostics.get(name, ()) for name in ("requests", "syncs")},

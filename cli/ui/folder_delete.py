@@ -76,7 +76,7 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
         "caveats": key_groups_json(caveats),
         "exceeds_history": UndoObstacle.HISTORY in undo_obstacles,
         "exceeds_quota": _would_undo_exceed_quota(scope, revision),
-        "is_out_of_space": Condition(scope.status).has(FULL_STORE, LOW_SPACE, LOW_MEMORY, FULL_DISK)
+        "is_out_of_space": Condition.from_status(scope.status).has(FULL_STORE, LOW_SPACE, LOW_MEMORY, FULL_DISK)
         or bool(scope.status.get("alarms")),
     }
 

@@ -23,7 +23,7 @@ def find_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
     A full store is an alarm of the member with the lowest node ID, so that all members report the same alarm.
     """
     full_node_ids = list(status.get("low_space_node_ids", ()))
-    condition = Condition(status)
+    condition = Condition.from_status(status)
     if condition.has(LOST_FILE):
         # Liveness probes exclude NOSPACE. With CORRUPT, they would restart the node and so discard its data.
         full_node_ids.append(node_id)

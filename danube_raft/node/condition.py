@@ -1,24 +1,27 @@
 """The condition of a node: what it can do now, and why not.
 
-`FAULTS` has one row for each kind of fault. A detector only reports that its fault is active, under the fault's code,
-which is also a field of `status`. Admission, the probes, the redirects of the etcd port, the metrics and `doctor` build
-a `Condition` from those fields, and ask it for an ability. This works with the status of every release.
+`FAULTS` has one row for each kind of fault, and every fault takes the same path:
 
-To add a kind of fault, add a row, and call `ConsensusState.set_fault` from a detector in `consensus/faults/`. Such a
-row has no `details`, and if it prevents voting, its detector also calls `Core.become_passive`. The thresholds for the
-disk are in `config/thresholds.py`.
+    detector --set_fault--> Condition of its process --local.Faults--> kv-server (admission), supervisor (probes)
+                                                     --status_fields--> `status` --from_status--> clients of the node
+
+The clients include the etcd port and `doctor`. `from_status` reads the status of every release.
+
+To add a kind of fault, add a row, and call `set_fault` from a detector. If the fault prevents voting, its detector also
+calls `Core.become_passive`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from enum import Flag, auto
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from danube_raft.config import MIB
 from danube_raft.errors import NoLeader, NoSpace, Rejected
 from danube_raft.node.readiness import Reason, first_sentence
-from danube_raft.wire import client
+from danube_raft.wire import client, local
 
 
 class Ability(Flag):
@@ -36,15 +39,18 @@ class Ability(Flag):
     """Serve current reads and watches. Without it, a node acts as if it had no leader, so that its clients move."""
 
 
-class Fault(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class Fault:
     """One kind of fault."""
 
     code: str
+    """The name of the fault in the metrics, and of its field in `status`."""
     prevents: Ability
     finding: str
-    """A template for `str.format`, which `details` fills from the status."""
+    """A template for `str.format`, which the details of the active fault fill."""
     remedy: str
     details: Callable[[Mapping[str, Any]], tuple[object, ...]] = lambda _: ()
+    """Reads the details from a status."""
     error: Callable[[str], Rejected] = NoLeader
     """Builds the error for a rejected request from the text of the reason."""
     explains: tuple[str, ...] = ()
@@ -64,12 +70,12 @@ class Fault(NamedTuple):
 
 
 FAULTS: Final = (
-    Fault(
+    OTHER_CLUSTER := Fault(
         "other_cluster",
         Ability(0),
         "{}",
         "check seed_nodes, which must list the nodes of one cluster only",
-        details=lambda status: (first_sentence(status["other_cluster"]),),
+        details=lambda status: (first_sentence(str(status["other_cluster"])),),
     ),
     LOST_FILE := Fault(
         "lost_file",
@@ -127,7 +133,7 @@ FAULTS: Final = (
         "not enough memory: node {} cannot hold a store of more than {:.0f} MiB, so writes that need more space are "
         "rejected",
         "delete keys, or give that node more memory",
-        details=lambda status: (status["memory_node_id"], status["memory_capacity_bytes"] / MIB),
+        details=lambda status: (status.get("memory_node_id", 0), status.get("memory_capacity_bytes", 0) / MIB),
         error=NoSpace,
     ),
     FULL_STORE := Fault(
@@ -142,11 +148,40 @@ FAULTS: Final = (
 
 
 class Condition:
-    """The faults in a node's status, and the abilities that they leave. Never modified, and cheap to query."""
+    """The active faults of a node or of one of its processes, and the abilities that they leave. Cheap to query."""
 
-    def __init__(self, status: Mapping[str, Any]) -> None:
-        self._status = status
-        active = [fault for fault in FAULTS if status.get(fault.code)]
+    def __init__(self, *messages: local.Faults) -> None:
+        self._details = {FAULTS[row]: details for message in messages for row, details in message.active}
+        self._refresh()
+
+    @classmethod
+    def from_status(cls, status: Mapping[str, Any]) -> Condition:
+        """Read the response to a `status` request, in which a lost file also sets `read_only`."""
+        condition = cls()
+        for fault in FAULTS:
+            if status.get(fault.code) and not (fault is FULL_DISK and condition.has(LOST_FILE)):
+                condition.set_fault(fault, *fault.details(status), is_active=True)
+        return condition
+
+    def status_fields(self) -> Any:
+        """The fields of `status` for the active faults. Each has the fault's detail if that is a text, or else True."""
+        return {
+            fault.code: details[0] if details and isinstance(details[0], str) else True
+            for fault, details in self._details.items()
+        }
+
+    def set_fault(self, fault: Fault, *details: object, is_active: bool) -> bool:
+        """Record the result of a detector. Returns whether the fault has started or ended."""
+        previous_details = self._details.pop(fault, None)
+        if is_active:
+            self._details[fault] = details
+        if self._details.get(fault) != previous_details:
+            self._refresh()
+        return is_active == (previous_details is None)
+
+    def _refresh(self) -> None:
+        active = [fault for fault in FAULTS if fault in self._details]
+        self.message = local.Faults(tuple((FAULTS.index(fault), self._details[fault]) for fault in active))
         self.faults = [fault for fault in active if not any(fault.code in other.explains for other in active)]
         self.can_vote = self._can(Ability.VOTE)
         self.can_persist = self._can(Ability.PERSIST)
@@ -159,10 +194,14 @@ class Condition:
 
     def has(self, *faults: Fault) -> bool:
         """Whether any of these faults is active, even if another fault explains it."""
-        return any(self._status.get(fault.code) for fault in faults)
+        return any(fault in self._details for fault in faults)
 
     def reason(self, fault: Fault) -> Reason:
-        return fault.describe(*fault.details(self._status))
+        return fault.describe(*self._details[fault])
+
+    def describe(self) -> list[str]:
+        """Describe each fault that no other fault explains."""
+        return [self.reason(fault).text for fault in self.faults]
 
     def error(self, ability: Ability) -> Rejected:
         """Return the error for a request that needs an ability which the node lacks."""
@@ -172,5 +211,4 @@ class Condition:
 
 def fault_reasons(status: Mapping[str, Any]) -> list[str]:
     """Describe each fault in a status."""
-    condition = Condition(status)
-    return [condition.reason(fault).text for fault in condition.faults]
+    return Condition.from_status(status).describe()

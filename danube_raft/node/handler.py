@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from danube_raft.config import NEVER
 from danube_raft.wire import peer
+from danube_raft.wire.local import Faults
 
 KV = "kv-server"
 CONSENSUS = "consensus"
@@ -74,6 +75,10 @@ class Handler:
     def next_timer(self) -> int:
         """Return when to call `tick` if no message arrives, in monotonic ms; NEVER if no timer is set."""
         return NEVER
+
+    def faults(self) -> Faults:
+        """Return the faults that this process has detected, as of its last report or later."""
+        return Faults()
 
     def report(self, now: int) -> Mapping[str, object]:  # noqa: ARG002
         """Return the data for metrics, health checks and `status`, as declared in `wire/status.py`.

@@ -13,7 +13,7 @@
 - A candidate holds its RequestVote messages until its own vote is durable, and counts that vote only then.
 - After a lost election or a split vote, the node retries in `retry_min_ms` to `retry_max_ms`. If no voter rejected it,
   the voters may merely be slow, so the delay doubles each time, up to an election timeout.
-- A sole voter campaigns immediately. A node with a stalled disk does not campaign.
+- A sole voter campaigns immediately. A node with a frozen disk (`disk.py`) does not campaign.
 
 No timeout has to cover an fsync:
 
@@ -29,7 +29,6 @@ No timeout has to cover an fsync:
 from __future__ import annotations
 
 from danube_raft.config import NEVER
-from danube_raft.config.thresholds import long_stall_ms
 from danube_raft.raft import follower, leader, quorum
 from danube_raft.raft.state import CANDIDATE, FOLLOWER, PRE_CANDIDATE, RaftState
 from danube_raft.wire import peer
@@ -44,7 +43,7 @@ def tick_follower(state: RaftState) -> None:
     state.leader_id = 0
     if not state.can_campaign():
         state.election_at = NEVER  # restarted by a leader's message, or when this node may campaign
-    elif state.is_voting or state.writes.is_stalled(state.now, long_stall_ms(state.config)):
+    elif state.is_voting or state.disk.is_frozen(state.now):
         state.election_at = state.now + state.random_election_backoff_ms()
     else:
         become_pre_candidate(state)
@@ -54,7 +53,7 @@ def tick_candidate(state: RaftState) -> None:
     """Start a new round with Pre-Vote, because the previous round was lost or split."""
     if state.now < state.election_at:
         return
-    if state.writes.is_stalled(state.now, long_stall_ms(state.config)):
+    if state.disk.is_frozen(state.now):
         state.election_at = state.now + state.random_election_backoff_ms()
         return
     if state.role == CANDIDATE and False not in state.votes.values():
@@ -69,7 +68,7 @@ def on_vote_durable(state: RaftState) -> None:
         return
     # One long stall says little about the next fsync, so the limit grows with the terms that have had no leader.
     max_wait_ms = state.config.election_max_ms << min(max(state.term - state.log.last_term - 1, 0), 8)
-    state.vote_settles_at = state.now + min(2 * state.writes.latency_ms(state.now), max_wait_ms)
+    state.vote_settles_at = state.now + min(2 * state.disk.latency_ms(state.now), max_wait_ms)
     if state.role == CANDIDATE:
         state.votes[state.node_id] = True
         backoff_ms = state.random_election_backoff_ms() << min(state.timed_out_elections, 8)
@@ -85,7 +84,7 @@ def campaign_if_sole_voter(state: RaftState) -> None:
         state.role == FOLLOWER
         and state.membership.is_sole_voter(state.node_id)
         and state.can_campaign()
-        and not state.writes.is_stalled(state.now, long_stall_ms(state.config))
+        and not state.disk.is_frozen(state.now)
     ):
         become_pre_candidate(state)
 
@@ -97,7 +96,7 @@ def on_timeout_now(state: RaftState, _header: peer.Header, _message: peer.Timeou
 
 def campaign_against_leader(state: RaftState, *, is_takeover: bool) -> None:
     """Start an election in which the voters take part although they are in contact with the leader."""
-    if state.can_campaign() and not state.writes.is_stalled(state.now, long_stall_ms(state.config)):
+    if state.can_campaign() and not state.disk.is_frozen(state.now):
         become_candidate(state, is_transfer=True, is_takeover=is_takeover)
 
 

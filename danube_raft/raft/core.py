@@ -26,7 +26,7 @@ from danube_raft.raft.output import Output, RandomSource, ReadId, Rejection
 from danube_raft.raft.piggyback import Piggyback
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, PendingSnapshot, RaftState
-from danube_raft.raft.views import DiskView, LeadershipView, LogView, MembershipView
+from danube_raft.raft.views import LeadershipView, LogView, MembershipView
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
@@ -62,7 +62,7 @@ class Core:
         if piggyback is not None:
             self._state.piggyback = piggyback
         self.log = LogView(self._state)
-        self.disk = DiskView(self._state)
+        self.disk = self._state.disk
         self.membership = MembershipView(self._state)
         self.leadership = LeadershipView(self._state)
         self._reported_role: tuple[str, int, int, bool] | None = None
@@ -156,15 +156,15 @@ class Core:
     def transfer_leadership(self, target_id: int, now: int, cause: str = "") -> Rejection | None:
         """Transfer leadership to voter `target_id`. Returns None if the transfer has started or is already in progress.
 
-        If `target_id` is 0, the most up-to-date voter that is fit to lead is chosen. The leader rejects
+        If `target_id` is 0, the most up-to-date voter that is not low on space is chosen. The leader rejects
         proposals during the transfer, and aborts it after the minimum election timeout. `cause` is as in TimeoutNow.
         """
         state = self._state
         state.advance_time(now)
         if state.role != LEADER:
             return Rejection("not-leader" if state.leader_id else "no-leader", state.leader_id)
-        # An unfit leader transfers only to a voter that has reported that it is fit.
-        target_id = target_id or transfer.pick_target(state, include_unreported=state.is_fit_to_lead)
+        # A leader that is low on space transfers only to a voter that has reported that it is not.
+        target_id = target_id or transfer.pick_target(state, include_unreported=not state.low_space)
         return transfer.start(state, target_id, cause)
 
     def step_down(self, now: int) -> None:
@@ -224,13 +224,13 @@ class Core:
             state.commit_to(state.writes.durable_index)
 
     @property
-    def is_fit_to_lead(self) -> bool:
-        """Set by the caller. An unfit node votes and campaigns, but no leader picks it as its successor."""
-        return self._state.is_fit_to_lead
+    def low_space(self) -> bool:
+        """Set by the caller. A node that is low on space votes and campaigns, but is never picked as a successor."""
+        return self._state.low_space
 
-    @is_fit_to_lead.setter
-    def is_fit_to_lead(self, is_fit: bool) -> None:
-        self._state.is_fit_to_lead = is_fit
+    @low_space.setter
+    def low_space(self, is_low: bool) -> None:
+        self._state.low_space = is_low
 
     def enable_commit_offers(self) -> None:
         """Report that every member supports commit offers (`commit_offer.py`)."""
@@ -327,7 +327,7 @@ class Core:
         log_reads, log.read_requests = log.read_requests, []
         if log_reads and state.config.read_log_max_bytes >= MIB:
             min_bytes = min(
-                READ_BYTES_PER_FSYNC_MS * state.writes.latency_ms(state.now), state.config.log_cache_bytes // 2
+                READ_BYTES_PER_FSYNC_MS * state.disk.latency_ms(state.now), state.config.log_cache_bytes // 2
             )
             log_reads = [read._replace(max_bytes=max(read.max_bytes, min_bytes)) for read in log_reads]
         lost_acks, state.lost_acks = tuple(state.lost_acks), []

@@ -93,10 +93,10 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
         match_index,
         state.log.term(match_index),
         not state.passive,
-        not state.is_fit_to_lead,
+        state.low_space,
         message.time_ms,
         received_index=state.verified_index if has_receipt else 0,
-        disk_latency_ms=state.writes.latency_ms(state.now),
+        disk_latency_ms=state.disk.latency_ms(state.now),
         receiver_nonce=header.boot_nonce,
     )
     state.send(header.sender, state.piggyback.exchange(message, reply))
@@ -109,8 +109,8 @@ def follow_unverified(state: RaftState, header: peer.Header, message: peer.Appen
     state.forget_leader_log()
     state.record_leader_contact(leader_id, 0, message.time_ms)
     if isinstance(message, peer.Heartbeat):
-        reply = peer.HeartbeatReply(message.round, 0, 0, not state.passive, not state.is_fit_to_lead, message.time_ms)
-        latency_ms = state.writes.latency_ms(state.now)
+        reply = peer.HeartbeatReply(message.round, 0, 0, not state.passive, state.low_space, message.time_ms)
+        latency_ms = state.disk.latency_ms(state.now)
         reply = reply._replace(disk_latency_ms=latency_ms, receiver_nonce=header.boot_nonce)
         state.send(leader_id, state.piggyback.fill_for_outsider(reply))
 

@@ -206,8 +206,7 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
     _record_peer_liveness(state, progress, message.counted)
     if message.counted:
         progress.read_round = max(progress.read_round, message.round)
-    # `low_space` is the name on the wire for "unfit to lead".
-    progress.is_fit_to_lead, progress.disk_latency_ms = not message.low_space, message.disk_latency_ms
+    progress.low_space, progress.disk_latency_ms = message.low_space, message.disk_latency_ms
     if message.match_index < state.log.purged_index or state.log.matches(message.match_index, message.match_term):
         _handle_ack(state, progress, message.match_index, message.counted)
         if message.counted and 0 < message.received_index <= state.log.last_index:

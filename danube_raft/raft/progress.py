@@ -40,7 +40,7 @@ class PeerProgress:
         "disk_latency_ms",
         "inflight",
         "inflight_bytes",
-        "is_fit_to_lead",
+        "low_space",
         "match_index",
         "next_index",
         "paused",
@@ -89,8 +89,8 @@ class PeerProgress:
         """The last ReadIndex round that the peer has confirmed."""
         self.probed_at = now
         """When the last probe was sent. Keeps ReadIndex heartbeats from multiplying the probes."""
-        self.is_fit_to_lead: bool | None = None
-        """Whether the peer is fit to lead, by its last report; None: no report in this term yet."""
+        self.low_space: bool | None = None
+        """Whether the peer's disk is nearly full, by its last report; None: no report in this term yet."""
         self.disk_latency_ms = 0
         """As in the peer's last `HeartbeatReply`."""
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from danube_raft.config import NEVER, Config
 from danube_raft.raft.cluster_clock import ClusterClock
 from danube_raft.raft.delivery import Delivery
+from danube_raft.raft.disk import Disk
 from danube_raft.raft.log import Log
 from danube_raft.raft.membership import Membership
 from danube_raft.raft.output import PeerMessage, RandomSource, ReadId
@@ -138,6 +139,7 @@ class RaftState:
         self.log = Log(recovered, config.log_cache_bytes)
         self.membership = Membership(recovered.configurations)
         self.writes = LogWrites(recovered.last_index)
+        self.disk = Disk(config, self.writes)
         self.uncommitted = UncommittedSize()
         self.delivery = Delivery(recovered.purged_index, config.unapplied_max_bytes, config.read_log_max_bytes)
         self.clock = ClusterClock(recovered.last_stamp_ms, config.election_min_ms)
@@ -159,7 +161,7 @@ class RaftState:
         self.lost_acks: list[tuple[int, int]] = []
         """(node, index) for each member that has lost acknowledged entries. Reported in the next output."""
         self.pending_snapshot: PendingSnapshot | None = None
-        self.is_fit_to_lead = True
+        self.low_space = False
         self.piggyback = Piggyback()
         # Elections. `election_at` is NEVER while no timer runs: a candidate awaits its disk, or a learner a leader.
         self.is_state_loaded = False

@@ -9,8 +9,8 @@
   term. In the same term, it only starts an election that could have happened anyway.
 - After the minimum election timeout, the leader aborts the transfer and accepts proposals again. It confirms reads
   throughout, because a quorum that replies to a heartbeat in this term had not elected a newer leader when it was sent.
-- A leader that is unfit to lead transfers only to a voter that has reported being fit in this term. Otherwise
-  leadership would circulate forever among nodes that are all unfit.
+- A leader that is low on space transfers only to a voter that has reported free space in this term. Otherwise
+  leadership would circulate forever among nodes that are all low on space.
 - The target is never a learner, a passive peer (which must not campaign), an unresponsive peer, or a peer that needs a
   snapshot.
 - Only one transfer runs at a time. A second request for the same target joins it, and a request for another target is
@@ -47,16 +47,16 @@ def start(state: RaftState, target_id: int, cause: str = "") -> Rejection | None
 
 
 def pick_target(state: RaftState, *, include_unreported: bool) -> int:
-    """The most up-to-date eligible voter that is fit to lead; 0: there is none.
+    """The most up-to-date eligible voter that is not low on space; 0: there is none.
 
-    `include_unreported`: include voters that have not reported their fitness in this term.
+    `include_unreported`: include voters that have not reported their disk space in this term.
     """
     leader_state = state.as_leader
-    accepted_reports = (True, None) if include_unreported else (True,)
+    accepted_reports = (False, None) if include_unreported else (False,)
     candidates = [
         peer_id
         for peer_id, progress in leader_state.peers.items()
-        if progress.is_fit_to_lead in accepted_reports and _is_eligible_transfer_target(state, leader_state, peer_id)
+        if progress.low_space in accepted_reports and _is_eligible_transfer_target(state, leader_state, peer_id)
     ]
     # Prefer peers in the replicate state. A node that stopped less than an election timeout ago still counts as
     # eligible, but is only being probed.

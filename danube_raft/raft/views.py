@@ -24,7 +24,7 @@ class PeerView(Protocol):
     def disk_latency_ms(self) -> int: ...
 
     @property
-    def is_fit_to_lead(self) -> bool | None: ...
+    def low_space(self) -> bool | None: ...
 
 
 class _View:
@@ -93,10 +93,6 @@ class LogView(_View):
         """The commit index that a leader has reported. It may lie beyond the end of this log."""
         return self._state.leader_commit
 
-
-class DiskView(_View):
-    """The writes that wait for this node's disk."""
-
     @property
     def has_unissued_write(self) -> bool:
         """Whether the next output will have a write."""
@@ -106,33 +102,6 @@ class DiskView(_View):
     def is_using_reserve(self) -> bool:
         """Whether this node is a follower that can run only a little further ahead of its disk."""
         return self._state.role == FOLLOWER and follower.is_using_reserve(self._state)
-
-    @property
-    def has_pending_write(self) -> bool:
-        """Whether a write has been issued and is not durable yet."""
-        return bool(self._state.writes.inflight)
-
-    @property
-    def last_write(self) -> tuple[int, int]:
-        """When the last write completed, and its duration in ms. Both are 0 before the first write."""
-        return self._state.writes.last_write
-
-    def oldest_write_age_ms(self, now: int) -> int:
-        """How long the oldest write that is not durable yet has waited for the disk."""
-        inflight_writes = self._state.writes.inflight
-        return now - inflight_writes[0].issued_at if inflight_writes else 0
-
-    def stall_ms(self, now: int) -> int:
-        """For how long the disk has completed no write, although one was due."""
-        return self._state.writes.stall_ms(now)
-
-    def latency_ms(self, now: int | None = None) -> int:
-        """The duration of the last or pending write, by default as of the core's last input."""
-        return self._state.writes.latency_ms(self._state.now if now is None else now)
-
-    def is_idle(self, now: int) -> bool:
-        """Whether the disk has had no work for the maximum election timeout."""
-        return self._state.writes.is_idle(now, self._state.config.election_max_ms)
 
 
 class MembershipView(_View):
@@ -239,5 +208,5 @@ class LeadershipView(_View):
 
     @property
     def may_have_successor(self) -> bool:
-        """On a leader: whether an eligible voter is fit to lead, or has not reported in this term yet."""
+        """On a leader: whether an eligible voter has disk space, or has not reported in this term yet."""
         return transfer.pick_target(self._state, include_unreported=True) != 0

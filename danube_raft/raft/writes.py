@@ -47,8 +47,6 @@ class LogWrites:
     """The next write, the writes in progress, and the held messages."""
 
     __slots__ = (
-        "_acked_at",
-        "_acked_write_issued_at",
         "_hard_state",
         "_pending_bytes",
         "_pending_entries",
@@ -58,6 +56,7 @@ class LogWrites:
         "held_messages",
         "inflight",
         "is_dirty",
+        "last_write",
         "seq",
         "unacked_bytes",
     )  # fmt: skip
@@ -69,8 +68,8 @@ class LogWrites:
         self.inflight: deque[InflightWrite] = deque()
         self.held_messages: deque[HeldMessage] = deque()
         self.unacked_bytes = 0
-        self._acked_at = self._acked_write_issued_at = 0
-        """When the last ack arrived, and when the oldest write that it covered was issued."""
+        self.last_write = (0, 0)
+        """When the last ack arrived, and how long the oldest write that it covered had taken."""
         self._pending_entries: list[Entry] = []
         self._pending_bytes = 0
         self._truncate_from = 0
@@ -167,7 +166,7 @@ class LogWrites:
         """All writes up to `seq` are durable. Returns the messages that were held for them."""
         assert self.durable_seq < seq <= self.seq, "each issued write must be acknowledged once, in order"
         inflight = self.inflight
-        self._acked_at, self._acked_write_issued_at = now, inflight[0].issued_at
+        self.last_write = now, now - inflight[0].issued_at
         last_index = self.durable_index
         while inflight and inflight[0].seq <= seq:
             write = inflight.popleft()
@@ -189,28 +188,6 @@ class LogWrites:
                 released_messages.pop()
             released_messages.append(message)
         return released_messages
-
-    def is_stalled(self, now: int, timeout_ms: int) -> bool:
-        """Whether the disk has acknowledged nothing for `timeout_ms`, although a write was due."""
-        return self.stall_ms(now) > timeout_ms
-
-    def stall_ms(self, now: int) -> int:
-        """For how long the disk has acknowledged nothing, although a write was due."""
-        return max(0, now - max(self.inflight[0].due_at, self._acked_at)) if self.inflight else 0
-
-    def is_idle(self, now: int, duration_ms: int) -> bool:
-        """Whether the disk has had nothing to write for `duration_ms`."""
-        return not self.inflight and now - self._acked_at > duration_ms
-
-    @property
-    def last_write(self) -> tuple[int, int]:
-        """When the last write completed, and how long it took."""
-        return self._acked_at, self._acked_at - self._acked_write_issued_at
-
-    def latency_ms(self, now: int) -> int:
-        """How long the last write took, or the oldest write in flight has taken so far, whichever is longer."""
-        last_latency_ms = self._acked_at - self._acked_write_issued_at
-        return max(last_latency_ms, now - self.inflight[0].issued_at) if self.inflight else last_latency_ms
 
 
 def _supersedes(newer: PeerMessage, older: PeerMessage) -> bool:

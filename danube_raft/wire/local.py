@@ -201,9 +201,7 @@ class ReadReady(NamedTuple):
 class Role(NamedTuple):
     """This node's role, term and leader (0: none), and the cluster time `time_base_ms` at monotonic `time_at_ms`.
 
-    `is_member` is true once this node is a member of the cluster. Until then it forwards nothing. `faults` has the
-    codes of the faults that detectors have set (`node/condition.py`), so that role and condition change together. While
-    `is_draining`, the node is about to be blocked by its disk, but still serves (`consensus/faults/disk_lag.py`).
+    `is_member` is true once this node is a member of the cluster. Until then it forwards nothing.
     """
 
     role: str
@@ -213,20 +211,29 @@ class Role(NamedTuple):
     time_at_ms: int
     commit_index: int
     is_member: bool = True
-    faults: tuple[str, ...] = ()
+
+
+class Faults(NamedTuple):
+    """The faults that the sender has detected, each as its row in `FAULTS` (`node/condition.py`) and its details.
+
+    Sent after a change, also from each process to the supervisor. While `is_draining`, the node reports that its disk
+    blocks it, but still serves (`consensus/faults/disk_stall.py`).
+    """
+
+    active: tuple[tuple[int, tuple[object, ...]], ...] = ()
     is_draining: bool = False
 
 
 class SpaceStatus(NamedTuple):
     """The status of the disk space and of the memory.
 
-    `low` means that this node's disk is nearly full, or that the leader's is and it cannot transfer leadership. If
+    `leader_low_space` means that another node leads, its disk is nearly full, and it cannot transfer leadership. If
     `read_only_index` ≥ 0, this node accepts no writes, and its log is committed up to that index. `free_bytes` is
     this node's free disk space, and `spare_bytes` the part of it above the reserve; both are -1 while space is ample.
     The other fields are those of `peer.Heartbeat`.
     """
 
-    low: bool
+    leader_low_space: bool = False
     read_only_index: int = -1
     memory_capacity_bytes: int = 0
     memory_node_id: int = 0
@@ -579,7 +586,7 @@ Message = (
     | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
     | FreeSpace | FileCheck | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
-    | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients | DiskProbe
+    | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients | DiskProbe | Faults
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

@@ -10,6 +10,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import NoSpace, RaftStateLost, Uncertain
 from danube_raft.kv.restorer import restore
+from danube_raft.node.condition import FAULTS, LOST_FILE, Condition
 from danube_raft.node.handler import LOG
 from danube_raft.storage import snapshot_file
 from danube_raft.storage.data_dir import DataDir
@@ -129,7 +130,11 @@ def test_idle_node_notices_removal_and_keeps_its_state(node, command):
     node.save_keys()
     node.run_shell(command)
     node.advance(FILE_CHECK_INTERVAL_MS)
-    assert node.status()["lost_file"]
+    status = node.status()
+    assert status["lost_file"]
+    assert status["read_only"]
+    for condition in (Condition(node.consensus.faults()), node.kv.replica.condition, Condition.from_status(status)):
+        assert list(filter(condition.has, FAULTS)) == [LOST_FILE]
     node.advance(20_000)
     assert_serves_from_memory(node)
 

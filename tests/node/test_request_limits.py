@@ -7,6 +7,7 @@ import pytest
 
 from danube_raft import errors
 from danube_raft.config import MIB, Config
+from danube_raft.node.condition import Condition
 from danube_raft.node.handler import Credentials, pack_caller
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.system.memory import MemoryLimit
@@ -89,8 +90,8 @@ def test_read_only_node_proposes_no_rejection(tmp_path):
     node = AuthenticatedKv(tmp_path)
     node.write("raise_feature_level", features.LARGE_REQUESTS)
     key = node.add_user("alice", write=("/",))
-    node.receive_from_consensus(node.handler.replica.role._replace(faults=("read_only",)))
-    node.receive_from_consensus(SpaceStatus(low=True, read_only_index=node.machine.applied_index))
+    node.receive_from_consensus(Condition.from_status({"read_only": True}).message)
+    node.receive_from_consensus(SpaceStatus(read_only_index=node.machine.applied_index))
     node.send_and_run(LARGE_TXN[0], 1, *LARGE_TXN[1:], key=key, client_id=7, serial=1)
     assert [reply[0] for reply in node.replies(1)] == [errors.NoSpace.code]
 

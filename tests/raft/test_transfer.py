@@ -225,7 +225,7 @@ def test_repeated_leadership_transfers_lose_no_entries():
 def test_peer_low_on_disk_space_is_transfer_target_only_if_requested():
     """Leadership would only move on again, but an administrator's explicit choice is respected."""
     cluster = cluster_with_leader()
-    cluster[2].is_fit_to_lead = False
+    cluster[2].low_space = True
     cluster.run(200)
     assert transfer(cluster, 0) is None
     cluster.settle()
@@ -256,13 +256,13 @@ def test_leadership_is_not_transferred_if_all_nodes_are_low_on_disk_space():
     """
     cluster = Cluster(3)
     for node_id in cluster.world.nodes:
-        cluster[node_id].is_fit_to_lead = False
+        cluster[node_id].low_space = True
     cluster.elect(1)
     cluster.settle()
     assert transfer(cluster, 0) == UNFIT, "the peers have not reported their disk space yet"
     cluster.run(300)
     assert transfer(cluster, 0) == UNFIT
-    cluster[3].is_fit_to_lead = True
+    cluster[3].low_space = False
     cluster.run(200)
     assert transfer(cluster, 0) is None
     cluster.settle()
@@ -284,16 +284,16 @@ def test_leader_reports_low_space_only_if_no_peer_has_space():
     for node in (1, 2, 3):
         state = cluster[node]._state
         fields[node] = state.piggyback = HeartbeatFields(node, state.config, lambda node=node: cluster[node])
-    cluster[1].is_fit_to_lead = False
+    cluster[1].low_space = True
     cluster.run(200)
     assert [fields[node].leader_low_space for node in (2, 3)] == [False, False]
-    cluster[2].is_fit_to_lead = cluster[3].is_fit_to_lead = False
+    cluster[2].low_space = cluster[3].low_space = True
     cluster.run(300)
     assert [fields[node].leader_low_space for node in (2, 3)] == [True, True]
-    cluster[1].is_fit_to_lead = True
+    cluster[1].low_space = False
     cluster.run(200)
     assert [fields[node].leader_low_space for node in (2, 3)] == [False, False]
-    cluster[1].is_fit_to_lead = False
+    cluster[1].low_space = True
     cluster.run(200)
     cluster.elect(2)
     assert not fields[3].leader_low_space

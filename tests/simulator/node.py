@@ -15,6 +15,7 @@ from zlib import crc32
 
 from danube_raft.errors import RemovedFromCluster
 from danube_raft.node.boot import Boot, Identity
+from danube_raft.node.condition import BLOCKED_BY_DISK, FULL_DISK, LOW_SPACE, Condition
 from danube_raft.node.handler import (
     CLIENTS,
     CONSENSUS,
@@ -125,7 +126,7 @@ class Node:
         """Counts the effects that `run.py` checks for coverage."""
         self.role = _STARTING_ROLE
         """The role that consensus last reported in this boot."""
-        self.low_space = False  # as last reported in this boot
+        self.condition, self.leader_low_space = Condition(), False  # as last reported in this boot
         self.read_only = False
         """Whether the node started on a full disk."""
         self.wall_clock = WallClock(env.schedule, rng)
@@ -232,7 +233,7 @@ class Node:
         log_writer = LogWriter(boot_info, disk, disk.mark, snapshot_io, null_stopwatch, self._free_bytes)
         handlers = {LOG: log_writer, CONSENSUS: self._consensus, KV: self._kv_server}
         self._last_ipc_arrival_times, self._peer_addresses = {}, {}
-        self.role, self.low_space = _STARTING_ROLE, False
+        self.role, self.condition, self.leader_low_space = _STARTING_ROLE, Condition(), False
         self._processes = {
             name: Process(env.schedule, self._rng, self._clock, handler, name, self._route_outbox)
             for name, handler in handlers.items()
@@ -438,8 +439,12 @@ class Node:
         elif isinstance(message, local.LogChunk):
             self.counts["log_chunks"] += 1
         elif isinstance(message, local.SpaceStatus):
-            self.low_space = message.low
-            self.counts["low_on_space"] += message.low
+            self.leader_low_space = message.leader_low_space
+        elif isinstance(message, local.Faults):
+            self.condition = Condition(message)
+            if message.is_draining:
+                self.condition.set_fault(BLOCKED_BY_DISK, is_active=False)
+            self.counts["low_on_space"] += self.condition.has(LOW_SPACE, FULL_DISK)
         else:
             self.snapshot_steps.on_local_message(message, edge == LOG)
 

@@ -410,10 +410,12 @@ class Simulation:
         self._wait_for(
             "every node to catch up after a disk stall",
             CATCH_UP_TIMEOUT_MS,
-            lambda: not any(node.role.faults for node in self.members),
+            lambda: all(node.condition.can_write for node in self.members),
         )
         self._wait_for(
-            "every node to report free disk space", 10_000, lambda: not any(node.low_space for node in self.members)
+            "every node to report free disk space",
+            10_000,
+            lambda: all(node.condition.can_grow and not node.leader_low_space for node in self.members),
         )
         self._wait_for("every alarm to be disarmed", CATCH_UP_TIMEOUT_MS, self.login_workload.is_alarm_disarmed)
         self._wait_for("the quota to be raised", CATCH_UP_TIMEOUT_MS, self.quota_workload.is_quota_ample)
@@ -525,7 +527,7 @@ class Simulation:
     def _has_leader(self):
         """Whether all nodes agree on a leader, except those that need a snapshot or catch up after a disk stall."""
         nodes = [node for node in self.members if node.disk.has_recoverable_state]
-        roles = [node.role for node in nodes if not node.role.faults]
+        roles = [node.role for node in nodes if node.condition.can_write]
         return len({(role.term, role.leader_id) for role in roles}) == 1 and roles[0].leader_id != 0
 
     def _is_at_newest_feature_level(self):

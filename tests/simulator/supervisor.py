@@ -82,7 +82,7 @@ class Supervisor:
                 view.record_progress(now)
                 view.ready = process.handler.ready
                 if view.name == CONSENSUS and view.ready:
-                    view.report = process.handler.report(now)
+                    view.report, view.faults = process.handler.report(now), process.handler.faults()
         if not self._ready_at and all(view.ready for view in self._views):
             self._ready_at = now
 

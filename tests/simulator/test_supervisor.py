@@ -58,7 +58,7 @@ def test_hung_disk_restarts_no_node(victims, disk_wait_state):
         node.disk.sync_hangs_until = cluster.schedule.now + hang_us
     cluster._run_for(2 * SECOND)
     cluster.idle(hang_us - 2_100 * MS)
-    assert victims != "follower" or follower.role.faults
+    assert victims != "follower" or not follower.condition.can_write
     cluster.idle(SECOND)
     cluster.converge()
     assert cluster.boot_epochs == boot_epochs

@@ -84,6 +84,7 @@ LOCAL_MESSAGES = [
     local.MemoryCapacity(9, 4),
     local.KeyRecipients(("a:1", "b:2")),
     local.DiskProbe(),
+    local.Faults(((1, ("mark",)),), True),
 ]  # fmt: skip
 
 

@@ -59,7 +59,7 @@ def _is_read_only_sole_voter(status_reply: WireReply) -> bool:
     """Whether the node serves linearizable reads although its disk keeps it from leading."""
     status = parse_status(status_reply)
     voter_ids = [member["node_id"] for member in status.get("members", ()) if member["kind"] != "learner"]
-    return not Condition(status).can_vote and voter_ids == [status["node_id"]]
+    return not Condition.from_status(status).can_vote and voter_ids == [status["node_id"]]
 
 
 def _linearizable_read(has_leader: bool) -> Check:
@@ -67,7 +67,7 @@ def _linearizable_read(has_leader: bool) -> Check:
 
 
 def _read_if_available(status_reply: WireReply, has_leader: bool, no_leader_reason: str) -> Check:
-    condition = Condition(parse_status(status_reply))
+    condition = Condition.from_status(parse_status(status_reply))
     for fault in condition.faults:
         if fault.strands_clients:
             return condition.reason(fault).text
@@ -79,7 +79,7 @@ def _read_if_available(status_reply: WireReply, has_leader: bool, no_leader_reas
 
 def _check_no_corruption_alarm(has_leader: bool) -> Check:  # noqa: ARG001
     status_reply = yield NodeRequest(StatusOp())
-    condition = Condition(parse_status(status_reply))
+    condition = Condition.from_status(parse_status(status_reply))
     if condition.has(LOST_FILE):
         return condition.reason(LOST_FILE).text
     alarms = active_alarms(status_reply)
@@ -159,7 +159,7 @@ def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) 
     # A load balancer must keep the members that still accept writes.
     for _, kind in find_blocking_alarms(status, node_id):
         if kind.upper() not in excluded:
-            condition = Condition(status)
+            condition = Condition.from_status(status)
             cause = f": {condition.reason(LOST_FILE).text}" if condition.has(LOST_FILE) else ""
             return f"ALARM {kind.upper()}{cause}"
     if is_serializable:

@@ -225,7 +225,11 @@ class _EtcdProcess:
         while True:
             self._leader_poll_event.clear()
             status = await self._query_node_status()
-            if status.get("etcd_member_pending", True) or not status.get("serves") or not Condition(status).can_read:
+            if (
+                status.get("etcd_member_pending", True)
+                or not status.get("serves")
+                or not Condition.from_status(status).can_read
+            ):
                 await asyncio.sleep(RETRY_DELAY_S)
             else:
                 await self._leader_poll_event.wait()

@@ -123,7 +123,7 @@ class Redirects:
         """Whether unary calls must go through `serve`."""
         self._has_leader = True
         self._is_starting = False
-        self._condition = Condition({})
+        self._condition = Condition()
         self._election_ends_at = 0.0
         self._held_calls: dict[Rpc, _HeldCall] = {}
         self._held_bytes = 0
@@ -141,7 +141,7 @@ class Redirects:
     def status_changed(self, status: NodeStatus) -> None:
         """Record the node's status, which is empty if the node does not respond."""
         self._is_starting = not status.get("serves")
-        could_read, self._condition = self._condition.can_read, Condition(status)
+        could_read, self._condition = self._condition.can_read, Condition.from_status(status)
         self._update()
         if could_read and self._is_blocked:
             self._prune_streams()

@@ -143,7 +143,7 @@ async def _catch_up_with_leader(client: Client) -> bool:
             if error.code not in (NoLeader.code, Timeout.code):
                 raise
             if error.code == Timeout.code or await _has_leader(client):
-                if error.code == Timeout.code and not Condition(await _read_status(client)).can_vote:
+                if error.code == Timeout.code and not Condition.from_status(await _read_status(client)).can_vote:
                     raise server_error(Status.RESOURCE_EXHAUSTED, _READ_ONLY_MESSAGE) from None
                 barrier, leader_seen_at = READ_BARRIER, monotonic()
                 if leader_seen_at - started_at >= NODE_REQUEST_TIMEOUT_MS / 1_000:

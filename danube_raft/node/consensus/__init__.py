@@ -11,5 +11,5 @@ leader, and `report_relay.py` carries their requests for another member's report
 | `leadership/` | which voter should lead, and why the leader has changed | `succession.py`, `leader_changes.py` |
 | `snapshots/` | transferring snapshots, and purging the log behind them | `snapshot_coordinator.py` |
 | `history/` | checking that all logs have the same history | `history_check.py` |
-| `faults/` | detecting faults of disk and memory (see `node/condition.py`) | `disk_space.py`, `disk_lag.py` |
+| `faults/` | detecting faults of disk and memory (see `node/condition.py`) | `disk_space.py`, `disk_stall.py` |
 """

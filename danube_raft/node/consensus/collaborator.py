@@ -1,8 +1,8 @@
 """Building blocks of the consensus process: the `Collaborator` base class and the shared `ConsensusState`.
 
 A collaborator implements one feature around the Raft core. It declares the messages that it handles, and overrides the
-hooks that it needs. `handler.py` builds its dispatch tables from a list of collaborators, and calls each hook in the
-order of that list.
+hooks that it needs. `handler.py` builds its dispatch tables from a list of collaborators. No collaborator may depend on
+its position in that list: what one computes in `before_output`, another can use in `run_housekeeping`.
 
 **Ordinary writes and reads call no hook.** `before_output` and `run_housekeeping` run only when housekeeping is due: at
 a timer, after any message that does not concern writes or reads, and with the first message after a heartbeat interval
@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 
 from danube_raft.config import NEVER
 from danube_raft.node.boot import Boot
-from danube_raft.node.condition import Fault
+from danube_raft.node.condition import Condition
 from danube_raft.node.consensus.history.log_hashes import LogHashes
 from danube_raft.node.consensus.peers.heartbeat_fields import HeartbeatFields
 from danube_raft.node.handler import LINKS, FromPeer, ToPeer
@@ -97,27 +97,13 @@ class ConsensusState:
         self.kv_outbox: list[local.Message] = []
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""
         self.housekeeping_due_at = 0
-        self.faults: tuple[str, ...] = ()
-        """The codes of the faults that are active (`set_fault`)."""
+        self.condition = Condition()
         self.is_draining = False
-        """As in `local.Role`."""
-        self._role: local.Role | None = None
+        """As in `local.Faults`."""
 
-    def set_fault(self, fault: Fault, *, is_active: bool) -> None:
-        """Record the result of a detector. It reaches the status, and the kv-server's condition."""
-        if is_active != (fault.code in self.faults):
-            self.faults = tuple(sorted({*self.faults} ^ {fault.code}))
-
-    def send_role(self, role: local.Role) -> None:
-        """Send a role to the kv-server, together with the faults."""
-        self._role = role._replace(faults=self.faults, is_draining=self.is_draining)
-        self.kv_outbox.append(self._role)
-
-    def send_fault_changes(self, now: int) -> None:
-        """Send the role again if the faults have changed since it was sent."""
-        role = self._role
-        if role is not None and (role.faults, role.is_draining) != (self.faults, self.is_draining):
-            self.send_role(role._replace(time_base_ms=self.require_core().cluster_time(now), time_at_ms=now))
+    @property
+    def faults(self) -> local.Faults:
+        return local.Faults(self.condition.message.active, self.is_draining)
 
     def require_core(self) -> Core:
         assert self.core is not None, "the log-writer has not reported the recovered log yet"

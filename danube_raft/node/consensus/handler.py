@@ -23,7 +23,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 
 from danube_raft.config import NEVER
 from danube_raft.config.peer_urls import configured_etcd_member
@@ -36,7 +36,6 @@ from danube_raft.node.consensus.collaborator import (
     NonMemberHandler,
     RaftObserver,
 )
-from danube_raft.node.consensus.faults.disk_lag import DiskLag
 from danube_raft.node.consensus.faults.disk_space import DiskSpace
 from danube_raft.node.consensus.faults.disk_stall import DiskStall
 from danube_raft.node.consensus.faults.lost_files import LostFiles
@@ -134,6 +133,7 @@ class Consensus(Handler):
         self._housekeeping_deadline = NEVER
         """When housekeeping must run even if no message arrives."""
         self._committed_entry_count = 0
+        self._sent_faults = local.Faults()
         self._create_collaborators()
         self._build_dispatch_tables()
 
@@ -158,10 +158,8 @@ class Consensus(Handler):
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._boot_nonce, self._on_member_message, snapshots.on_leader_change)
         self._history_responder = HistoryResponder(state, self._data_losses)
-        disk_stall = DiskStall(state)
-        self._spare_voters = SpareVoters(state, disk_stall)
+        self._spare_voters = SpareVoters(state)
         link_monitor = LinkMonitor(state, nodes.describe_node, self._spare_voters.on_state_ping)
-        # This order is also the order of the messages that the hooks send.
         self._collaborators: tuple[Collaborator, ...] = (
             self._forwarding,
             member_requests,
@@ -172,7 +170,6 @@ class Consensus(Handler):
             link_monitor,
             ChunkSupport(state),
             MemoryCapacities(state.identity.node_id, state.heartbeats),
-            # Must follow `MemoryCapacities`, whose result it passes to the kv-server.
             DiskSpace(state, elections.record_leader_transfer),
             LostFiles(state),
             snapshots,
@@ -180,15 +177,13 @@ class Consensus(Handler):
             self._commit_index_sender,
             self._discovery,
             copy_check,
-            # Must follow the collaborators that change addresses in `run_housekeeping`.
             nodes,
             boots,
             self._history_check,
             self._history_responder,
             self._data_losses,
             ReportRelay(state, self.report, self._diagnostics),
-            DiskLag(state, snapshots.oldest_chunk_age_ms),
-            disk_stall,
+            DiskStall(state, snapshots.oldest_chunk_age_ms),
             self._spare_voters,
         )
 
@@ -282,12 +277,15 @@ class Consensus(Handler):
     def _run_housekeeping(self, core: Core, now: int) -> None:
         """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging."""
         state = self._state
-        assert not core.disk.has_unissued_write, "a commit index, purge or installation must not overtake a write"
+        assert not core.log.has_unissued_write, "a commit index, purge or installation must not overtake a write"
         if state.feature_level >= features.COMMIT_OFFERS:
             core.enable_commit_offers()
         for collaborator in self._collaborators:
             collaborator.run_housekeeping(core, now)
-        state.send_fault_changes(now)
+        self._known_nodes.update_links(core, now)
+        if (faults := state.faults) != self._sent_faults:
+            self._sent_faults = faults
+            state.kv_outbox.append(faults)
         self._housekeeping_deadline = min([collaborator.next_timer(core) for collaborator in self._collaborators])
         is_busy = state.boot.read_only or not self._snapshot_coordinator.is_idle(core)
         state.housekeeping_due_at = (
@@ -391,8 +389,7 @@ class Consensus(Handler):
     def _deliver_committed_entries(self, core: Core, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
         state = self._state
-        _, disk_latency_ms = core.disk.last_write
-        state.kv_outbox.append(local.Committed(entries, now, disk_latency_ms))
+        state.kv_outbox.append(local.Committed(entries, now, core.disk.last_latency_ms))
         node_id = state.identity.node_id
         if (
             state.is_kv_state_loaded
@@ -407,9 +404,12 @@ class Consensus(Handler):
         log.info("role=%s term=%d leader=%d", *log_fields.values(), extra={"fields": log_fields})
         for collaborator in self._collaborators:
             collaborator.role_changed(core, role, now)
-        self._state.send_role(role)
+        self._state.kv_outbox.append(role)
 
     # ---------------------------------------------------------------- reports
+
+    def faults(self) -> local.Faults:
+        return self._state.faults
 
     def report(self, now: int) -> ConsensusStatus:
         core = self._state.core
@@ -431,10 +431,13 @@ class Consensus(Handler):
             "counters": counters,
             "peer_sent_bytes": sent_bytes,
             "peer_received_bytes": received_bytes,
+            "read_only": core.passive,
+            "low_space": False,
+            "other_cluster": "",
         }
         for collaborator in self._collaborators:
             status.update(collaborator.report(core, now))
-        status.update(cast("ConsensusStatus", dict.fromkeys(self._state.faults, True)))
+        status.update(self._state.condition.status_fields())
         return status
 
     def _diagnostics(self, now: int) -> ConsensusDiagnostics:

@@ -39,7 +39,7 @@ from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE, limit_error
-from danube_raft.node.condition import Ability
+from danube_raft.node.condition import LOW_SPACE, Ability
 from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
@@ -227,7 +227,8 @@ class Admission(Service):
             pending_write_bytes *= _estimate_expansion(request)
         write_bytes = request.size if request.size < MIN_LARGE_TXN_BYTES else _weigh_write(request)
         fits_window = pending_write_bytes + write_bytes <= self._memory.write_window_bytes
-        if (fits_window and self._replica.condition.can_grow) or OPERATIONS[request.fields[OP]].kind != WRITE:
+        can_grow = self._replica.condition.can_grow and not self._replica.space.leader_low_space
+        if (fits_window and can_grow) or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
         self.check_can_write()
         machine = self._replica.machine
@@ -235,6 +236,8 @@ class Admission(Service):
             return
         if not self._replica.condition.can_grow:
             raise self._replica.condition.error(Ability.GROW)
+        if not can_grow:
+            raise LOW_SPACE.error("")
         # At most one backup lease exists, and a store that fills the memory needs its backups.
         if not (isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID):
             self._memory.check_growth(pending_write_bytes, write_bytes)

@@ -24,6 +24,7 @@ from danube_raft.errors import DanubeRaftError, InvalidArgument, ProtocolVersion
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Boot
+from danube_raft.node.condition import BLOCKED_BY_DISK, FULL_STORE, Condition
 from danube_raft.node.handler import (
     CLIENTS,
     CONSENSUS,
@@ -193,7 +194,8 @@ class KvServer(Handler):
         handlers: dict[type, list[Callable[[Any, int], None]]] = {
             local.Committed: [self._apply_committed],
             local.Role: [self._on_role_changed],
-            local.SpaceStatus: [self._update_condition],
+            local.SpaceStatus: [self._on_space_status],
+            local.Faults: [self._on_faults],
             local.FileCheck: [self._on_file_check],
         }
         for service in self._services:
@@ -443,22 +445,34 @@ class KvServer(Handler):
             service.state_replaced(now)
         self.snapshots.files.on_state_loaded()
 
-    def _on_file_check(self, message: local.FileCheck, now: int) -> None:
-        if message.lost_file:
-            self._update_condition(message, now)
+    def _on_file_check(self, message: local.FileCheck, now: int) -> None:  # noqa: ARG002
         self.admission.restore_client_port()
         self.snapshots.check_files(now)
 
-    def _update_condition(self, message: local.SpaceStatus | local.FileCheck, now: int) -> None:
-        self.replica.update_condition(message)
+    def _on_faults(self, message: local.Faults, now: int) -> None:
+        replica, could_read = self.replica, self.replica.condition.can_read
+        replica.condition, replica.is_draining = Condition(message), message.is_draining
+        if message.is_draining:
+            replica.condition.set_fault(BLOCKED_BY_DISK, is_active=False)
+        if replica.condition.can_read != could_read:
+            self._on_role_changed(replica.role, now)
+        for service in self._services:
+            service.condition_changed(now)
+
+    def _on_space_status(self, message: local.SpaceStatus, now: int) -> None:
+        self.replica.space = message
         for service in self._services:
             service.condition_changed(now)
 
     def _on_role_changed(self, role: local.Role, now: int) -> None:
-        self.replica.update_condition(role)
+        self.replica.role = role
+        self.replica.leader_id = role.leader_id if self.replica.condition.can_read else 0
         self.replica.replies.term = role.term
         for service in self._services:
             service.role_changed(now)
+
+    def faults(self) -> local.Faults:
+        return self.replica.store_condition.message
 
     def report(self, now: int) -> KvStatus:
         replica, machine = self.replica, self.replica.machine
@@ -477,7 +491,8 @@ class KvServer(Handler):
             "feature_level": machine.feature_level,
             "quota_bytes": machine.quota_bytes,
             "configured_quota_bytes": replica.config.quota_bytes,
-            "full": machine.is_full,
+            "full": False,
+            "low_memory": False,
             "on_container_layer": self._is_on_container_layer,
             "alarms": machine.alarms.active,
             "auth_enabled": machine.users.accounts.is_enabled,
@@ -497,6 +512,8 @@ class KvServer(Handler):
         }
         for service in self._services:
             status.update(service.report())
+        replica.store_condition.set_fault(FULL_STORE, is_active=machine.is_full)
+        status.update(replica.store_condition.status_fields())
         return status
 
 

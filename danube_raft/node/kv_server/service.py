@@ -20,7 +20,7 @@ from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Identity
-from danube_raft.node.condition import LOST_FILE, LOW_SPACE, Condition
+from danube_raft.node.condition import Condition
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.clients.requests import ClientRequest, Replies, SlowRequestLog
 from danube_raft.wire import local
@@ -57,10 +57,10 @@ class Service:
         """Called when the process starts. May raise DiskFailed."""
 
     def role_changed(self, now: int) -> None:
-        """Called when consensus has reported a role, which is in `Replica.role`."""
+        """Called when consensus has reported `Replica.role`, or a fault has changed `Replica.leader_id`."""
 
     def condition_changed(self, now: int) -> None:
-        """Called when `Replica.space` has changed, or a file is lost. Other faults arrive with `role_changed`."""
+        """Called when consensus has reported `Replica.condition` or `Replica.space`."""
 
     def entry_applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
         """Called after each applied entry while this service is listening."""
@@ -97,10 +97,13 @@ class Replica:
         """An installed snapshot replaces it: never keep a reference to it or to its parts."""
         self.role = local.Role("starting", 0, 0, 0, 0, 0)
         """The last role that consensus has reported."""
-        self.space = local.SpaceStatus(low=False)
-        self._lost_file = ""
-        self.condition = Condition({})
-        """The faults that consensus has reported. Memory and quota are checked for each write instead."""
+        self.space = local.SpaceStatus()
+        self.condition = Condition()
+        """The faults that consensus has reported."""
+        self.is_draining = False
+        """As in `local.Faults`."""
+        self.store_condition = Condition()
+        """The faults that this process detects. They are only reported: memory and quota are checked for each write."""
         self.leader_id = 0
         """The leader through which this node can serve clients; 0 if there is none, or if a fault prevents it."""
         self.caught_up = False
@@ -123,23 +126,6 @@ class Replica:
         """The listening services, as an ordered set."""
         self.authorize: Callable[[ClientRequest], None] = lambda _: None
         """Raises an error if the sender has lost the permission for a request (`access.py`)."""
-
-    def update_condition(self, message: local.Role | local.SpaceStatus | local.FileCheck) -> None:
-        """Record a report of consensus."""
-        if isinstance(message, local.Role):
-            self.role = message
-        elif isinstance(message, local.SpaceStatus):
-            self.space = message
-        else:
-            self._lost_file = message.lost_file
-        self.condition = Condition(
-            {
-                LOST_FILE.code: self._lost_file,
-                LOW_SPACE.code: self.space.low,
-                **dict.fromkeys(self.role.faults, True),
-            }
-        )
-        self.leader_id = self.role.leader_id if self.condition.can_read else 0
 
     def send(self, *messages: local.Message) -> None:
         """Send messages to consensus at the end of this event-loop iteration."""

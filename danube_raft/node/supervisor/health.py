@@ -26,12 +26,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.errors import Overloaded, Rejected
-from danube_raft.node.condition import (
-    LOW_MEMORY,
-    Ability,
-    Condition,
-    fault_reasons,
-)
+from danube_raft.node.condition import LOW_MEMORY, Ability, fault_reasons
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.readiness import describe_unsafe_stop, missing_member_reasons
 from danube_raft.node.supervisor.view import BOOTSTRAPPING, DOWN, STOPPING, NodeView
@@ -80,7 +75,7 @@ def unready_reasons(view: NodeView, now: int, *, excludes_no_space: bool = False
     reasons = unhealthy_reasons(view, now) or _startup_unready_reasons(view) or _failed_read_reasons(view.loopback)
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
-    condition = Condition(status)
+    condition = view.condition
     fault_texts = [
         condition.reason(fault).text
         for fault in condition.faults

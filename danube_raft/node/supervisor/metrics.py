@@ -205,7 +205,7 @@ class NodeCollector(Collector):
         for name, count in reports.get(KV, {}).get("request_errors", {}).items():
             errors_metric.add_metric([name], count)
         yield errors_metric
-        yield _fault_metric(Condition({**reports.get(CONSENSUS, {}), **reports.get(KV, {})}))
+        yield _fault_metric(self._view.condition)
         yield from self._process_metrics()
 
     def _leadership_metrics(self, report: ProcessStatus) -> Iterator[Metric]:

@@ -29,7 +29,7 @@ from danube_raft import errors
 from danube_raft.config import Config, scale_snapshot_limit
 from danube_raft.config.addresses import RUN_DIR
 from danube_raft.node.boot import Boot, next_boot
-from danube_raft.node.condition import fault_reasons
+from danube_raft.node.condition import LOST_FILE
 from danube_raft.node.handler import CONSENSUS, KV, PROCESSES, SUPERVISOR
 from danube_raft.node.readiness import SPACE_AVAILABLE, missing_member_reasons
 from danube_raft.node.rejoin import assign_new_id
@@ -61,7 +61,15 @@ from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_d
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import features
 from danube_raft.wire.credentials import ClusterKey
-from danube_raft.wire.local import FailureReport, KeyRecipients, ProgressReport, Ready, StatusReport, SupervisorReport
+from danube_raft.wire.local import (
+    FailureReport,
+    Faults,
+    KeyRecipients,
+    ProgressReport,
+    Ready,
+    StatusReport,
+    SupervisorReport,
+)
 from danube_raft.wire.status import OTHER_CAUSE, OUT_OF_MEMORY, ProcessStatus, SupervisorDiagnostics
 
 STACK_DUMP_WAIT_MS = 200
@@ -315,8 +323,8 @@ class Supervisor:
 
     def _can_leave_read_only(self, now: int) -> bool:
         """Uses the log-writer's measurement, which excludes space that was freed by deleting the store."""
-        status = self._view.report(CONSENSUS)
-        return not status.get("lost_file") and self._full_disk.has_space_again(now, status.get("disk_free_bytes") or 0)
+        free_bytes = self._view.report(CONSENSUS).get("disk_free_bytes") or 0
+        return not self._view.condition.has(LOST_FILE) and self._full_disk.has_space_again(now, free_bytes)
 
     def _monitor_etcd_process(self, now: int) -> None:
         try:
@@ -325,7 +333,7 @@ class Supervisor:
                 self._fail_if_etcd_port_cannot_open()
         except errors.Fatal:
             # Without its files, the node must keep its core processes even if the etcd process cannot start again.
-            if not self._view.report(CONSENSUS).get("lost_file"):
+            if not self._view.condition.has(LOST_FILE):
                 raise
         self._view.etcd = self._etcd_process.view
 
@@ -392,6 +400,8 @@ class Supervisor:
                 child.view.record_progress(now, message.activity)
             elif isinstance(message, StatusReport):
                 self._view.record_report(child.view, cast("ProcessStatus", message.status), _wall_ms())
+            elif isinstance(message, Faults):
+                child.view.faults = message
             elif isinstance(message, Ready):
                 child.view.ready = True
                 child.view.record_progress(now)
@@ -409,7 +419,7 @@ class Supervisor:
         status = view.report(CONSENSUS) | view.report(KV)
         long_operation_descriptions = [f"{name} is {activity}" for name, activity in view.long_operations().items()]
         missing_members = [reason.text for reason in missing_member_reasons(status)]
-        status_messages = long_operation_descriptions + missing_members + fault_reasons(status)
+        status_messages = long_operation_descriptions + missing_members + view.condition.describe()
         self._systemd.notify_status(
             "; ".join(status_messages) or view.etcd_unready_reason.text or status.get("role", "starting")
         )

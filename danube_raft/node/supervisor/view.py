@@ -10,11 +10,13 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from danube_raft.node.boot import Identity
+from danube_raft.node.condition import Condition
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.readiness import Reason
 from danube_raft.node.system.output import OutputRelay
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.credentials import NodeKeys
+from danube_raft.wire.local import Faults
 from danube_raft.wire.status import (
     OTHER_CAUSE,
     BackupStatus,
@@ -71,6 +73,7 @@ class ProcessView:
         self.report: ProcessStatus = {}
         """The latest status report from the process."""
         self.report_wall_ms = 0
+        self.faults = Faults()
         self.activity = ""
         """A human-readable description of the current long operation and its progress, if any."""
 
@@ -224,6 +227,10 @@ class NodeView:
             if error := process.report.get("etcd_reload_error"):
                 status["etcd_reload_error"] = error
         return status
+
+    @property
+    def condition(self) -> Condition:
+        return Condition(*(process.faults for process in self.processes))
 
     def report(self, process: str) -> ProcessStatus:
         """The latest status report of a process; empty if it has sent none in this boot epoch."""

@@ -30,7 +30,7 @@ import zmq
 from danube_raft.config import NEVER, Config
 from danube_raft.node.handler import SUPERVISOR, Handler
 from danube_raft.node.transport.local_edge import LocalEdge
-from danube_raft.wire.local import ProgressReport, Ready, StatusReport, Stop
+from danube_raft.wire.local import Faults, ProgressReport, Ready, StatusReport, Stop
 
 MAX_POLL_TIMEOUT_MS = 60_000
 PAUSE_THRESHOLD_MS = 1_000
@@ -113,6 +113,7 @@ class Loop:
         self._clock = clock
         self._drain_max_frames = config.drain_max_messages
         self._drain_max_ms = config.drain_max_ms
+        self._reported_faults = Faults()
         self._progress_interval_ms = config.progress_ms
         self._next_progress_report_at = 0 if is_supervised else NEVER
         self._stopping = False
@@ -274,6 +275,9 @@ class Loop:
             self._next_progress_report_at = now + self._progress_interval_ms
             self._handler.outbox.append((SUPERVISOR, ProgressReport(self.iterations)))
             self._handler.outbox.append((SUPERVISOR, StatusReport(self._handler.report(now))))
+            if (faults := self._handler.faults()) != self._reported_faults:
+                self._reported_faults = faults
+                self._handler.outbox.append((SUPERVISOR, faults))
             for edge, endpoint in self._keep_alive_edges.items():
                 self._edges_to_recheck.add(edge)
                 endpoint.send_keep_alive()

@@ -9,6 +9,7 @@ from danube_raft.config import MIB, Config
 from danube_raft.errors import NoSpace
 from danube_raft.node.alarms import find_alarms
 from danube_raft.node.boot import Boot, Identity
+from danube_raft.node.condition import Condition
 from danube_raft.node.consensus.collaborator import ConsensusState
 from danube_raft.node.consensus.faults.disk_space import (
     LEADER_TRANSFER_INTERVAL_MS,
@@ -78,9 +79,10 @@ def test_last_snapshot_size_raises_low_space_threshold():
     node = SteppedConsensus()
     free_space = local.FreeSpace(3_000 * MIB)
     node.receive(LOG, free_space)
+    assert low_space_updates(node) == []
     node.receive(KV, local.SnapshotDone(1, 1, bytes(16), 1_501 * MIB, bytes(32), 10, BOOTSTRAP_RECORD.configuration))
     node.receive(LOG, free_space)
-    assert low_space_updates(node) == [False, True]
+    assert low_space_updates(node) == [True]
 
 
 def test_zero_threshold_disables_low_space():
@@ -93,7 +95,7 @@ def test_zero_threshold_disables_low_space():
 
 
 def low_space_updates(node):
-    return [message.low for edge, message in node.sent if edge == KV and isinstance(message, local.SpaceStatus)]
+    return [not Condition(each).can_grow for edge, each in node.sent if edge == KV and isinstance(each, local.Faults)]
 
 
 def transfer_targets(node):
@@ -214,7 +216,11 @@ def test_follower_reports_leaders_low_space_to_kv_server():
     for low in (True, False, True):
         node.receive_from_peer(1, peer.Heartbeat(0, 0, 0, low))
         node.advance(node.handler._state.config.heartbeat_ms)
-    assert low_space_updates(node) == [True, False, True]
+    assert [each.leader_low_space for _, each in node.sent if isinstance(each, local.SpaceStatus)] == [
+        True,
+        False,
+        True,
+    ]
     assert node.handler.report(node.now)["low_space"] is False, "its own disk is fine"
     node.follow(3, term=3)
     node.receive(KV, local.StatusRequest(1))

@@ -300,7 +300,7 @@ def test_low_disk_rejection_does_not_leak_unreadable_value(node):
     """A put with a TTL needs no space if it only renews the key, so its rejection depends on the stored value."""
     key = node.add_user("nobody")
     node.write("put_with_ttl", "/secret", b"value", 60_000)
-    node.receive_from_consensus(local.SpaceStatus(low=True))
+    node.receive_from_consensus(local.SpaceStatus(leader_low_space=True))
     for request_id, guess in enumerate((b"value", b"other"), 1):
         node.send_and_run("put_with_ttl", request_id, "/secret", guess, 60_000, key=key)
         assert statuses(node, request_id) == [PermissionDenied.code]

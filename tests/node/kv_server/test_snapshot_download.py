@@ -8,6 +8,7 @@ import pytest
 
 from danube_raft.config import MIB
 from danube_raft.errors import DiskFailed, NoLeader, NoSpace
+from danube_raft.node.condition import Condition
 from danube_raft.node.kv_server.background.memory_snapshot import IDLE_TIMEOUT_MS
 from danube_raft.storage.snapshot_file import SnapshotMeta, read_meta
 from danube_raft.wire import local
@@ -90,7 +91,8 @@ def test_failed_snapshot_is_retried_in_memory(node, monkeypatch):
 
 
 def test_snapshot_that_would_fill_the_disk_is_held_in_memory_until_idle(node):
-    node.receive_from_consensus(local.SpaceStatus(True, free_bytes=1_000, spare_bytes=0))
+    node.receive_from_consensus(Condition.from_status({"low_space": True}).message)
+    node.receive_from_consensus(local.SpaceStatus(free_bytes=1_000, spare_bytes=0))
     send_request(node, "snapshot_take")
     complete_in_memory(node)
     for _ in range(2):
@@ -116,11 +118,12 @@ def test_short_disk_space_triggers_snapshot_without_backoff(tmp_path):
     node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, snapshot_log_bytes=8 * MIB)
     node.serve()
     node.commit(put(1, "/k", bytes(MIB)))
-    node.receive_from_consensus(local.SpaceStatus(False, free_bytes=99 * MIB, spare_bytes=5 * MIB))
+    node.receive_from_consensus(local.SpaceStatus(free_bytes=99 * MIB, spare_bytes=5 * MIB))
     assert node.pop_sent(local.GetChain) == []
-    node.receive_from_consensus(local.SpaceStatus(False, free_bytes=99 * MIB, spare_bytes=3 * MIB))
+    node.receive_from_consensus(local.SpaceStatus(free_bytes=99 * MIB, spare_bytes=3 * MIB))
     assert node.complete_snapshot().index == 1
-    node.receive_from_consensus(local.SpaceStatus(True, free_bytes=99 * MIB, spare_bytes=0))
+    node.receive_from_consensus(Condition.from_status({"low_space": True}).message)
+    node.receive_from_consensus(local.SpaceStatus(free_bytes=99 * MIB, spare_bytes=0))
     node.commit(put(2, "/small"))
     node.advance(60_000)
     assert node.pop_sent(local.GetChain) == [], "another snapshot would free nothing"

@@ -12,6 +12,7 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, Overloaded, PortInUse, Timeout
 from danube_raft.node.boot import Identity
+from danube_raft.node.condition import Condition
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.supervisor import http_port as port_module
 from danube_raft.node.supervisor.health import check_health, check_readiness
@@ -26,6 +27,10 @@ from tests.support.nodes.real_node import until
 
 STUCK_MS = 5_000
 LEADER_REPORT = {"term": 3, "leader_id": 1, "role": "leader", "missing": ""}
+
+
+def record_report(process, status):
+    process.report, process.faults = status, Condition.from_status(status).message
 
 
 class HealthyNode:
@@ -195,8 +200,8 @@ def test_readiness_check_without_leader_lists_unresponsive_members(healthy):
 
 
 def test_node_without_space_is_not_ready(healthy):
-    healthy.processes[CONSENSUS].report = {**LEADER_REPORT, "low_space": True, "disk_free_bytes": 100 << 20}
-    healthy.processes[KV].report = {"full": True}
+    record_report(healthy.processes[CONSENSUS], {**LEADER_REPORT, "low_space": True, "disk_free_bytes": 100 << 20})
+    record_report(healthy.processes[KV], {"full": True})
     low_space_reason, store_full_reason = healthy.reasons()
     assert "100 MiB free" in low_space_reason
     assert "store is full" in store_full_reason
@@ -204,10 +209,10 @@ def test_node_without_space_is_not_ready(healthy):
 
 def test_only_the_node_that_lacks_memory_is_not_ready(healthy):
     node_id, report = healthy.view.identity.node_id, {"low_memory": True, "memory_capacity_bytes": 40 << 20}
-    healthy.processes[KV].report = {**report, "memory_node_id": node_id + 1}
+    record_report(healthy.processes[KV], {**report, "memory_node_id": node_id + 1})
     assert healthy.reasons() == []
     assert healthy.processes[KV].report["low_memory"], "the metrics must still show it"
-    healthy.processes[KV].report = {**report, "memory_node_id": node_id}
+    record_report(healthy.processes[KV], {**report, "memory_node_id": node_id})
     (reason,) = healthy.reasons()
     assert "not enough memory" in reason
 
@@ -259,13 +264,13 @@ def http(node, loopback):
     ],
 )
 def test_exclude_nospace_passes_only_if_deletes_work(http, report, probe_status):
-    http.view.processes[-1].report = report | {"memory_node_id": http.view.identity.node_id}
+    record_report(http.view.processes[-1], report | {"memory_node_id": http.view.identity.node_id})
     paths = ("/ready?exclude=NOSPACE", "/ready", "/ready?exclude=CORRUPT")
     assert [http.request("GET", path)[0].status for path in paths] == [probe_status, 503, 503]
 
 
 def test_exclude_nospace_fails_without_a_leader(http, node):
-    http.view.processes[-1].report = {"full": True}
+    record_report(http.view.processes[-1], {"full": True})
     node.script.append(NoLeader("no leader"))
     response, body = http.request("GET", "/ready?exclude=NOSPACE")
     assert (response.status, json.loads(body)["reasons"]) == (503, ["no leader"])

@@ -95,7 +95,7 @@ class SplitHistoryChecks:
             node
             for node in states
             if node.is_ready
-            and not node.role.faults
+            and node.condition.can_write
             and self._last_confirming_leader_by_node.get(node.node_id)
             == self._leader_incarnation(node.role.leader_id, node.role.term)
         ]

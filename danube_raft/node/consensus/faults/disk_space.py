@@ -25,11 +25,11 @@ from collections.abc import Callable
 
 from danube_raft.config import MIB
 from danube_raft.config.thresholds import AMPLE_SPACE_FACTOR
-from danube_raft.node.condition import FULL_DISK
+from danube_raft.node.condition import FULL_DISK, LOW_SPACE
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.histogram import Samples
 from danube_raft.raft.core import Core
-from danube_raft.wire.local import FreeSpace, SnapshotDone, SpaceStatus
+from danube_raft.wire.local import FreeSpace, Recovered, SnapshotDone, SpaceStatus
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
 LEADER_TRANSFER_INTERVAL_MS = 60_000
@@ -47,24 +47,36 @@ class DiskSpace(Collaborator):
     """
 
     def __init__(self, state: ConsensusState, on_leader_transfer: Callable[[str, int], None]) -> None:
-        self.local_messages = {FreeSpace: self._on_free_space, SnapshotDone: self._on_snapshot_done}
+        self.local_messages = {
+            Recovered: self._on_log_recovered,
+            FreeSpace: self._on_free_space,
+            SnapshotDone: self._on_snapshot_done,
+        }
         self._state = state
         self._on_leader_transfer = on_leader_transfer
-        self.is_low = False
         self.free_bytes: int | None = None
         self._free_and_spare_bytes = (-1, -1)
         """As in `SpaceStatus`."""
         self._logged_peer_ids: set[int] = set()
         self.last_snapshot_bytes = 0
-        self._low_space_threshold_bytes = state.config.low_space_bytes
         self._next_leader_transfer_at = 0
-        self._last_reported_status = SpaceStatus(low=False)
+        self._last_reported_status = SpaceStatus()
         self._fsync_samples = Samples()
+
+    @property
+    def is_low(self) -> bool:
+        return self._state.condition.has(LOW_SPACE)
+
+    def _on_log_recovered(self, message: Recovered, now: int) -> None:  # noqa: ARG002
+        state = self._state
+        state.condition.set_fault(FULL_DISK, is_active=state.boot.read_only)
+        state.require_core().low_space = state.condition.has(LOW_SPACE, FULL_DISK)
 
     def _on_free_space(self, message: FreeSpace, now: int) -> None:
         self.record_free_space(message.free_bytes)
         self._fsync_samples.add(now, *message.syncs)
         if self._state.core is not None:
+            self._state.core.low_space = self._state.condition.has(LOW_SPACE, FULL_DISK)
             self._log_peer_changes(set(self._state.heartbeats.low_space_node_ids) - {self._state.identity.node_id})
 
     def _log_peer_changes(self, peer_ids: set[int]) -> None:
@@ -79,12 +91,11 @@ class DiskSpace(Collaborator):
 
     def record_free_space(self, free_bytes: int) -> None:
         self.free_bytes = free_bytes
-        required_bytes = max(self._low_space_threshold_bytes, 2 * self.last_snapshot_bytes)
+        required_bytes = max(self._state.config.low_space_bytes, 2 * self.last_snapshot_bytes)
         is_ample = free_bytes >= AMPLE_SPACE_FACTOR * required_bytes
         self._free_and_spare_bytes = (-1, -1) if is_ample else (free_bytes, max(0, free_bytes - required_bytes))
         is_low = free_bytes < required_bytes + (required_bytes // 8 if self.is_low else 0)
-        if is_low is not self.is_low:
-            self.is_low = is_low
+        if self._state.condition.set_fault(LOW_SPACE, free_bytes // MIB, is_active=is_low):
             log_fields = {"free_bytes": free_bytes, "wanted_bytes": required_bytes}
             if is_low:
                 log.warning(
@@ -102,10 +113,7 @@ class DiskSpace(Collaborator):
                 )
 
     def before_output(self, core: Core, now: int) -> None:
-        """Transfer leadership if necessary, and notify the kv-server if the space status has changed."""
-        self._state.set_fault(FULL_DISK, is_active=core.passive)
-        is_own_disk_low = self.is_low or self._state.boot.read_only
-        core.is_fit_to_lead = not is_own_disk_low
+        """Transfer leadership if necessary."""
         if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:
             rejection = core.transfer_leadership(0, now)
             self._next_leader_transfer_at = now + (
@@ -114,27 +122,25 @@ class DiskSpace(Collaborator):
             if rejection is None:
                 log.info("transferring leadership: this node's disk is nearly full")
                 self._on_leader_transfer("because its disk is nearly full", now)
-        is_low = is_own_disk_low or core.passive or self._state.heartbeats.leader_low_space
+
+    def run_housekeeping(self, core: Core, now: int) -> None:  # noqa: ARG002
+        """Notify the kv-server if the space status has changed."""
+        heartbeats = self._state.heartbeats
         space_status = SpaceStatus(
-            is_low, read_only_index(core), *self._state.heartbeats.cluster_memory, *self._free_and_spare_bytes
+            heartbeats.leader_low_space, read_only_index(core), *heartbeats.cluster_memory, *self._free_and_spare_bytes
         )
         if space_status != self._last_reported_status:
             self._last_reported_status = space_status
             self._state.kv_outbox.append(space_status)
 
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
-        return {
-            "low_space": self.is_low,
-            "low_space_node_ids": self._state.heartbeats.low_space_node_ids,
-            "read_only": core.passive,
-            "disk_free_bytes": self.free_bytes,
-        }
+        return {"low_space_node_ids": self._state.heartbeats.low_space_node_ids, "disk_free_bytes": self.free_bytes}
 
     def diagnostics(self, now: int) -> ConsensusDiagnostics:
         core = self._state.core
         return {
             "syncs": self._fsync_samples.report(now),
-            "sync_waits_ms": 0 if core is None else core.disk.oldest_write_age_ms(now),
+            "sync_waits_ms": 0 if core is None else core.disk.pending_ms(now),
         }
 
 

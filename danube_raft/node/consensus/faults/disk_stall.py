@@ -1,77 +1,106 @@
-"""Detects a stalled local disk, even while no client notices it.
+"""Turns the verdicts on the local disk (`raft/disk.py`) into faults.
 
-A follower runs ahead of its disk (`disk_lag.py`), and an idle node writes nothing. In both cases a frozen disk would
-show only when the quorum needs it.
+An idle disk would show a stall only when the quorum needs it, so a node that has written nothing for a while has the
+log-writer fsync the durable mark. A busy node never does that, and neither does the healthy only member of a cluster.
 
-- A node that has written nothing for a while has the log-writer fsync the durable mark. A busy node never does that,
-  and neither does the healthy only member of a cluster.
-- The disk has stalled if its last or pending write has taken longer than `limit_ms`. That limit grows with the latency
-  of the fastest other voter, so that equally slow disks are no fault. Only completed writes raise it, so that equally
-  frozen disks are.
+A follower normally runs ahead of a stalled disk (`raft/delivery.py`). It cannot when it has reached the limit of
+unsynced entries, needs a snapshot, or needs its disk for the history check. Heartbeats still arrive, so nothing else
+would show that its state is stale.
+
+- The node is *blocked* when a write or a snapshot chunk is overdue, and it has been behind one commit index of the
+  leader for half an election timeout. If all disks stall, nothing commits, so no node is blocked.
+- It stays blocked until it reaches a commit index of the leader within that time again, or loses the leader.
+- The kv-server of a blocked node acts as if there were no leader, and fails requests so that clients move.
+- A write in flight at a blocked node gets no result, and etcd's clients cannot retry it. So the node first *drains*,
+  once the cluster commits entries in its reserve (`raft/progress.py`) and its disk is frozen. It still serves, but its
+  status already shows it as blocked, which fails the readiness probes and starts the redirects of the etcd port. After
+  an election timeout it is blocked, so that native watches move.
+
+If the disks of a quorum stall, the leader stays and reads may still succeed. A node with such a disk reports that
+writes have stalled, so that its readiness probes fail.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable
 
 from danube_raft.config import NEVER
-from danube_raft.config.thresholds import disk_probe_interval_ms, peer_stall_ms
-from danube_raft.node.condition import DISK_STALLED
+from danube_raft.node.condition import BLOCKED_BY_DISK, DISK_STALLED, WRITES_STALLED
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.handler import LOG
 from danube_raft.raft.core import Core
 from danube_raft.wire import local
-from danube_raft.wire.status import ConsensusStatus
 
 log = logging.getLogger("danube_raft.consensus")
 
 
 class DiskStall(Collaborator):
-    """Detects the fault `DISK_STALLED`."""
+    """Detects the faults `DISK_STALLED`, `BLOCKED_BY_DISK` and `WRITES_STALLED`."""
 
-    def __init__(self, state: ConsensusState) -> None:
-        self.local_messages = {local.DiskProbe: self._on_probe_done}
+    def __init__(self, state: ConsensusState, oldest_chunk_age_ms: Callable[[int], int]) -> None:
+        self.local_messages = {local.DiskProbe: lambda _, now: state.require_core().disk.finish_probe(now)}
         self._state = state
-        self._probe_sent_at = NEVER
-        """NEVER unless a probe is in flight."""
-        self._last_probe = (0, 0)
-        """Like `DiskView.last_write`."""
-        self._peer_latency_ms: int | None = None
-        self._was_stalled = False
-
-    def _on_probe_done(self, message: local.DiskProbe, now: int) -> None:  # noqa: ARG002
-        self._last_probe, self._probe_sent_at = (now, now - self._probe_sent_at), NEVER
-
-    def record_peer_latencies(self, latencies_ms: Iterable[int]) -> None:
-        self._peer_latency_ms = min(latencies_ms, default=None)
-
-    def last_latency_ms(self, core: Core) -> int:
-        """The duration of the last completed write or probe."""
-        return max(core.disk.last_write, self._last_probe)[1]
-
-    def limit_ms(self, core: Core) -> int:
-        usual_ms = self.last_latency_ms(core) if self._peer_latency_ms is None else self._peer_latency_ms
-        return peer_stall_ms(self._state.config, usual_ms)
-
-    def is_stalled(self, core: Core, now: int) -> bool:
-        latency_ms = max(self.last_latency_ms(core), core.disk.stall_ms(now), now - self._probe_sent_at)
-        return latency_ms > self.limit_ms(core) and not core.passive
+        self._oldest_chunk_age_ms = oldest_chunk_age_ms
+        self._is_blocked = False
+        self._drain_ends_at = NEVER
+        self._reserve_index = 0
+        """The last index when the node started to use its reserve, or 0."""
+        self._target_index = self._target_deadline = 0
+        """A commit index of the leader, and the time from which a node that lacks it is behind."""
+        self._commit_index = self._commit_progress_at = 0
+        """The commit index, and when it last advanced or was at the end of the log."""
 
     def run_housekeeping(self, core: Core, now: int) -> None:
-        is_stalled = self.is_stalled(core, now)
-        if is_stalled and not self._was_stalled:
-            log.warning("%s", DISK_STALLED.describe().text)
-        elif self._was_stalled and not (is_stalled or core.passive):
-            log.info("the disk of this node completes writes in time again")
-        self._was_stalled = is_stalled
-        if core.passive or core.disk.has_pending_write or self._probe_sent_at != NEVER:
-            return
-        config, idle_ms = self._state.config, now - max(core.disk.last_write, self._last_probe)[0]
-        interval_ms = config.heartbeat_ms if is_stalled else disk_probe_interval_ms(config)
-        if idle_ms >= interval_ms and (is_stalled or (core.leader_id and len(core.configuration.members) > 1)):
-            self._probe_sent_at = now
-            self._state.outbox.append((LOG, local.DiskProbe()))
+        state, condition = self._state, self._state.condition
+        is_stalled = core.disk.is_stalled(now) and not core.passive
+        if condition.set_fault(DISK_STALLED, is_active=is_stalled):
+            if is_stalled:
+                log.warning("%s", DISK_STALLED.describe().text)
+            elif not core.passive:
+                log.info("the disk of this node completes writes in time again")
+        self._update_draining(core, now)
+        self._update_blocked(core, now)
+        state.is_draining = self._drain_ends_at != NEVER and not self._is_blocked
+        is_moving_clients = self._is_blocked or state.is_draining
+        condition.set_fault(BLOCKED_BY_DISK, is_active=is_moving_clients)
+        condition.set_fault(WRITES_STALLED, is_active=self._have_writes_stalled(core, now) and not is_moving_clients)
+        interval_ms = state.config.heartbeat_ms if is_stalled else 2 * state.config.election_max_ms
+        needs_probes = is_stalled or (core.leader_id and len(core.configuration.members) > 1 and not core.passive)
+        if needs_probes and core.disk.idle_ms(now) >= interval_ms:
+            core.disk.start_probe(now)
+            state.outbox.append((LOG, local.DiskProbe()))
 
-    def report(self, core: Core, now: int) -> ConsensusStatus:
-        return {"disk_stalled": True} if self.is_stalled(core, now) else {}
+    def _have_writes_stalled(self, core: Core, now: int) -> bool:
+        if core.commit_index > self._commit_index or core.commit_index == core.log.last_index:
+            self._commit_index, self._commit_progress_at = core.commit_index, now
+        is_commit_late = now - self._commit_progress_at > self._state.config.election_max_ms
+        return is_commit_late and core.disk.is_overdue(now) and not core.passive
+
+    def _update_draining(self, core: Core, now: int) -> None:
+        is_at_limit = core.log.is_using_reserve and core.disk.is_frozen(now) and core.leader_id and not core.passive
+        self._reserve_index = (self._reserve_index or core.log.last_index) if is_at_limit else 0
+        if not 0 < self._reserve_index <= core.commit_index:
+            self._drain_ends_at = NEVER
+        elif self._drain_ends_at == NEVER:
+            self._drain_ends_at = now + self._state.config.election_min_ms
+            if not self._is_blocked:
+                log.warning("this node is moving its clients to other nodes because its disk has stalled")
+
+    def _update_blocked(self, core: Core, now: int) -> None:
+        state, was_blocked = self._state, self._is_blocked
+        is_behind = now >= self._target_deadline and core.commit_index < state.leader_commit_index
+        if core.passive or not core.leader_id or core.role == "leader":
+            self._is_blocked = False
+        elif now >= self._drain_ends_at or (was_blocked and self._drain_ends_at != NEVER):
+            self._is_blocked = True
+        elif core.commit_index >= self._target_index:
+            self._is_blocked &= is_behind
+            self._target_index = state.leader_commit_index
+            self._target_deadline = now + state.config.election_min_ms // 2
+        elif is_behind and core.disk.is_overdue(now, self._oldest_chunk_age_ms(now)):
+            self._is_blocked = True
+        if self._is_blocked and not was_blocked:
+            log.warning("%s", BLOCKED_BY_DISK.describe().text)
+        elif was_blocked and not self._is_blocked:
+            log.info("this node no longer waits for its disk, and serves clients again")

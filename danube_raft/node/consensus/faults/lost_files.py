@@ -18,7 +18,6 @@ from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.handler import KV
 from danube_raft.raft.core import Core
 from danube_raft.wire.local import FILE_CHECK_INTERVAL_MS, FileCheck, Role
-from danube_raft.wire.status import ConsensusStatus
 
 log = logging.getLogger("danube_raft.consensus")
 
@@ -34,14 +33,14 @@ class LostFiles(Collaborator):
 
     def _on_file_check(self, message: FileCheck, now: int) -> None:
         state, core = self._state, self._state.require_core()
-        if state.is_kv_state_loaded:
-            # It must precede a chain hash, with which a snapshot job starts to write.
-            state.outbox.append((KV, message))
-        if message.lost_file and not self._lost_file:
+        if message.lost_file and state.condition.set_fault(LOST_FILE, message.lost_file, is_active=True):
             self._lost_file = message.lost_file
             log.error("%s: %s", state.config.data_dir, LOST_FILE.describe(self._lost_file).text)
             core.become_passive(now)
             self._schedule_rejoin(core, now)
+        if state.is_kv_state_loaded:
+            # These bypass `kv_outbox` to precede a chain hash, with which a snapshot job starts to write.
+            state.outbox += [(KV, state.faults), (KV, message)] if message.lost_file else [(KV, message)]
 
     def role_changed(self, core: Core, role: Role, now: int) -> None:  # noqa: ARG002
         self._schedule_rejoin(core, now)
@@ -53,6 +52,3 @@ class LostFiles(Collaborator):
     def run_housekeeping(self, core: Core, now: int) -> None:  # noqa: ARG002
         if now >= self._rejoin_at:
             raise RaftStateLost(f"{self._lost_file} was removed or replaced while the node was running")
-
-    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
-        return {"lost_file": self._lost_file} if self._lost_file else {}

@@ -6,7 +6,7 @@ may be too low at any time. It is too high only until a new fault is detected:
 
     a closed connection    at once
     a silent voter         election_max_ms; twice that for a link between two other nodes
-    a stalled disk         the time of `disk_stall.py`, plus at most election_max_ms
+    a stalled disk         the time of `raft/disk.py`, plus at most election_max_ms
     lost large packets     the time until the next padded ping, plus that for a silent voter
 
 - Every member pings every voter, which replies with its `VoterState`. A reply expires by the time of the *ping*, on the
@@ -23,7 +23,6 @@ from itertools import permutations
 
 from danube_raft.config import NEVER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
-from danube_raft.node.consensus.faults.disk_stall import DiskStall
 from danube_raft.node.consensus.leadership.link_monitor import PADDING
 from danube_raft.raft.core import Core
 from danube_raft.raft.quorum import count_spare_voters
@@ -38,12 +37,11 @@ silent voter is therefore padded, or that voter would count again after each rec
 class SpareVoters(Collaborator):
     """Exchanges `VoterState` with the voters, and reports the result."""
 
-    def __init__(self, state: ConsensusState, disk: DiskStall) -> None:
+    def __init__(self, state: ConsensusState) -> None:
         self.member_messages = {peer.VoterState: self._on_voter_state}
         self.local_messages = {local.TransferLeadership: self._on_shutdown}
         self._state = state
         self._node_id = state.identity.node_id
-        self._disk = disk
         self._replies: dict[int, peer.VoterState] = {}
         self._disconnected_at: dict[int, int] = {}
         self._older_release_ids: set[int] = set()
@@ -69,12 +67,12 @@ class SpareVoters(Collaborator):
 
     def _is_healthy(self, core: Core, now: int) -> bool:
         # A target is set when the previous one is reached, so `_caught_up_at` can be two writes old.
-        has_caught_up = core.role == "leader" or now - self._caught_up_at <= 2 * self._disk.limit_ms(core)
+        has_caught_up = core.role == "leader" or now - self._caught_up_at <= 2 * core.disk.limit_ms
         return (
             bool(core.leader_id)
             and has_caught_up
             and self._state.is_kv_state_loaded
-            and not (core.passive or self._is_stopping or self._disk.is_stalled(core, now))
+            and not (core.passive or self._is_stopping or core.disk.is_stalled(now))
         )
 
     # ---------------------------------------------------------------- messages
@@ -89,7 +87,7 @@ class SpareVoters(Collaborator):
         self._next_round_at = now + state.config.election_min_ms // 2
         self._round_count += 1
         self._replies = self._recent_replies(now)
-        self._disk.record_peer_latencies(
+        core.disk.record_peer_latencies(
             reply.disk_latency_ms for reply in self._replies.values() if reply.disk_latency_ms >= 0
         )
         for node_id in _voter_ids(core):
@@ -107,7 +105,7 @@ class SpareVoters(Collaborator):
         reply = peer.VoterState(
             message.state_time_ms,
             self._is_healthy(core, now),
-            -1 if core.passive else self._disk.last_latency_ms(core),
+            -1 if core.passive else core.disk.last_latency_ms,
             _voter_ids(core),
             tuple(self._recent_replies(now)),
             group if count_spare_voters(_voter_sets(core), group) >= 0 else (),

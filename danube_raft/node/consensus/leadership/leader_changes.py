@@ -17,7 +17,6 @@ from collections import deque
 from typing import NamedTuple
 
 from danube_raft.config import Config
-from danube_raft.config.thresholds import short_stall_ms
 from danube_raft.node.consensus.collaborator import Collaborator
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
 from danube_raft.node.histogram import Histogram
@@ -203,9 +202,8 @@ class LeaderChanges(Collaborator):
         """Explain why this node is no longer the leader."""
         if core.passive:
             return "files of its data directory were removed"
-        fsync_wait_ms = core.disk.oldest_write_age_ms(now)
-        if fsync_wait_ms > short_stall_ms(self._config):
-            return f"an fsync on its disk has been pending for {_format_seconds(fsync_wait_ms)}"
+        if core.disk.is_overdue(now):
+            return f"an fsync on its disk has been pending for {_format_seconds(core.disk.pending_ms(now))}"
         voters = core.configuration.voters
         if self._node_id not in voters:
             return "it is no longer a voter"

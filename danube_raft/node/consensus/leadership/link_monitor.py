@@ -234,9 +234,9 @@ class LinkMonitor(Collaborator):
     def _build_report(
         self, core: Core, times: ResponseTimes, reports: dict[int, Latencies], margin_ms: int, now: int
     ) -> Latencies:
-        own_disk_ms, worst_ms = _recent_disk_latency_ms(core, now), times.worst_ms()
+        own_disk_ms, worst_ms = core.disk.latency_ms(now), times.worst_ms()
         commit_ms = NEVER
-        if core.can_campaign and core.is_fit_to_lead:
+        if core.can_campaign and not core.low_space:
             disk_ms = {node_id: report.disk_ms for node_id, report in reports.items()}
             # The election needs this node's own disk, whichever quorum is the fastest.
             commit_ms = max(own_disk_ms, commit_latency_ms(core.configuration, worst_ms, disk_ms))
@@ -269,8 +269,3 @@ class LinkMonitor(Collaborator):
 
     def diagnostics(self, now: int) -> ConsensusDiagnostics:  # noqa: ARG002
         return {"unresponsive_voters": sorted(self._unresponsive_ids)}
-
-
-def _recent_disk_latency_ms(core: Core, now: int) -> int:
-    """The duration of the last or pending write. 0 if the disk has been idle, because it may have recovered."""
-    return 0 if core.disk.is_idle(now) else core.disk.latency_ms(now)

@@ -24,7 +24,6 @@ from collections import deque
 from collections.abc import Callable
 
 from danube_raft.config import NEVER
-from danube_raft.config.thresholds import long_stall_ms
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.leadership.leader_ranking import (
     MIN_GAIN_MS,
@@ -190,7 +189,7 @@ class Succession(Collaborator):
         self, core: Core, leadership: _Leadership, reports: dict[int, Latencies], now: int
     ) -> None:
         stall_ms = core.disk.stall_ms(now)
-        stall_ms = stall_ms if stall_ms > long_stall_ms(self._state.config) else 0
+        stall_ms = stall_ms if stall_ms > self._state.config.election_max_ms else 0
         if stall_ms and self._state.feature_level < features.LATENCY_REPORTS:
             # Nodes before 0.6.0 send no reports, so only the disks can be compared.
             reports = dict.fromkeys(leadership.link_ms, Latencies(0)) | reports

@@ -34,6 +34,7 @@ from danube_raft.config.peer_urls import (
 from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import reply_to_prepare_init
+from danube_raft.node.condition import OTHER_CLUSTER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
 from danube_raft.node.consensus.membership.member_changes import MemberChanges
@@ -176,6 +177,8 @@ class Discovery(Collaborator):
         return min(self._next_probe_at, self._next_join_due_at, self._exit_at)
 
     def run_housekeeping(self, core: Core, now: int) -> None:
+        other_cluster = self._describe_other_cluster()
+        self._state.condition.set_fault(OTHER_CLUSTER, other_cluster, is_active=bool(other_cluster))
         for receiver, join in self._probe_and_collect_joins(core, now):
             if receiver == self._identity.node_id:
                 self._member_changes.on_join(core, receiver, join, now)
@@ -248,7 +251,6 @@ class Discovery(Collaborator):
             "etcd_cluster_id": configuration.etcd_cluster_id or self._identity.cluster_id,
             "etcd_member_id": own_rows[0]["member_id"] if own_rows else 0,
             "etcd_member_pending": own_member is None or self._should_publish(configuration, own_member),
-            "other_cluster": self._describe_other_cluster(),
         }
 
     def _send_probes(self, core: Core, now: int) -> None:

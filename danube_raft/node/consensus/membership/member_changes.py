@@ -21,7 +21,6 @@ from contextlib import suppress
 
 from danube_raft.config import NEVER, are_member_addresses, is_address, is_same_address, normalize_addresses
 from danube_raft.config.peer_urls import find_reservation
-from danube_raft.config.thresholds import peer_stall_ms
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
@@ -328,12 +327,13 @@ class MemberChanges(Collaborator):
                 extra={"fields": change._asdict()},
             )  # fmt: skip
 
-    def _has_stalled_disk(self, core: Core, node_id: int) -> bool:
+    def _has_stalled_disk(self, core: Core, node_id: int, now: int) -> bool:
         """Whether entries wait for a disk of `node_id` that has stalled, unlike this leader's."""
         progress = core.leadership.peers.get(node_id)
-        limit_ms = peer_stall_ms(self._state.config, core.disk.latency_ms())
         return (
-            progress is not None and progress.match_index < core.log.last_index and progress.disk_latency_ms > limit_ms
+            progress is not None
+            and progress.match_index < core.log.last_index
+            and core.disk.is_peer_stalled(progress.disk_latency_ms, now)
         )
 
     def _check_quorum_reachable(self, core: Core, members: tuple[Member, ...], now: int) -> None:
@@ -355,7 +355,7 @@ class MemberChanges(Collaborator):
                 f"but {' and '.join(unreachable_names)} {verb}. Start {pronoun}, or remove {pronoun} first. "
                 "With --force the cluster may lose quorum permanently"
             )
-        stalled_ids = [voter.node_id for voter in reachable_voters if self._has_stalled_disk(core, voter.node_id)]
+        stalled_ids = [voter.node_id for voter in reachable_voters if self._has_stalled_disk(core, voter.node_id, now)]
         if len(reachable_voters) - len(stalled_ids) < quorum:
             raise Rejected(
                 f"after this change, writes would wait for the stalled disk of "

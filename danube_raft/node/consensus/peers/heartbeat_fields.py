@@ -38,18 +38,17 @@ class HeartbeatFields(Piggyback):
 
     def fill_heartbeat(self, heartbeat: Heartbeat, now: int) -> Heartbeat:
         core, memory = self._get_core(), self.cluster_memory
-        is_low = not core.is_fit_to_lead
-        self._low_space_ids = (self._node_id,) * is_low + tuple(
+        self._low_space_ids = (self._node_id,) * core.low_space + tuple(
             [
                 peer_id
                 for peer_id, progress in core.leadership.peers.items()
                 # Until a member has reported in this term, the previous leader's list applies.
-                if (peer_id in self._low_space_ids if progress.is_fit_to_lead is None else not progress.is_fit_to_lead)
+                if (peer_id in self._low_space_ids if progress.low_space is None else progress.low_space)
                 and now - progress.replied_at < self._config.election_max_ms
             ]
         )
         return heartbeat._replace(
-            low_space=(is_low and not core.leadership.may_have_successor) or memory.is_full,
+            low_space=(core.low_space and not core.leadership.may_have_successor) or memory.is_full,
             memory_capacity_bytes=memory.capacity_bytes,
             memory_node_id=memory.node_id,
             is_memory_full=memory.is_full,
@@ -81,7 +80,7 @@ class HeartbeatFields(Piggyback):
         """The running members whose disk is nearly full. Without a leader, only this node's disk is known."""
         core = self._get_core()
         node_ids = set(self._low_space_ids if core.leader_id else ()) - {self._node_id}
-        if not core.is_fit_to_lead:
+        if core.low_space:
             node_ids.add(self._node_id)
         # A leader of 0.4.0 sends no list.
         if self.leader_low_space:

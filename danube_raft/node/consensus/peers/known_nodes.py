@@ -101,7 +101,7 @@ class KnownNodes(Collaborator):
         self.configuration = configuration if configuration.members else self._bootstrap_configuration
         self._node_id_by_address.clear()
         self._have_peers_changed = True
-        self.run_housekeeping(core, now)
+        self.update_links(core, now)
 
     def record_remote_configuration(self, index: int, configuration: Configuration, address: str) -> None:
         """Record a committed configuration reported by the node at `address`.
@@ -187,7 +187,7 @@ class KnownNodes(Collaborator):
         self._have_peers_changed |= not self.are_links_open
         self.are_links_open = True
 
-    def run_housekeeping(self, core: Core, now: int) -> None:
+    def update_links(self, core: Core, now: int) -> None:
         """Send the peers to the links if any address has changed."""
         committed_index, committed_configuration = core.membership.committed
         if 0 < self.remote_configuration.entry_index <= committed_index:
@@ -367,7 +367,6 @@ class KnownNodes(Collaborator):
         is_self = node_id == self._identity.node_id
         match_index = core.log.durable_index if is_self else core.leadership.match_indexes.get(node_id)
         reporter = core if is_self else core.leadership.peers.get(node_id)
-        is_fit = None if reporter is None else reporter.is_fit_to_lead
         # Followers exchange no messages.
         is_reachability_known = is_self or core.role == "leader" or node_id == core.leader_id
         return {
@@ -379,7 +378,7 @@ class KnownNodes(Collaborator):
             "reachable": self.is_reachable(node_id, now) if is_reachability_known else None,
             "match_index": match_index,
             "progress": core.leadership.progress_states.get(node_id),
-            "low_space": None if is_fit is None else not is_fit,
+            "low_space": None if reporter is None else reporter.low_space,
             "lag_entries": None if match_index is None else max(core.log.last_index - match_index, 0),
         }
 

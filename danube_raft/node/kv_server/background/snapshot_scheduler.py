@@ -44,7 +44,7 @@ from danube_raft.errors import Corrupt, DiskFailed, NewerFormat, NoLeader
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import SnapshotHeader
-from danube_raft.node.condition import LOST_FILE
+from danube_raft.node.condition import LOST_FILE, LOW_SPACE
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.background.job_worker import ABANDONED, JobFailure, JobSteps, Outcome
 from danube_raft.node.kv_server.background.jobs import Job, JobService
@@ -201,7 +201,7 @@ class SnapshotService(Service):
         self._shrink_detector.observe(before_bytes, self._replica.machine.history.state_bytes)
         if self._shrink_detector.has_shrunk:
             self.wake(self._backoff_ends_at)
-        if self._replica.space.low:
+        if self._replica.condition.has(LOW_SPACE):
             self.wake()
 
     # ---------------------------------------------------------------- removed files
@@ -258,7 +258,8 @@ class SnapshotService(Service):
         ):
             return True
         freed_bytes = self._state_bytes_at_last_snapshot - self._replica.machine.state_bytes
-        return status.low and freed_bytes > max(self._state_bytes_at_last_snapshot // MIN_RECLAIM_DIVISOR, MIB)
+        is_low = self._replica.condition.has(LOW_SPACE)
+        return is_low and freed_bytes > max(self._state_bytes_at_last_snapshot // MIN_RECLAIM_DIVISOR, MIB)
 
     # ---------------------------------------------------------------- requests
 

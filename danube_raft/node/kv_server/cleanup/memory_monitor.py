@@ -67,7 +67,6 @@ class MemoryMonitor(Service):
         """The size in memory at which the store stops growing."""
         self.write_window_bytes = UNLIMITED_BYTES
         """The size of this node's writes in flight up to which `check_growth` need not be called."""
-        self._is_full = False
         self.wakeup_applied_bytes_threshold = NEVER
         """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
         self._replica = replica
@@ -133,12 +132,14 @@ class MemoryMonitor(Service):
         if 0 < status.memory_capacity_bytes <= self.capacity_bytes:
             self.capacity_bytes, self._limiting_node_id = status.memory_capacity_bytes, status.memory_node_id
         if self.capacity_bytes == UNLIMITED_BYTES:
-            self.write_window_bytes, self._is_full = UNLIMITED_BYTES, False
+            self.write_window_bytes = UNLIMITED_BYTES
+            replica.store_condition.set_fault(LOW_MEMORY, is_active=False)
             return
         remaining_bytes = 0 if status.is_memory_full else max(0, self.capacity_bytes - replica.machine.memory_bytes)
         self.write_window_bytes = remaining_bytes // WRITE_WINDOW_DIVISOR
         self.wakeup_applied_bytes_threshold = replica.applied_bytes + remaining_bytes // UPDATE_DIVISOR
-        self._is_full = not remaining_bytes
+        details = self._limiting_node_id, self._reported_capacity_bytes / MIB
+        replica.store_condition.set_fault(LOW_MEMORY, *details, is_active=not remaining_bytes)
         if self._replica.caught_up:
             self._report_to_consensus()
             self._log_changes(now)
@@ -186,16 +187,16 @@ class MemoryMonitor(Service):
             if finding is not None and finding != self._logged_quota_finding:
                 log.warning("%s; %s", finding, remedy)
             self._logged_quota_finding = finding
-        if self._is_full:
+        if self._replica.store_condition.has(LOW_MEMORY):
             if self._log_recovery_at == NEVER:
-                log.warning("%s", LOW_MEMORY.describe(self._limiting_node_id, self._reported_capacity_bytes / MIB).text)
+                log.warning("%s", self._replica.store_condition.reason(LOW_MEMORY).text)
             self._log_recovery_at = now + RECOVERY_LOG_DELAY_MS
         elif now >= self._log_recovery_at:
             self._log_recovery_at = NEVER
             log.info("there is enough memory again: the store can grow to %d MiB", self._reported_capacity_bytes // MIB)
 
     def report(self) -> KvStatus:
-        status: KvStatus = {"low_memory": self._is_full}
+        status: KvStatus = {}
         if self.capacity_bytes != UNLIMITED_BYTES:
             status["memory_capacity_bytes"] = self._reported_capacity_bytes
             status["memory_node_id"] = self._limiting_node_id

@@ -2,7 +2,7 @@
 
 A poll carries the term and leader ID (0 for none) that the client last saw. It returns as soon as this node sees a
 different term or leader, or after `wait_ms` with unchanged values. It also returns when the node starts to drain
-(`consensus/faults/disk_lag.py`), so that the etcd port reads the status again.
+(`consensus/faults/disk_stall.py`), so that the etcd port reads the status again.
 """
 
 from __future__ import annotations
@@ -41,9 +41,12 @@ class LeadershipService(Service):
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         term_and_leader = self._term_and_leader
         for _, request in self._pending_polls.pop_matching(
-            lambda seen_term_and_leader: seen_term_and_leader != term_and_leader or self._replica.role.is_draining
+            lambda seen_term_and_leader: seen_term_and_leader != term_and_leader or self._replica.is_draining
         ):
             self._respond(request)
+
+    def condition_changed(self, now: int) -> None:
+        self.role_changed(now)
 
     def tick(self, now: int) -> None:
         for _, request in self._pending_polls.pop_overdue(now):
