@@ -2,7 +2,7 @@
 
 The state is known only after the log is replayed, and is certain only with a quorum. The marker lets an exposed node
 (`Config.is_exposed`) reject its configuration before it opens a port. It is only an early check: without it, the node
-exits when it has caught up (`node/kv_server/admission.py`). So a missing file means "disabled", and the operator may
+exits when it has caught up (`node/kv_server/auth_guard.py`). So a missing file means "disabled", and the operator may
 delete a marker that is out of date.
 """
 

@@ -240,3 +240,14 @@ def test_past_stall_does_not_block_a_removal_in_an_idle_cluster():
     stalled.paused.clear()
     cluster.advance(500)
     assert cluster.call(leader, "change_members", "remove", str(healthy_id))[0] == 0
+
+
+def test_idle_follower_with_a_frozen_disk_does_not_campaign_until_it_thaws():
+    cluster, _, stalled = start_cluster()
+    cluster.advance(5_000)
+    cluster.down = cluster.nodes.keys() - {stalled.node_id}
+    cluster.advance(3_000)
+    assert stalled.status()["role"] == "follower"
+    stalled.paused.clear()
+    cluster.advance(1_000)
+    assert stalled.status()["role"] == "pre-candidate"

@@ -26,6 +26,7 @@ from danube_raft.node.condition import LOST_FILE, Condition
 from danube_raft.wire.client import LINEARIZABLE, REPLY_NODE_ID, STALE, WireReply
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.key_operations import GetOp
+from danube_raft.wire.status import NodeStatus
 
 Check: TypeAlias = Generator[NodeRequest, WireReply, str]
 """Returns why the check failed, or an empty string. May also raise EtcdError."""
@@ -55,11 +56,9 @@ def _liveness_read(has_leader: bool) -> Check:
     return ""
 
 
-def _is_read_only_sole_voter(status_reply: WireReply) -> bool:
-    """Whether the node serves linearizable reads although its disk keeps it from leading."""
-    status = parse_status(status_reply)
+def _is_sole_voter(status: NodeStatus) -> bool:
     voter_ids = [member["node_id"] for member in status.get("members", ()) if member["kind"] != "learner"]
-    return not Condition.from_status(status).can_vote and voter_ids == [status["node_id"]]
+    return voter_ids == [status["node_id"]]
 
 
 def _linearizable_read(has_leader: bool) -> Check:
@@ -67,11 +66,12 @@ def _linearizable_read(has_leader: bool) -> Check:
 
 
 def _read_if_available(status_reply: WireReply, has_leader: bool, no_leader_reason: str) -> Check:
-    condition = Condition.from_status(parse_status(status_reply))
+    condition = Condition.from_status(status := parse_status(status_reply))
     for fault in condition.faults:
         if fault.strands_clients:
             return condition.reason(fault).text
-    if not has_leader and not _is_read_only_sole_voter(status_reply):
+    # A sole voter serves linearizable reads even if its disk keeps it from leading.
+    if not has_leader and (condition.can_vote or not _is_sole_voter(status)):
         return no_leader_reason
     yield NodeRequest(GetOp(key=_PROBE_KEY), LINEARIZABLE)
     return ""

@@ -1,10 +1,6 @@
 """Admission control: decides whether this node can serve a request now. Permissions are checked in `access.py`.
 
-- After a start the state is stale, because the cluster may have committed more entries in the meantime. The node first
-  requests a read index, as for a linearizable read. Until it has applied that index, it rejects requests immediately,
-  so that clients try another node. Only stale reads and watches need no leader: they are admitted once the node has
-  applied everything that it had itself recorded as committed. The client port opens when the node has caught up, or one
-  election timeout after the start, so that a node without a leader can report its condition.
+- A node that has not caught up since its start admits at most stale reads and watches (`catch_up.py`).
 - A write is rejected if it is too large, the disk is nearly full, or the store fills the memory (`memory_monitor.py`).
   Commands that free space or keep leases alive are rejected only by a node that was started on a full disk. Disk space
   and memory are not checked at apply time, because they differ between replicas, which would diverge.
@@ -14,41 +10,27 @@
 - A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
 - A node that is not yet a member immediately rejects every request that depends on the state.
 - A node that cannot serve current reads (`node/condition.py`) rejects writes, and all reads but stale reads.
-- A node that is shutting down rejects all new requests, so that clients fail over. It exits when it has responded to
-  the writes that it accepted and another node is leader. Otherwise the cluster would have no leader until the next
-  election timeout.
-- An exposed node (`Config.is_exposed`) rejects `auth_enable`, and never responds from a state with authentication
-  enabled (`AuthGuard`).
+- A node that is shutting down rejects all new requests, so that clients fail over.
+- An exposed node (`Config.is_exposed`) rejects `auth_enable`.
 """
 
 from __future__ import annotations
 
-import logging
-from _queue import SimpleQueue
-from concurrent.futures import ThreadPoolExecutor, wait
-
 from danube_raft.config import NEVER
-from danube_raft.errors import (
-    ClusterIdMismatch,
-    DiskFailed,
-    InvalidArgument,
-    NoLeader,
-    Timeout,
-)
+from danube_raft.errors import ClusterIdMismatch, InvalidArgument, NoLeader, Timeout
 from danube_raft.kv.accounts import MEMBER_ALLOWS_ANONYMOUS_ACCESS
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.quota import needs_space
 from danube_raft.kv.results import EXPOSED_NODE_MESSAGE, limit_error
 from danube_raft.node.condition import LOW_SPACE, Ability
-from danube_raft.node.handler import CLIENTS, OpenPort
+from danube_raft.node.kv_server.catch_up import CatchUp
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.batch_queue import BatchQueue
-from danube_raft.node.kv_server.data.reads import READ_INDEX_RETRY_MS
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica
+from danube_raft.node.kv_server.shutdown import Shutdown
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
-from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import feature_gate, features
 from danube_raft.wire.client import (
     CONSISTENCY,
@@ -64,12 +46,6 @@ from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.lease_operations import LeaseGrantOp
 from danube_raft.wire.limits import BACKUP_LEASE_ID, MAX_COMMAND_BYTES
-from danube_raft.wire.local import (
-    ReadIndex,
-    ReadReady,
-    TransferLeadership,
-    TransferLeadershipReply,
-)
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import (
     MIN_LARGE_TXN_BYTES,
@@ -80,15 +56,6 @@ from danube_raft.wire.transactions import (
     longest_list_length,
 )
 
-UNCONFIRMED_READ_INDEX_RETRY_MS = 20
-"""Retry delay after a ReadIndex request that no leader confirmed."""
-SHUTDOWN_WAIT_MS = 500
-"""Maximum time that a stopping node waits for its pending writes and for a new leader."""
-MAX_AUTH_MARKER_WAIT_S = 0.05
-"""Responses wait this long for the marker. On a slower disk, it is written in the background."""
-UNKNOWN_INDEX = -1
-FIRST_READ_INDEX_ID = 1 << 40
-"""First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
 _OPERATIONS_ADMITTED_AS_READS = frozenset(("lock_list", "snapshot_take"))
 """Their results contain records, so they need the same up-to-date state and permissions as a read."""
 _TXN_OPERATIONS = frozenset((TxnOp.declaration.name, ReadTxnOp.declaration.name))
@@ -98,8 +65,6 @@ STORE_BYTES_PER_TXN_STEP = 512
 """What a step may add to the store's size in memory, besides its key and value."""
 MAX_TXN_EXPANSION = 64
 """No transaction adds more than this multiple of its own size, because a put has more than eight bytes."""
-
-log = logging.getLogger("danube_raft.kv_server")
 
 
 def _weigh_write(request: ClientRequest) -> int:
@@ -116,40 +81,30 @@ def _estimate_expansion(request: ClientRequest) -> int:
     return 1 + STORE_BYTES_PER_TXN_STEP * max(map(count_branch_items, (txn.then, txn.else_))) // request.size
 
 
-class Admission(Service):
-    """Admits or rejects requests, and tracks whether the node has caught up."""
+class Admission:
+    """Admits or rejects requests. It changes no state."""
 
-    def __init__(self, replica: Replica, access: Access, memory: MemoryMonitor, batches: BatchQueue) -> None:
-        self.messages = {
-            ReadReady: self._on_read_ready,
-            TransferLeadershipReply: self._on_leadership_transfer_reply,
-        }
+    def __init__(
+        self,
+        replica: Replica,
+        access: Access,
+        memory: MemoryMonitor,
+        batches: BatchQueue,
+        catch_up: CatchUp,
+        shutdown: Shutdown,
+    ) -> None:
         self._replica = replica
         self._access = access
         self._memory = memory
         self._batches = batches
+        self._catch_up = catch_up
+        self._shutdown = shutdown
         self._max_request_bytes = replica.config.native_max_request_bytes
         self._max_txn_ops = replica.config.native_max_txn_ops
-        self._catch_up_target_index = UNKNOWN_INDEX
-        """Reads are served once everything up to this index is applied."""
-        self._send_read_index_at = NEVER
-        self._next_read_index_id = FIRST_READ_INDEX_ID
-        self._first_valid_read_index_id = FIRST_READ_INDEX_ID
-        """Replies with a lower ID belong to reads of clients, or to a previous leader."""
-        self._initial_commit_index = UNKNOWN_INDEX
-        """Stale reads are served once everything that was known to be committed at the start is applied."""
-        self._client_port_open_deadline = NEVER
-        self._shutdown_deadline = NEVER
-        self._leadership_transfer_reply: TransferLeadershipReply | None = None
-
-    def start(self, now: int) -> None:
-        self._client_port_open_deadline = now + self._replica.config.election_max_ms
-        self.subscribe_to_applied_entries()
-        self.wake(self._client_port_open_deadline)
 
     def check(self, request: ClientRequest) -> RejectOp | None:
         """Raise an error if the request cannot be admitted, or return a rejection to propose in its place."""
-        if self._shutdown_deadline != NEVER:
+        if self._shutdown.deadline != NEVER:
             raise NoLeader("this node is shutting down; try another node")
         min_revision, cluster_id = request.fields[MIN_REVISION], self._replica.identity.cluster_id
         if min_revision is not None and min_revision[MIN_REVISION_CLUSTER_ID] != cluster_id:
@@ -177,8 +132,7 @@ class Admission(Service):
                 self._check_can_enable_auth(request.fields[SERIAL] is not None)
         if self._replica.caught_up or op_kind not in (READ, WATCH, WRITE):
             return rejection
-        can_serve_stale = UNKNOWN_INDEX < self._initial_commit_index <= self._replica.machine.applied_index
-        if not (can_serve_stale and op_kind != WRITE and request.fields[CONSISTENCY] == STALE):
+        if not (self._catch_up.can_serve_stale and op_kind != WRITE and request.fields[CONSISTENCY] == STALE):
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
         return None
 
@@ -241,111 +195,3 @@ class Admission(Service):
         # At most one backup lease exists, and a store that fills the memory needs its backups.
         if not (isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID):
             self._memory.check_growth(pending_write_bytes, write_bytes)
-
-    # ---------------------------------------------------------------- catching up
-
-    def role_changed(self, now: int) -> None:
-        """Request a read index from each new leader, because the log may never reach a failed leader's read index."""
-        if self._initial_commit_index == UNKNOWN_INDEX:
-            self._initial_commit_index = self._replica.role.commit_index
-        if not self._replica.caught_up and self._replica.space.read_only_index < 0:
-            self._first_valid_read_index_id = self._next_read_index_id
-            self._send_read_index_at = now if self._replica.leader_id else NEVER
-            self.wake()
-
-    def state_replaced(self, now: int) -> None:  # noqa: ARG002
-        self.wake()
-
-    def _on_read_ready(self, reply: ReadReady, now: int) -> None:
-        if reply.id < self._first_valid_read_index_id or self._send_read_index_at == NEVER:
-            return
-        if reply.index != UNKNOWN_INDEX:
-            self._catch_up_target_index, self._send_read_index_at = reply.index, NEVER
-        else:
-            self._send_read_index_at = now + UNCONFIRMED_READ_INDEX_RETRY_MS
-        self.wake()
-
-    def restore_client_port(self) -> None:
-        """Restore the client port's Unix sockets if they were removed after the port opened."""
-        if self._client_port_open_deadline == NEVER:
-            self._replica.outbox.append((CLIENTS, OpenPort()))
-
-    def condition_changed(self, now: int) -> None:  # noqa: ARG002
-        space_status = self._replica.space
-        if space_status.read_only_index >= 0:
-            # This node never stores anything after that index.
-            self._catch_up_target_index, self._send_read_index_at = space_status.read_only_index, NEVER
-            self.wake()
-
-    def tick(self, now: int) -> None:
-        if self._replica.caught_up:
-            return
-        if now >= self._send_read_index_at:
-            self._send_read_index_at = now + READ_INDEX_RETRY_MS
-            self._replica.send(ReadIndex(self._next_read_index_id))
-            self._next_read_index_id += 1
-        if UNKNOWN_INDEX < self._catch_up_target_index <= self._replica.machine.applied_index:
-            self._replica.caught_up = True
-            self.subscribe_to_applied_entries(False)
-        if self._replica.caught_up or now >= self._client_port_open_deadline:
-            if self._client_port_open_deadline != NEVER:
-                self._replica.outbox.append((CLIENTS, OpenPort()))
-            self._client_port_open_deadline = NEVER
-        self.wake(min(self._send_read_index_at, self._client_port_open_deadline))
-
-    def advance_shutdown(self, waiting_writes: int, now: int) -> bool:
-        """Drive a graceful shutdown and return whether the process may exit. Call this after every iteration."""
-        if self._shutdown_deadline == NEVER:
-            self._shutdown_deadline = now + SHUTDOWN_WAIT_MS
-            self._replica.send(TransferLeadership())
-        if now >= self._shutdown_deadline:
-            return True
-        self.wake(self._shutdown_deadline)
-        if self._leadership_transfer_reply is None or waiting_writes:
-            return False
-        return not self._leadership_transfer_reply.started or self._replica.leader_id not in (
-            0,
-            self._replica.identity.node_id,
-        )
-
-    def _on_leadership_transfer_reply(self, reply: TransferLeadershipReply, now: int) -> None:  # noqa: ARG002
-        self._leadership_transfer_reply = reply
-
-
-class AuthGuard:
-    """Keeps the marker in the data directory up to date, and stops an exposed node when authentication is enabled.
-
-    Both wait until the node has caught up, because a later entry of the log may disable authentication again.
-    """
-
-    def __init__(self, replica: Replica, auth_marker: AuthMarker) -> None:
-        self._replica = replica
-        self._auth_marker = auth_marker
-        self._is_auth_marked_on_disk = auth_marker.read()
-        self._is_reachable_without_key = replica.config.is_exposed
-        self._marker_writer = ThreadPoolExecutor(1, "auth-marker")
-        # An embedding application may have patched `queue` with gevent, whose queues fail between threads.
-        self._marker_writer._work_queue = SimpleQueue()  # noqa: SLF001 -- the executor has no such parameter
-
-    def can_respond(self) -> bool:
-        """Whether the responses of this iteration may be sent. Raises ConfigInvalid if the node must exit."""
-        is_auth_enabled = self._replica.machine.users.accounts.is_enabled
-        if is_auth_enabled != self._is_auth_marked_on_disk and self._replica.caught_up:
-            self._is_auth_marked_on_disk = is_auth_enabled
-            wait([self._marker_writer.submit(self._write_marker, is_auth_enabled)], MAX_AUTH_MARKER_WAIT_S)
-        if not (is_auth_enabled and self._is_reachable_without_key):
-            return True
-        if self._replica.caught_up:
-            self.close()
-            raise self._auth_marker.exposed_without_auth_error()
-        return False
-
-    def _write_marker(self, is_auth_enabled: bool) -> None:
-        try:
-            self._auth_marker.write(is_auth_enabled)
-        except DiskFailed as error:
-            log.warning("cannot record whether authentication is enabled: %s", error.message)
-
-    def close(self) -> None:
-        """Wait until the marker is written."""
-        self._marker_writer.shutdown()

@@ -37,11 +37,13 @@ from danube_raft.node.handler import (
     Handler,
 )
 from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
-from danube_raft.node.kv_server.admission import Admission, AuthGuard
+from danube_raft.node.kv_server.admission import Admission
+from danube_raft.node.kv_server.auth_guard import AuthGuard
 from danube_raft.node.kv_server.background.jobs import CreateJob, Job, JobService
 from danube_raft.node.kv_server.background.memory_snapshot import MemorySnapshot
 from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.background.snapshot_scheduler import SnapshotService
+from danube_raft.node.kv_server.catch_up import CatchUp
 from danube_raft.node.kv_server.cleanup.deletes import DeletePacer
 from danube_raft.node.kv_server.cleanup.housekeeping import Housekeeping
 from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
@@ -66,6 +68,7 @@ from danube_raft.node.kv_server.reports.status import StatusService
 from danube_raft.node.kv_server.reports.usage_service import UsageService
 from danube_raft.node.kv_server.routes import build_routes
 from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.shutdown import Shutdown
 from danube_raft.node.system.allocator import trim_heap
 from danube_raft.node.system.host import NO_HOST, Host
 from danube_raft.storage.auth_marker import AuthMarker
@@ -130,7 +133,7 @@ class KvServer(Handler):
         self._applied_index_reporter = AppliedIndexReporter(config)
         self._create_services(boot, files, create_job, host)
         self._auth_guard = None if auth_marker is None else AuthGuard(replica, auth_marker)
-        replica.timers.update(dict.fromkeys(self._services, NEVER))
+        replica.timers.update(dict.fromkeys(sorted(self._services, key=lambda service: service.stage), NEVER))
         routes = build_routes(replica, self._services)
         self._request_handlers = {route.operation: route.handler for route in routes}
         assert len(self._request_handlers) == len(routes), "an operation has only one route"
@@ -149,7 +152,8 @@ class KvServer(Handler):
         self.access = Access(replica, boot.keys)
         self.watches = WatchService(replica, read_queue, self.access, self._memory.spare_bytes, host)
         self.writes = WriteService(replica, self.access, read_queue)
-        self.admission: Admission = Admission(replica, self.access, self._memory, self.writes.batches)
+        catch_up, self._shutdown = CatchUp(replica), Shutdown(replica)
+        self.admission = Admission(replica, self.access, self._memory, self.writes.batches, catch_up, self._shutdown)
         self.deletes = DeletePacer(replica, self.writes)
         self._housekeeping = Housekeeping(replica, self.writes, self._memory)
         self.reads = ReadService(replica, read_queue)
@@ -159,9 +163,9 @@ class KvServer(Handler):
         self._level_raiser = LevelRaiser(replica, self.writes)
         level_confirmation = LevelConfirmation(replica, self.writes)
         self._services: tuple[Service, ...] = (
-            self.admission,
+            catch_up,
+            self._shutdown,
             self._memory,
-            # Must precede the services that own jobs.
             jobs,
             DigestService(replica, self.writes, files.store, jobs, self._level_raiser, level_confirmation),
             self._level_raiser,
@@ -169,14 +173,12 @@ class KvServer(Handler):
             level_confirmation,
             self._housekeeping,
             self.deletes,
-            # Must follow the services that propose commands in their `tick`.
             self.writes,
             LockService(replica, self.writes, read_queue),
             self.reads,
             self.snapshots,
             memory_snapshot,
             self.watches,
-            # Must follow the services that queue reads in their `tick`.
             read_queue,
             self._dropped_replies,
             LeadershipService(replica),
@@ -185,18 +187,17 @@ class KvServer(Handler):
             MemberReportService(replica, self._status_service, self._usage_service),
             MemberService(replica),
             EtcdUrlAnnouncer(replica, self.writes),
-            # Must follow the services that can deny access in their `tick`.
             self.access,
         )
 
     def _collect_message_handlers(self) -> dict[type, list[Callable[[Any, int], None]]]:
-        """Return the handlers of each consensus message. All handlers of a message are called, in this order."""
+        """Return the handlers of each consensus message. All handlers of a message are called."""
         handlers: dict[type, list[Callable[[Any, int], None]]] = {
             local.Committed: [self._apply_committed],
             local.Role: [self._on_role_changed],
             local.SpaceStatus: [self._on_space_status],
             local.Faults: [self._on_faults],
-            local.FileCheck: [self._on_file_check],
+            local.FileCheck: [lambda _, now: self.snapshots.check_files(now)],
         }
         for service in self._services:
             for message_type, handler in service.messages.items():
@@ -274,7 +275,7 @@ class KvServer(Handler):
         """See Handler. A node that does not serve yet has no clients to wait for."""
         self.deletes.fail_queued_deletes()
         self._housekeeping.client_compactions.fail_all()
-        return not self.replica.caught_up or self.admission.advance_shutdown(self.writes.batches.waiting_commands, now)
+        return not self.replica.caught_up or self._shutdown.advance(self.writes.batches.waiting_commands, now)
 
     def close(self) -> None:
         """Stop all background jobs."""
@@ -444,10 +445,6 @@ class KvServer(Handler):
         for service in self._services:
             service.state_replaced(now)
         self.snapshots.files.on_state_loaded()
-
-    def _on_file_check(self, message: local.FileCheck, now: int) -> None:  # noqa: ARG002
-        self.admission.restore_client_port()
-        self.snapshots.check_files(now)
 
     def _on_faults(self, message: local.Faults, now: int) -> None:
         replica, could_read = self.replica, self.replica.condition.can_read

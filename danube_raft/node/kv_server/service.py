@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from enum import IntEnum, auto
 from typing import Any
 
 from danube_raft.config import Config
@@ -33,11 +34,23 @@ RequestHandler = Callable[[ClientRequest, int], None]
 """Serves or queues a request, given the current time. An error that it raises becomes the response."""
 
 
+class Stage(IntEnum):
+    """When a service's `tick` runs in an event-loop iteration. Services must not depend on any other order."""
+
+    PREPARE = auto()
+    """Produces what other services act on: the results of jobs, the memory capacity, the end of the catch-up."""
+    SERVE = auto()
+    FLUSH = auto()
+    """Sends the commands or reads that other services have queued, in one batch."""
+    LOG = auto()
+
+
 class Service:
     """One feature of the kv-server. Subclasses override the hooks that they need."""
 
     messages: Mapping[type, Callable[[Any, int], None]] = {}
     """Handlers for consensus messages, by message type."""
+    stage = Stage.SERVE
     _replica: Replica
 
     def wake(self, wake_at: int = 0) -> None:
@@ -107,7 +120,7 @@ class Replica:
         self.leader_id = 0
         """The leader through which this node can serve clients; 0 if there is none, or if a fault prevents it."""
         self.caught_up = False
-        """Whether the state has been current at some time since the start (`admission.py`)."""
+        """Whether the state has been current at some time since the start (`catch_up.py`)."""
         self.outbox: list[tuple[str, Any]] = []
         self.replies = Replies(identity.cluster_id, identity.node_id)
         self.slow_log = SlowRequestLog(config)

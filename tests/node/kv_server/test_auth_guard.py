@@ -3,7 +3,7 @@
 import threading
 from contextlib import closing
 
-from danube_raft.node.kv_server.admission import AuthGuard
+from danube_raft.node.kv_server.auth_guard import AuthGuard
 from danube_raft.storage.auth_marker import AuthMarker
 from tests.support.stepped.stepped_node import SteppedNode
 

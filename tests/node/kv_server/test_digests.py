@@ -11,9 +11,9 @@ from danube_raft.errors import Corrupt, NoLeader, Overloaded, StateLost
 from danube_raft.kv import limits
 from danube_raft.kv.digests import MAX_RETAINED_DIGESTS
 from danube_raft.kv.snapshot import FORMAT
-from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.background.job_worker import JobFailure, Worker
 from danube_raft.node.kv_server.background.jobs import Job
+from danube_raft.node.kv_server.catch_up import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.cluster.digests import DigestService
 from danube_raft.node.kv_server.cluster.level_raiser import MAX_NEW_CLUSTER_AGE_MS
 from danube_raft.storage.snapshot_file import SnapshotMeta

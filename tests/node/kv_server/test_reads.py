@@ -5,7 +5,7 @@ import random
 import pytest
 
 from danube_raft import errors
-from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
+from danube_raft.node.kv_server.catch_up import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.data.reads import READ_INDEX_RETRY_MS, ReadService
 from danube_raft.wire import local
 from tests.support.stepped.stepped_kv import CLUSTER_ID, FOLLOWER, SteppedKv, put, puts

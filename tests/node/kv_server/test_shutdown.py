@@ -3,7 +3,7 @@
 import pytest
 
 from danube_raft.errors import NoLeader
-from danube_raft.node.kv_server.admission import SHUTDOWN_WAIT_MS
+from danube_raft.node.kv_server.shutdown import SHUTDOWN_WAIT_MS
 from danube_raft.wire import local
 from tests.support.kv.payloads import payload
 from tests.support.stepped.stepped_kv import FOLLOWER, SteppedKv, batch

@@ -7,8 +7,8 @@ import pytest
 
 from danube_raft.errors import Compacted, DiskFailed, StateLost, Uncertain
 from danube_raft.kv.gc_tuning import gc_paused
-from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
+from danube_raft.node.kv_server.catch_up import FIRST_READ_INDEX_ID
 from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.wire import local
 from danube_raft.wire.commands import EMPTY_BATCH

@@ -6,8 +6,8 @@ import pytest
 
 from danube_raft.errors import DiskFailed, NoLeader, StateLost
 from danube_raft.node.handler import CONSENSUS
-from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.background.job_worker import JobFailure
+from danube_raft.node.kv_server.catch_up import FIRST_READ_INDEX_ID
 from danube_raft.storage.entry_format import ZERO_CHAIN_HASH
 from danube_raft.storage.snapshot_file import MAGIC
 from danube_raft.storage.snapshot_store import SnapshotDir

@@ -8,7 +8,7 @@ from danube_raft.config import Config
 from danube_raft.errors import NoLeader
 from danube_raft.kv import history
 from danube_raft.node.handler import FromClient, OpenPort
-from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
+from danube_raft.node.kv_server.catch_up import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.data.writes import BYTES_CHARGED_PER_VISITED_RECORD, MIN_VISITED_RECORDS_ESTIMATE
 from danube_raft.node.kv_server.handler import APPLY_PROGRESS_INTERVAL_NS
 from danube_raft.wire import local

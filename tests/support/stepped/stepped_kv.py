@@ -7,9 +7,9 @@ from danube_raft.config import Config
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CLIENTS, CONSENSUS, FromClient, OpenPort
-from danube_raft.node.kv_server.admission import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.background.jobs import Job
 from danube_raft.node.kv_server.background.snapshot_files import SnapshotFiles
+from danube_raft.node.kv_server.catch_up import FIRST_READ_INDEX_ID
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local

@@ -31,7 +31,7 @@ from danube_raft.node.kv_server.background.job_worker import (
     Worker,
 )
 from danube_raft.node.kv_server.background.memory import MIN_SHRINK_BYTES_FOR_RELEASE
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.node.system.allocator import trim_heap
 
 MAX_SLICE_MS = 25
@@ -103,6 +103,8 @@ OnJobDone: TypeAlias = Callable[[Outcome, int], None]
 
 class JobService(Service):
     """Runs the node's background jobs. `pid` identifies this process in the status."""
+
+    stage = Stage.PREPARE
 
     def __init__(self, replica: Replica, create_job: CreateJob, stopwatch: Stopwatch, pid: int) -> None:
         self.pid = pid

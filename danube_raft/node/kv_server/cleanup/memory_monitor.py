@@ -21,7 +21,7 @@ from danube_raft.config import MIB, NEVER
 from danube_raft.errors import NoSpace, Overloaded
 from danube_raft.node.condition import LOW_MEMORY
 from danube_raft.node.kv_server.background.jobs import JobService
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.node.memory_budget import (
     PINNED_DIVISOR,
     apply_limit_setting,
@@ -56,6 +56,8 @@ log = logging.getLogger("danube_raft.space")
 
 class MemoryMonitor(Service):
     """Tracks how much the store may still grow. `read_limit` returns the system's memory limit, if it is known."""
+
+    stage = Stage.PREPARE
 
     def __init__(
         self,

@@ -39,7 +39,7 @@ from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, LogRateLimiter
 from danube_raft.node.handler import NEW_WATCH, SUPERUSER, Credentials, Envelope, unpack_caller
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.tokens import Tokens
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
 from danube_raft.wire import features, permissions
 from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_deduplication_serial, parse_operation
@@ -75,6 +75,8 @@ log = logging.getLogger("danube_raft.kv_server")
 
 class Access(Service):
     """Identifies the sender of a request and enforces its permissions."""
+
+    stage = Stage.LOG
 
     def __init__(self, replica: Replica, keys: NodeKeys | None) -> None:
         self._replica = replica

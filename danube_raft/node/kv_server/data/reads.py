@@ -38,7 +38,7 @@ from danube_raft.node.kv_server.clients.requests import (
     ClientRequest,
 )
 from danube_raft.node.kv_server.data.watch_heartbeats import WatchHeartbeats
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import ANONYMOUS
@@ -90,6 +90,8 @@ class ConfirmedRound(NamedTuple):
 
 class ReadQueue(Service):
     """Serves requests within the budget of each event-loop iteration."""
+
+    stage = Stage.FLUSH
 
     def __init__(self, replica: Replica) -> None:
         config = replica.config

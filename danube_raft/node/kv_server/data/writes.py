@@ -26,7 +26,7 @@ from danube_raft.node.kv_server.clients.requests import (
 )
 from danube_raft.node.kv_server.data.batch_queue import Batch, BatchQueue, OnApplied, ResultWaiter
 from danube_raft.node.kv_server.data.reads import ReadQueue
-from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.cluster_operations import RejectOp
@@ -71,6 +71,8 @@ def _trim_lease_page_for_old_clients(request: ClientRequest, page: LeaseListResu
 
 class WriteService(Service):
     """Proposes client writes and this node's own commands, applies committed entries, and sends the responses."""
+
+    stage = Stage.FLUSH
 
     def __init__(self, replica: Replica, access: Access, read_queue: ReadQueue) -> None:
         self.messages = {ProposeRejected: self._on_proposal_rejected}
