@@ -34,7 +34,7 @@ import yaml
 
 from tests.support.host.build_context import is_left_out
 from tests.support.nodes.bytecode import copy_bytecode
-from tests.support.nodes.real_cluster import ClusterNode, Guard
+from tests.support.nodes.real_cluster import ClusterNode
 from tests.support.nodes.real_node import WAIT_S, until
 
 ROOT = Path(__file__).parent.parent
@@ -168,8 +168,8 @@ class Image:
 class Container(ClusterNode):
     """The image's node, with what `docker run --env` would add."""
 
-    def __init__(self, image, directory, guard):
-        super().__init__(0, directory / "container", guard)
+    def __init__(self, image, directory):
+        super().__init__(0, directory / "container")
         self.address = f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}.1"
         self.environment = {
             **image.environment,
@@ -219,9 +219,7 @@ def test_image_reports_version_serves_and_stops_on_sigterm(tmp_path, monkeypatch
     for tool in ETCD_TOOLS:
         assert run_for_stdout(tool, **image.environment) == f"{tool}\n"
     with ExitStack() as stack:
-        guard = Guard()
-        stack.callback(guard.close)
-        node = Container(image, tmp_path, guard)
+        node = Container(image, tmp_path)
         stack.callback(node.__exit__, None, None, None)
         # This is the image's working directory. The checkout may be on a mount, where the node would keep its data.
         monkeypatch.chdir("/")

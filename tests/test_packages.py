@@ -19,7 +19,7 @@ from packaging.version import Version
 
 from tests.support.nodes.bytecode import copy_bytecode
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import Guard
+from tests.support.nodes.server_process import kill_at_exit
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(1_200)]
 
@@ -138,7 +138,7 @@ def test_package_version_increases_with_each_git_commit(checkout, wheels):
 
 
 def test_installed_package_runs_outside_the_checkout(installed, tmp_path):
-    guard, port = Guard(), free_ports(9)[0]
+    port = free_ports(9)[0]
     client_environment = {"PYTHONPATH": str(installed), "DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"}
 
     def python(*arguments, **variables):
@@ -158,7 +158,7 @@ def test_installed_package_runs_outside_the_checkout(installed, tmp_path):
         stderr=subprocess.PIPE,
         text=True,
     ) as cluster:
-        guard.watch(cluster.pid)
+        kill_at_exit(cluster.pid)
         try:
             assert cluster.stdout.readline().startswith("ready")
             assert cluster.stderr is not None
@@ -170,7 +170,6 @@ def test_installed_package_runs_outside_the_checkout(installed, tmp_path):
         finally:
             cluster.terminate()
             cluster.wait(STEP_TIMEOUT_S)
-            guard.close()
 
     (tmp_path / "test_it.py").write_text(FIXTURES)
     # tests/test_pytest_plugin.py covers assertion rewriting, which compiles the package once more.

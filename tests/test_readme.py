@@ -21,7 +21,7 @@ import re
 import shlex
 import shutil
 import urllib.request
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -30,7 +30,7 @@ from danube_raft.kv.limits import MAX_EXPIRED_SESSIONS, MAX_SESSIONS, SESSION_ID
 from danube_raft.wire import limits
 from scripts.reference.protocol import operations_table
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import ClusterNode, Guard
+from tests.support.nodes.real_cluster import ClusterNode
 from tests.support.nodes.warm_cli import run_warm
 from tests.support.suite.doc_pages import (
     BLOCK_TIMEOUT_S,
@@ -58,9 +58,9 @@ BOOTSTRAP_TIMEOUT_S = 60.0
 class HostNode(ClusterNode):
     """The node of `host1`, `host2` or `host3`, started as in the systemd unit."""
 
-    def __init__(self, number, directory, network, guard):
+    def __init__(self, number, directory, network):
         self.address = f"{network}.{number}"
-        super().__init__(number, directory / f"host{number}", guard, health_listen=f"{self.address}:7850")
+        super().__init__(number, directory / f"host{number}", health_listen=f"{self.address}:7850")
         self.config_path = directory / f"host{number}.yaml"
         code_by_language = {block.language: block.code for block in code_blocks(DEPLOYMENT)}
         config = code_by_language["yaml"].replace("advertise: host1", f"advertise: host{number}")
@@ -91,10 +91,8 @@ def start_hosts(directory):
     """Start three nodes, and yield them when they are ready."""
     network = f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
     with ExitStack() as stack:
-        guard = Guard()
-        stack.callback(guard.close)
         run_warm([*CLI_MODULE, "key", "new"], cwd=directory, check=True, timeout=BLOCK_TIMEOUT_S)
-        nodes = [HostNode(number, directory, network, guard) for number in (1, 2, 3)]
+        nodes = [HostNode(number, directory, network) for number in (1, 2, 3)]
         for node in nodes:
             stack.callback(node.__exit__, None, None, None)
             node.spawn()
@@ -150,12 +148,12 @@ def test_tutorial_commands_start_and_use_a_cluster(tmp_path, page, warm_cli):
         "node start": f"node start {' '.join(listeners)}",
     }
     shell = Shell(tmp_path, replacements, {"DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"}, warm_cli)
-    with closing(Guard()) as guard, ExitStack() as cluster:
+    with ExitStack() as cluster:
         output = ""
         for block in code_blocks(page):
             if block.directive == "stays":
                 cluster.close()
-                cluster.enter_context(shell.run_in_background(block, guard))
+                cluster.enter_context(shell.run_in_background(block))
             elif block.language == "sh" and not is_skipped(block):
                 output = shell.run_shell(block)
             # With three nodes, a session read may miss the write of the previous command.

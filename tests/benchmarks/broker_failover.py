@@ -30,8 +30,9 @@ from tests.benchmarks.guarantees import GuaranteeViolation
 from tests.benchmarks.instrumented_broker import digest
 from tests.benchmarks.systems import Scale
 from tests.benchmarks.table import markdown_table
-from tests.support.nodes.real_cluster import ClusterNode, Guard, RealCluster
+from tests.support.nodes.real_cluster import ClusterNode, RealCluster
 from tests.support.nodes.real_node import until
+from tests.support.nodes.server_process import kill_at_exit
 
 ROOT = Path(__file__).parents[2]
 BROKER_MODULE = "tests.benchmarks.instrumented_broker"
@@ -48,7 +49,7 @@ WAIT_LIMIT_S = 300.0
 class BrokerProcess:
     """A broker process and its parsed output."""
 
-    def __init__(self, name: str, log: Path, cluster: RealCluster, speed: float, guard: Guard) -> None:
+    def __init__(self, name: str, log: Path, cluster: RealCluster, speed: float) -> None:
         self.name = name
         self.load_revisions: dict[str, int] = {}
         """By prefix: the revision at which the broker's mirror was loaded."""
@@ -66,7 +67,7 @@ class BrokerProcess:
             self.process = subprocess.Popen(
                 command, cwd=ROOT, stdin=subprocess.PIPE, stdout=output, stderr=stderr, text=True
             )
-        guard.watch(self.process.pid)
+        kill_at_exit(self.process.pid)
         self._log = log.open()
         self._partial_line = ""
 
@@ -192,7 +193,6 @@ class FailoverScenario:
         self.live_brokers: list[BrokerProcess] = []
         self.dead_brokers: list[BrokerProcess] = []
         self._directory = directory
-        self._guard = Guard()
         self._store = cluster.store(timeout_ms=30_000)
         self._stop = threading.Event()
         self._operator = threading.Thread(target=self._change_policies, daemon=True)
@@ -212,7 +212,6 @@ class FailoverScenario:
 
     def __exit__(self, *_: object) -> None:
         with ExitStack() as stack:
-            stack.callback(self._guard.close)
             stack.callback(self._store.close)
             for broker in (*self.live_brokers, *self.dead_brokers):
                 stack.callback(broker.close)
@@ -243,7 +242,7 @@ class FailoverScenario:
         names = {f"broker{number}" for number in range(BROKERS)} - {broker.name for broker in self.live_brokers}
         for name in sorted(names):
             log = self._directory / f"{name}.{len(self.dead_brokers)}.log"
-            self.live_brokers.append(BrokerProcess(name, log, self.cluster, self.speed, self._guard))
+            self.live_brokers.append(BrokerProcess(name, log, self.cluster, self.speed))
         self.wait_until(
             lambda: all(len(broker.load_revisions) == len(PREFIXES) for broker in self.live_brokers),
             "all brokers to serve",

@@ -16,9 +16,10 @@ from pathlib import Path
 from tests.benchmarks import clients
 from tests.benchmarks.clients import GO, PYTHON, Load
 from tests.benchmarks.danube_cluster import DanubeCluster
-from tests.benchmarks.etcd_cluster import EtcdCluster, fetch_status
+from tests.benchmarks.etcd_cluster import EtcdCluster
 from tests.benchmarks.systems import DANUBE, ETCD, Figures, Scale, Selection, System
 from tests.benchmarks.upgrade import LATEST_RELEASE
+from tests.etcd.api.gateway import fetch_status
 from tests.support.compatibility.release import extract_release
 from tests.support.nodes.real_node import until
 

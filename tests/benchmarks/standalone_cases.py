@@ -79,14 +79,9 @@ def measure_idle_cpu(directory: Path, scale: Scale) -> Figures:
     """Measure the CPU usage of all processes of three nodes without clients."""
     with DanubeCluster(directory) as nodes:
         hold_for(SETTLE_S)
-        processes = [process for node in nodes.cluster.nodes for process in node.processes()]
-
-        def cpu_s() -> float:
-            return sum(sum(process.cpu_times()[:2]) for process in processes)
-
-        cpu_before_s, started_at = cpu_s(), time.monotonic()
+        cpu_before_s, started_at = nodes.cpu_s(), time.monotonic()
         hold_for(max(1.0, IDLE_S * scale.share))
-        return {"core_percent": (cpu_s() - cpu_before_s) / (time.monotonic() - started_at) * 100}
+        return {"core_percent": (nodes.cpu_s() - cpu_before_s) / (time.monotonic() - started_at) * 100}
 
 
 def measure_empty_node_start(directory: Path, _: Scale) -> Figures:

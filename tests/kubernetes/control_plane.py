@@ -8,14 +8,15 @@ import http.client
 import json
 import secrets
 import ssl
-import subprocess
 from contextlib import closing
 
+from tests.support.credentials.issuer import issue_certificate
+from tests.support.etcd.hosts import CHEAP_FLAGS, Host
 from tests.support.etcd.real_etcd_versions import etcd_program
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import Guard
 from tests.support.nodes.real_node import until
-from tests.support.suite.optional_tools import require_cached_tool, require_tool
+from tests.support.nodes.server_process import ServerProcess
+from tests.support.suite.optional_tools import require_cached_tool
 
 WAIT_S = 200
 PROGRAMS = ("helm", "kubectl", "kube-apiserver", "kube-controller-manager")
@@ -37,24 +38,20 @@ class ControlPlane:
         self.programs = {
             name: require_cached_tool("Kubernetes", f"kubernetes/bin/{name}", "tests/kubernetes/install")
             for name in PROGRAMS
-        } | {"etcd": etcd_program("3.6"), "openssl": require_tool("openssl")}
-        self.directory, self._stack, self._guard = directory, stack, Guard()
-        stack.callback(self._guard.close)
-        self.port, etcd_port, peer_port = free_ports(3)
+        }
+        self.directory, self._stack = directory, stack
+        (self.port,) = free_ports(1)
         self.certificate, self._token = directory / "server.pem", secrets.token_hex()
         self._variables = {"HOME": str(directory), "KUBECONFIG": str(directory / "kubeconfig"), "GOGC": "400"}
         self._create_credentials()
         self._tls = ssl.create_default_context(cafile=self.certificate)
-        etcd = f"http://127.0.0.1:{etcd_port}"
-        self._start_server(
-            *("etcd", "--unsafe-no-fsync", f"--listen-peer-urls=http://127.0.0.1:{peer_port}"),
-            *(f"--listen-client-urls={etcd}", f"--advertise-client-urls={etcd}"),
-        )
+        etcd = stack.enter_context(Host(directory))
+        etcd.start(etcd_program("3.6"), *CHEAP_FLAGS)
         api_server = self._start_server(
-            *("kube-apiserver", f"--etcd-servers={etcd}", f"--secure-port={self.port}", "--bind-address=127.0.0.1"),
-            *("--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none"),
-            *("--tls-cert-file=server.pem", "--tls-private-key-file=server.key", "--token-auth-file=tokens.csv"),
-            *("--service-account-key-file=server.pem", "--service-account-signing-key-file=server.key"),
+            *("kube-apiserver", f"--etcd-servers={etcd.client_url}", f"--secure-port={self.port}"),
+            *("--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none"),
+            *("--tls-cert-file=server.pem", "--tls-private-key-file=server-key.pem", "--token-auth-file=tokens.csv"),
+            *("--service-account-key-file=server.pem", "--service-account-signing-key-file=server-key.pem"),
             *("--service-account-issuer=https://localhost", "--service-cluster-ip-range=10.96.0.0/24"),
             "--authorization-mode=RBAC",
         )
@@ -66,10 +63,7 @@ class ControlPlane:
         )
 
     def _create_credentials(self):
-        self.run(
-            *("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=kubernetes"),
-            *("-addext", "subjectAltName=IP:127.0.0.1", "-keyout", "server.key", "-out", self.certificate),
-        )
+        issue_certificate(self.directory, "server", basicConstraints="critical,CA:TRUE", subjectAltName="IP:127.0.0.1")
         (self.directory / "tokens.csv").write_text(f"{self._token},admin,admin,system:masters\n")
         cluster = {"server": f"https://127.0.0.1:{self.port}", "certificate-authority": str(self.certificate)}
         config = {
@@ -92,13 +86,9 @@ class ControlPlane:
 
     def spawn(self, command, log, variables=None):
         """Start a process, by default with the administrator's kubeconfig."""
-        with log.open("wb") as file:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
-            process = subprocess.Popen(command, cwd=self.directory, env=variables or self._variables, **streams)
-        self._stack.enter_context(process)
-        self._stack.callback(process.kill)
-        self._guard.watch(process.pid)
-        return process
+        server = self._stack.enter_context(ServerProcess(log))
+        server.directory = self.directory
+        return server.spawn(command, variables or self._variables)
 
     def run(self, name, *arguments, fails=False):
         """Return the output of a program that must succeed, or with `fails`, must fail."""

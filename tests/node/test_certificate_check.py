@@ -4,7 +4,6 @@ import asyncio
 import logging
 import socket
 import ssl
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -25,10 +24,12 @@ from danube_raft.storage.cluster_key_file import save_delivered_keys
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.key_delivery import TicketReply
 from tests.support.credentials.certificate_kinds import KINDS, LEAF, Kind, create_kind
-from tests.support.credentials.peer_ca import EXPIRED, FUTURE, PeerCa
+from tests.support.credentials.issuer import EXPIRED, FUTURE
+from tests.support.credentials.peer_ca import PeerCa
+from tests.support.etcd.hosts import Host
 from tests.support.etcd.real_etcd_versions import etcd_program
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_node import WAIT_S, until
+from tests.support.nodes.real_node import WAIT_S, run_command
 
 COMMON_KINDS = (
     "second CA of a subject",
@@ -135,31 +136,20 @@ async def test_check_predicts_the_handshakes(tmp_path, port_settings, monkeypatc
 @pytest.mark.parametrize("name", KINDS)
 def test_table_of_kinds_agrees_with_etcd(tmp_path, name, version):
     certificate, key, ca_file = create_kind(tmp_path / "files", KINDS[name])
-    port, peer_port = free_ports(2)
-    url = f"https://127.0.0.1:{port}"
-    server = (
-        *(etcd_program(version), "--data-dir", tmp_path / "data", "--heartbeat-interval=10", "--election-timeout=50"),
-        *("--listen-client-urls", url, "--advertise-client-urls", url),
-        *("--listen-peer-urls", f"http://127.0.0.1:{peer_port}"),
-        *("--cert-file", certificate, "--key-file", key, "--trusted-ca-file", ca_file, "--client-cert-auth"),
-    )
-    client = (
-        *(etcd_program(version, "etcdctl"), "--endpoints", url, "--command-timeout=2s", "get", "key"),
-        *("--cert", certificate, "--key", key, "--cacert", ca_file),
-    )
-    log_path = tmp_path / "log"
-    with log_path.open("w") as log, subprocess.Popen(server, stdout=log, stderr=log) as etcd:
-        try:
-            until(lambda: "ready to serve client" in log_path.read_text(), "etcd")
-            result = subprocess.run(client, capture_output=True, text=True, timeout=WAIT_S, check=False)
-        finally:
-            etcd.kill()
+    with Host(tmp_path, client_scheme="https") as etcd:
+        etcd.use_certificate(certificate, key, ca_file)
+        etcd.start(etcd_program(version), "--heartbeat-interval=10", "--election-timeout=50", "--client-cert-auth")
+        etcd.await_ready_message()
+        result = run_command(
+            *(etcd_program(version, "etcdctl"), "--endpoints", etcd.client_url, "--command-timeout=2s", "get", "key"),
+            *("--cert", certificate, "--key", key, "--cacert", ca_file),
+        )
     assert (result.returncode == 0) == (version in KINDS[name].etcd_versions), result.stderr
 
 
 async def test_port_admits_clients_of_both_cas_of_a_subject(tmp_path, port_settings):
     clients = [create_kind(tmp_path / name, Kind(leaf={"authorityKeyIdentifier": "none"})) for name in "abc"]
-    (tmp_path / "both").write_text("".join((tmp_path / name / "ca.crt").read_text() for name in "ab"))
+    (tmp_path / "both").write_text("".join((tmp_path / name / "ca.pem").read_text() for name in "ab"))
     certificates = Certificates(Config(**port_settings, etcd_client_ca_file=str(tmp_path / "both")))
     assert [await is_admitted_by_port(certificates, files) for files in clients * 2] == [True, True, False] * 2
 
@@ -224,7 +214,7 @@ def test_port_certificate_that_fails_only_with_tls_1_2_warns(tmp_path):
 
 @pytest.mark.process
 def test_unusable_certificate_stops_only_a_node_that_needs_peers(tmp_path, ca):
-    settings = ca.issue("unusable", extension="extendedKeyUsage=codeSigning")
+    settings = ca.issue("unusable", purposes="codeSigning")
     own, other, client = (f"127.0.0.1:{port}" for port in free_ports(3))
     settings |= {"raft_listen": own, "client_listen": client, "threads": True}
     with pytest.raises(ConfigInvalid, match=r"peers reject raft_cert_file = .*extendedKeyUsage"):
@@ -238,7 +228,7 @@ def test_unusable_certificate_stops_only_a_node_that_needs_peers(tmp_path, ca):
 
 def test_bootstrapping_node_with_the_key_only_warns(tmp_path, ca, caplog):
     own, other = (f"127.0.0.1:{port}" for port in free_ports(2))
-    settings = ca.issue("signer", extension="extendedKeyUsage=codeSigning")
+    settings = ca.issue("signer", purposes="codeSigning")
     config = Config(data_dir=str(tmp_path), raft_listen=own, seed_nodes=(own, other), **settings)
     with locked_data_dir(config, inheritable=False) as data_dir:
         save_delivered_keys(tmp_path, (ClusterKey(b"s" * 32, b"a" * 32),))

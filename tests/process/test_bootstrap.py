@@ -13,7 +13,7 @@ import pytest
 
 from danube_raft import Node, errors
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import ClusterNode, Guard
+from tests.support.nodes.real_cluster import ClusterNode
 from tests.support.nodes.real_node import PROCESSES, WAIT_S, is_within_limit, until
 
 # The timeout uses a signal, so that a test that times out still stops its nodes.
@@ -23,15 +23,13 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 @contextmanager
 def seeded_nodes(directory, count=3):
     """Yield nodes that have each other as seeds and are not started yet. All are killed on exit."""
-    guard = Guard()
     ports = iter(free_ports(2 * count))
-    nodes = [ClusterNode(number, directory / f"n{number}", guard) for number in range(count)]
+    nodes = [ClusterNode(number, directory / f"n{number}") for number in range(count)]
     for node in nodes:
         node.endpoint, node.raft_endpoint = (f"127.0.0.1:{next(ports)}" for _ in range(2))
     for node in nodes:
         node.environment["DANUBE_RAFT_SEED_NODES"] = ",".join(other.raft_endpoint for other in nodes)
     with ExitStack() as stack:
-        stack.callback(guard.close)
         for node in nodes:
             stack.callback(node.__exit__, None, None, None)
         yield nodes

@@ -19,7 +19,6 @@ from tests.support.credentials.certificates import issue
 from tests.support.host.helm_chart import ALL_FEATURES, load_rollout, render
 from tests.support.host.namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
 from tests.support.nodes.pod import Pod
-from tests.support.nodes.real_cluster import Guard
 from tests.support.nodes.real_node import WAIT_S, until
 from tests.support.nodes.warm_cli import forking_commands, run_warm
 
@@ -104,9 +103,7 @@ def _run_pods(directory, hosts):
     os.environ["no_proxy"] = "*"
     _run_cli(directory, "key", "new")
     with ExitStack() as stack:
-        guard = Guard()
-        stack.callback(guard.close)
-        pods = [Pod(number, directory, guard, objects) for number in range(3)]
+        pods = [Pod(number, directory, objects) for number in range(3)]
         pods[0].release = old_release
         for pod in pods:
             stack.push(pod)

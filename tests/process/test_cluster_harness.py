@@ -20,7 +20,8 @@ def test_nodes_do_not_outlive_killed_test_run(tmp_path):
     code = (
         f"import sys; sys.path[:0] = {sys.path!r}\n"
         "from pathlib import Path\n"
-        "from tests.support.nodes.real_cluster import PROCESSES, RealCluster\n"
+        "from tests.support.nodes.real_cluster import RealCluster\n"
+        "from tests.support.nodes.real_node import PROCESSES\n"
         f"cluster = RealCluster(Path({str(tmp_path)!r}), nodes=1).__enter__()\n"
         "node = cluster.nodes[0]\n"
         "family = [node.process, *map(node.child, PROCESSES)]\n"

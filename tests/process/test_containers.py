@@ -20,7 +20,7 @@ from tests.support.host.helm_chart import objects_by_kind
 from tests.support.host.namespaces import needs_namespaces, run_in_namespaces, set_up_namespaces
 from tests.support.nodes.node_reports import doctor, unready_reasons
 from tests.support.nodes.pod import Pod
-from tests.support.nodes.real_cluster import Guard, has_voters
+from tests.support.nodes.real_cluster import has_voters
 from tests.support.nodes.real_node import WAIT_S, until
 from tests.support.nodes.warm_cli import forking_commands, run_warm
 
@@ -67,13 +67,11 @@ def _roll_out_on_full_store(pods, store):
 
 
 def _run_pods(directory, hosts):
-    guard = Guard()
     run_warm([sys.executable, "-m", "danube_raft_cli", "key", "new"], cwd=directory, check=True, timeout=WAIT_S)
     os.environ["DANUBE_RAFT_KEY_FILE"] = str(directory / "admin.key")
-    pods = [Pod(number, directory, guard, objects_by_kind(EXAMPLE.read_text())) for number in range(4)]
+    pods = [Pod(number, directory, objects_by_kind(EXAMPLE.read_text())) for number in range(4)]
     initial_pods = pods[:3]
     with ExitStack() as stack:
-        stack.callback(guard.close)
         for pod in pods:
             stack.callback(pod.__exit__, None, None, None)
 

@@ -2,7 +2,6 @@
 
 import json
 import re
-import urllib.request
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,6 +13,7 @@ from danube_raft.errors import LeaseNotFound
 from danube_raft.wire.status import JobFailures, KeyDeliveryStatus, MemberStatus, NodeDiagnostics, NodeStatus
 from scripts.reference.metrics import list_declared_metrics, parse_metrics
 from tests.support.credentials.certificates import issue, settings
+from tests.support.nodes.node_reports import get
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import run_command, until
@@ -64,8 +64,7 @@ def reports(tmp_path_factory):
             store.put("/a", 1)
             watch.changes(5_000)
             store.put("/b", 1, lease=7)
-        with urllib.request.urlopen(f"http://{leader.environment['DANUBE_RAFT_HEALTH_LISTEN']}/metrics") as response:
-            page = response.read().decode()
+        page = get(leader, "/metrics")
         with leader.store() as store:
             scraped_reports = SimpleNamespace(
                 page=page, status=store.status(), diagnostics=store.diagnostics(), members=store.members()

@@ -8,7 +8,7 @@ import pytest
 from danube_raft.errors import DataDirCopied
 from tests.support.compatibility.release import load_release
 from tests.support.credentials.cluster_keys import ClusterKeys
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import START_S
 

@@ -1,6 +1,5 @@
 """Certificates for the etcd port, generated as documented. They identify users, whose permissions are enforced."""
 
-import base64
 import json
 import shutil
 import ssl
@@ -12,14 +11,11 @@ import pytest
 from danube_raft_cli.diagnostics.certificates import check_certificates
 from danube_raft_cli.diagnostics.survey import Surveyor
 from tests.support.credentials.certificates import client_context, create_as_documented, issue, settings
+from tests.support.etcd.hosts import encode
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import RealNode, until
 
 pytestmark = pytest.mark.process
-
-
-def to_base64(text):
-    return base64.b64encode(text.encode()).decode()
 
 
 def post(port, directory, path, **fields):
@@ -49,15 +45,15 @@ def test_client_certificate_gets_its_users_permissions(tmp_path):
             def post_as_broker(path, **fields):
                 return post(port, tmp_path, path, **fields)
 
-            put = {"key": to_base64("/topics/a"), "value": to_base64("1")}
+            put = {"key": encode("/topics/a"), "value": encode("1")}
             assert post_as_broker("kv/put", **put)[0] == 403  # there is no such user yet
             store.set_user("broker", write=["/topics"])
             assert post_as_broker("kv/put", **put)[0] == 200
             assert store.get("/topics/a").value == 1
-            assert post_as_broker("kv/range", key=to_base64("/other/a"))[0] == 403
+            assert post_as_broker("kv/range", key=encode("/other/a"))[0] == 403
             # The permission for a key allows a watch on that key, but not on /topics2.
             for end, is_canceled in (("", None), ("/topics\0", None), ("/topict", True)):
-                create = {"key": to_base64("/topics"), "range_end": to_base64(end)}
+                create = {"key": encode("/topics"), "range_end": encode(end)}
                 assert post_as_broker("watch", create_request=create)[1]["result"].get("canceled") is is_canceled
             assert post_as_broker("kv/compaction", revision=2)[0] == 403
         anonymous_context = client_context(tmp_path)
@@ -96,7 +92,7 @@ def test_expiring_certificate_is_reported_until_it_is_rotated(tmp_path):
         return [result.level for result in check_certificates(survey)]
 
     with node, node.store(key_file=tmp_path / "admin.key") as store:
-        status, put = post(port, tmp_path, "kv/put", key=to_base64("/a"), value=to_base64("1"))
+        status, put = post(port, tmp_path, "kv/put", key=encode("/a"), value=encode("1"))
         assert status == 200
         assert post(port, tmp_path, "kv/compaction", revision=put["header"]["revision"])[0] == 200
         until(lambda: b"\ndanube_raft_etcd_certificate_expiry_seconds " in get("/metrics")[1], "the metrics")

@@ -3,12 +3,12 @@
 import json
 import signal
 import subprocess
-from http.client import HTTPConnection
 from itertools import dropwhile
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.support.nodes.node_reports import fetch_from_health_port
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import RealNode, until
@@ -28,19 +28,8 @@ def node_with_http(data_dir, **settings):
     return RealNode(data_dir, health_listen=f"127.0.0.1:{port}", **settings)
 
 
-def http_get(node, path):
-    host, port = node.environment["DANUBE_RAFT_HEALTH_LISTEN"].rsplit(":", 1)
-    connection = HTTPConnection(host, int(port), timeout=10)
-    try:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        return response.status, response.read()
-    finally:
-        connection.close()
-
-
 def reasons(node, path):
-    code, body = http_get(node, path)
+    code, body = fetch_from_health_port(node, path)
     document = json.loads(body)
     assert bool(document["reasons"]) is (code == 503)
     return code, " ".join(document["reasons"])
@@ -48,10 +37,10 @@ def reasons(node, path):
 
 def metrics(node):
     """The value of each metric by its name without the prefix; the sum of those with labels."""
-    code, body = http_get(node, "/metrics")
+    code, body = fetch_from_health_port(node, "/metrics")
     assert code == 200
     values = {}
-    for family in text_string_to_metric_families(body.decode()):
+    for family in text_string_to_metric_families(body):
         for sample in family.samples:
             name = sample.name.removeprefix("danube_raft_")
             values[name] = values.get(name, 0) + sample.value
@@ -68,8 +57,8 @@ def shared_node(tmp_path_factory):
 def test_serving_node_is_healthy_ready_and_exports_metrics(shared_node):
     node = shared_node
     with node.store() as store:
-        assert http_get(node, "/health") == (200, b'{"status": "ok", "reasons": []}\n')
-        until(lambda: http_get(node, "/ready")[0] == 200, "the node to be ready")
+        assert fetch_from_health_port(node, "/health") == (200, '{"status": "ok", "reasons": []}\n')
+        until(lambda: fetch_from_health_port(node, "/ready")[0] == 200, "the node to be ready")
         for number in range(5):
             store.put(f"/k{number}", number)
         # Each process reports once a second, so the newest changes are missing at first.
@@ -88,17 +77,17 @@ def test_serving_node_is_healthy_ready_and_exports_metrics(shared_node):
         assert values["log_fsync_seconds_sum"] > 0
         assert values["apply_seconds_sum"] > 0
         assert values["restarts_total"] == 0
-        assert [http_get(node, path)[0] for path in ("/", "/metrics/x")] == [404, 404]
+        assert [fetch_from_health_port(node, path)[0] for path in ("/", "/metrics/x")] == [404, 404]
 
 
 def test_frozen_kv_server_fails_readiness_but_not_yet_liveness(shared_node):
-    until(lambda: http_get(shared_node, "/ready")[0] == 200, "the node to be ready")
+    until(lambda: fetch_from_health_port(shared_node, "/ready")[0] == 200, "the node to be ready")
     kv = until(lambda: shared_node.child("kv-server"), "the kv-server")
     kv.send_signal(signal.SIGSTOP)
-    until(lambda: http_get(shared_node, "/ready")[0] == 503, "the readiness read to time out")
-    assert http_get(shared_node, "/health")[0] == 200, "the watchdog timeout has not passed yet"
+    until(lambda: fetch_from_health_port(shared_node, "/ready")[0] == 503, "the readiness read to time out")
+    assert fetch_from_health_port(shared_node, "/health")[0] == 200, "the watchdog timeout has not passed yet"
     kv.send_signal(signal.SIGCONT)
-    until(lambda: http_get(shared_node, "/ready")[0] == 200, "the node to be ready again")
+    until(lambda: fetch_from_health_port(shared_node, "/ready")[0] == 200, "the node to be ready again")
 
 
 @pytest.mark.needs_tools("curl")
@@ -113,7 +102,7 @@ def test_frozen_process_fails_probes_and_is_restarted(tmp_path):
     """After SIGSTOP the process exists but makes no progress, and no read can be served without consensus."""
     limits = {"kv_stuck_ms": 3_000, "log_stuck_ms": 3_000, "consensus_stuck_ms": 3_000}
     with node_with_http(tmp_path / "data", **limits) as node:
-        until(lambda: http_get(node, "/ready")[0] == 200, "the node to be ready")
+        until(lambda: fetch_from_health_port(node, "/ready")[0] == 200, "the node to be ready")
         process = until(lambda: node.child("consensus"), "consensus")
         process.send_signal(signal.SIGSTOP)
         reason_text = until(
@@ -121,8 +110,8 @@ def test_frozen_process_fails_probes_and_is_restarted(tmp_path):
         )
         assert "a leader to confirm the read" in reason_text or "no progress" in reason_text
         until(lambda: "made no progress" in reasons(node, "/health")[1], "/health to report the stuck process")
-        until(lambda: http_get(node, "/ready")[0] == 200, "the node to be ready again")
-        assert http_get(node, "/health")[0] == 200
+        until(lambda: fetch_from_health_port(node, "/ready")[0] == 200, "the node to be ready again")
+        assert fetch_from_health_port(node, "/health")[0] == 200
         assert metrics(node)["restarts_total"] == node.count_in_log("restarting the core processes") > 0
 
 
@@ -133,11 +122,13 @@ MAX_KILLS = 8
 def test_http_port_responds_while_a_process_is_dead(tmp_path):
     """The processes restart quickly. If the test misses the outage, it kills another process."""
     with node_with_http(tmp_path / "data") as node:
-        until(lambda: http_get(node, "/ready")[0] == 200, "the node to be ready")
+        until(lambda: fetch_from_health_port(node, "/ready")[0] == 200, "the node to be ready")
         paths, killed_pids, failures = {"/health", "/ready"}, [], {}
 
         def has_recovered():
-            return metrics(node)["restarts_total"] == len(killed_pids) and http_get(node, "/ready")[0] == 200
+            return (
+                metrics(node)["restarts_total"] == len(killed_pids) and fetch_from_health_port(node, "/ready")[0] == 200
+            )
 
         def probe_until_restart():
             # The outage may begin just before the count rises, so the last probes must follow it.
@@ -161,7 +152,10 @@ def test_node_without_quorum_is_healthy_but_not_ready(tmp_path):
     for node, port in zip(cluster.nodes, free_ports(3), strict=True):
         node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = f"127.0.0.1:{port}"
     with cluster:
-        until(lambda: {http_get(node, "/ready")[0] for node in cluster.nodes} == {200}, "every node to be ready")
+        until(
+            lambda: {fetch_from_health_port(node, "/ready")[0] for node in cluster.nodes} == {200},
+            "every node to be ready",
+        )
         survivor, *others = cluster.nodes
         until(lambda: sum(metrics(node)["is_leader"] for node in cluster.nodes) == 1, "the metrics to show one leader")
         for node in others:
@@ -178,7 +172,7 @@ def test_node_without_quorum_is_healthy_but_not_ready(tmp_path):
         assert reasons(survivor, "/health") == (200, "")
         until(lambda: metrics(survivor)["has_leader"] == 0, "the metrics to show no leader")
         others[0].start()
-        until(lambda: http_get(survivor, "/ready")[0] == 200, "a majority to make it ready")
+        until(lambda: fetch_from_health_port(survivor, "/ready")[0] == 200, "a majority to make it ready")
 
 
 def test_json_log_format_survives_process_restart(tmp_path):

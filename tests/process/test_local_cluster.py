@@ -17,8 +17,8 @@ from danube_raft.config import load
 from danube_raft.errors import PortInUse
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import Guard
 from tests.support.nodes.real_node import WAIT_S, is_running, until
+from tests.support.nodes.server_process import kill_at_exit
 from tests.support.nodes.warm_cli import WarmProcess, run_warm
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
@@ -37,8 +37,7 @@ class ClusterCommand:
         arguments = ("cluster", "start", "--data-dir", str(directory), "--base-port", str(base_port), *extra_arguments)
         self.process = WarmProcess(command(*arguments), stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT)
         # If this process is killed, the supervisors exit because their pipes close.
-        self._guard = Guard()
-        self._guard.watch(self.process.pid)
+        kill_at_exit(self.process.pid)
         self.processes = set()
 
     def first_line(self):
@@ -56,7 +55,6 @@ class ClusterCommand:
         self.process.wait(WAIT_S)
         for stream in (self.process.stdout, self.process.stderr):
             stream.close()
-        self._guard.close()
         # The supervisors exit because their pipes have closed.
         until(lambda: not any(map(is_running, self.processes)), "every process of the cluster to exit")
 

@@ -3,12 +3,9 @@
 Lost disks, new addresses and transfers are cases of test_cluster_faults.py.
 """
 
-import json
 import shlex
 import shutil
 from contextlib import closing
-from urllib.error import HTTPError
-from urllib.request import urlopen
 
 import pytest
 
@@ -16,6 +13,7 @@ from danube_raft import MetadataStore
 from danube_raft.errors import Rejected
 from tests.support.histories.history import TEST_PAUSE_S, History
 from tests.support.histories.history_checks import check_history
+from tests.support.nodes.node_reports import poll_unready_reasons
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import WAIT_S, until
@@ -35,14 +33,7 @@ def enable_http(*nodes):
 
 def unready_reasons(node):
     """Return why the node is not ready; empty if it is ready or does not respond yet."""
-    try:
-        with urlopen(f"http://{node.environment['DANUBE_RAFT_HEALTH_LISTEN']}/ready", timeout=WAIT_S):
-            return ""
-    except HTTPError as error:
-        with error:
-            return " ".join(json.load(error)["reasons"])
-    except OSError:
-        return ""
+    return poll_unready_reasons(node.environment["DANUBE_RAFT_HEALTH_LISTEN"]) or ""
 
 
 def assert_exits_as_removed(node):

@@ -11,7 +11,8 @@ import pytest
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 from tests.etcd.api.gateway import post_json
-from tests.support.credentials.peer_ca import EXPIRED, PeerCa
+from tests.support.credentials.issuer import EXPIRED
+from tests.support.credentials.peer_ca import PeerCa
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.stepped.stepped_kv import machine_after, members, plant_snapshot, put

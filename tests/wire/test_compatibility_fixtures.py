@@ -37,7 +37,7 @@ from tests.support.compatibility.converted_fixture import (
     OLD_REVISION,
     unpack_converted_dir,
 )
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts, encode
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode
 from tests.support.nodes.real_node import embedded_node
 
 every_recording = pytest.mark.parametrize("recording", fixture_dirs(), ids=lambda path: path.name)

@@ -13,18 +13,22 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from tests.benchmarks.etcd_cluster import fetch_status
 from tests.benchmarks.sick_node.disk import Disk
 from tests.benchmarks.sick_node.network import Network, host_address
+from tests.etcd.api.gateway import fetch_status, find_agreed_leader
 from tests.support.compatibility.release import Release
-from tests.support.nodes.real_cluster import BOOTSTRAP_WAIT_S, Guard
-from tests.support.nodes.real_node import until
+from tests.support.etcd.hosts import (
+    Host,
+    format_flags,
+)
+from tests.support.nodes.real_cluster import BOOTSTRAP_WAIT_S
+from tests.support.nodes.real_node import list_process_tree, send_signal, until
 
 ETCD_PORT, NATIVE_PORT, PEER_PORT = 2379, 7750, 7650
 
@@ -74,26 +78,26 @@ class Cluster:
         self.signal_count = 0
         self._stack = stack
         self._programs = programs
-        self._log_dir = log_dir
         self._settings = settings
         self.data_dir = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        self._guard = stack.enter_context(closing(Guard()))
-        self._running: dict[int, psutil.Popen] = {}
+        self._running: dict[int, subprocess.Popen] = {}
+        self._hosts = [
+            Host(log_dir, f"node{node}", ip=host_address(node), ports=(ETCD_PORT, PEER_PORT)) for node in self.nodes
+        ]
+        initial_cluster = ",".join(f"{host.name}={host.peer_url}" for host in self._hosts)
+        for node, host in enumerate(self._hosts):
+            host.flags |= {"data-dir": self.data_dir / str(node), "initial-cluster": initial_cluster}
 
     def start(self, node: int) -> None:
         """Start a node, without waiting for it."""
-        program = self._programs[node]
+        program, host = self._programs[node], self._hosts[node]
         if isinstance(program, Release):
             command, variables = self._build_danube_command(node), program.variables
         else:
-            command, variables = [str(program), *self._build_etcd_flags(node)], {}
-        command.append(f"--data-dir={self.data_dir / str(node)}")
+            command, variables = [str(program), *format_flags(host.flags)], {}
         environment = build_environment(variables | self._settings)
-        with (self._log_dir / f"node{node}.log").open("ab") as log, self.network.on_host(node):
-            self._running[node] = self.disks[node].attach(
-                lambda: psutil.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-            )
-        self._guard.watch(self._running[node].pid)
+        with self.network.on_host(node):
+            self._running[node] = self.disks[node].attach(lambda: host.spawn(command, environment))
 
     def kill(self, node: int) -> None:
         """Kill a node if it is running."""
@@ -103,8 +107,7 @@ class Cluster:
 
     def list_processes(self, node: int) -> list[psutil.Process]:
         """The processes of a node."""
-        parent = self._running[node]
-        return [parent, *parent.children(recursive=True)] if parent.poll() is None else []
+        return list_process_tree(self._running[node])
 
     @property
     def has_met_fault(self) -> bool:
@@ -118,9 +121,7 @@ class Cluster:
 
     def find_leader(self, nodes: Iterable[int]) -> list[int]:
         """The one of these nodes that all of them report as the leader, or an empty list."""
-        statuses = self._fetch_statuses(nodes)
-        leaders = {status.get("leader") for status in statuses.values()}
-        return [node for node, status in statuses.items() if status and leaders == {status["header"]["member_id"]}]
+        return find_agreed_leader(self._fetch_statuses(nodes))
 
     def fetch_term(self, nodes: Sequence[int] = ()) -> int:
         """The highest term of these nodes, or of all that are running."""
@@ -168,25 +169,9 @@ class Cluster:
     def _build_danube_command(self, node: int) -> list[str]:
         return [
             *(sys.executable, "-m", "danube_raft_cli", "node", "start", "--insecure"),
+            f"--data-dir={self.data_dir / str(node)}",
             f"--raft-listen={host_address(node)}:{PEER_PORT}",
             f"--client-listen={host_address(node)}:{NATIVE_PORT}",
             f"--etcd-listen={host_address(node)}:{ETCD_PORT}",
             "--seed-nodes=" + ",".join(f"{host_address(peer)}:{PEER_PORT}" for peer in self.nodes),
         ]
-
-    def _build_etcd_flags(self, node: int) -> list[str]:
-        url = f"http://{host_address(node)}"
-        return [
-            f"--name=n{node}",
-            f"--listen-client-urls={url}:{ETCD_PORT}",
-            f"--advertise-client-urls={url}:{ETCD_PORT}",
-            f"--listen-peer-urls={url}:{PEER_PORT}",
-            f"--initial-advertise-peer-urls={url}:{PEER_PORT}",
-            "--initial-cluster=" + ",".join(f"n{peer}=http://{host_address(peer)}:{PEER_PORT}" for peer in self.nodes),
-        ]
-
-
-def send_signal(processes: Sequence[psutil.Process], number: signal.Signals) -> None:
-    for process in processes:
-        with suppress(psutil.NoSuchProcess):
-            process.send_signal(number)

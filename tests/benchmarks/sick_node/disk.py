@@ -14,12 +14,11 @@ import os
 import platform
 import select
 import struct
+import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-
-import psutil
 
 from tests.benchmarks.sick_node.network import call_libc
 
@@ -65,7 +64,7 @@ class Disk:
         """Complete no new fsync for this long."""
         self._stalled_until = time.monotonic() + duration_s
 
-    def attach(self, start_process: Callable[[], psutil.Popen]) -> psutil.Popen:
+    def attach(self, start_process: Callable[[], subprocess.Popen]) -> subprocess.Popen:
         """Start a process that uses this disk, as its children will."""
         # A filter cannot be removed, so it gets a thread of its own.
         with ThreadPoolExecutor(1) as thread:

@@ -9,8 +9,9 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from tests.benchmarks.sick_node.cluster import Cluster, send_signal
+from tests.benchmarks.sick_node.cluster import Cluster
 from tests.benchmarks.sick_node.network import CLIENT_HOST
+from tests.support.nodes.real_node import send_signal
 
 STALL_PERIOD_S = 5.0
 PAUSE_PERIOD_S = 0.5

@@ -9,8 +9,10 @@ import pytest
 from h2.exceptions import ProtocolError
 
 from tests.etcd.api.calls import GrpcCall, JsonCall, start_call
-from tests.support.credentials.peer_ca import EXPIRED, PeerCa
-from tests.support.etcd.etcd_member import OUR_COMMAND, Endpoint, running_member
+from tests.support.credentials.issuer import EXPIRED
+from tests.support.credentials.peer_ca import PeerCa
+from tests.support.etcd.endpoint import Endpoint
+from tests.support.etcd.hosts import DANUBE_RAFT, Host
 from tests.support.etcd.real_etcd_versions import etcd_program
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import until
@@ -72,7 +74,7 @@ def ca(tmp_path_factory):
         authority.issue(name, HOSTS)
     authority.issue("expired", HOSTS, EXPIRED)
     authority.issue("other-host", "DNS:other.test")
-    authority.issue("server-only", HOSTS, extension="extendedKeyUsage=serverAuth")
+    authority.issue("server-only", HOSTS, purposes="serverAuth")
     for name, issuer in (
         ("other-ca", PeerCa(directory / "other")),
         ("revoked-ca", PeerCa(directory / "revoked-issuer", authority)),
@@ -80,11 +82,7 @@ def ca(tmp_path_factory):
         issuer.issue("root", HOSTS)
         for suffix in (".pem", "-key.pem"):
             (issuer.directory / f"root{suffix}").rename(authority.directory / f"{name}{suffix}")
-    # A number makes it a list of version 2, which etcd 3.7 requires.
-    (authority.directory / "number").write_text("01\n")
-    with (authority.directory / "ca.cnf").open("a") as file:
-        file.write("[peers]\ncrlnumber = number\n")
-    authority.revoke("revoked", "revoked-issuer")
+    authority.revoke("revoked", "revoked-issuer", version=2)  # etcd 3.7 requires this version.
     return authority
 
 
@@ -192,21 +190,22 @@ def running_servers(ca, tmp_path_factory, urls_by_flag, flags):
     flags = {"cert-file": ca.directory / "server.pem", "key-file": ca.directory / "server-key.pem", **flags}
     with ExitStack() as exit_stack:
         members, servers = [], []
-        for command in (OUR_COMMAND, (etcd_program("3.7"), "--unsafe-no-fsync")):
-            directory, ports = tmp_path_factory.mktemp("m"), free_ports(7)
-            peer_url = f"{'https' if 'peer-cert-file' in flags else 'http'}://127.0.0.1:{ports.pop()}"
-            url_flags, all_urls = {"listen-peer-urls": peer_url, "initial-advertise-peer-urls": peer_url}, {}
+        for command in (DANUBE_RAFT, (etcd_program("3.7"), "--unsafe-no-fsync")):
+            directory, ports = tmp_path_factory.mktemp("m"), free_ports(6)
+            member = exit_stack.enter_context(Host(directory, "a", "https" if "peer-cert-file" in flags else "http"))
+            all_urls = {}
             for flag, templates in urls_by_flag.items():
                 urls = {label: url.format(*ports, directory=directory) for label, url in templates.items()}
-                url_flags[flag] = ",".join(urls.values())
+                member.flags[flag] = ",".join(urls.values())
                 all_urls |= urls
-            url_flags["advertise-client-urls"] = next(iter(all_urls.values()))
-            member_flags = {"name": "a", "bcrypt-cost": 4, **url_flags, **flags}
-            members.append(exit_stack.enter_context(running_member(command, directory, member_flags)))
+            member.flags |= {"advertise-client-urls": next(iter(all_urls.values())), "bcrypt-cost": 4, **flags}
+            member.start(*command)
+            members.append(member)
             servers.append(Server(ca, all_urls))
         for member in members:
-            member.wait_until_serving()
+            member.await_ready_message()
         yield servers
+        members[0].stop()
 
 
 def compare_access(ours, etcd, certificates):

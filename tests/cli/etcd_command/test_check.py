@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.cli.etcd_command.obstacles import assert_obstacles
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts, encode, hash_files
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode, format_flags, hash_files
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.nodes.real_node import START_S
 from tests.support.nodes.warm_cli import run_warm
@@ -19,7 +19,7 @@ NEWEST = ETCD_VERSIONS[-1]
 
 def check(host, *arguments, **environment):
     """Returns the output, and its obstacles."""
-    flags = [f"--{name}={value}" for name, value in host.flags.items()]
+    flags = format_flags(host.flags)
     command = [*DANUBE_RAFT, "--check", *flags, *arguments]
     result = run_warm(command, timeout=START_S, env=os.environ | environment, cwd=host.data_dir.parent)
     obstacles = [line for line in result.stdout.splitlines() if line.startswith("obstacle: ")]

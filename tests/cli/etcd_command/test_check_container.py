@@ -16,7 +16,7 @@ from danube_raft_cli.etcd_command import check as check_module
 from danube_raft_cli.etcd_command import running_etcd
 from danube_raft_cli.etcd_command.running_etcd import RunningEtcd
 from tests.cli.etcd_command.obstacles import assert_obstacles
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, format_flags
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.host.cgroups import in_cgroups, new_cgroup, own_cgroup
 from tests.support.host.namespaces import needs_namespaces
@@ -123,7 +123,7 @@ def test_data_directory_without_a_volume_is_the_only_obstacle(host):
     require_namespaces("unshare", "--mount", "true")
     host.start("unshare", "--mount", "sh", "-ec", ON_WRITABLE_LAYER, etcd_program(ETCD_VERSIONS[-1]))
     host.await_serving()
-    obstacles = check(*(f"--{name}={value}" for name, value in host.flags.items()))[1]
+    obstacles = check(*format_flags(host.flags))[1]
     assert_obstacles(obstacles, f"the data directory {host.data_dir} is not on a volume")
 
 

@@ -2,7 +2,6 @@
 
 import http.client
 import json
-import os
 import re
 import socket
 import subprocess
@@ -12,15 +11,15 @@ from contextlib import closing, contextmanager
 import psutil
 import pytest
 
+from tests.support.etcd.hosts import DANUBE_RAFT, inherit_environment
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import START_S, WAIT_S, until
 
 pytestmark = pytest.mark.process
-COMMAND = (sys.executable, "-m", "danube_raft_cli.etcd_command")
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "DANUBE_RAFT_"))}
+ENVIRONMENT = inherit_environment()
 
 
-def run(directory, *arguments, command=COMMAND):
+def run(directory, *arguments, command=DANUBE_RAFT):
     return subprocess.run(
         [*command, *arguments], cwd=directory, env=ENVIRONMENT, capture_output=True, text=True, timeout=60, check=False
     )
@@ -36,7 +35,9 @@ def url_flags(client_port, peer_port):
 
 @contextmanager
 def running_node(directory, *arguments):
-    with subprocess.Popen([*COMMAND, *arguments], cwd=directory, env=ENVIRONMENT, stdout=subprocess.DEVNULL) as process:
+    with subprocess.Popen(
+        [*DANUBE_RAFT, *arguments], cwd=directory, env=ENVIRONMENT, stdout=subprocess.DEVNULL
+    ) as process:
         try:
             yield psutil.Process(process.pid)
             process.terminate()

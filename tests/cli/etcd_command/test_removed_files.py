@@ -2,13 +2,12 @@
 
 import subprocess
 import sys
-from contextlib import closing
-from http.client import HTTPConnection
 
 import psutil
 import pytest
 
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts, encode
+from tests.etcd.api.gateway import fetch
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import START_S, until
@@ -23,11 +22,9 @@ def remove(host, pattern):
     subprocess.run(["sh", "-c", f"rm -r {pattern}"], cwd=host.data_dir, check=True)
 
 
-def fetch(address, path):
-    with closing(HTTPConnection(address, timeout=START_S)) as connection:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        return response.status, CAUSE in response.read().decode()
+def probe(address, path):
+    status, body = fetch(address, path)
+    return status, CAUSE in body
 
 
 def restart_etcd_process(host):
@@ -54,9 +51,9 @@ def test_single_node_names_the_cause_and_saves_its_data(tmp_path, pattern):
         assert "header" not in host.request("kv/put", key=encode("lost"))
         until(lambda: CAUSE in str(host.request("kv/put", key=encode("lost"))), "the rejection")
         host.await_log(CAUSE)
-        assert fetch(host.address, "/health") == fetch(host.address, "/readyz") == (503, True)
-        assert fetch(host.address, "/livez") == fetch(host.address, "/health?exclude=NOSPACE") == (200, False)
-        until(lambda: fetch(health_address, "/ready") == (503, True), "/ready to name the cause")
+        assert probe(host.address, "/health") == probe(host.address, "/readyz") == (503, True)
+        assert probe(host.address, "/livez") == probe(host.address, "/health?exclude=NOSPACE") == (200, False)
+        until(lambda: probe(health_address, "/ready") == (503, True), "/ready to name the cause")
         until(lambda: any(host.data_dir.glob("run/*")), "the local socket")
         diagnosis = run_cli(host, "doctor").stdout
         assert CAUSE in diagnosis

@@ -11,7 +11,7 @@ from danube_raft.net import can_bind_ipv6
 from danube_raft_cli.etcd_command.options import parse_command_line
 from danube_raft_cli.etcd_command.translation import build_config
 from tests.support.credentials.peer_ca import PeerCa
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, format_flags
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import START_S, until
@@ -27,14 +27,11 @@ def create_hosts(directory, count, scheme="http", advertised_host="127.0.0.1", l
     if scheme == "https":
         files = PeerCa(directory / "ca").issue("peer", "DNS:localhost,IP:127.0.0.1,IP:::1").values()
     for host in hosts:
-        port = host.peer_url.rpartition(":")[2]
-        host.peer_url = f"{scheme}://{advertised_host}:{zeros}{port}"
-        host.flags["listen-peer-urls"] = f"{scheme}://{listen_host}:{port}"
-        host.flags["initial-advertise-peer-urls"] = host.peer_url
+        host.peer_url = f"{scheme}://{advertised_host}:{zeros}{host.peer_port}"
+        host.flags["listen-peer-urls"] = f"{scheme}://{listen_host}:{host.peer_port}"
         if scheme == "https":
-            host.flags |= zip(("peer-cert-file", "peer-key-file", "peer-trusted-ca-file"), files, strict=True)
-    for host in hosts:
-        host.flags["initial-cluster"] = hosts.initial_cluster
+            host.use_certificate(*files, "peer-")
+    hosts.apply_names_and_peer_urls()
     return hosts
 
 
@@ -67,7 +64,7 @@ def assert_healthy(hosts):
 
 
 def resolve_addresses(host):
-    config = build_config(parse_command_line([f"--{name}={value}" for name, value in host.flags.items()]))
+    config = build_config(parse_command_line(format_flags(host.flags)))
     return config.etcd_peer_urls, len(config.seed_nodes)
 
 

@@ -1,6 +1,7 @@
 """`import --from-etcd` against a real etcd, over gRPC and through the JSON gateway."""
 
 import base64
+import itertools
 import json
 import os
 import ssl
@@ -24,12 +25,12 @@ from danube_raft_cli.migrate.lease_copy import LeaseCopy
 from danube_raft_cli.migrate.user_copy import UserCopy
 from danube_raft_cli.progress import ProgressBar
 from tests.etcd.api.gateway import post_json
+from tests.support.credentials.peer_ca import PeerCa
+from tests.support.etcd.hosts import CHEAP_FLAGS, Host
 from tests.support.etcd.real_etcd_versions import installed_program
-from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import Guard, hold_for
-from tests.support.nodes.real_node import START_S, embedded_node, until
+from tests.support.nodes.real_cluster import hold_for
+from tests.support.nodes.real_node import START_S, embedded_node
 from tests.support.nodes.warm_cli import run_warm
-from tests.support.suite.optional_tools import require_tool
 from tests.support.suite.seeds import is_long_run
 
 pytestmark = pytest.mark.process
@@ -39,13 +40,6 @@ DELETE = EtcdMethod("/etcdserverpb.KV/DeleteRange", "kv/deleterange")
 COMPACT = EtcdMethod("/etcdserverpb.KV/Compact", "kv/compaction")
 GRANT = EtcdMethod("/etcdserverpb.Lease/LeaseGrant", "lease/grant")
 REVOKE = EtcdMethod("/etcdserverpb.Lease/LeaseRevoke", "lease/revoke")
-
-CERTIFICATES = """
-new() { openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=$1 -keyout $1.key "${@:2}"; }
-new ca -x509 -out ca.pem
-new root -addext subjectAltName=IP:127.0.0.1 |
-  openssl x509 -req -CA ca.pem -CAkey ca.key -copy_extensions copy -out root.pem
-"""
 
 
 def to_base64(data):
@@ -87,41 +81,22 @@ class Etcd(EtcdSource):
 @pytest.fixture
 def start_etcd(tmp_path):
     """Starts one etcd with these flags. With `tls`, it requires the client certificate of the user root."""
+    names = (f"etcd{number}" for number in itertools.count())
     with ExitStack() as stack:
 
         def start(*flags, tls=False):
-            client, peer = free_ports(2)
-            url, variables = f"{'https' if tls else 'http'}://127.0.0.1:{client}", {}
+            host = stack.enter_context(Host(tmp_path, next(names), client_scheme="https" if tls else "http"))
+            # With the default peer URL, all servers have the same cluster ID.
+            del host.flags["initial-advertise-peer-urls"], host.flags["initial-cluster"]
+            variables = {}
             if tls:
-                require_tool("openssl")
-                subprocess.run(["bash", "-ec", CERTIFICATES], cwd=tmp_path, check=True, capture_output=True, timeout=60)
-                files = {"CACERT": "ca.pem", "CERT": "root.pem", "KEY": "root.key"}
-                variables = {f"ETCDCTL_{name}": str(tmp_path / file) for name, file in files.items()}
-                flags += (
-                    "--cert-file=root.pem",
-                    "--key-file=root.key",
-                    "--trusted-ca-file=ca.pem",
-                    "--client-cert-auth",
-                )
-            command = [
-                installed_program("bin/server"),
-                f"--data-dir=etcd{client}",
-                "--unsafe-no-fsync",
-                "--bcrypt-cost=4",
-                "--election-timeout=100",
-                "--heartbeat-interval=10",
-                f"--listen-client-urls={url}",
-                f"--advertise-client-urls={url}",
-                f"--listen-peer-urls=http://127.0.0.1:{peer}",
-                *flags,
-            ]
-            guard = stack.enter_context(closing(Guard()))
-            log = stack.enter_context((tmp_path / f"etcd{client}.log").open("wb"))
-            process = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log))
-            stack.callback(process.kill)
-            guard.watch(process.pid)
-            etcd = stack.enter_context(closing(Etcd(url, installed_program("bin/etcdctl"), variables)))
-            until(etcd.is_up, "etcd to start", START_S)
+                files = PeerCa(tmp_path / "ca").issue("root").values()
+                variables = dict(zip(("ETCDCTL_CERT", "ETCDCTL_KEY", "ETCDCTL_CACERT"), files, strict=True))
+                host.use_certificate(*files)
+            host.flags |= {"election-timeout": 100, "heartbeat-interval": 10, "client-cert-auth": tls}
+            host.start(installed_program("bin/server"), *CHEAP_FLAGS, *flags)
+            etcd = stack.enter_context(closing(Etcd(host.client_url, installed_program("bin/etcdctl"), variables)))
+            host.await_condition(etcd.is_up, "etcd to start")
             return etcd
 
         yield start

@@ -13,7 +13,7 @@ from danube_raft.storage import etcd_fence
 from danube_raft.storage.data_dir import DataDir
 from tests.cli.procedures.guide_script import GuideScript, allow_interruption
 from tests.cli.procedures.procedure import Procedure, Trial
-from tests.support.etcd.conversion_hosts import hash_files
+from tests.support.etcd.hosts import hash_files
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import START_S, RealNode, until

@@ -1,14 +1,11 @@
-"""Fixtures: nodes that serve etcd clients, and the programs that `install` has installed."""
+"""Fixtures: nodes that serve etcd clients."""
 
 import pytest
 
 from danube_raft.launch.embed.local_cluster import ClusterPlan, running
 from danube_raft.pytest_plugin import TEST_NODE_SETTINGS, reserve_ports
 from tests.etcd.api.etcd_cluster import NODES, EtcdCluster
-from tests.etcd.api.gateway import reported_leader
-from tests.support.etcd.real_etcd_versions import installed_program
-from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_node import RealNode, until
+from tests.etcd.api.single_servers import running_node
 
 
 @pytest.fixture(scope="module")
@@ -30,13 +27,5 @@ def cluster(tmp_path_factory):
 @pytest.fixture(scope="module")
 def address(tmp_path_factory):
     """The etcd address of a single-node cluster."""
-    (port,) = free_ports(1)
-    with RealNode(tmp_path_factory.mktemp("node") / "data", etcd_listen=f"127.0.0.1:{port}"):
-        until(lambda: reported_leader(f"127.0.0.1:{port}"), "the port")
-        yield f"127.0.0.1:{port}"
-
-
-@pytest.fixture(scope="session")
-def find_executable():
-    """Finds an installed program, such as `bin/etcdctl`. Skips the test if it is not there."""
-    return installed_program
+    with running_node(tmp_path_factory.mktemp("node")) as (_, address):
+        yield address

@@ -9,6 +9,7 @@ from contextlib import closing
 from tests.support.nodes.real_node import START_S, until
 
 RESPONSE_TIMEOUT_S = 5.0
+STATUS_TIMEOUT_S = 1.0
 
 
 def post_json(address, path, **fields):
@@ -22,6 +23,23 @@ def post_json(address, path, **fields):
             return json.load(error)
     except (OSError, http.client.HTTPException):
         return {}
+
+
+def fetch_status(address):
+    """The status of a node, from its JSON gateway; empty if the node does not respond."""
+    try:
+        with closing(http.client.HTTPConnection(address, timeout=STATUS_TIMEOUT_S)) as connection:
+            connection.request("POST", "/v3/maintenance/status", b"{}")
+            response = connection.getresponse()
+            return json.load(response) if response.status == http.client.OK else {}
+    except (OSError, http.client.HTTPException):
+        return {}
+
+
+def find_agreed_leader(statuses):
+    """A list of the node whose member all of these statuses, by node, name as the leader. Empty if there is none."""
+    leaders = {status.get("leader") for status in statuses.values()}
+    return [node for node, status in statuses.items() if status and leaders == {status["header"]["member_id"]}]
 
 
 def reported_leader(address):

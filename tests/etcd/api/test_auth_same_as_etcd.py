@@ -11,9 +11,12 @@ import pytest
 
 from tests.etcd.api.calls import call
 from tests.etcd.api.random_requests import REQUESTS, SEED, guarded_write
-from tests.etcd.api.real_etcd import RealEtcd
-from tests.etcd.api.single_servers import new_node
+from tests.etcd.api.single_servers import running_node
 from tests.etcd.api.user_session import Session
+from tests.support.etcd.hosts import (
+    real_etcd,
+)
+from tests.support.etcd.real_etcd_versions import installed_program
 from tests.support.nodes.real_node import START_S
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600 + REQUESTS // 10)]
@@ -117,9 +120,9 @@ def is_denied_for_an_unused_lease(request, ours, theirs):
     return has_lease and theirs.get("code") == 7 and "header" in ours and "response_put" not in str(ours)
 
 
-def test_random_requests_of_several_users_match_etcd(find_executable, tmp_path):
+def test_random_requests_of_several_users_match_etcd(tmp_path):
     requests = AuthRequests(SEED)
-    with RealEtcd(find_executable("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
+    with real_etcd(tmp_path, 1) as etcd, running_node(tmp_path) as (_, address):
         servers = create_sessions(address), create_sessions(etcd.addresses[0])
         for number in range(REQUESTS):
             is_change = requests.random() < 0.3
@@ -136,8 +139,8 @@ def test_random_requests_of_several_users_match_etcd(find_executable, tmp_path):
             )
 
 
-def test_granting_or_revoking_empty_role_name_returns_same_error_as_etcd(find_executable, tmp_path):
-    with RealEtcd(find_executable("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
+def test_granting_or_revoking_empty_role_name_returns_same_error_as_etcd(tmp_path):
+    with real_etcd(tmp_path, 1) as etcd, running_node(tmp_path) as (_, address):
         servers = create_sessions(address), create_sessions(etcd.addresses[0])
         for method, field in (("Auth/UserGrantRole", "user"), ("Auth/UserRevokeRole", "name")):
             for caller, user in itertools.product(("root", "ann"), ("none", "ann", "")):
@@ -154,9 +157,9 @@ def running_process(*command):
             process.kill()
 
 
-def test_etcdctl_watch_logs_in_again_after_auth_changes(find_executable, tmp_path):
-    with new_node(tmp_path / "node") as address:
-        etcdctl = find_executable("bin/etcdctl"), f"--endpoints={address}", "--command-timeout=30s"
+def test_etcdctl_watch_logs_in_again_after_auth_changes(tmp_path):
+    with running_node(tmp_path) as (_, address):
+        etcdctl = installed_program("bin/etcdctl"), f"--endpoints={address}", "--command-timeout=30s"
         subprocess.run([*etcdctl, "user", "add", "root:secret"], check=True, timeout=START_S)
         call(address, "KV/Put", {"key": b"k", "value": b"0"})
         with running_process(*etcdctl, "--user=root:secret", "watch", "k", "--rev=1") as watch:

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.etcd.real_etcd_versions import installed_program
+
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600, method="signal")]
 
 SCRIPTS_DIR = Path(__file__).parent / "clients"
@@ -26,11 +28,11 @@ PURE_PYTHON_PROTOBUF = {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.nightly] if name == "Patroni" else []) for name in CLIENTS]
 )
-def test_third_party_client_survives_node_failure(find_executable, cluster, name):
+def test_third_party_client_survives_node_failure(cluster, name):
     command, *arguments = CLIENTS[name]
     leader = cluster.leader()
     followers = [node.config.etcd_listen for node in cluster.nodes if node is not leader]
-    command_line = [find_executable(command), *arguments, ",".join([*followers, leader.config.etcd_listen])]
+    command_line = [installed_program(command), *arguments, ",".join([*followers, leader.config.etcd_listen])]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command_line, text=True, env=os.environ | PURE_PYTHON_PROTOBUF, **pipes) as client:
         first_word, *address = client.stdout.readline().split() or ["nothing"]
@@ -42,9 +44,9 @@ def test_third_party_client_survives_node_failure(find_executable, cluster, name
     assert (first_word, output, client.returncode) == ("kill", "done\n", 0), errors
 
 
-def test_patroni_with_password_survives_leader_failure(find_executable, cluster):
+def test_patroni_with_password_survives_leader_failure(cluster):
     command, script = CLIENTS["Patroni"]
-    command_line = [find_executable(command), script, ",".join(cluster.addresses), "patroni", "secret"]
+    command_line = [installed_program(command), script, ",".join(cluster.addresses), "patroni", "secret"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with cluster.store(timeout_ms=1_000 * CLIENT_TIMEOUT_S) as store, ExitStack() as stack:
         store.add_role("patroni")

@@ -5,8 +5,6 @@ import os
 import re
 import shutil
 import subprocess
-import urllib.error
-import urllib.request
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -14,12 +12,13 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from danube_raft.config import MIB
-from tests.etcd.api.gateway import post_json
-from tests.etcd.api.single_servers import await_port, run, running_etcd
+from tests.etcd.api.gateway import fetch, post_json
+from tests.etcd.api.single_servers import await_port, running_etcd
+from tests.support.etcd.real_etcd_versions import installed_program
 from tests.support.host.small_volume import fill_disk, small_volume
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
-from tests.support.nodes.real_node import RealNode, until
+from tests.support.nodes.real_node import RealNode, run_command, until
 
 pytestmark = pytest.mark.process
 LARGE_VALUE_BYTES = 256 << 10
@@ -49,20 +48,16 @@ def list_alarms(address):
 
 
 def http_get(address, path):
-    try:
-        with urllib.request.urlopen(f"http://{address}{path}", timeout=10) as response:
-            return response.status, response.read().decode().strip()
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, error.read().decode().strip()
+    status, body = fetch(address, path)
+    return status, body.strip()
 
 
-def observe(find_executable, address):
+def observe(address):
     """What the tools and probes show, without IDs and durations."""
-    etcdctl = find_executable("bin/etcdctl"), f"--endpoints={address}"
+    etcdctl = installed_program("bin/etcdctl"), f"--endpoints={address}"
     outputs = {path: http_get(address, path) for path in ("/health", "/health?exclude=NOSPACE", "/readyz", "/livez")}
     for command in ("alarm list", "endpoint health", "put a b"):
-        result = run(*etcdctl, *command.split())
+        result = run_command(*etcdctl, *command.split())
         lines = (result.stdout + result.stderr).splitlines()
         outputs[command] = result.returncode, [line for line in lines if not line.startswith("{")]
     outputs["status errors"] = post_json(address, "maintenance/status").get("errors")
@@ -76,14 +71,12 @@ def observe(find_executable, address):
 
 
 @pytest.fixture(scope="module")
-def etcd_without_space(find_executable, tmp_path_factory):
+def etcd_without_space(tmp_path_factory):
     """What a real etcd shows at its quota."""
-    with running_etcd(
-        find_executable, tmp_path_factory.mktemp("etcd") / "data", None, ["--quota-backend-bytes=1048576"]
-    ) as address:
+    with running_etcd(tmp_path_factory.mktemp("etcd") / "data", None, ["--quota-backend-bytes=1048576"]) as address:
         assert put_until_rejected(address)[1] == NO_SPACE
         until(lambda: list_alarms(address), "the alarm")
-        outputs = observe(find_executable, address)
+        outputs = observe(address)
     print(*outputs.items(), sep="\n")
     return outputs
 
@@ -99,14 +92,16 @@ def node_on_volume(tmp_path, size_mib, **settings):
             yield node, address, volume
 
 
-def test_full_disk_raises_alarm_and_snapshots_are_still_saved(tmp_path, find_executable):
+def test_full_disk_raises_alarm_and_snapshots_are_still_saved(tmp_path):
     with node_on_volume(tmp_path, 256, space_check_ms=50) as (node, address, volume):
         assert "header" in put(address, "key")
         fill_disk(volume)
         until(lambda: list_alarms(address), "the alarm")
         assert put(address, "other")["message"] == NO_SPACE
         assert http_get(address, "/health") == (503, '{"health":"false","reason":"ALARM NOSPACE"}')
-        result = run(find_executable("bin/etcdctl"), f"--endpoints={address}", "snapshot", "save", tmp_path / "etcd.db")
+        result = run_command(
+            installed_program("bin/etcdctl"), f"--endpoints={address}", "snapshot", "save", tmp_path / "etcd.db"
+        )
         assert result.returncode == 0, result.stderr
         environment = os.environ | dict.fromkeys(("TMPDIR", "TEMP", "TMP"), str(volume))
         with (tmp_path / "native.snap").open("wb") as output:
@@ -151,8 +146,8 @@ def recover_from_full_quota(address, has_later_delete):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("has_later_delete", [False, True])
-def test_full_quota_is_recovered_as_in_etcd(tmp_path, find_executable, has_later_delete):
-    with running_etcd(find_executable, tmp_path / "etcd", None, [f"--quota-backend-bytes={4 * MIB}"]) as address:
+def test_full_quota_is_recovered_as_in_etcd(tmp_path, has_later_delete):
+    with running_etcd(tmp_path / "etcd", None, [f"--quota-backend-bytes={4 * MIB}"]) as address:
         expected = recover_from_full_quota(address, has_later_delete)
     print(expected)
     address = f"127.0.0.1:{free_ports(1)[0]}"
@@ -180,10 +175,10 @@ def test_small_volume_sustains_writes_and_recovers_from_filling(tmp_path, size_m
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("size_mib", [512, 256])
-def test_etcd_accepts_writes_on_the_same_volume(tmp_path, find_executable, size_mib):
+def test_etcd_accepts_writes_on_the_same_volume(tmp_path, size_mib):
     with (
         small_volume(tmp_path / "volume", size_mib) as volume,
-        running_etcd(find_executable, volume / "data") as address,
+        running_etcd(volume / "data") as address,
     ):
         written_mib, peak_mib, error = overwrite(address, volume, size_mib + 100)
     print(f"etcd, {size_mib} MiB: overwrote {written_mib} MiB, peak {peak_mib} MiB, error {error!r}")
@@ -207,21 +202,23 @@ def overwrite(address, volume, total_mib):
 
 
 @pytest.mark.nightly
-def test_etcd_restores_snapshot_of_read_only_node(tmp_path, find_executable, etcd_without_space):
+def test_etcd_restores_snapshot_of_read_only_node(tmp_path, etcd_without_space):
     with node_on_volume(tmp_path, 256, low_space_bytes=0) as (node, address, volume):
         count = sum("header" in put(address, f"old{number}") for number in range(8))
         fill_disk(volume)
         count += put_until_rejected(address)[0]
         until(lambda: node.count_in_log("read-only") and list_alarms(address), "the read-only node")
         await_port(address)
-        outputs = observe(find_executable, address)
+        outputs = observe(address)
         print(*outputs.items(), sep="\n")
         assert {name for name in outputs if outputs[name] != etcd_without_space[name]} <= {"status errors"}
-        result = run(find_executable("bin/etcdctl"), f"--endpoints={address}", "snapshot", "save", tmp_path / "etcd.db")
+        result = run_command(
+            installed_program("bin/etcdctl"), f"--endpoints={address}", "snapshot", "save", tmp_path / "etcd.db"
+        )
         assert result.returncode == 0, result.stderr
         assert node.count_in_log("in memory")
         node.run("--endpoints", node.endpoint, "snapshot", "save", str(tmp_path / "native.snap"), check=True)
-    with running_etcd(find_executable, tmp_path / "etcd", tmp_path / "etcd.db") as address:
+    with running_etcd(tmp_path / "etcd", tmp_path / "etcd.db") as address:
         restored = post_json(address, "kv/range", key="AA==", range_end="AA==")["kvs"]
     print(f"{count} acknowledged, {len(restored)} restored")
     assert count > 0
@@ -230,7 +227,7 @@ def test_etcd_restores_snapshot_of_read_only_node(tmp_path, find_executable, etc
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("resource", ["disk", "memory"])
-def test_every_port_shows_a_full_member_as_etcd_does(tmp_path, find_executable, etcd_without_space, resource):
+def test_every_port_shows_a_full_member_as_etcd_does(tmp_path, etcd_without_space, resource):
     with ExitStack() as stack:
         volume = stack.enter_context(small_volume(tmp_path / "n2", 256))
         cluster = RealCluster(tmp_path, etcd=True, space_check_ms=200)
@@ -252,13 +249,16 @@ def test_every_port_shows_a_full_member_as_etcd_does(tmp_path, find_executable, 
             accepts_writes = resource == "disk" and address != addresses[2]
             healthy = {"put a b": "(0, ['OK'])", "/health": etcd_without_space["/health?exclude=NOSPACE"]}
             expected = etcd_without_space | (healthy if accepts_writes else {})
-            assert observe(find_executable, address) == expected
+            assert observe(address) == expected
         for address in addresses if resource == "disk" else ():
             revision = post_json(addresses[0], "kv/put", key="YQ==")["header"]["revision"]
             post_json(addresses[0], "kv/put", key="YQ==")
             assert "header" in post_json(address, "kv/compaction", revision=revision)
             assert post_json(addresses[0], "kv/range", key="YQ==", revision=revision)["count"] == "1"
-        assert run(find_executable("bin/etcdctl"), f"--endpoints={addresses[0]}", "alarm", "disarm").returncode == 0
+        assert (
+            run_command(installed_program("bin/etcdctl"), f"--endpoints={addresses[0]}", "alarm", "disarm").returncode
+            == 0
+        )
         assert list_alarms(addresses[0])
         report = full_node.run("--endpoints", full_node.endpoint, "doctor").stdout
         print(report, cluster.nodes[0].log_path.read_text()[-400:])

@@ -5,6 +5,8 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
+from tests.support.etcd.real_etcd_versions import installed_program
+
 pytestmark = pytest.mark.process
 
 CASE_COUNT = 146
@@ -20,13 +22,13 @@ KNOWN_FAILURES = {
 }
 
 
-def test_port_passes_h2spec(find_executable, address, tmp_path):
+def test_port_passes_h2spec(address, tmp_path):
     host, port = address.split(":")
     report = tmp_path / "report.xml"
     # The flow-control cases need a path whose response has a body.
     options = ["--host", host, "--port", port, "--path", "/version", "--timeout", str(TIMEOUT_S), "--strict"]
     result = subprocess.run(
-        [find_executable("bin/h2spec"), *options, "--junit-report", report],
+        [installed_program("bin/h2spec"), *options, "--junit-report", report],
         capture_output=True,
         text=True,
         timeout=100,

@@ -25,8 +25,8 @@ from danube_raft_cli.ui.server import UiServer
 from tests.etcd.api.calls import GRPC_PATHS, GrpcCall
 from tests.etcd.api.single_servers import running_etcd
 from tests.support.compatibility.release import load_release
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
-from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts
+from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program, installed_program
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import RealNode, until
 
@@ -202,7 +202,7 @@ def check_commands(store, run, directory):
 
 
 @pytest.mark.timeout(1_800)
-def test_largest_value_and_revision_pass_every_path(find_executable, tmp_path):
+def test_largest_value_and_revision_pass_every_path(tmp_path):
     endpoint, learner_endpoint = (f"127.0.0.1:{port}" for port in free_ports(2))
     history = {"DANUBE_RAFT_HISTORY_MAX_BYTES": "1GiB"}
     with Hosts(tmp_path, 1) as hosts:
@@ -247,9 +247,9 @@ def test_largest_value_and_revision_pass_every_path(find_executable, tmp_path):
             run("digest")
 
         with stage("snapshot for etcd"):
-            command = [find_executable("bin/etcdctl"), f"--endpoints={host.address}", "snapshot", "save"]
+            command = [installed_program("bin/etcdctl"), f"--endpoints={host.address}", "snapshot", "save"]
             subprocess.run([*command, tmp_path / "back.db"], capture_output=True, timeout=WAIT_S, check=True)
-    with running_etcd(find_executable, tmp_path / "back", tmp_path / "back.db") as address:
+    with running_etcd(tmp_path / "back", tmp_path / "back.db") as address:
         assert hash_keys(address) == state
         with RealNode(tmp_path / "imported", max_request_bytes=MAX_REQUEST_BYTES) as node:
             run_command(node.endpoint, tmp_path, "import", "--from-etcd", address)

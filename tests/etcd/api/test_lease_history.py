@@ -5,7 +5,6 @@ import copy
 import math
 import random
 import signal
-from functools import partial
 from time import monotonic
 
 import pytest
@@ -15,7 +14,9 @@ from danube_raft.etcd.api import lease as lease_service
 from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.fake_link import FakeNodeCall, error_reply, reply
 from tests.etcd.api.gateway import post_json, reported_leader
-from tests.etcd.api.real_etcd import RealEtcd
+from tests.support.etcd.hosts import (
+    real_etcd,
+)
 from tests.support.etcd.http2_client import REQUEST
 from tests.support.histories.lease_history import LeaseHistory, LeaseRecord, Renewal, check_lease
 from tests.support.nodes.real_cluster import RealCluster, hold_for
@@ -234,8 +235,8 @@ def test_lease_history_is_valid_across_pauses_of_follower_and_leader(tmp_path):
 
 
 @pytest.mark.process
-def test_lease_history_of_real_etcd_is_valid_across_pause_of_follower(tmp_path, find_executable):
-    with RealEtcd(find_executable("bin/server"), tmp_path, 3) as etcd:
+def test_lease_history_of_real_etcd_is_valid_across_pause_of_follower(tmp_path):
+    with real_etcd(tmp_path, 3) as etcd:
         statuses = [post_json(address, "maintenance/status") for address in etcd.addresses]
         follower = [status["leader"] == status["header"]["member_id"] for status in statuses].index(False)
-        check_leases_across_pause(etcd.addresses, etcd.addresses[follower], partial(etcd.signal_member, follower), 0)
+        check_leases_across_pause(etcd.addresses, etcd.addresses[follower], etcd[follower].process.send_signal, 0)

@@ -1,24 +1,19 @@
 """One sequence of membership changes, as launchers make them, on `danube-raft-etcd` and on a real etcd."""
 
 import json
-import os
 import re
-import sys
 import urllib.request
-from contextlib import ExitStack, closing, suppress
+from contextlib import suppress
 
 import pytest
 
 from danube_raft.etcd.grpc.call import Status
 from tests.etcd.api.gateway import RESPONSE_TIMEOUT_S, post_json, reported_leader
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts
 from tests.support.etcd.real_etcd_versions import etcd_program
-from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import Guard
 from tests.support.nodes.real_node import START_S, until
-from tests.support.nodes.warm_cli import WarmProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "DANUBE_RAFT_"))}
 UNKNOWN_ID = 12345
 
 
@@ -31,38 +26,24 @@ def get_text(address, path):
 class Launcher:
     """Runs the members a and b of one cluster, and records responses with names in place of IDs and ports."""
 
-    def __init__(self, command, directory, exit_stack):
-        self._command, self._directory, self._exit_stack = command, directory, exit_stack
-        self._guard = exit_stack.enter_context(closing(Guard()))
-        ports = iter(sorted(free_ports(6)))
-        self.peer_urls = {name: f"http://127.0.0.1:{next(ports)}" for name in "abcd"}
-        self.addresses = {name: f"127.0.0.1:{next(ports)}" for name in "ab"}
-        self.ids, self.processes, self.responses = {}, {}, {}
-        directory.mkdir()
+    def __init__(self, command, hosts):
+        self._command, self.hosts = (
+            command,
+            dict(zip("abcd", sorted(hosts, key=lambda host: host.peer_url), strict=True)),
+        )
+        self.peer_urls = {name: host.peer_url for name, host in self.hosts.items()}
+        self.addresses = {name: self.hosts[name].address for name in "ab"}
+        self.ids, self.responses = {}, {}
 
     def start(self, name, state, members):
-        flags = {
+        self.hosts[name].flags |= {
             "name": name,
-            "listen-client-urls": f"http://{self.addresses[name]}",
             "advertise-client-urls": f"http://{self.addresses[name]},http://{name}.invalid:2379",
-            "listen-peer-urls": self.peer_urls[name],
-            "initial-advertise-peer-urls": self.peer_urls[name],
+            **dict.fromkeys(("listen-peer-urls", "initial-advertise-peer-urls"), self.peer_urls[name]),
             "initial-cluster": ",".join(f"{member}={self.peer_urls[member]}" for member in members),
             "initial-cluster-state": state,
         }
-        with (self._directory / f"{name}.log").open("ab") as log:
-            command = [*self._command, *(f"--{flag}={value}" for flag, value in flags.items())]
-            process = WarmProcess(command, cwd=self._directory, env=ENVIRONMENT, stdout=log, stderr=log)
-        self._guard.watch(process.pid)
-        self.processes[name] = process
-        self._exit_stack.callback(self._stop, process)
-
-    def stop(self, name):
-        self._stop(self.processes[name])
-
-    def _stop(self, process):
-        process.terminate()
-        process.wait(START_S)
+        self.hosts[name].start(*self._command)
 
     def await_health(self, name):
         until(lambda: '"true"' in get_text(self.addresses[name], "/health"), f"the health of {name}", START_S)
@@ -71,7 +52,7 @@ class Launcher:
         """Call a member. etcd reports UNAVAILABLE for 5 s after a peer has connected."""
 
         def attempt():
-            if self.processes[name].poll() is not None:
+            if self.hosts[name].process.poll() is not None:
                 return {"message": f"{name} has exited"}
             response = post_json(self.addresses[name], path, **fields)
             should_retry = response.get("code") == Status.UNAVAILABLE or (retry_text and retry_text in str(response))
@@ -162,7 +143,7 @@ def add_and_remove_unstarted_voter(launcher):
 
 def move_member_and_lose_quorum(launcher):
     launcher.change("update a running member", "update", ID=launcher.ids["b"], peerURLs=[launcher.peer_urls["d"]])
-    launcher.stop("b")
+    launcher.hosts["b"].stop()
     until(lambda: not reported_leader(launcher.addresses["a"]), "the loss of the quorum", START_S)
     launcher.change("list without a quorum", "list")
     launcher.peer_urls["b"] = launcher.peer_urls.pop("d")
@@ -185,26 +166,27 @@ def remove_leader(launcher):
     launcher.record_ids("IDs after the move", "a")
     # kubeadm sends the removal to the member that it removes.
     launcher.record("remove", launcher.call("b", "cluster/member/remove", ID=launcher.ids["b"]))
-    launcher.record("exit of the removed member", {"code": launcher.processes["b"].wait(START_S)})
+    launcher.record("exit of the removed member", {"code": launcher.hosts["b"].process.wait(START_S)})
     launcher.await_health("a")
     launcher.change("list after the removal", "list", linearizable=True)
 
 
 def run_sequence(command, directory):
-    with ExitStack() as exit_stack:
-        launcher = Launcher(command, directory, exit_stack)
+    with Hosts(directory, 4) as hosts:
+        launcher = Launcher(command, hosts)
         start_first_member(launcher)
         change_unstarted_learner(launcher)
         join_and_promote(launcher)
         add_and_remove_unstarted_voter(launcher)
         move_member_and_lose_quorum(launcher)
         remove_leader(launcher)
+        hosts.stop()
         return launcher.responses
 
 
 def test_growing_and_shrinking_a_cluster_gives_etcds_responses(tmp_path):
     expected = run_sequence([etcd_program("3.7")], tmp_path / "etcd")
-    actual = run_sequence([sys.executable, "-m", "danube_raft_cli.etcd_command"], tmp_path / "ours")
+    actual = run_sequence(DANUBE_RAFT, tmp_path / "ours")
     assert actual["remove"]["members"] == expected["list after the removal"]["members"]
     if "members" not in expected["remove"]:
         # etcd stops without responding if a peer reports the removal before the member has applied it.

@@ -11,11 +11,14 @@ from danube_raft.etcd.files.reader import PUT_OVERHEAD_BYTES
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from tests.etcd.api.calls import ALL_KEYS, call, call_ok, start_call
-from tests.etcd.api.real_etcd import RealEtcd
-from tests.etcd.api.single_servers import run, running_etcd, running_node
+from tests.etcd.api.single_servers import running_etcd, running_node
 from tests.support.etcd.etcd_files import write_snapshot_file
+from tests.support.etcd.hosts import (
+    real_etcd,
+)
+from tests.support.etcd.real_etcd_versions import installed_program
 from tests.support.kv.random_stores import KEY_MARK, VALUE_MARK, RandomStore
-from tests.support.nodes.real_node import RealNode
+from tests.support.nodes.real_node import RealNode, run_command
 from tests.support.suite.seeds import series
 
 pytestmark = pytest.mark.process
@@ -40,11 +43,9 @@ def watch_from(address, revision):
 
 
 @pytest.mark.parametrize("seed", series(2, long=10))
-def test_etcd_restored_from_exported_random_store_matches_model(find_executable, tmp_path, seed):
+def test_etcd_restored_from_exported_random_store_matches_model(tmp_path, seed):
     store = RandomStore(seed, commands=20)
-    with running_etcd(
-        find_executable, tmp_path / "etcd", write_snapshot_file(tmp_path, store.driver.machine)
-    ) as address:
+    with running_etcd(tmp_path / "etcd", write_snapshot_file(tmp_path, store.driver.machine)) as address:
         assert int(call_ok(address, "KV/Put", {"key": LAST_KEY})["header"]["revision"]) > store.revision
         for revision in range(max(1, store.compacted), store.compacted + 4):
             expected_events = store.events_from(revision) if revision > store.compacted else None
@@ -61,26 +62,32 @@ def test_etcd_restored_from_exported_random_store_matches_model(find_executable,
         revision = call_ok(address, "KV/Put", {"key": LAST_KEY})["header"]["revision"]
         call_ok(address, "KV/Compact", {"revision": revision, "physical": True})
         call_ok(address, "Maintenance/Defragment", {})
-        data = (tmp_path / "etcd" / "member" / "snap" / "db").read_bytes()
+        data = (tmp_path / "etcd/m0/member/snap/db").read_bytes()
     assert (KEY_MARK in data, VALUE_MARK in data) == (False, False)
 
 
-def test_loading_db_of_lagging_etcd_member_warns_of_missing_writes(find_executable, tmp_path):
-    with RealEtcd(find_executable("bin/server"), tmp_path, 3) as etcd:
-        databases = [etcd.stop_member(0)]
+def test_loading_db_of_lagging_etcd_member_warns_of_missing_writes(tmp_path):
+    with real_etcd(tmp_path, 3) as etcd:
+        etcd[0].stop()
         call_ok(etcd.addresses[1], "KV/Put", {"key": LAST_KEY})
-        databases += [etcd.stop_member(1), etcd.stop_member(2)]
+        etcd.stop()
+    databases = [host.data_dir / "member/snap/db" for host in etcd]
     early_member, *other_members = map(load_native_or_etcd_snapshot, databases)
     assert "/last" not in early_member.machine.history.records
     assert "even after a clean shutdown" in early_member.warnings[0]
     assert "/last" in max(early_member, *other_members, key=lambda each: each.meta.index).machine.history.records
 
 
-def test_node_rejects_etcd_directory_and_suggests_valid_command(find_executable, tmp_path):
+def test_node_rejects_etcd_directory_and_suggests_valid_command(tmp_path):
     store = RandomStore(3)
     restored = tmp_path / "etcd dir"
     snapshot = write_snapshot_file(tmp_path, store.driver.machine)
-    assert run(find_executable("bin/etcdutl"), "snapshot", "restore", snapshot, "--data-dir", restored).returncode == 0
+    assert (
+        run_command(
+            installed_program("bin/etcdutl"), "snapshot", "restore", snapshot, "--data-dir", restored
+        ).returncode
+        == 0
+    )
     node = RealNode(restored)
     addresses = "--raft-listen", node.raft_endpoint, "--client-listen", node.endpoint
     result = node.run("node", "start", "--data-dir", restored, *addresses)
@@ -89,12 +96,12 @@ def test_node_rejects_etcd_directory_and_suggests_valid_command(find_executable,
     assert f"revision: {store.revision}\n" in node.run(*command, check=True).stdout
 
 
-def test_oversized_imported_value_is_readable_not_rewritable(find_executable, tmp_path):
+def test_oversized_imported_value_is_readable_not_rewritable(tmp_path):
     values = {"/fits": bytes(DEFAULT_MAX_REQUEST_BYTES - PUT_OVERHEAD_BYTES - len("/fits")), "/large": bytes(1_900_000)}
-    with running_etcd(find_executable, tmp_path / "etcd", options=["--max-request-bytes=4000000"]) as address:
+    with running_etcd(tmp_path / "etcd", options=["--max-request-bytes=4000000"]) as address:
         for key, value in values.items():
             call_ok(address, "KV/Put", {"key": key.encode(), "value": value})
-        run(find_executable("bin/etcdctl"), f"--endpoints={address}", "snapshot", "save", tmp_path / "db")
+        run_command(installed_program("bin/etcdctl"), f"--endpoints={address}", "snapshot", "save", tmp_path / "db")
     (warning,) = load_native_or_etcd_snapshot(tmp_path / "db").list_warnings(DEFAULT_MAX_REQUEST_BYTES)
     assert "'/large' has 1900000 bytes" in warning
     with running_node(tmp_path, tmp_path / "db") as (node, address), node.store(codec=RAW) as store:

@@ -21,6 +21,7 @@ from danube_raft.wire.lock_keys import is_waiter
 from danube_raft.wire.records import CREATE_REVISION, KEY
 from tests.etcd.api.gateway import reported_leader
 from tests.etcd.api.stepped_link import SteppedLink
+from tests.support.etcd.real_etcd_versions import installed_program
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import RealNode, until
 from tests.support.stepped.stepped_node import SteppedNode
@@ -192,8 +193,8 @@ def test_lock_passes_in_arrival_order_among_all_kinds_of_clients(seed, monkeypat
 
 @pytest.mark.process
 @pytest.mark.parametrize(("command", "value"), [(("lock", "/lock"), None), (("elect", "/election", "b1"), "b1")])
-def test_python_client_waits_for_etcdctl_and_sees_it_as_leader(find_executable, request, command, value):
-    etcdctl_path, name = find_executable("bin/etcdctl"), command[1]
+def test_python_client_waits_for_etcdctl_and_sees_it_as_leader(request, command, value):
+    etcdctl_path, name = installed_program("bin/etcdctl"), command[1]
     etcd_address, endpoint = request.getfixturevalue("endpoints")
     with MetadataStore(endpoint) as store:
         first_lock = store.lock(name).open()

@@ -17,7 +17,10 @@ from tests.etcd.api import differences
 from tests.etcd.api.calls import call
 from tests.etcd.api.etcd_cluster import NODES
 from tests.etcd.api.gateway import reported_leader
-from tests.etcd.api.real_etcd import RealEtcd
+from tests.support.etcd.hosts import (
+    real_etcd,
+)
+from tests.support.etcd.real_etcd_versions import installed_program
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import START_S, until
 
@@ -91,8 +94,8 @@ def build_calls(address):
     return calls
 
 
-def test_calls_without_quorum_match_etcd(cluster, find_executable, tmp_path):
-    with RealEtcd(find_executable("bin/server"), tmp_path, NODES) as etcd:
+def test_calls_without_quorum_match_etcd(cluster, tmp_path):
+    with real_etcd(tmp_path, NODES) as etcd:
         addresses = cluster.addresses[0], etcd.addresses[0]
         for address in addresses:
             call(address, "Lease/LeaseGrant", {"ID": 1, "TTL": 1_000})
@@ -131,11 +134,11 @@ def put_during_quorum_loss(etcdctl, address, signal_others):
 
 
 @pytest.mark.nightly
-def test_go_client_writes_when_quorum_returns_before_deadline(find_executable, tmp_path):
-    etcdctl, server = find_executable("bin/etcdctl"), find_executable("bin/server")
-    with RealEtcd(server, tmp_path, NODES) as etcd:
+def test_go_client_writes_when_quorum_returns_before_deadline(tmp_path):
+    etcdctl = installed_program("bin/etcdctl")
+    with real_etcd(tmp_path, NODES) as etcd:
         expected = put_during_quorum_loss(
-            etcdctl, etcd.addresses[0], lambda number: [etcd.signal_member(index, number) for index in (1, 2)]
+            etcdctl, etcd.addresses[0], lambda number: [host.process.send_signal(number) for host in etcd[1:]]
         )
     with RealCluster(tmp_path, etcd=True) as cluster:
         first, *others = cluster.nodes

@@ -29,8 +29,11 @@ from tests.etcd.api.random_requests import (
     bulk_key,
     guarded_write,
 )
-from tests.etcd.api.real_etcd import RealEtcd
-from tests.etcd.api.single_servers import new_node
+from tests.etcd.api.single_servers import running_node
+from tests.support.etcd.hosts import (
+    real_etcd,
+)
+from tests.support.etcd.real_etcd_versions import installed_program
 from tests.support.nodes.real_node import START_S, until
 from tests.support.suite.seeds import is_long_run
 
@@ -171,16 +174,16 @@ class ServerPair:
 
 
 @contextmanager
-def new_pair(server, directory, flags=(), **settings):
-    with RealEtcd(server, directory, 1, flags) as etcd, new_node(directory / "node", **settings) as address:
+def new_pair(directory, flags=(), **settings):
+    with real_etcd(directory, 1, flags) as etcd, running_node(directory, **settings) as (_, address):
         pair = ServerPair(address, etcd.addresses[0])
         yield pair
         print(f"compared {pair.sent} requests")
 
 
 @pytest.fixture
-def pair(find_executable, tmp_path):
-    with new_pair(find_executable("bin/server"), tmp_path) as pair:
+def pair(tmp_path):
+    with new_pair(tmp_path) as pair:
         yield pair
 
 
@@ -205,13 +208,11 @@ def test_random_requests_on_large_store_match_etcd(pair):
         pytest.param(100_000, 32 << 20, 1_000, 10, marks=pytest.mark.nightly),
     ],
 )
-def test_large_requests_and_bursts_match_etcd(
-    find_executable, tmp_path, max_txn_ops, max_request_bytes, key_count, request_count
-):
+def test_large_requests_and_bursts_match_etcd(tmp_path, max_txn_ops, max_request_bytes, key_count, request_count):
     flags = [f"--max-txn-ops={max_txn_ops}", f"--max-request-bytes={max_request_bytes}"]
     settings = {"max_txn_ops": max_txn_ops, "max_request_bytes": max_request_bytes}
     settings |= {"history_max_events": 0, "history_max_bytes": 1 << 30, "page_max_records": min(key_count // 4, 5_000)}
-    with new_pair(find_executable("bin/server"), tmp_path, flags, **settings) as pair:
+    with new_pair(tmp_path, flags, **settings) as pair:
         pair.fill(BULK_PREFIX, key_count)
         requests = LargeRequests(SEED, key_count, max_txn_ops, max_request_bytes)
         for _ in range(max(1, len(SEEDS) // 5)):
@@ -222,11 +223,11 @@ def test_large_requests_and_bursts_match_etcd(
             pair.assert_succeeds("KV/Compact", {"revision": requests.revision})
 
 
-def test_bursts_beyond_the_queues_of_the_node_match_etcd(find_executable, tmp_path):
+def test_bursts_beyond_the_queues_of_the_node_match_etcd(tmp_path):
     """etcd itself rejects writes once it has 5,000 to apply."""
     small_queues = {"waiting_max_commands": 80, "waiting_max_bytes": 1 << 20}
     count, large_bytes, settings = (4_000, 1 << 20, {}) if is_long_run() else (100, 10_000, small_queues)
-    with new_pair(find_executable("bin/server"), tmp_path, **settings) as pair:
+    with new_pair(tmp_path, **settings) as pair:
         keys = [bulk_key(number) for number in range(count)]
         pair.assert_burst_succeeds([("KV/Put", {"key": key, "value": b"small"}) for key in keys])
         pair.assert_burst_succeeds([("KV/Range", BULK_RANGE | {"count_only": True})] * 2 * count)
@@ -327,11 +328,11 @@ def test_locks_and_elections_match_etcd(pair):
         assert_same("Election/Resign")
 
 
-def test_etcdctl_acquires_lock_behind_1000_waiters(pair, find_executable):
+def test_etcdctl_acquires_lock_behind_1000_waiters(pair):
     pair.fill(b"job", 1_001)
     waiters = {"key": b"job/", "range_end": b"job0", "count_only": True}
     for address in pair.addresses:
-        command = [find_executable("bin/etcdctl"), f"--endpoints={address}", "lock", "job", "echo", "locked"]
+        command = [installed_program("bin/etcdctl"), f"--endpoints={address}", "lock", "job", "echo", "locked"]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as locker:
             try:
                 until(lambda item=address: call(item, "KV/Range", waiters)["count"] == "1002", "the lock's key")
@@ -343,9 +344,9 @@ def test_etcdctl_acquires_lock_behind_1000_waiters(pair, find_executable):
 
 
 def test_new_cluster_does_not_reuse_lease_ids_of_previous_cluster(tmp_path):
-    with new_node(tmp_path / "old") as address:
+    with running_node(tmp_path / "old") as (_, address):
         old_lease = call(address, "Lease/LeaseGrant", {"TTL": 100})["ID"]
-    with new_node(tmp_path / "new") as address:
+    with running_node(tmp_path / "new") as (_, address):
         new_lease = call(address, "Lease/LeaseGrant", {"TTL": 100})["ID"]
         assert new_lease != old_lease
         assert 0 < int(new_lease) < 2**53

@@ -19,10 +19,11 @@ import pytest
 
 from danube_raft.etcd.api import messages
 from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, PREFACE, FrameType, pack_frame
-from tests.etcd.api.gateway import reported_leader
-from tests.etcd.api.real_etcd import RealEtcd
-from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_node import RealNode, until
+from tests.etcd.api.single_servers import running_node
+from tests.support.etcd.hosts import (
+    real_etcd,
+)
+from tests.support.nodes.real_node import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.process, pytest.mark.timeout(600)]
 
@@ -161,20 +162,18 @@ class Server:
 
 
 @contextmanager
-def running_node(directory, **settings):
-    address = f"127.0.0.1:{free_ports(1)[0]}"
-    with RealNode(directory / "data", etcd_listen=address, **settings) as node:
-        until(lambda: reported_leader(address), "the port")
+def running_server(directory, **settings):
+    with running_node(directory, **settings) as (node, address):
         yield Server("danube-raft", address, node.process.pid)
 
 
 @pytest.fixture(params=["danube-raft", "etcd"])
-def server(request, tmp_path, find_executable):
+def server(request, tmp_path):
     if request.param == "etcd":
-        with RealEtcd(find_executable("bin/server"), tmp_path, 1) as etcd:
-            yield Server("etcd", etcd.addresses[0], etcd._nodes[0].pid)
+        with real_etcd(tmp_path, 1) as etcd:
+            yield Server("etcd", etcd.addresses[0], etcd[0].process.pid)
     else:
-        with running_node(tmp_path) as node:
+        with running_server(tmp_path) as node:
             yield node
 
 
@@ -231,7 +230,7 @@ def test_txn_with_150_000_records(server):
 
 
 def test_range_above_the_memory_limit_names_the_cause(tmp_path):
-    with running_node(tmp_path, memory_limit_bytes=400 << 20) as node:
+    with running_server(tmp_path, memory_limit_bytes=400 << 20) as node:
         node.fill(b"fleet/", 3_000, 30_000)
         node.expect("90 MB under a limit of 400 MiB", (1, 1), 9 * 10**7, 120, "Range", **FLEET)
         (error,), _ = node.measure("270 MB under that limit", 1, 1, "Txn", success=[{"request_range": FLEET}] * 3)
@@ -278,7 +277,7 @@ def test_slow_readers_delay_no_list(server, path):
 
 
 def test_slow_readers_starve_no_list_under_a_memory_limit(tmp_path):
-    with running_node(tmp_path, memory_limit_bytes=512 << 20) as node:
+    with running_server(tmp_path, memory_limit_bytes=512 << 20) as node:
         node.fill(b"fleet/", 2_340, 30_000)
         for reader_count in (2, 20):
             assert list_behind_slow_readers(node, reader_count) < reader_count

@@ -20,6 +20,7 @@ from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, events_frame, reply
 from tests.etcd.api.gateway import reported_leader
 from tests.support.etcd.http2_client import REQUEST
+from tests.support.etcd.real_etcd_versions import installed_program
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import START_S, until
 from tests.support.suite.seeds import series
@@ -512,8 +513,8 @@ async def test_blocked_node_keeps_watch_of_other_client():
 
 
 @pytest.mark.process
-def test_go_client_retries_put_at_partitioned_node_and_applies_it_once(tmp_path, find_executable):
-    etcdctl = find_executable("bin/etcdctl")
+def test_go_client_retries_put_at_partitioned_node_and_applies_it_once(tmp_path):
+    etcdctl = installed_program("bin/etcdctl")
     with RealCluster(tmp_path, proxied=True, etcd=True) as cluster:
         node = cluster.follower()
         address = node.environment["DANUBE_RAFT_ETCD_LISTEN"]

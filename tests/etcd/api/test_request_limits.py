@@ -6,15 +6,19 @@ The nightly test prints its measurements with `-s`.
 import json
 import threading
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
 from danube_raft.etcd.api import messages
 from danube_raft.wire.limits import MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_STEPS
 from tests.etcd.api.calls import GrpcCall, call
-from tests.support.etcd.etcd_member import OUR_COMMAND, Endpoint, running_member
-from tests.support.nodes.ports import free_ports
+from tests.support.etcd.endpoint import Endpoint
+from tests.support.etcd.hosts import (
+    DANUBE_RAFT,
+    Hosts,
+)
+from tests.support.etcd.real_etcd_versions import installed_program
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(600)]
 LARGEST_VALUE_BYTES = MAX_REQUEST_BYTES - 64
@@ -23,24 +27,11 @@ LARGEST_VALUE_BYTES = MAX_REQUEST_BYTES - 64
 @contextmanager
 def running_cluster(command, directory, size, flags):
     """Yields the client addresses."""
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * size)]
-    peer_urls = {f"m{number}": f"http://{address}" for number, address in enumerate(addresses[size:])}
-    directory.mkdir()
-    with ExitStack() as exit_stack:
-        members = []
-        for (name, peer_url), address in zip(peer_urls.items(), addresses, strict=False):
-            member_flags = {
-                "name": name,
-                "listen-client-urls": f"http://{address}",
-                "advertise-client-urls": f"http://{address}",
-                "listen-peer-urls": peer_url,
-                "initial-advertise-peer-urls": peer_url,
-                "initial-cluster": ",".join(f"{name}={url}" for name, url in peer_urls.items()),
-            }
-            members.append(exit_stack.enter_context(running_member(command, directory / name, member_flags | flags)))
-        for member in members:
-            member.wait_until_serving()
-        yield addresses[:size]
+    with Hosts(directory, size, flags=flags) as hosts:
+        hosts.run(*command)
+        yield hosts.addresses
+        if command == DANUBE_RAFT:
+            hosts.stop()
 
 
 def puts(count, prefix=b"k", value=b"v"):
@@ -51,7 +42,7 @@ def outcome(response):
     return (response["code"], response["message"]) if "code" in response else "ok"
 
 
-def test_errors_at_the_limits_match_etcd(find_executable, tmp_path):
+def test_errors_at_the_limits_match_etcd(tmp_path):
     flags = {"max-request-bytes": 5_000, "max-txn-ops": 200}
     large_compare = {"key": b"k", "target": 3, "value": bytes(6_000)}
     requests = [
@@ -64,8 +55,8 @@ def test_errors_at_the_limits_match_etcd(find_executable, tmp_path):
         *(("KV/Txn", {"success": [{"request_txn": {"failure": puts(count)}}]}) for count in (199, 200)),
     ]
     with (
-        running_cluster(OUR_COMMAND, tmp_path / "ours", 1, flags) as (ours,),
-        running_cluster([find_executable("bin/server")], tmp_path / "etcd", 1, flags) as (etcd,),
+        running_cluster(DANUBE_RAFT, tmp_path / "ours", 1, flags) as (ours,),
+        running_cluster([installed_program("bin/server")], tmp_path / "etcd", 1, flags) as (etcd,),
     ):
         for transport in ("grpc", "json"):
             our_outcomes, etcd_outcomes = (
@@ -126,8 +117,8 @@ def largest_requests():
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("server", ["danube-raft", "etcd"])
-def test_largest_requests_cause_no_election(server, find_executable, tmp_path):
-    command = [find_executable("bin/server")] if server == "etcd" else OUR_COMMAND
+def test_largest_requests_cause_no_election(server, tmp_path):
+    command = [installed_program("bin/server")] if server == "etcd" else DANUBE_RAFT
     flags = {"max-request-bytes": 64 << 20, "max-txn-ops": 1_000_000}
     with running_cluster(command, tmp_path / "cluster", 3, flags) as addresses:
         statuses = [read_status(address) for address in addresses]

@@ -17,8 +17,11 @@ from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
 from tests.etcd.api import differences
 from tests.etcd.api.calls import call
 from tests.etcd.api.gateway import post_json, reported_leader
-from tests.etcd.api.real_etcd import RealEtcd
 from tests.etcd.api.websocket_client import WebSocket
+from tests.support.etcd.hosts import (
+    real_etcd,
+)
+from tests.support.etcd.real_etcd_versions import installed_program
 from tests.support.nodes.real_node import until
 from tests.support.suite.seeds import series
 
@@ -270,8 +273,8 @@ def send_all_requests(cluster):
 
 
 @pytest.fixture(scope="module")
-def etcd(find_executable, tmp_path_factory):
-    with RealEtcd(find_executable("bin/server"), tmp_path_factory.mktemp("etcd"), NODES) as etcd:
+def etcd(tmp_path_factory):
+    with real_etcd(tmp_path_factory.mktemp("etcd"), NODES) as etcd:
         yield etcd
 
 
@@ -292,9 +295,9 @@ def test_json_responses_match_etcd(cluster, etcd):
 
 
 @pytest.mark.first
-def test_etcdctl_output_matches_etcd(find_executable, cluster, etcd, tmp_path):
+def test_etcdctl_output_matches_etcd(cluster, etcd, tmp_path):
     with ThreadPoolExecutor() as pool:
-        ours, theirs = pool.map(partial(run_all_commands, find_executable("bin/etcdctl"), tmp_path), (cluster, etcd))
+        ours, theirs = pool.map(partial(run_all_commands, installed_program("bin/etcdctl"), tmp_path), (cluster, etcd))
     explained_prefixes = set()
     for (command, output), (_, expected) in zip(ours, theirs, strict=True):
         reasons = {prefix for prefix in differences.COMMANDS if command.startswith(prefix)}

@@ -8,8 +8,9 @@ import pytest
 from danube_raft.etcd.api.snapshot import MAX_SNAPSHOT_CALLS
 from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from tests.etcd.api.calls import ALL_KEYS, call, call_ok, download, login, start_call
-from tests.etcd.api.single_servers import run, running_etcd, running_node
-from tests.support.nodes.real_node import START_S, until
+from tests.etcd.api.single_servers import running_etcd, running_node
+from tests.support.etcd.real_etcd_versions import installed_program
+from tests.support.nodes.real_node import START_S, run_command, until
 
 pytestmark = pytest.mark.process
 LEASES = (-5, 7, 8)
@@ -62,12 +63,12 @@ def observable_state(address):
     return [*responses, events]
 
 
-def test_store_survives_migration_from_etcd_and_back(find_executable, tmp_path):
+def test_store_survives_migration_from_etcd_and_back(tmp_path):
     def save(address, name, user="root"):
         options = f"--endpoints={address}", f"--user={user}:{user}pw", "--dial-timeout=30s"
-        return run(find_executable("bin/etcdctl"), *options, "snapshot", "save", tmp_path / name)
+        return run_command(installed_program("bin/etcdctl"), *options, "snapshot", "save", tmp_path / name)
 
-    with running_etcd(find_executable, tmp_path / "first") as address:
+    with running_etcd(tmp_path / "first") as address:
         populate_store(address)
         original = observable_state(address)
         assert save(address, "1.db").returncode == 0
@@ -76,7 +77,7 @@ def test_store_survives_migration_from_etcd_and_back(find_executable, tmp_path):
         assert "permission denied" in save(address, "2.db", "alice").stderr
         assert save(address, "2.db").returncode == 0
         check_lock_and_writes(address)
-    with running_etcd(find_executable, tmp_path / "second", tmp_path / "2.db") as address:
+    with running_etcd(tmp_path / "second", tmp_path / "2.db") as address:
         assert observable_state(address) == original
         check_lock_and_writes(address)
         # Compaction makes bbolt rebalance and free the pages that the node wrote.
@@ -85,7 +86,7 @@ def test_store_survives_migration_from_etcd_and_back(find_executable, tmp_path):
         revision = deleted["header"]["revision"]
         call_ok(address, "KV/Compact", {"revision": revision, "physical": True}, root)
         assert save(address, "3.db").returncode == 0
-    assert run(find_executable("bin/etcdutl"), "snapshot", "status", tmp_path / "3.db").returncode == 0
+    assert run_command(installed_program("bin/etcdutl"), "snapshot", "status", tmp_path / "3.db").returncode == 0
     reloaded = load_native_or_etcd_snapshot(tmp_path / "3.db")
     assert (reloaded.is_from_etcd, reloaded.machine.revision) == (True, int(revision))
     # Only the supplement stores this value, so etcd has preserved that bucket.

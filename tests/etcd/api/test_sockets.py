@@ -15,7 +15,7 @@ from danube_raft.etcd.api.tls import Certificates
 from danube_raft.etcd.grpc.port import GrpcPort
 from danube_raft.net import MAX_SOCKET_PATH_BYTES
 from tests.support.credentials.certificates import client_context, issue, settings
-from tests.support.etcd.etcd_member import Endpoint
+from tests.support.etcd.endpoint import Endpoint
 
 
 def serve(exchange):

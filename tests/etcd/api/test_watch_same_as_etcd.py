@@ -8,7 +8,9 @@ import pytest
 from tests.etcd.api.calls import GrpcCall
 from tests.etcd.api.etcd_cluster import NODES
 from tests.etcd.api.gateway import post_json, reported_leader
-from tests.etcd.api.real_etcd import RealEtcd
+from tests.support.etcd.hosts import (
+    real_etcd,
+)
 from tests.support.nodes.real_node import START_S, until
 
 pytestmark = pytest.mark.process
@@ -61,9 +63,9 @@ def run_watch_script(address, lose_quorum):
         yield watch(2, progress=1, key=b"a", start_revision=8)
 
 
-def test_watch_responses_match_etcd(cluster, find_executable, tmp_path):
+def test_watch_responses_match_etcd(cluster, tmp_path):
     ours = list(run_watch_script(cluster.addresses[0], lambda: [cluster.kill(node) for node in cluster.nodes[1:]]))
-    with RealEtcd(find_executable("bin/server"), tmp_path, NODES) as etcd:
+    with real_etcd(tmp_path, NODES) as etcd:
         theirs = list(run_watch_script(etcd.addresses[0], etcd.lose_quorum))
     for step, (actual, expected) in enumerate(zip(ours, theirs, strict=True)):
         assert actual == expected, step

@@ -19,7 +19,7 @@ from danube_raft.etcd.files.completeness import decide_completeness
 from danube_raft.etcd.files.hashes import hash_database
 from danube_raft.etcd.files.member_dir import inspect_member_dir
 from danube_raft.etcd.files.reader import read_meta_integer
-from tests.support.etcd.conversion_hosts import Hosts, encode
+from tests.support.etcd.hosts import Hosts, encode
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, OLDEST_AND_NEWEST, etcd_program
 from tests.support.nodes.real_node import START_S, until
 from tests.support.suite.seeds import series

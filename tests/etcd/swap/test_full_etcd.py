@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from danube_raft import MetadataStore
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts, encode
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.nodes.real_node import START_S, embedded_node
 from tests.support.nodes.warm_cli import run_warm

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from danube_raft.errors import Corrupt
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts, encode
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.nodes.real_node import START_S
 

@@ -15,7 +15,7 @@ from danube_raft.errors import DataDirInUse
 from tests.support.compatibility.converted_fixture import CONVERTED_REVISION, ETCD_VALUES, unpack_converted_dir
 from tests.support.credentials.certificate_kinds import KINDS, create_kind
 from tests.support.credentials.peer_ca import PeerCa
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts, encode, hash_files
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts, encode, hash_files
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, OLDEST_AND_NEWEST, etcd_program
 from tests.support.nodes.real_node import START_S, until
 from tests.support.nodes.warm_cli import run_warm
@@ -327,7 +327,7 @@ def test_rolling_swap_is_rejected_and_full_swap_works(tmp_path, scheme):
         if scheme == "https":
             certificate, key, authority = PeerCa(tmp_path / "ca").issue("peer").values()
             for host in hosts:
-                host.flags |= {"peer-cert-file": certificate, "peer-key-file": key, "peer-trusted-ca-file": authority}
+                host.use_certificate(certificate, key, authority, "peer-")
         hosts.run(etcd_program(NEWEST))
         hosts[0].put("key", "value")
         states = hosts.read_states()
@@ -347,7 +347,7 @@ def test_unusual_peer_certificate_swaps_or_changes_nothing(tmp_path, name):
     certificate, key, authority = create_kind(tmp_path / "files", KINDS[name])
     with Hosts(tmp_path, 2, "https") as hosts:
         for host in hosts:
-            host.flags |= {"peer-cert-file": certificate, "peer-key-file": key, "peer-trusted-ca-file": authority}
+            host.use_certificate(certificate, key, authority, "peer-")
         hosts.run(etcd_program(NEWEST))
         hosts[0].put("key", "value")
         states = hosts.read_states()

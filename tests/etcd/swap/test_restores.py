@@ -12,8 +12,8 @@ from danube_raft.etcd.swap.restores import has_lost_quorum
 from danube_raft.node.key_delivery.agreement import ATTEMPTS_BEFORE_SKIPPING_NODES, KeyAgreement
 from danube_raft.wire.entry import VOTER, Configuration, Member, pack_configuration
 from danube_raft.wire.peer import NodeInfo
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
 from tests.support.etcd.conversion_world import ConversionWorld
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 from tests.support.nodes.real_node import START_S, until
 from tests.support.suite.seeds import series

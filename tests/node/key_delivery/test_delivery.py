@@ -23,7 +23,8 @@ from danube_raft.storage.cluster_key_file import read_delivered_keys, save_deliv
 from danube_raft.wire import key_delivery
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import ClusterKey
-from tests.support.credentials.peer_ca import EXPIRED, FUTURE, PeerCa
+from tests.support.credentials.issuer import EXPIRED, FUTURE
+from tests.support.credentials.peer_ca import PeerCa
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import WAIT_S, embedded_node, until
 
@@ -37,14 +38,14 @@ def certificates(tmp_path_factory):
     directory = tmp_path_factory.mktemp("certificates")
     ca, other_ca = PeerCa(directory / "ca"), PeerCa(directory / "other")
     intermediate_ca, revoked_ca = PeerCa(directory / "intermediate", ca), PeerCa(directory / "revoked-ca", ca)
-    good, client = ca.issue("good"), ca.issue("client", extension="extendedKeyUsage=clientAuth")
-    server = ca.issue("server", extension="extendedKeyUsage=serverAuth")
+    good, client = ca.issue("good"), ca.issue("client", purposes="clientAuth")
+    server = ca.issue("server", purposes="serverAuth")
     wrong_host = ca.issue("wrong-host", "IP:127.0.0.99")
 
     def with_client(settings):
         return server | {f"raft_client_{name}_file": settings[f"raft_{name}_file"] for name in ("cert", "key")}
 
-    server_ca = PeerCa(directory / "server-ca", ca, "extendedKeyUsage=serverAuth")
+    server_ca = PeerCa(directory / "server-ca", ca, extendedKeyUsage="serverAuth")
     return {
         "good": good,
         "other CA": other_ca.issue("stranger") | {"raft_ca_file": good["raft_ca_file"]},
@@ -60,7 +61,7 @@ def certificates(tmp_path_factory):
         "server only": server,
         "client only": client,
         "server-only CA": server_ca.issue("leaf"),
-        "no purposes": ca.issue("unrestricted", extension="basicConstraints=CA:FALSE"),
+        "no purposes": ca.issue("unrestricted", purposes=None),
         "separate client": with_client(client),
         "expired client": with_client(ca.issue("expired-client", validity=EXPIRED)),
         "revoked client": with_client(ca.issue("revoked-client")),

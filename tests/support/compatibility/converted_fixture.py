@@ -11,7 +11,7 @@ import tempfile
 from fnmatch import fnmatch
 from pathlib import Path
 
-from tests.support.etcd.conversion_hosts import DANUBE_RAFT, Hosts
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts
 from tests.support.etcd.real_etcd_versions import ETCD_VERSIONS, etcd_program
 
 ARCHIVE = "converted.tar.gz"

@@ -3,37 +3,17 @@
 Every certificate is for 127.0.0.1, and serves as both a server's and a client's.
 """
 
-import subprocess
 from typing import NamedTuple
 
-from tests.support.credentials.peer_ca import CURRENT, EXPIRED
-from tests.support.suite.optional_tools import require_tool
+from tests.support.credentials.issuer import EXPIRED, issue_certificate, run_openssl
 
-_CA_CONFIG = """
-[ca]
-default_ca = any_ca
-[any_ca]
-database = index
-serial = serial
-new_certs_dir = .
-default_md = sha256
-unique_subject = no
-policy = any
-[any]
-commonName = supplied
-"""
-_KEY_OPTIONS = {
-    **{curve: ("EC", "-pkeyopt", f"ec_paramgen_curve:{curve}") for curve in ("P-256", "P-521")},
-    **{f"RSA-{bits}": ("RSA", "-pkeyopt", f"rsa_keygen_bits:{bits}") for bits in (1024, 2048)},
-    "Ed25519": ("ED25519",),
-}
 CA = {"basicConstraints": "critical,CA:TRUE", "keyUsage": "keyCertSign"}
 LEAF = {"subjectAltName": "IP:127.0.0.1", "extendedKeyUsage": "serverAuth,clientAuth", "keyUsage": "digitalSignature"}
 NO_KEY_ID = {"authorityKeyIdentifier": "none"}
 
 
 class Kind(NamedTuple):
-    """`leaf`, `ca` and `middle` are the arguments of `_issue`. `trusted` and `chain` list the content of the files."""
+    """`leaf`, `ca` and `middle` are arguments of `issue_certificate`. `trusted` and `chain` list the files' content."""
 
     cause: str = ""
     """Part of the node's message; empty if the node accepts the certificate."""
@@ -43,6 +23,7 @@ class Kind(NamedTuple):
     ca: dict = {}  # noqa: RUF012
     middle: dict | None = None
     other_ca: dict | None = None
+    other_ca_shares_key: bool = False
     trusted: tuple = ("ca",)
     chain: tuple = ("leaf",)
     key_format: str = "PKCS#8"
@@ -70,7 +51,9 @@ KINDS = {
     "PKCS#1 key": Kind(leaf={"key": "RSA-2048"}, key_format="traditional"),
     "SEC 1 key": Kind(key_format="traditional"),
     "CRLF and text around PEM": Kind(decorate=lambda pem: f"Bag Attributes\n{pem}\nend\n".replace("\n", "\r\n")),
-    "expired CA before its renewal": Kind(other_ca={"validity": EXPIRED, "key_of": "ca"}, trusted=("other", "ca")),
+    "expired CA before its renewal": Kind(
+        other_ca={"validity": EXPIRED}, other_ca_shares_key=True, trusted=("other", "ca")
+    ),
     "expired CA before its successor": Kind(leaf=NO_KEY_ID, other_ca={"validity": EXPIRED}, trusted=("other", "ca")),
     "second CA of a subject": Kind(leaf=NO_KEY_ID, **_TWO_CAS),
     "second CA of a subject, with key ID": Kind(**_TWO_CAS),
@@ -86,7 +69,8 @@ KINDS = {
     "serial number of a replaced CA": Kind(
         "add the CA certificate that issued it",
         leaf={"authorityKeyIdentifier": "keyid,issuer:always"},
-        other_ca={"key_of": "ca"},
+        other_ca={},
+        other_ca_shares_key=True,
         trusted=("other",),
     ),
     "SHA-1": Kind("with SHA-256", ("3.4",), leaf={"digest": "sha1"}),
@@ -104,43 +88,19 @@ KINDS = {
 def create_kind(directory, kind, hosts=LEAF["subjectAltName"]):
     """Create the files in a new directory, and return the paths of the certificate, its key and the CA file."""
     directory.mkdir(parents=True)
-    (directory / "ca.cnf").write_text(_CA_CONFIG)
-    (directory / "index").touch()
-    _issue(directory, "ca", **CA | kind.ca)
+    ca = issue_certificate(directory, "ca", **CA | kind.ca)
     for name in {"other", "another"} & {*kind.trusted}:
-        _issue(directory, name, subject="ca", **CA | kind.other_ca)
-    if kind.middle is not None:
-        _issue(directory, "middle", issuer="ca", **CA | kind.middle)
-    issuer = "ca" if kind.middle is None else "middle"
-    _issue(directory, "leaf", **LEAF | {"issuer": issuer, "subjectAltName": hosts} | kind.leaf)
-    key = (directory / "leaf.key").read_text()
+        key = ca.key_file if kind.other_ca_shares_key else "P-256"
+        issue_certificate(directory, name, subject="ca", key=key, **CA | kind.other_ca)
+    issuer = ca if kind.middle is None else issue_certificate(directory, "middle", ca, **CA | kind.middle)
+    leaf = issue_certificate(directory, "leaf", **LEAF | {"issuer": issuer, "subjectAltName": hosts} | kind.leaf)
+    key = leaf.key_file.read_text()
     if kind.key_format == "traditional":
-        key = _openssl(directory, "pkey", "-in", "leaf.key", "-traditional")
+        key = run_openssl("pkey", "-in", leaf.key_file, "-traditional")
     chain, trusted = (
-        "".join((directory / f"{name}.crt").read_text() for name in names) for names in (kind.chain, kind.trusted)
+        "".join((directory / f"{name}.pem").read_text() for name in names) for names in (kind.chain, kind.trusted)
     )
     paths = [directory / name for name in ("cert.pem", "key.pem", "trusted.pem")]
     for path, text in zip(paths, (chain, key, trusted), strict=True):
         path.write_text(kind.decorate(text))
     return tuple(map(str, paths))
-
-
-def _issue(directory, name, *, issuer=None, key="P-256", key_of=None, digest="sha256", validity=CURRENT, **extensions):
-    subject, key_file = extensions.pop("subject", name), f"{key_of or name}.key"
-    if not key_of:
-        _openssl(directory, "genpkey", "-algorithm", *_KEY_OPTIONS[key], "-out", key_file)
-    _openssl(directory, "req", "-new", "-key", key_file, "-subj", f"/CN={subject}", "-out", "csr")
-    lines = "".join(f"{extension}={value}\n" for extension, value in extensions.items() if value)
-    (directory / "extensions").write_text(lines)
-    _openssl(
-        directory,
-        *("ca", "-config", "ca.cnf", "-batch", "-notext", "-rand_serial", "-md", digest, "-in", "csr"),
-        *("-startdate", validity[0], "-enddate", validity[1], "-out", f"{name}.crt"),
-        *(("-extfile", "extensions") if lines else ()),
-        *(("-cert", f"{issuer}.crt", "-keyfile", f"{issuer}.key") if issuer else ("-selfsign", "-keyfile", key_file)),
-    )
-
-
-def _openssl(directory, *arguments):
-    command = (require_tool("openssl"), *arguments)
-    return subprocess.run(command, cwd=directory, check=True, capture_output=True, text=True, timeout=60).stdout

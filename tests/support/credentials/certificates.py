@@ -5,32 +5,29 @@ import ssl
 import subprocess
 from pathlib import Path
 
+from tests.support.credentials.issuer import Certificate, compute_validity, issue_certificate
 from tests.support.suite.optional_tools import require_tool
 
 TLS_GUIDE = Path(__file__).parents[3] / "docs/from-etcd/serve.md"
 
 
-def _run(directory, *command):
-    require_tool("openssl")
-    subprocess.run(command, cwd=directory, check=True, capture_output=True, timeout=60)
-
-
 def create_as_documented(directory):
     """Create ca.pem, host1.pem and broker.pem, with their keys."""
     (commands,) = re.findall(r"test_etcd_certificates.py does it\n(.*?)```", TLS_GUIDE.read_text(), re.DOTALL)
-    _run(directory, "bash", "-ec", commands)
+    require_tool("openssl")
+    subprocess.run(["bash", "-ec", commands], cwd=directory, check=True, capture_output=True, timeout=60)
 
 
 def issue(directory, name, issuer=None, *, days=30, is_ca=False):
     """Create NAME.pem and NAME-key.pem for localhost, signed by the CA `issuer` or self-signed."""
-    _run(
+    issue_certificate(
         directory,
-        *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"),
-        *("-days", str(days), "-subj", f"/CN={name}", "-keyout", f"{name}-key.pem", "-out", f"{name}.pem"),
-        *("-addext", f"basicConstraints=critical,CA:{str(is_ca).upper()}"),
-        *("-addext", f"keyUsage=critical,{'keyCertSign' if is_ca else 'digitalSignature'}"),
-        *("-addext", "subjectAltName=DNS:localhost"),
-        *(("-CA", f"{issuer}.pem", "-CAkey", f"{issuer}-key.pem") if issuer else ()),
+        name,
+        issuer and Certificate.locate(directory, issuer),
+        validity=compute_validity(days),
+        basicConstraints=f"critical,CA:{str(is_ca).upper()}",
+        keyUsage=f"critical,{'keyCertSign' if is_ca else 'digitalSignature'}",
+        subjectAltName="DNS:localhost",
     )
 
 

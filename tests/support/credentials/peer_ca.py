@@ -1,30 +1,10 @@
 """A certificate authority for peer certificates, with any validity period and a revocation list."""
 
-import subprocess
+import itertools
 
-from tests.support.suite.optional_tools import require_tool
+from tests.support.credentials.issuer import CURRENT, Certificate, issue_certificate, write_revocation_list
 
-_CA_CONFIG = """
-[ca]
-default_ca = peers
-[peers]
-database = index
-serial = serial
-new_certs_dir = .
-certificate = ca.pem
-private_key = ca-key.pem
-default_md = sha256
-default_crl_days = 1
-copy_extensions = copy
-unique_subject = no
-policy = any
-[any]
-commonName = supplied
-"""
-_NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes")
-CURRENT = ("20200101000000Z", "20900101000000Z")
-EXPIRED = ("20200101000000Z", "20210101000000Z")
-FUTURE = ("20890101000000Z", "20900101000000Z")
+ROOT_SERIAL = 0x80
 
 
 class PeerCa:
@@ -33,47 +13,33 @@ class PeerCa:
     A self-signed CA has the same serial number as the first certificate that it issues.
     """
 
-    def __init__(self, directory, parent=None, *extensions):
+    def __init__(self, directory, parent=None, **extensions):
         directory.mkdir(parents=True)
         self.directory = directory
         self.root_file = parent.root_file if parent else directory / "ca.pem"
-        self._chain = ""
-        for name, text in (("ca.cnf", _CA_CONFIG), ("index", ""), ("serial", "80\n" if parent is None else "1000\n")):
-            (directory / name).write_text(text)
-        if parent is None:
-            subject = ("-subj", f"/CN={directory.name}", "-days", "30", "-set_serial", "0x80")
-            self._openssl("req", "-x509", *_NEW_KEY, *subject, "-keyout", "ca-key.pem", "-out", "ca.pem")
-            return
-        parent.issue(directory.name, "", extension="\n".join(("basicConstraints=critical,CA:TRUE", *extensions)))
-        for suffix in (".pem", "-key.pem"):
-            (directory / f"ca{suffix}").write_text((parent.directory / f"{directory.name}{suffix}").read_text())
-        self._chain = (directory / "ca.pem").read_text()
+        self._serials, self._revoked = itertools.count(0x1000 if parent else ROOT_SERIAL), []
+        extensions["basicConstraints"] = "critical,CA:TRUE"
+        if parent:
+            self._certificate = parent._sign(directory.name, **extensions)
+        else:
+            self._certificate = issue_certificate(
+                directory, "ca", subject=directory.name, serial=ROOT_SERIAL, **extensions
+            )
+        self._chain = self._certificate.file.read_text() if parent else ""
 
-    def issue(self, name, hosts="IP:127.0.0.1", validity=CURRENT, extension="extendedKeyUsage=serverAuth,clientAuth"):
+    def issue(self, name, hosts="IP:127.0.0.1", validity=CURRENT, purposes="serverAuth,clientAuth"):
         """Issue a certificate with the common name `name`, and return the settings of a node that uses it."""
-        lines = (*extension.splitlines(), *((f"subjectAltName={hosts}",) if hosts else ()))
-        extensions = [argument for line in lines for argument in ("-addext", line)]
-        self._openssl(
-            "req", *_NEW_KEY, "-subj", f"/CN={name}", *extensions, "-keyout", f"{name}-key.pem", "-out", "csr"
-        )
-        dates = ("-startdate", validity[0], "-enddate", validity[1])
-        self._openssl("ca", "-config", "ca.cnf", "-batch", "-notext", *dates, "-in", "csr", "-out", f"{name}.pem")
-        with (self.directory / f"{name}.pem").open("a") as file:
-            file.write(self._chain)
-        return {
-            "raft_cert_file": str(self.directory / f"{name}.pem"),
-            "raft_key_file": str(self.directory / f"{name}-key.pem"),
-            "raft_ca_file": str(self.root_file),
-        }
+        file, key_file = self._sign(name, validity=validity, extendedKeyUsage=purposes, subjectAltName=hosts)
+        return {"raft_cert_file": str(file), "raft_key_file": str(key_file), "raft_ca_file": str(self.root_file)}
 
-    def revoke(self, *names):
+    def revoke(self, *names, version=1):
         """Revoke certificates, and return the path of the list in DER format. `crl.pem` has it in PEM format."""
-        for name in names:
-            self._openssl("ca", "-config", "ca.cnf", "-revoke", f"{name}.pem")
-        self._openssl("ca", "-config", "ca.cnf", "-gencrl", "-out", "crl.pem")
-        self._openssl("crl", "-in", "crl.pem", "-outform", "DER", "-out", "crl.der")
+        self._revoked += [Certificate.locate(self.directory, name) for name in names]
+        write_revocation_list(self.directory, self._certificate, self._revoked, version)
         return str(self.directory / "crl.der")
 
-    def _openssl(self, *arguments):
-        command = (require_tool("openssl"), *arguments)
-        subprocess.run(command, cwd=self.directory, check=True, capture_output=True, timeout=60)
+    def _sign(self, name, **content):
+        certificate = issue_certificate(self.directory, name, self._certificate, serial=next(self._serials), **content)
+        with certificate.file.open("a") as file:
+            file.write(self._chain)
+        return certificate

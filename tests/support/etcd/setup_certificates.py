@@ -1,18 +1,10 @@
 """Kinds of certificates that etcd accepts, for the generated set-ups in `swap_setups.py`."""
 
-import subprocess
-from functools import cache
-from pathlib import Path
-from typing import NamedTuple
+from tests.support.credentials.issuer import Certificate, issue_certificate
 
-P256 = "EC -pkeyopt ec_paramgen_curve:P-256"
 KEY_ALGORITHMS = {
-    "P-384": "EC -pkeyopt ec_paramgen_curve:P-384",
-    "P-521": "EC -pkeyopt ec_paramgen_curve:P-521",
-    "Ed25519": "ED25519",
-    "RSA-2048": "RSA -pkeyopt rsa_keygen_bits:2048",
-    "RSA-1024": "RSA -pkeyopt rsa_keygen_bits:1024",
-    "no digitalSignature": "RSA -pkeyopt rsa_keygen_bits:2048",
+    **{key: key for key in ("P-384", "P-521", "Ed25519", "RSA-2048", "RSA-1024")},
+    "no digitalSignature": "RSA-2048",
 }
 NO_KEY_IDS = {"subjectKeyIdentifier": "none", "authorityKeyIdentifier": "none"}
 CA_EXTENSIONS = {"basicConstraints": "critical,CA:TRUE", "keyUsage": "critical,keyCertSign,cRLSign"}
@@ -38,33 +30,19 @@ KINDS = (
 )
 
 
-class Certificate(NamedTuple):
-    file: Path
-    key_file: Path
-
-
-def _run_openssl(*arguments):
-    return subprocess.run(["openssl", *arguments], check=True, capture_output=True, text=True, timeout=60).stdout
-
-
-@cache
-def _generate_key(algorithm, owner):
-    """Each owner keeps its key across set-ups, because an RSA key takes long to generate."""
-    return _run_openssl("genpkey", "-algorithm", *algorithm.split())
-
-
 class Authority:
     """Issues certificates of one kind. `trusted_file` is the file with which etcd and its clients verify them."""
 
     def __init__(self, directory, kind):
         directory.mkdir()
         self._directory, self._kind, self._chain = directory, kind, ""
-        self._issuer = self._sign("ca", "ca", None, CA_EXTENSIONS)
+        self._issuer = issue_certificate(directory, "ca", **CA_EXTENSIONS)
         trusted = [self._issuer]
         if kind in ("two CAs with one subject", "unrelated CA first"):
-            trusted.insert(0, self._sign("old", "old" if kind == "unrelated CA first" else "ca", None, CA_EXTENSIONS))
+            subject = "old" if kind == "unrelated CA first" else "ca"
+            trusted.insert(0, issue_certificate(directory, "old", subject=subject, **CA_EXTENSIONS))
         elif "intermediate" in kind:
-            self._issuer = self._sign("intermediate", "intermediate", self._issuer, CA_EXTENSIONS)
+            self._issuer = issue_certificate(directory, "intermediate", self._issuer, **CA_EXTENSIONS)
             if kind == "intermediate":
                 self._chain = self._issuer.file.read_text()
             else:
@@ -79,12 +57,13 @@ class Authority:
         if kind == "wildcard":
             hosts = [f"DNS:*.{host.partition('.')[2]}" if host.endswith(".etcd") else host for host in hosts]
         extensions = LEAF_EXTENSIONS | ({"extendedKeyUsage": purposes} if purposes else {}) | LEAF_CHANGES.get(kind, {})
-        certificate = self._sign(
+        certificate = issue_certificate(
+            self._directory,
             name,
-            "ca" if kind == "subject of the CA" else name,
             None if kind == "self-signed" else self._issuer,
-            extensions | {"subjectAltName": ",".join(dict.fromkeys(hosts))},
-            KEY_ALGORITHMS.get(kind, P256),
+            subject="ca" if kind == "subject of the CA" else name,
+            key=KEY_ALGORITHMS.get(kind, "P-256"),
+            **extensions | {"subjectAltName": ",".join(dict.fromkeys(hosts))},
         )
         text = certificate.file.read_text() + self._chain
         if self._trusts_leaves:
@@ -96,15 +75,4 @@ class Authority:
             text = f"Bag Attributes\n    friendlyName: Zürich\n{text}".replace("\n", "\r\n")
             self.trusted_file.write_text(f"# Zürich\n{self._issuer.file.read_text()}", encoding="utf-8")
         certificate.file.write_text(text, encoding="utf-8")
-        return certificate
-
-    def _sign(self, name, common_name, issuer, extensions, algorithm=P256):
-        certificate = Certificate(self._directory / f"{name}.pem", self._directory / f"{name}-key.pem")
-        certificate.key_file.write_text(_generate_key(algorithm, (self._directory.name, name)))
-        _run_openssl(
-            *("req", "-x509", "-config", "/dev/null", "-days", "30", "-subj", f"/CN={common_name}"),
-            *("-key", certificate.key_file, "-out", certificate.file),
-            *(("-CA", issuer.file, "-CAkey", issuer.key_file) if issuer else ()),
-            *(f"-addext={extension}={value}" for extension, value in extensions.items() if value),
-        )
         return certificate

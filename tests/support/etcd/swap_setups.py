@@ -13,6 +13,7 @@ import shutil
 import yaml
 
 from tests.support.etcd.setup_certificates import KINDS
+from tests.support.nodes.server_process import ServerProcess
 
 TRAITS = {
     "version": ("3.7", "3.6", "3.5", "3.4"),
@@ -159,11 +160,12 @@ def _bracket(ip):
     return f"[{ip}]" if ":" in ip else ip
 
 
-class Member:
+class Member(ServerProcess):
     """The addresses, flags and files of one member, whose working directory is `directory`."""
 
     def __init__(self, setup, number, directory):
-        self.setup, self.number, self.directory = setup, number, directory
+        super().__init__(directory / "output.log")
+        self.setup, self.number = setup, number
         self.name = f"etcd-{number}"
         self._has_own_ip = setup["listen"] == "own IP and default ports" and setup["network"] != "::1"
         self.ip = str(ipaddress.ip_address(setup["network"]) + number * self._has_own_ip)
@@ -181,7 +183,6 @@ class Member:
             url for offset in offsets if offset > 0 for url in self._listen_urls(self._peer_scheme, offset)
         ]
         self.flags, self.variables = {}, {}
-        self.process = None
         directory.mkdir()
 
     def _spell_host(self):

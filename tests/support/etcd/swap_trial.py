@@ -8,10 +8,10 @@ This file is the script that `run_in_namespaces` runs. It reads `setups.json`, a
 """
 
 import json
-import os
 import re
 import select
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -19,13 +19,17 @@ import traceback
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from tests.support.etcd.etcd_member import LOG_NAME, OUR_COMMAND
+from tests.support.etcd.hosts import (
+    DANUBE_RAFT,
+    READY_MESSAGE,
+    inherit_environment,
+)
 from tests.support.etcd.real_etcd_versions import etcd_program
 from tests.support.etcd.setup_certificates import Authority
 from tests.support.etcd.swap_setups import INTERFACE_ADDRESSES, Member, list_obstacles
 from tests.support.host.namespaces import set_up_namespaces
 from tests.support.nodes.real_node import until
-from tests.support.nodes.warm_cli import CommandServer, WarmProcess, run_warm
+from tests.support.nodes.warm_cli import forking_commands, run_warm
 
 UNHEALTHY, SWAPPED, REFUSED = "etcd unhealthy", "swapped", "refused by the check"
 FAILED, WRONG_CHECK = "failed after a passed check", "wrong check"
@@ -60,40 +64,27 @@ class Trial:
 
     def close(self):
         for member in self.members:
-            if member.process:
-                member.process.kill()
-                member.process.wait()
+            member.stop(signal.SIGKILL)
 
     def _prepare_command(self, member, program):
         arguments, variables = member.render_flags()
-        inherited = {name: text for name, text in os.environ.items() if not name.startswith(("ETCD", "DANUBE_RAFT_"))}
-        return [*program, *arguments], {"cwd": member.directory, "env": inherited | member.variables | variables}
+        return [*program, *arguments], inherit_environment() | member.variables | variables
 
     def _start(self, members, program):
         if (limit := self.setup["open_files"]) != "inherited":
             program = ["prlimit", f"--nofile={limit}", *program]
         for member in members:
-            command, options = self._prepare_command(member, program)
-            log_path = member.directory / LOG_NAME
-            if log_path.exists():
-                log_path.replace(log_path.with_suffix(".previous"))
-            with log_path.open("ab") as log:
-                member.process = WarmProcess(command, stdout=log, stderr=log, **options)
+            member.spawn(*self._prepare_command(member, program))
 
         def are_serving():
-            logs = [(member.directory / LOG_NAME).read_text() for member in members]
-            for member, text in zip(members, logs, strict=True):
-                assert member.process.poll() is None, f"{member.name} has exited: {text[-1_500:]}"
-            return all("ready to serve client requests" in text for text in logs)
+            for member in members:
+                assert member.process.poll() is None, f"{member.name} has exited: {member.log[-1_500:]}"
+            return all(READY_MESSAGE in member.log for member in members)
 
         until(are_serving, "the members to serve", WAIT_S)
 
     def _stop(self, members):
-        exit_codes = []
-        for member in members:
-            member.process.terminate()
-            exit_codes.append(member.process.wait(WAIT_S))
-        return exit_codes
+        return [member.stop(wait_s=WAIT_S) for member in members]
 
     def _call(self, member, *arguments, text=""):
         """Run etcdctl, and return its response. A request is retried, because a busy machine causes elections."""
@@ -224,10 +215,10 @@ class Trial:
         """Run the check beside each member, and return the causes that it has named."""
         planted, named = list_obstacles(self.setup), set()
         for member in self.members:
-            command, options = self._prepare_command(member, (*OUR_COMMAND, self._check_flag))
+            command, environment = self._prepare_command(member, (*DANUBE_RAFT, self._check_flag))
             directories = (member.directory, member.data_dir, member.data_dir / "member")
             paths = {path for directory in directories for path in directory.iterdir()}
-            result = run_warm(command, timeout=WAIT_S, **options)
+            result = run_warm(command, timeout=WAIT_S, cwd=member.directory, env=environment)
             output = result.stdout + result.stderr
             assert paths == {path for directory in directories for path in directory.iterdir()}, "files have changed"
             (self._directory / f"check-{member.name}.txt").write_text(output)
@@ -241,7 +232,7 @@ class Trial:
 
     def swap(self):
         self._stop(self.members)
-        self._start(self.members, OUR_COMMAND)
+        self._start(self.members, DANUBE_RAFT)
         self._assert_state(self._etcd_state)
         self._read_beside_idle_clients()
         self._write_through(self.members)
@@ -249,7 +240,7 @@ class Trial:
             assert self._stop([member]) == [0], f"{member.name} did not stop cleanly"
             if len(self.members) == 3:
                 self._write_through([self.members[member.number - 1]])
-            self._start([member], OUR_COMMAND)
+            self._start([member], DANUBE_RAFT)
             self._write_through([member])
         self._assert_state({name: value for name, value in self._etcd_state.items() if not name.startswith("keys")})
         assert self._call(self.members[0], "get", "write/", "--prefix")["count"] == self._write_count
@@ -280,7 +271,7 @@ def _run_in_namespace(directory):
     set_up_namespaces(directory)
     for address in INTERFACE_ADDRESSES:
         subprocess.run(["ip", "address", "add", address, "dev", "lo", *["nodad"] * (":" in address)], check=True)
-    with closing(CommandServer()) as server, server.forking():
+    with forking_commands():
         for name, setup in json.loads((directory / "setups.json").read_text()).items():
             outcome, details = try_setup(setup, directory / name)
             with (directory / "outcomes.jsonl").open("a") as file:

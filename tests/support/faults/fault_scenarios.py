@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 from tests.support.faults.proxy import TO_TARGET
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import PROCESSES, RealCluster
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import PROCESSES
 
 MAX_NEXT_WRITE_S = 3.0
 MAX_SLOW_NEXT_WRITE_S = 6.0

@@ -12,8 +12,8 @@ import time
 from danube_raft.config import Config
 from tests.support.faults.failing_disk import failing_sync, require_tracing
 from tests.support.faults.fault_scenarios import MAX_SLOW_NEXT_WRITE_S, FaultScenario, await_restart, lose_disk
-from tests.support.nodes.real_cluster import PROCESSES, RealCluster
-from tests.support.nodes.real_node import WAIT_S, is_running
+from tests.support.nodes.real_cluster import RealCluster
+from tests.support.nodes.real_node import PROCESSES, WAIT_S, is_running
 
 PAUSE_S = 30.0
 STUCK_S = {

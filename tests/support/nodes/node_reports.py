@@ -1,23 +1,30 @@
 """What a real node reports through its HTTP endpoints and through `doctor`."""
 
 import json
-import urllib.error
-import urllib.request
 
 from prometheus_client.parser import text_string_to_metric_families
 
 from danube_raft import MetadataStore
 from danube_raft_cli.diagnostics.checks import run_checks
 from danube_raft_cli.diagnostics.survey import Surveyor
+from tests.etcd.api.gateway import fetch
+
+
+def fetch_from_health_port(node, path):
+    return fetch(node.environment["DANUBE_RAFT_HEALTH_LISTEN"], path)
 
 
 def get(node, path):
+    return fetch_from_health_port(node, path)[1]
+
+
+def poll_unready_reasons(address, path="/ready"):
+    """Why a node is not ready: empty if it is ready, None if it does not respond yet."""
     try:
-        response = urllib.request.urlopen(f"http://{node.environment['DANUBE_RAFT_HEALTH_LISTEN']}{path}", timeout=10)
-    except urllib.error.HTTPError as error:
-        response = error
-    with response:
-        return response.read().decode()
+        status, body = fetch(address, path)
+    except OSError:
+        return None
+    return "" if status == 200 else " ".join(json.loads(body)["reasons"])
 
 
 def unready_reasons(node):

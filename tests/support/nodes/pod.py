@@ -3,12 +3,8 @@
 The ports are fixed, so it needs a network namespace. One directory holds the files of all Secrets.
 """
 
-import json
-from urllib.error import HTTPError
-from urllib.request import urlopen
-
+from tests.support.nodes.node_reports import poll_unready_reasons
 from tests.support.nodes.real_cluster import ClusterNode
-from tests.support.nodes.real_node import WAIT_S
 
 PREFIX = "DANUBE_RAFT_"
 WILDCARD_HOST = "[::]"
@@ -17,7 +13,7 @@ WILDCARD_HOST = "[::]"
 class Pod(ClusterNode):
     """A pod of a manifest, whose `objects` are given by kind."""
 
-    def __init__(self, number, directory, guard, objects):
+    def __init__(self, number, directory, objects):
         service, pods = objects["Service"], objects["StatefulSet"]
         self.pod = f"{pods['metadata']['name']}-{number}"
         self.host = f"{self.pod}.{service['metadata']['name']}"
@@ -33,7 +29,7 @@ class Pod(ClusterNode):
         }
         self._settings[f"{PREFIX}MEMORY_LIMIT_BYTES"] = str(int(container["resources"]["limits"]["memory"][:-2]) << 30)
         self.probe_path = container["readinessProbe"]["httpGet"]["path"]
-        super().__init__(number, directory / self.pod, guard)
+        super().__init__(number, directory / self.pod)
         self.address = ""
 
     def schedule(self, host, **overrides):
@@ -54,12 +50,4 @@ class Pod(ClusterNode):
         return "to respond" in (self._unready_reason() or "")
 
     def _unready_reason(self):
-        """Return why the pod is not ready: empty if it is ready, None if it does not respond yet."""
-        try:
-            with urlopen(f"http://{self.address}:7850{self.probe_path}", timeout=WAIT_S):
-                return ""
-        except HTTPError as error:
-            with error:
-                return " ".join(json.load(error)["reasons"])
-        except OSError:
-            return None
+        return poll_unready_reasons(f"{self.address}:7850", self.probe_path)

@@ -14,9 +14,7 @@ import itertools
 import random
 import select
 import signal
-import subprocess
 import sys
-from pathlib import Path
 
 import psutil
 
@@ -24,7 +22,8 @@ from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
 from tests.support.faults.proxy import Proxy
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_node import PROCESSES, START_S, WAIT_S, RealNode, is_running, until
+from tests.support.nodes.real_node import START_S, WAIT_S, RealNode, is_running, send_signal, until
+from tests.support.nodes.server_process import kill_at_exit
 
 BOOTSTRAP_WAIT_S = START_S
 STATUS_MS = 500
@@ -32,56 +31,11 @@ UNKNOWN_SOURCE = "nobody"
 """The source of a connection whose owner exited before it could be identified."""
 
 
-GUARD = """
-import _signal as signal, posix as os, sys
-
-signal.signal(signal.SIGINT, signal.SIG_IGN)
-started = {}
-for line in sys.stdin:
-    pid, at = line.split()
-    started[int(pid)] = at
-for pid, at in started.items():
-    try:
-        with open(f"/proc/{pid}/stat") as stat:
-            if stat.read().rsplit(")", 1)[1].split()[19] == at:
-                os.kill(pid, signal.SIGKILL)
-    except (FileNotFoundError, ProcessLookupError):
-        pass
-"""
-"""Kills the registered processes when its standard input closes. A process is identified by PID and start time, so a
-reused PID is left alone.
-"""
-
-
-class Guard:
-    """A separate process that outlives this one just long enough to kill the registered processes.
-
-    It starts with the first registration, so a test that is skipped before that leaves nothing to close.
-    """
-
-    def __init__(self):
-        self._process = None
-
-    def watch(self, pid):
-        self._process = self._process or subprocess.Popen(
-            [sys.executable, "-S", "-c", GUARD], stdin=subprocess.PIPE, text=True, start_new_session=True
-        )
-        started = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[19]
-        self._process.stdin.write(f"{pid} {started}\n")
-        self._process.stdin.flush()
-
-    def close(self):
-        if self._process is not None:
-            self._process.stdin.close()
-            self._process.wait(WAIT_S)
-
-
 class ClusterNode(RealNode):
     """One node of a cluster, by its number from 0."""
 
-    def __init__(self, number, data_dir, guard, **settings):
+    def __init__(self, number, data_dir, **settings):
         super().__init__(data_dir, **settings)
-        self._guard = guard
         self.number = number
         self.name = f"n{number}"
         self.arguments = ()
@@ -99,7 +53,7 @@ class ClusterNode(RealNode):
     def spawn(self):
         self.disk_failed_at = None
         process = super().spawn()
-        self._guard.watch(process.pid)
+        kill_at_exit(process.pid)
         return process
 
     def kill_supervisor(self):
@@ -114,9 +68,7 @@ class ClusterNode(RealNode):
         """Signal all processes of the node, or only the child with that role."""
         processes = self.processes() if role is None else [until(lambda: self.child(role), f"a running {role}")]
         self.track(processes)
-        for process in processes:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.send_signal(signal_number)
+        send_signal(processes, signal_number)
 
     def pause(self):
         self.signal(signal.SIGSTOP)
@@ -149,8 +101,7 @@ class RealCluster:
 
     def __init__(self, tmp_path, nodes=3, proxied=False, etcd=False, **settings):
         settings = {"log_level": "info", **settings}
-        self._guard = Guard()
-        self.nodes = [ClusterNode(number, tmp_path / f"n{number}", self._guard, **settings) for number in range(nodes)]
+        self.nodes = [ClusterNode(number, tmp_path / f"n{number}", **settings) for number in range(nodes)]
         ports = iter(free_ports(4 * nodes))
         for node in self.nodes:
             node.endpoint, node.raft_endpoint = (f"127.0.0.1:{next(ports)}" for _ in range(2))
@@ -265,9 +216,7 @@ class RealCluster:
         process_trees = [node.processes() for node in self.nodes]
         for node, process_tree in zip(self.nodes, process_trees, strict=True):
             node.track(process_tree)
-        for process in itertools.chain(*process_trees):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.kill()
+        send_signal(itertools.chain(*process_trees), signal.SIGKILL)
         for node in self.nodes:
             node.kill_all()
         until(lambda: not any(map(is_running, itertools.chain(*process_trees))), "killed processes to exit")
@@ -308,7 +257,6 @@ class RealCluster:
     def close(self):
         """Kill all running processes, and verify that none is left."""
         with contextlib.ExitStack() as stack:
-            stack.callback(self._guard.close)
             for proxy in self.proxies.values():
                 stack.callback(proxy.close)
             for node in self.nodes:
@@ -332,13 +280,3 @@ class RealCluster:
 def hold_for(seconds):
     """Let a fault last for `seconds`. Use this only for an intended duration, never to wait for a condition."""
     select.select([], [], [], seconds)
-
-
-__all__ = [
-    "PROCESSES",
-    "ClusterNode",
-    "Guard",
-    "RealCluster",
-    "has_voters",
-    "hold_for",
-]

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 
 import psutil
 
@@ -58,7 +59,7 @@ def _measure_slowdown():
 
 def run_command(*command):
     """Run a command to completion and capture its output."""
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=60, check=False)
 
 
 def is_running(process):
@@ -70,6 +71,22 @@ def is_running(process):
         return process.is_running() and (process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1)
     except psutil.NoSuchProcess:
         return False
+
+
+def send_signal(processes, signal_number):
+    """Signal those of the processes that still exist."""
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.send_signal(signal_number)
+
+
+def list_process_tree(process):
+    """A `Popen` and its descendants. Empty if it has not started, or has exited."""
+    if process is not None and process.poll() is None:
+        with suppress(psutil.NoSuchProcess):
+            parent = psutil.Process(process.pid)
+            return [parent, *parent.children(recursive=True)]
+    return []
 
 
 class RealNode:
@@ -154,13 +171,7 @@ class RealNode:
 
     def processes(self):
         """The supervisor and its live children."""
-        if self.process is None or self.process.poll() is not None:
-            return []
-        try:
-            supervisor = psutil.Process(self.process.pid)
-            return [supervisor, *supervisor.children(recursive=True)]
-        except psutil.NoSuchProcess:
-            return []
+        return list_process_tree(self.process)
 
     def child(self, name):
         for process in self.processes()[1:]:
@@ -182,11 +193,7 @@ class RealNode:
         """SIGKILL to the supervisor and all children at once."""
         processes = self.processes()
         self._tracked.update(processes)
-        for process in processes:
-            try:
-                process.send_signal(signal.SIGKILL)
-            except psutil.NoSuchProcess:
-                continue
+        send_signal(processes, signal.SIGKILL)
         if self.process is not None:
             self.process.wait(WAIT_S)
         until(lambda: not any(map(is_running, processes)), "killed processes to exit")
@@ -223,9 +230,5 @@ class RealNode:
                 self.process.kill()
             self.process.wait(WAIT_S)
             self._close_output()
-        for process in self.survivors():
-            try:
-                process.kill()
-            except psutil.NoSuchProcess:
-                continue
+        send_signal(self.survivors(), signal.SIGKILL)
         until(lambda: not self.survivors(), "killed processes to exit")

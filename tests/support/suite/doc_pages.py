@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.nodes.server_process import kill_at_exit
 from tests.support.nodes.warm_cli import WarmProcess, run_warm
 
 ROOT = Path(__file__).parents[3]
@@ -90,12 +91,12 @@ class Shell:
         return self.run(block.location, "bash", "-euo", "pipefail", "-c", self._preamble + self.substitute(block.code))
 
     @contextmanager
-    def run_in_background(self, block, guard):
+    def run_in_background(self, block):
         """Start a command, wait for its first output, and stop it with SIGINT afterwards. It must exit with code 0."""
         program, *arguments = shlex.split(self.substitute(block.code), comments=True)
         command = [*(CLI_MODULE if program == "danube-raft" else [program]), *arguments]
         process = WarmProcess(command, stdout=subprocess.PIPE, cwd=self.directory, env=self.environment, text=True)
-        guard.watch(process.pid)
+        kill_at_exit(process.pid)
         try:
             assert process.stdout.readline(), f"{block.location} ended"
             yield

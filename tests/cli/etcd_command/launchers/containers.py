@@ -21,8 +21,8 @@ import psutil
 import pytest
 
 from tests.support.etcd.real_etcd_versions import etcd_program
-from tests.support.nodes.real_cluster import Guard
-from tests.support.nodes.real_node import START_S, until
+from tests.support.nodes.real_node import START_S
+from tests.support.nodes.server_process import ServerProcess
 from tests.support.suite.optional_tools import require_cached_tool, require_tool
 
 ROOT = Path(__file__).parents[4]
@@ -102,15 +102,12 @@ class Images:
         run("umount", "--lazy", self._directory)
 
 
-class Container:
+class Container(ServerProcess):
     """A running container. `process` is the parent of its PID 1, and `entry` the prefix of each of its commands."""
 
-    def __init__(self, process, entry, log_file):
-        self.process, self._entry, self._log_file = process, entry, log_file
-
-    @property
-    def log(self):
-        return self._log_file.read_text()
+    def __init__(self, entry, log_path):
+        super().__init__(log_path)
+        self._entry = entry
 
     def execute(self, *command):
         """Run a command in the container, and return the completed process."""
@@ -118,17 +115,8 @@ class Container:
         command = ("nsenter", *namespaces, *self._entry, *command)
         return subprocess.run(command, input="", capture_output=True, text=True, timeout=START_S, check=False)
 
-    def await_condition(self, condition, description):
-        """Like `until`, but fails with the log as soon as the container has exited."""
-
-        def check():
-            assert self.process.poll() is None, self.log
-            return condition()
-
-        return until(check, description, START_S)
-
-    def stop(self):
-        """Send SIGTERM, and return the exit code."""
+    def terminate(self):
+        """Send SIGTERM to PID 1, and return the exit code."""
         self._first_process().terminate()
         return self.process.wait(START_S)
 
@@ -140,8 +128,7 @@ class Engine:
     """Starts containers in one network namespace, whose only interface is its own loopback interface."""
 
     def __init__(self, images, directory, stack):
-        self._images, self._directory, self._stack, self._guard = images, directory, stack, Guard()
-        stack.callback(self._guard.close)
+        self._images, self._directory, self._stack = images, directory, stack
         script = "ip link set lo up && echo ready && exec cat"
         command = (require_tool("unshare"), "--net", "--mount", "sh", "-c", script)
         holder = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
@@ -151,12 +138,7 @@ class Engine:
         """The prefix of a command that runs in that network, with this machine's files and private mounts."""
 
     def spawn(self, *command, output):
-        with output.open("ab") as file:
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
-        self._guard.watch(process.pid)
-        self._stack.callback(process.wait, START_S)
-        self._stack.callback(process.kill)
-        return process
+        return self._stack.enter_context(ServerProcess(output)).spawn(command)
 
     def start(self, image, volumes, *, command=None, variables=(), user=None):
         """Like `docker run --read-only`. `volumes` maps the only writable paths in the container to directories."""
@@ -180,4 +162,6 @@ class Engine:
         script = " && ".join(shlex.join(map(str, step)) for step in steps)
         log_file = self._directory / f"container-{uuid.uuid4().hex[:8]}.log"
         namespaces = (f"--net={self._network}", "unshare", "--mount", "--pid", "--fork", "--kill-child")
-        return Container(self.spawn("nsenter", *namespaces, "sh", "-c", script, output=log_file), entry, log_file)
+        container = self._stack.enter_context(Container(entry, log_file))
+        container.spawn(("nsenter", *namespaces, "sh", "-c", script))
+        return container

@@ -3,44 +3,42 @@
 import json
 import os
 import select
+import signal
 import socket
 import subprocess
 import sys
 import uuid
 from pathlib import Path
 
-from tests.support.etcd.etcd_member import OUR_COMMAND
+from tests.support.etcd import hosts
 from tests.support.etcd.real_etcd_versions import etcd_program
 from tests.support.nodes.ports import free_ports
-from tests.support.nodes.real_cluster import Guard, hold_for
-from tests.support.nodes.real_node import START_S, until
-from tests.support.nodes.warm_cli import STARTUP_VARIABLES, WarmProcess
+from tests.support.nodes.real_cluster import hold_for
+from tests.support.nodes.real_node import START_S
+from tests.support.nodes.server_process import ServerProcess
+from tests.support.nodes.warm_cli import STARTUP_VARIABLES
 
 DANUBE_RAFT = Path(sys.executable).with_name("danube-raft-etcd")
 RETRY_PAUSE_S = 0.4
 
 
-class Host:
+class Host(ServerProcess):
     """One member. Its `arguments` and `variables` stay the same across restarts, like a launcher's files."""
 
-    def __init__(self, directory, address, scheme, link, guard):
+    def __init__(self, directory, address, scheme, link):
         directory.mkdir()
-        self.directory, self.name, self.address = directory, directory.name, address
+        super().__init__(directory / "etcd.log")
+        self.name, self.address = directory.name, address
         self.client_port, self.peer_port, self.metrics_port = free_ports(3)
         self.client_url = f"{scheme}://{address}:{self.client_port}"
         self.local_url = f"{scheme}://127.0.0.1:{self.client_port}"
         self.peer_url = f"{scheme}://{address}:{self.peer_port}"
         self.arguments, self.variables, self.etcdctl_options = [], {}, []
-        self.process = None
         self.is_warm = True
         """Whether a fork of the command server stands in for the link while that points to danube-raft."""
-        self._link, self._guard = link, guard
+        self._link = link
         self._etcdctl = etcd_program("3.7", "etcdctl")
         self._notifications = None
-
-    @property
-    def log(self):
-        return (self.directory / "etcd.log").read_text()
 
     def use_notify_socket(self):
         """Provide the socket of a systemd unit with `Type=notify`."""
@@ -52,33 +50,14 @@ class Host:
     def start(self):
         command, environment = [self._link], {"PATH": os.defpath}
         if self.is_warm and self._link.readlink() == DANUBE_RAFT:
-            command = OUR_COMMAND
+            command = hosts.DANUBE_RAFT
             environment |= {name: value for name, value in os.environ.items() if name.startswith(STARTUP_VARIABLES)}
-        with (self.directory / "etcd.log").open("ab") as log:
-            self.process = WarmProcess(
-                [*command, *self.arguments],
-                stdout=log,
-                stderr=log,
-                env=environment | self.variables,
-                cwd=self.directory,
-            )
-        self._guard.watch(self.process.pid)
+        self.spawn([*command, *self.arguments], environment | self.variables)
 
     def close(self):
-        if self.process is not None:
-            self.process.kill()
-            self.process.wait(START_S)
+        self.stop(signal.SIGKILL)
         if self._notifications is not None:
             self._notifications.close()
-
-    def await_condition(self, condition, description):
-        """Like `until`, but fails with the log as soon as the process has exited."""
-
-        def check():
-            assert self.process.poll() is None, self.log
-            return condition()
-
-        return until(check, f"{description} on {self.name}", START_S)
 
     def await_ready_notification(self):
         def is_ready():
@@ -125,18 +104,17 @@ class Deployment:
 
     def __init__(self, directory, program):
         self.hosts = []
-        self._directory, self._link, self._guard = directory, directory / "etcd", Guard()
+        self._directory, self._link = directory, directory / "etcd"
         self._link.symlink_to(program)
 
     def close(self):
         for host in self.hosts:
             host.close()
-        self._guard.close()
 
     def add_host(self, scheme="http"):
         """A host with its own loopback address, which is not 127.0.0.1."""
         number = len(self.hosts) + 1
-        host = Host(self._directory / f"host{number}", f"127.0.52.{number}", scheme, self._link, self._guard)
+        host = Host(self._directory / f"host{number}", f"127.0.52.{number}", scheme, self._link)
         self.hosts.append(host)
         return host
 

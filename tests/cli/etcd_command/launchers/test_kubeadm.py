@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 
 from tests.support.credentials.peer_ca import PeerCa
+from tests.support.etcd.hosts import format_flags
 from tests.support.nodes.real_node import WAIT_S
 
 pytestmark = pytest.mark.process
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.process
 def start_static_pod(host, ca, initial_cluster, state):
     names = f"DNS:{host.name},DNS:localhost,IP:{host.address},IP:127.0.0.1"
     server, peer = (ca.issue(f"{host.name}-{purpose}", names) for purpose in ("server", "peer"))
-    client = ca.issue(f"{host.name}-apiserver", "", extension="extendedKeyUsage=clientAuth")
+    client = ca.issue(f"{host.name}-apiserver", "", purposes="clientAuth")
     flags = {
         "name": host.name,
         "data-dir": host.directory / "data",
@@ -38,7 +39,7 @@ def start_static_pod(host, ca, initial_cluster, state):
         "snapshot-count": 10_000,
         "watch-progress-notify-interval": "5s",
     }
-    host.arguments = [f"--{name}={value}" for name, value in flags.items()]
+    host.arguments = format_flags(flags)
     host.etcdctl_options = [
         f"--cacert={ca.root_file}",
         f"--cert={client['raft_cert_file']}",

@@ -43,7 +43,7 @@ def test_default_image_becomes_healthy_and_compiles_nothing(images, engine, tmp_
     for output in (node.execute(*health_check).stderr, node.log):
         assert "code object from '/" in output
         assert "code object from /" not in output
-    assert node.stop() == 0
+    assert node.terminate() == 0
 
 
 @pytest.mark.parametrize("user", ["0:0", "1000:1000"], ids=["owner", "other"])
@@ -58,7 +58,7 @@ def test_etcd_image_repairs_its_secrets_after_chmod_777(images, engine, tmp_path
     etcdctl = ("etcdctl", "--endpoints=https://127.0.0.1:2379", "--insecure-skip-tls-verify")
     node = engine.start(image, {"/var/lib/etcd": volume}, variables=variables)
     await_success(node, *etcdctl, "put", "key", "value")
-    assert node.stop() == 0
+    assert node.terminate() == 0
     paths = [volume / name for name in ("cluster.key", "member/danube-raft/node.key", "fixtures/client/key.pem")]
     secrets = [path.read_bytes() for path in paths]
 
@@ -70,4 +70,4 @@ def test_etcd_image_repairs_its_secrets_after_chmod_777(images, engine, tmp_path
         (secret, 0o600) for secret in secrets
     ]
     assert node.log.count("was accessible to other users (mode 0777)") == len(paths)
-    assert node.stop() == 0
+    assert node.terminate() == 0

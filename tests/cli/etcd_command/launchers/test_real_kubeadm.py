@@ -182,7 +182,7 @@ def assert_upgrade_replaces_image(host, images, image):
     assert upgrade.poll() is None, log.read_text()
     until(lambda: "Waiting for the kubelet" in log.read_text(), "kubeadm to wait for the pod", START_S)
     assert host.read_container("etcd")["image"] == newer_image
-    assert host.etcd.stop() == 0
+    assert host.etcd.terminate() == 0
     host.start_etcd()
     host.publish_mirror_pod("etcd")
     assert upgrade.wait(START_S) == 0, log.read_text()
@@ -205,7 +205,7 @@ def test_swap_keeps_objects_and_watches_and_kubeadm_upgrades(images, engine, tmp
 
     _, *flags = host.read_container("etcd")["command"]
     run(*engine.on_host, DANUBE_RAFT, "--check", *flags)
-    host.etcd.stop()
+    host.etcd.terminate()
     host.set_etcd_image(image)
     host.start_etcd()
     assert host.path("/var/lib/etcd/member/danube-raft").is_dir()
