@@ -12,11 +12,11 @@ processes and verifies that they are gone. If the test process itself is killed,
 import contextlib
 import itertools
 import random
+import re
 import select
 import signal
 import sys
-
-import psutil
+from pathlib import Path
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
@@ -76,15 +76,15 @@ class ClusterNode(RealNode):
     def resume(self):
         self.signal(signal.SIGCONT)
 
-    def owns_port(self, port):
-        """Whether one of its processes has a connection from that local port."""
+    def list_open_files(self):
+        """The targets of all descriptors of its processes, such as `socket:[INODE]`."""
+        targets = set()
         for process in self.processes():
-            with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
-                if any(
-                    connection.laddr and connection.laddr.port == port for connection in process.net_connections("tcp4")
-                ):
-                    return True
-        return False
+            with contextlib.suppress(OSError):  # The process has exited.
+                for descriptor in Path(f"/proc/{process.pid}/fd").iterdir():
+                    with contextlib.suppress(OSError):
+                        targets.add(descriptor.readlink().name)
+        return targets
 
 
 def has_voters(endpoints, expected):
@@ -244,7 +244,10 @@ class RealCluster:
             proxy.heal()
 
     def _owner(self, port):
-        return next((node.name for node in self.nodes if node.owns_port(port)), UNKNOWN_SOURCE)
+        """The node that connects from this port. psutil would parse the host's whole socket table for each process."""
+        row = rf"^ *\d+: \w+:{port:04X}(?: +\S+){{7}} +(\d+)"
+        sockets = {f"socket:[{inode}]" for inode in re.findall(row, Path("/proc/net/tcp").read_text(), re.MULTILINE)}
+        return next((node.name for node in self.nodes if sockets & node.list_open_files()), UNKNOWN_SOURCE)
 
     # ---------------------------------------------------------------- lifecycle
 
