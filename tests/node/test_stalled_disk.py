@@ -147,7 +147,9 @@ def test_follower_whose_disk_stalls_on_a_snapshot_sends_clients_away_and_queues_
     put_keys(cluster, leader, 10, LARGE_VALUE)
     stalled.paused.add(LOG)
     cluster.partitioned.clear()
-    cluster.advance(6_000)
+    cluster.advance(2_000)
+    assert stalled.status()["blocked_by_disk"]
+    cluster.advance(4_000)
     assert stalled.status()["arriving_snapshot_index"]
     assert fault_reasons(stalled.status()) == [BLOCKED_BY_DISK.describe().text]
     assert sum(isinstance(message, local.StageChunk) for _, message in stalled._queues[LOG]) == 2

@@ -170,7 +170,8 @@ def test_pre_candidate_with_stalled_disk_stops_campaigning():
     cluster.stalled_disks = {1}
     cluster.down_nodes = {2, 3}
     cluster.world.now = 500
-    cluster.inject(1, 2, 1, peer.AppendEntries(1, 1, 0, 0, (entry(2, 1),)))
+    # The time allowed for a large entry lets the campaign start.
+    cluster.inject(1, 2, 1, peer.AppendEntries(1, 1, 0, 0, (entry(2, 1)._replace(payload=bytes(5 << 20)),)))
     cluster.run(1_200)
     assert cluster[1].role == "pre-candidate"
     cluster.run(Config().election_max_ms)
