@@ -8,8 +8,7 @@
   because the other nodes are still in contact with the leader and reject the request.
 - If two pre-candidates' requests cross, both would win and split the vote. The higher ID ends its round, but only once
   per term, because the other node may be unable to win.
-- The target of a leadership transfer skips Pre-Vote, and so does a follower that takes over from a slow leader. If that
-  election fails, the next round starts with Pre-Vote again.
+- The target of a leadership transfer skips Pre-Vote. If that election fails, the next round starts with Pre-Vote again.
 - A candidate holds its RequestVote messages until its own vote is durable, and counts that vote only then.
 - After a lost election or a split vote, the node retries in `retry_min_ms` to `retry_max_ms`. If no voter rejected it,
   the voters may merely be slow, so the delay doubles each time, up to an election timeout.
@@ -91,13 +90,8 @@ def campaign_if_sole_voter(state: RaftState) -> None:
 
 def on_timeout_now(state: RaftState, _header: peer.Header, _message: peer.TimeoutNow) -> None:
     """Campaign immediately and skip Pre-Vote, because the leader is transferring leadership to this node."""
-    campaign_against_leader(state, is_takeover=False)
-
-
-def campaign_against_leader(state: RaftState, *, is_takeover: bool) -> None:
-    """Start an election in which the voters take part although they are in contact with the leader."""
     if state.can_campaign() and not state.disk.is_frozen(state.now):
-        become_candidate(state, is_transfer=True, is_takeover=is_takeover)
+        become_candidate(state, is_transfer=True)
 
 
 # ---------------------------------------------------------------- requests
@@ -116,7 +110,7 @@ def become_pre_candidate(state: RaftState) -> None:
     _count_pre_votes(state)
 
 
-def become_candidate(state: RaftState, is_transfer: bool = False, is_takeover: bool = False) -> None:
+def become_candidate(state: RaftState, is_transfer: bool = False) -> None:
     """Enter the next term, vote for this node, and request the other votes once that vote is durable."""
     state.role = CANDIDATE
     state.leader_id = 0
@@ -124,7 +118,7 @@ def become_candidate(state: RaftState, is_transfer: bool = False, is_takeover: b
     state.election_at = NEVER
     state.forget_leader_log()
     state.set_hard_state(state.term + 1, state.node_id)
-    request = peer.RequestVote(state.log.last_index, state.log.last_term, is_transfer, is_takeover)
+    request = peer.RequestVote(state.log.last_index, state.log.last_term, is_transfer)
     for voter in state.membership.other_voters(state.node_id):
         state.send_when_durable(voter, request)
 

@@ -174,13 +174,6 @@ class Core:
         if state.role == LEADER:
             state.become_follower(state.term, 0)
 
-    def take_over(self, now: int) -> None:
-        """On a follower: campaign as after TimeoutNow, because the leader is too slow even to transfer leadership."""
-        state = self._state
-        state.advance_time(now)
-        if state.role == FOLLOWER:
-            candidate.campaign_against_leader(state, is_takeover=True)
-
     def read_index(self, read_id: ReadId, now: int, requester_term: int = 0) -> None:
         """Request the index that a linearizable read must wait for. The reply is in `Output.read_results`.
 

@@ -17,7 +17,7 @@ See §5.3 and §5.4 of the Raft paper, and §6.4 of the Raft dissertation.
   requires replies from a quorum.
 - The leader steps down if it has not heard from a quorum of voters for an election timeout (CheckQuorum). Otherwise a
   partitioned leader would keep its clients waiting. The core does not judge a leader that is heard but does too little
-  work: its caller does, and then transfers leadership or has a follower take over.
+  work: its caller does, and then transfers leadership.
 - It counts only replies of its own term (`Core.step` checks that) that come from members.
 """
 

@@ -77,7 +77,7 @@ COUNTER_JUMPS: Final = 6
 CHUNKED_MESSAGES: Final = 6
 """No member needs a frame above `peer_frame_max_bytes` (`node/consensus/peers/chunk_support.py`)."""
 LATENCY_REPORTS: Final = 6
-"""Every member accepts the messages with which the voters measure their links (`link_monitor.py`)."""
+"""Every member accepts the messages with which the voters measure their links (`node/consensus/pings/`)."""
 
 # Release 0.7.0.
 EXPIRED_SESSIONS: Final = 7

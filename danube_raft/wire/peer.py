@@ -80,7 +80,7 @@ class RequestVote(NamedTuple):
     """Request the receiver's vote in the header's term.
 
     `transfer`: the election replaces a running leader, so the receiver votes although it is in contact with it.
-    `is_takeover`: the sender started it because that leader is too slow, and not because of TimeoutNow.
+    `is_takeover`: a sender of 0.7.0 started it because that leader is too slow, and not because of TimeoutNow.
     """
 
     last_index: int
@@ -252,8 +252,7 @@ SLOW_NETWORK = "network"
 SLOW_CPU = "cpu"
 UNREACHED_VOTER = "link"
 TAKEOVER = "takeover"
-"""Never sent in TimeoutNow: a follower has campaigned without it."""
-FAULT_CAUSES = (STALLED_DISK, SLOW_NETWORK, SLOW_CPU, UNREACHED_VOTER, TAKEOVER)
+"""Never sent in TimeoutNow: a follower of 0.7.0 has campaigned without it."""
 
 
 class TimeoutNow(NamedTuple):
@@ -439,18 +438,14 @@ class ReportReply(NamedTuple):
 
 
 class MeasureLatency(NamedTuple):
-    """Progress is overdue at the sender. For a few seconds, the receiver pings the other voters and reports to them.
-
-    A node of 0.6.0 accepts the request only from its leader, and reports only to that leader.
-    """
+    """For a few seconds, a node of 0.6.0 or 0.7.0 measures its links (`node/consensus/pings/older_releases.py`)."""
 
 
 class LatencyReport(NamedTuple):
     """What the sender has measured. As the leader, it would commit within `latency_ms`; NEVER if it cannot lead.
 
-    `lasting_ms`, `worst_ms` and `best_ms` are the response times of `peer_ids`
-    (`node/consensus/leadership/response_times.py`). A leader sets `margin_ms` to the latency that its traffic and its
-    distance explain. A node of 0.6.0 sends only `latency_ms`, which then excludes the disks.
+    `lasting_ms`, `worst_ms` and `best_ms` are the response times of `peer_ids`. A leader sets `margin_ms` to the
+    latency that its followers must tolerate. A node of 0.6.0 sends only `latency_ms`, which then excludes the disks.
     """
 
     latency_ms: int
@@ -462,31 +457,41 @@ class LatencyReport(NamedTuple):
     best_ms: tuple[int, ...] = ()
 
 
-class Ping(NamedTuple):
-    """Request an echo of `time_ms`, which is on the sender's clock. `padding` tests whether large packets pass.
+PADDING = bytes(9_000)
+"""Larger than the payload of a jumbo frame."""
 
-    If `time_ms` is `UNKNOWN_TIME`, the ping requests a VoterState that echoes `state_time_ms`. A node of 0.6.0 sends a
-    PingReply instead.
+
+class Ping(NamedTuple):
+    """Request a VoterState that echoes `state_time_ms`, which is on the sender's clock (`node/consensus/pings/`).
+
+    `padding` tests whether large packets pass. After an urgent ping, the receiver sends its own pings more often.
+    `time_ms` is `UNKNOWN_TIME`, except that releases 0.6.0 and 0.7.0 request a PingReply with it.
     """
 
     time_ms: int
     padding: bytes = b""
     state_time_ms: int = 0
+    is_urgent: bool = False
 
 
 class PingReply(NamedTuple):
-    """Reply to a Ping. It is padded if the Ping was."""
+    """Echoes `Ping.time_ms`. It is padded if the Ping was."""
 
     time_ms: int
     padding: bytes = b""
 
 
 class VoterState(NamedTuple):
-    """Reply to a Ping that requests it (`node/consensus/faults/spare_voters.py`).
+    """Reply to a Ping.
 
     `is_healthy`: the sender has a leader, has caught up and persists entries. `disk_latency_ms` is the duration of its
     last completed write, or -1 if it writes nothing. `voter_ids` are the voters of its configuration, and `reached_ids`
     the voters that reply to its pings. A leader lists in `counted_ids` the healthy voters, if they form a quorum.
+
+    The remaining fields exist since 0.8.0. As the leader, the sender would commit within `commit_ms`; NEVER if it
+    cannot lead. `best_ms` and `worst_ms` are the response times of `voter_ids`. `disk_wait_ms` is the age of its oldest
+    write that awaits the disk, and `write_wait_ms` of its oldest that awaits a commit. `backoff_ms` is for the next
+    leader (`node/consensus/leadership/succession.py`).
     """
 
     time_ms: int
@@ -495,6 +500,16 @@ class VoterState(NamedTuple):
     voter_ids: tuple[int, ...]
     reached_ids: tuple[int, ...]
     counted_ids: tuple[int, ...]
+    commit_ms: int = UNKNOWN_TIME
+    best_ms: tuple[int, ...] = ()
+    worst_ms: tuple[int, ...] = ()
+    disk_wait_ms: int = 0
+    write_wait_ms: int = 0
+    backoff_ms: int = 0
+
+    @property
+    def disk_ms(self) -> int:
+        return max(self.disk_latency_ms, self.disk_wait_ms, 0)
 
 
 Message = (
@@ -511,7 +526,7 @@ KINDS: tuple[type, ...] = get_args(Message)
 
 CONNECTIONS = CONTROL, BULK, PING = range(3)
 """The connections from one node to another (`node/transport/peers.py`)."""
-_CONNECTION_BY_TYPE = {AppendEntries: BULK, SnapshotChunk: BULK, ForwardBatch: BULK, Ping: PING, PingReply: PING}
+_CONNECTION_BY_TYPE = {AppendEntries: BULK, SnapshotChunk: BULK, ForwardBatch: BULK, PingReply: PING}
 
 _KIND_BY_TYPE: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
 _HEADER_FIELD_COUNT = 7
@@ -579,7 +594,7 @@ _SCHEMAS = tuple(map(_build_schema, KINDS))
 
 def connection_for(message: Message) -> int:
     """Return the connection on which a message travels."""
-    return _CONNECTION_BY_TYPE.get(type(message), CONTROL)
+    return PING if type(message) is Ping and message.padding else _CONNECTION_BY_TYPE.get(type(message), CONTROL)
 
 
 def pack(header: Header, message: Message) -> bytes:

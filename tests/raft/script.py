@@ -10,7 +10,7 @@ random timeout is the minimum plus 10 ms times its ID.
     bootstrap N… · load N… · restart N…
     propose N text [count] · read N counter · applied N index · unreachable N peer
     transfer N peer                    transfer leadership (0: to the best candidate)
-    take_over N · step_down N          a follower replaces its leader / a leader leaves
+    step_down N                        a leader leaves
     ack N [count] · chunk N            the disk completes writes / serves ReadLogs
     time ms · timer N…                 the clock moves / runs what is due
     deliver|drop|duplicate [A->B] [Kind]     messages in flight; `*` is any node; all of them if nothing is named
@@ -162,11 +162,6 @@ class Script:
         if rejection is not None:
             self._print(f"{node.node_id}: rejected {rejection.reason}, hint {rejection.hint}")
         self._print_output(node)
-
-    def do_take_over(self, words):
-        for node in self._nodes(words):
-            node.core.take_over(self.world.now)
-            self._print_output(node)
 
     def do_step_down(self, words):
         for node in self._nodes(words):

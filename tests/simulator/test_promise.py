@@ -31,7 +31,7 @@ def test_healthy_nodes_serve_despite_known_faults_of_the_leader(name, round_numb
     _assert_passes("known", round_number * len(KNOWN_EPISODES) + list(KNOWN_EPISODES).index(name))
 
 
-@pytest.mark.parametrize("seed", series([0, 1, 2, 91], long=ENUMERATED_COUNTS["three"]))
+@pytest.mark.parametrize("seed", series([0, 1, 10, 91], long=ENUMERATED_COUNTS["three"]))
 def test_two_of_three_nodes_serve_despite_any_faults_of_the_third(seed):
     _assert_passes("three", seed)
 
@@ -44,6 +44,11 @@ def test_three_of_five_voters_serve_despite_any_faults_of_two(seed):
 @pytest.mark.parametrize("seed", series([2], long=50))
 def test_healthy_nodes_serve_when_faults_heal_and_hit_the_next_leader(seed):
     _assert_passes("repeated", seed)
+
+
+@pytest.mark.parametrize("seed", series([0, 6], long=5 * ENUMERATED_COUNTS["sequences"]))
+def test_healthy_nodes_serve_whatever_the_load_and_the_earlier_faults(seed):
+    _assert_passes("sequences", seed)
 
 
 @pytest.mark.parametrize("seed", series([9], long=90))

@@ -8,6 +8,7 @@ leader, and `report_relay.py` carries their requests for another member's report
 |---|---|---|
 | `peers/` | the other nodes' addresses, identities and capabilities | `known_nodes.py` |
 | `membership/` | joining the cluster, and changes of its members | `discovery.py`, `member_changes.py` |
+| `pings/` | measuring the links, disks and writes of the voters | `pinger.py` |
 | `leadership/` | which voter should lead, and why the leader has changed | `succession.py`, `leader_changes.py` |
 | `snapshots/` | transferring snapshots, and purging the log behind them | `snapshot_coordinator.py` |
 | `history/` | checking that all logs have the same history | `history_check.py` |

@@ -20,6 +20,7 @@ from danube_raft.node.boot import Boot
 from danube_raft.node.condition import Condition
 from danube_raft.node.consensus.history.log_hashes import LogHashes
 from danube_raft.node.consensus.peers.heartbeat_fields import HeartbeatFields
+from danube_raft.node.consensus.pings.ping_history import PingHistory
 from danube_raft.node.handler import LINKS, FromPeer, ToPeer
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, local, peer
@@ -93,6 +94,10 @@ class ConsensusState:
         self.leader_commit_index = 0
         """The commit index in a leader's last message, even if the history check has not passed."""
         self.log_hashes = LogHashes()
+        self.pings: dict[int, PingHistory] = {}
+        """By other member."""
+        self.successor_backoff_ms = 0
+        """As in the leader's last `peer.VoterState`."""
         self.outbox: list[tuple[str, Any]] = []
         self.kv_outbox: list[local.Message] = []
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.errors import NoLeader
+from danube_raft.node.consensus.backlog import Backlog
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import ReadId
@@ -59,6 +60,8 @@ class Forwarding(Collaborator):
         self._serve_member_request = serve_member_request
         self.batches: list[tuple[Origin, bytes, tuple[str, ...]]] = []
         """The batches held until the end of the event-loop iteration."""
+        self.forwarded_batches = Backlog()
+        """This node's batches that the leader has yet to commit, by seq."""
         self.awaited_read_index = 0
         """The last index that a read of this node waits for."""
         self._term = 0
@@ -106,6 +109,7 @@ class Forwarding(Collaborator):
             self._send(header.sender, peer.LeaderReply(message.id, codec.pack(response)))
         elif isinstance(message, peer.ForwardRejected) and message.origin[:ORIGIN_SEQ] == self._own_id_and_epoch:
             self._write_ids.clear()
+            self.forwarded_batches.clear()
             self._kv_outbox.append(
                 local.ProposeRejected(message.origin[ORIGIN_SEQ], message.reason, message.hint, by_other_node=True)
             )
@@ -121,6 +125,7 @@ class Forwarding(Collaborator):
         """Fail a batch or read that the link could not forward. Returns False for any other message."""
         if isinstance(message, peer.ForwardBatch):
             self._write_ids.clear()
+            self.forwarded_batches.clear()
             self._kv_outbox.append(local.ProposeRejected(message.origin[ORIGIN_SEQ], "no-leader", 0))
         elif isinstance(message, peer.ForwardReadIndex):
             self._kv_outbox.append(local.ReadReady(message.id[ORIGIN_SEQ], NOT_LEADER))
@@ -163,6 +168,8 @@ class Forwarding(Collaborator):
             if node_id == self._node_id and core.leader_id:
                 self._send(core.leader_id, peer.ForwardBatch(origin, payload, write_ids))
                 self._remember_writes(write_ids)
+                if payload != EMPTY_BATCH:
+                    self.forwarded_batches.add(seq, now)
             else:
                 self._reject_batch(origin, "not-leader" if core.leader_id else "no-leader", core.leader_id)
             return

@@ -45,8 +45,7 @@ from danube_raft.node.consensus.forwarding import Forwarding
 from danube_raft.node.consensus.history.data_losses import DataLosses
 from danube_raft.node.consensus.history.history_check import HistoryCheck, HistoryResponder
 from danube_raft.node.consensus.history.log_hashes import LogHashes
-from danube_raft.node.consensus.leadership.leader_changes import LeaderChanges, RoundTrips
-from danube_raft.node.consensus.leadership.link_monitor import LinkMonitor
+from danube_raft.node.consensus.leadership.leader_changes import LeaderChanges
 from danube_raft.node.consensus.leadership.succession import Succession
 from danube_raft.node.consensus.membership.discovery import Discovery
 from danube_raft.node.consensus.membership.member_changes import MemberChanges
@@ -56,6 +55,7 @@ from danube_raft.node.consensus.peers.copy_check import CopyCheck
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, LeaderlessLogger
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
 from danube_raft.node.consensus.peers.prober import NodeProber
+from danube_raft.node.consensus.pings.pinger import Pinger
 from danube_raft.node.consensus.report_relay import ReportRelay
 from danube_raft.node.consensus.snapshots.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.node.handler import (
@@ -158,19 +158,18 @@ class Consensus(Handler):
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._boot_nonce, self._on_member_message, snapshots.on_leader_change)
         self._history_responder = HistoryResponder(state, self._data_losses)
-        self._spare_voters = SpareVoters(state)
-        link_monitor = LinkMonitor(state, nodes.describe_node, self._spare_voters.on_state_ping)
+        spare_voters = SpareVoters(state)
+        self._pinger = Pinger(state, spare_voters, self._forwarding.forwarded_batches, nodes.describe_node)
         self._collaborators: tuple[Collaborator, ...] = (
             self._forwarding,
             member_requests,
             member_changes,
             elections,
-            RoundTrips(),
-            Succession(state, link_monitor, self._random, nodes, elections.record_takeover),
-            link_monitor,
+            Succession(state, self._pinger, nodes.describe_node, elections.record_leader_transfer),
+            self._pinger,
             ChunkSupport(state),
             MemoryCapacities(state.identity.node_id, state.heartbeats),
-            DiskSpace(state, elections.record_leader_transfer),
+            DiskSpace(state),
             LostFiles(state),
             snapshots,
             LeaderlessLogger(nodes),
@@ -184,7 +183,7 @@ class Consensus(Handler):
             self._data_losses,
             ReportRelay(state, self.report, self._diagnostics),
             DiskStall(state, snapshots.oldest_chunk_age_ms),
-            self._spare_voters,
+            spare_voters,
         )
 
     def _build_dispatch_tables(self) -> None:
@@ -224,7 +223,7 @@ class Consensus(Handler):
                 handler(message, now)
         elif type(message) is LinkDown:
             self._leader_changes.record_peer_disconnect(message.node_id, now)
-            self._spare_voters.record_disconnect(message.node_id, now)
+            self._pinger.record_disconnect(message.node_id, now)
             state.require_core().report_disconnected(message.node_id, now)
         elif edge == LINKS:
             self._on_send_failed(message, now)
@@ -391,11 +390,11 @@ class Consensus(Handler):
         state = self._state
         state.kv_outbox.append(local.Committed(entries, now, core.disk.last_latency_ms))
         node_id = state.identity.node_id
-        if (
-            state.is_kv_state_loaded
-            and entries[0].index > self._forwarding.awaited_read_index
-            and node_id not in [entry.origin[ORIGIN_NODE_ID] for entry in entries]
-        ):
+        if own_origins := [entry.origin for entry in entries if entry.origin[ORIGIN_NODE_ID] == node_id]:
+            _, boot_epoch, seq = own_origins[-1]
+            if boot_epoch == state.identity.boot_epoch:
+                self._forwarding.forwarded_batches.complete(seq, now)
+        elif state.is_kv_state_loaded and entries[0].index > self._forwarding.awaited_read_index:
             self._deferrable_message_count += 1
             self._kv_outbox_flush_deadline = min(self._kv_outbox_flush_deadline, now + MAX_APPLY_DELAY_MS)
 

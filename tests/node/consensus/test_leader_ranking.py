@@ -6,11 +6,10 @@ from itertools import combinations, product
 import pytest
 
 from danube_raft.node.consensus.leadership.leader_ranking import (
-    MIN_GAIN_MS,
-    Latencies,
     LeaderRanking,
     commit_latency_ms,
 )
+from danube_raft.wire.peer import VoterState
 from tests.raft.world import voters
 from tests.support.suite.seeds import series
 
@@ -18,15 +17,20 @@ UNREACHABLE_MS = 4_000
 LEADER = 1
 
 
+def make_state(commit_ms, disk_ms, link_ms):
+    times = tuple(link_ms.values())
+    return VoterState(0, True, disk_ms, tuple(link_ms), (), (), commit_ms, times, times)
+
+
 def find_successors(leader, link_ms, disk_ms):
     """The voters to which `leader` may transfer. `link_ms` is by pair, and a cut link carries no report."""
     configuration, reports = voters(disk_ms), {}
     for node in disk_ms:
-        row = {other: link_ms[frozenset((node, other))] for other in disk_ms if other != node}
+        row = {other: link_ms.get(frozenset((node, other)), 0) for other in disk_ms}
         if row.get(leader, 0) < UNREACHABLE_MS:
             commit_ms = max(disk_ms[node], commit_latency_ms(configuration, row, disk_ms))
-            reports[node] = Latencies(commit_ms, disk_ms[node], 0, row, row)
-    ranking = LeaderRanking(configuration, reports, reports[leader].lasting_ms, MIN_GAIN_MS)
+            reports[node] = make_state(commit_ms, disk_ms[node], row)
+    ranking = LeaderRanking(configuration, leader, reports, dict(zip(disk_ms, reports[leader].worst_ms, strict=True)))
     rivals = reports.keys() - {leader}
     return set(filter(ranking.commits_faster, rivals)) or set(filter(ranking.serves_more_voters, rivals))
 
@@ -83,23 +87,17 @@ def test_follower_cannot_remove_a_healthy_leader_whatever_it_reports(seed):
     rng = random.Random(seed)
     for _ in range(300):
         nodes = range(1, rng.choice((3, 5)) + 1)
-        reports = {node: Latencies(1, 0, 0, *[dict.fromkeys(set(nodes) - {node}, 1)] * 2) for node in nodes}
-        figures = [rng.choice((0, rng.randrange(10_000))) for _ in range(3 + 2 * len(nodes))]
-        rows = dict(zip(nodes, figures[3::2], strict=True)), dict(zip(nodes, figures[4::2], strict=True))
-        reports[2] = Latencies(*figures[:3], *rows)
-        leaders_view = LeaderRanking(voters(nodes), reports, reports[LEADER].lasting_ms, MIN_GAIN_MS)
-        reported_link_ms = {node: reports[node].lasting_ms[LEADER] for node in nodes[1:]}
-        followers_view = LeaderRanking(voters(nodes), reports, reported_link_ms, MIN_GAIN_MS)
-        for rival in nodes[1:]:
-            assert not leaders_view.commits_faster(rival)
-            assert not leaders_view.serves_more_voters(rival)
-            assert not followers_view.commits_faster(rival)
+        reports = {node: make_state(1, 0, dict.fromkeys(nodes, 1)) for node in nodes}
+        figures = [rng.choice((0, rng.randrange(10_000))) for _ in range(2 + len(nodes))]
+        reports[2] = make_state(*figures[:2], dict(zip(nodes, figures[2:], strict=True)))
+        assert not LeaderRanking(voters(nodes), LEADER, reports, dict.fromkeys(nodes, 1)).better_ids
 
 
-def test_rival_in_its_hold_off_still_takes_over_for_an_unserved_voter():
-    reports = {1: Latencies(0), 2: Latencies(400, 0, 0, *[{1: 1, 3: 1}] * 2)}
-    assert LeaderRanking(voters((1, 2, 3)), reports, {2: 1, 3: UNREACHABLE_MS}, MIN_GAIN_MS).serves_more_voters(2)
-    assert not LeaderRanking(voters((1, 2, 3)), reports, {2: 400, 3: 400}, MIN_GAIN_MS).serves_more_voters(2)
+def test_lagging_voter_is_only_the_last_resort():
+    states = dict.fromkeys((2, 3), make_state(1, 0, {1: UNREACHABLE_MS, 2: 1, 3: 1}))
+    link_ms = dict.fromkeys((2, 3), UNREACHABLE_MS)
+    assert LeaderRanking(voters((1, 2, 3)), LEADER, states, link_ms, lagging_ids=[2]).better_ids == [3]
+    assert LeaderRanking(voters((1, 2, 3)), LEADER, {2: states[2]}, link_ms, lagging_ids=[2]).better_ids == [2]
 
 
 def test_distant_voter_does_not_move_the_leader():
@@ -109,5 +107,5 @@ def test_distant_voter_does_not_move_the_leader():
 
 def test_outdated_report_of_fast_disks_does_not_move_the_leader():
     """A third voter is down, and the leader's fsync has started since the follower's report."""
-    reports = {1: Latencies(0, 900), 2: Latencies(1, 0, 0, *[{1: 1, 3: UNREACHABLE_MS}] * 2)}
-    assert not LeaderRanking(voters((1, 2, 3)), reports, {2: 1, 3: UNREACHABLE_MS}, MIN_GAIN_MS).commits_faster(2)
+    reports = {1: make_state(0, 900, {}), 2: make_state(1, 0, {1: 1, 3: UNREACHABLE_MS})}
+    assert not LeaderRanking(voters((1, 2, 3)), LEADER, reports, {2: 1, 3: UNREACHABLE_MS}).commits_faster(2)

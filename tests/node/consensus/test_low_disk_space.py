@@ -12,10 +12,9 @@ from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.condition import Condition
 from danube_raft.node.consensus.collaborator import ConsensusState
 from danube_raft.node.consensus.faults.disk_space import (
-    LEADER_TRANSFER_INTERVAL_MS,
-    LEADER_TRANSFER_RETRY_MS,
     DiskSpace,
 )
+from danube_raft.node.consensus.leadership.succession import LOW_SPACE_TRANSFER_INTERVAL_MS
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotIo
@@ -52,7 +51,7 @@ def test_log_writer_measures_free_space_periodically():
 
 def make_disk_space(low_space_bytes=800):
     boot = Boot(replace(Config(), low_space_bytes=low_space_bytes), Identity(1, 1, 1))
-    return DiskSpace(ConsensusState(boot, lambda: 0, Counter()), lambda reason, now: None)
+    return DiskSpace(ConsensusState(boot, lambda: 0, Counter()))
 
 
 def test_low_space_threshold_has_hysteresis():
@@ -136,7 +135,7 @@ def test_low_space_leader_transfers_leadership_at_most_once_per_minute():
     assert transfer_targets(node) == [1]
     run_heartbeats(node, 11)
     node.sent.clear()
-    run_heartbeats(node, LEADER_TRANSFER_INTERVAL_MS // 100 - 12)
+    run_heartbeats(node, LOW_SPACE_TRANSFER_INTERVAL_MS // 100 - 12)
     assert transfer_targets(node) == []
     run_heartbeats(node, 2)
     assert set(transfer_targets(node)) == {1}
@@ -150,7 +149,7 @@ def test_new_leader_awaits_peer_disk_reports_before_leadership_transfer():
     node.now += Config().heartbeat_ms
     node.tick()
     assert [message.low_space for _, message in node.pop_peer_messages(peer.Heartbeat)] == [False, False]
-    run_heartbeats(node, LEADER_TRANSFER_RETRY_MS // 100)
+    run_heartbeats(node, 10)
     assert set(transfer_targets(node)) == {1}
 
 
@@ -166,7 +165,7 @@ def test_leader_without_transfer_target_sends_low_space_in_heartbeats():
     assert [message.low_space for _, message in node.pop_peer_messages(peer.Heartbeat)] == [True, True]
     node.sent.clear()
     node.receive_from_peer(1, peer.HeartbeatReply(0, 2, 2, True))
-    node.now += LEADER_TRANSFER_RETRY_MS
+    node.now += 1_000
     node.receive_from_peer(1, peer.HeartbeatReply(0, 2, 2, True))
     assert transfer_targets(node) == [1]
 

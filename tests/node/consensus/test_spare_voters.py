@@ -38,6 +38,8 @@ class Cluster(SteppedCluster):
         receiver, kind = item.header.receiver, type(item.message)
         if kind is peer.VoterState and sender.node_id in self.older:
             item = item._replace(message=peer.PingReply(peer.UNKNOWN_TIME))
+        if kind is peer.Ping and sender.node_id in self.older:
+            return
         if (sender.node_id, receiver) not in self.cut and not (kind is peer.AppendEntries and receiver in self.starved):
             super()._deliver(sender, item)
 

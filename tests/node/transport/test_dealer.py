@@ -34,7 +34,7 @@ def stack(monkeypatch):
 def open_links(context, address, keys):
     links = peers.PeerLinks(context, Counter(), keys)
     links.send([SetPeers(((HEADER.receiver, address),))])
-    messages = (REQUEST, peer.ForwardBatch((1, 1, 1), b"batch"), peer.Ping(1))
+    messages = (REQUEST, peer.ForwardBatch((1, 1, 1), b"batch"), peer.Ping(1, peer.PADDING))
     assert tuple(map(peer.connection_for, messages)) == tuple(peer.CONNECTIONS)
     return links, [ToPeer(HEADER, message) for message in messages]
 

@@ -56,8 +56,10 @@ def transfer_leadership(run, node):
 
 @action(8)
 def take_over(run, node):
+    """Campaign against a running leader without its consent, as a follower of 0.7.0 does."""
     term = node.core.term
-    node.core.take_over(run.now)
+    if node.core.role == "follower":
+        node.core.step(peer.Header(0, node.core.leader_id, node.node_id, term, 0), peer.TimeoutNow(), run.now)
     return node.core.term > term
 
 

@@ -12,14 +12,20 @@ from tests.simulator.livelock import cpu_time_limit
 from tests.simulator.overload.cases import CASE_CHOOSERS, COLLAPSES, choose_case
 from tests.simulator.overload.simulation import OverloadSimulation
 from tests.simulator.promise.combinations import CHOOSERS, COARSE_COMBINATIONS, KNOWN_EPISODES, choose_combination
+from tests.simulator.promise.sequences import SEQUENCES, SequenceSimulation
 from tests.simulator.promise.simulation import PromiseSimulation, Recovery
 from tests.simulator.promise.stalemate import StalemateSimulation
 from tests.simulator.run import CPU_LIMIT_S
 from tests.simulator.workers import WORKER_COUNT, print_line
 
-STALEMATE = "stalemate"
-SERIES = (*CHOOSERS, STALEMATE, *CASE_CHOOSERS)
-ENUMERATED_COUNTS = {"known": len(KNOWN_EPISODES), "three": len(COARSE_COMBINATIONS), "collapses": len(COLLAPSES)}
+SIMULATIONS = {"stalemate": StalemateSimulation, "sequences": SequenceSimulation}
+SERIES = (*CHOOSERS, *SIMULATIONS, *CASE_CHOOSERS)
+ENUMERATED_COUNTS = {
+    "known": len(KNOWN_EPISODES),
+    "three": len(COARSE_COMBINATIONS),
+    "collapses": len(COLLAPSES),
+    "sequences": len(SEQUENCES),
+}
 """By series: the number of consecutive seeds that cover it."""
 OVERLOAD_CPU_LIMIT_S = 3 * CPU_LIMIT_S
 """Repeating clients at ten times the capacity send hundreds of megabytes."""
@@ -41,8 +47,8 @@ def run_combination(series, seed, print_trace_line=None):
         simulation = OverloadSimulation(seed, case, print_trace_line)
         failure = _run_simulation(simulation, series, seed, OVERLOAD_CPU_LIMIT_S)
         return Outcome(simulation.elections, [], failure, f"seed {seed}: {case}: {', '.join(simulation.figures)}")
-    if series == STALEMATE:
-        simulation = StalemateSimulation(seed, print_trace_line)
+    if series in SIMULATIONS:
+        simulation = SIMULATIONS[series](seed, print_trace_line)
     else:
         simulation = PromiseSimulation(seed, choose_combination(series, seed), print_trace_line)
     failure = _run_simulation(simulation, series, seed)

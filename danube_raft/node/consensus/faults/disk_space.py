@@ -5,9 +5,8 @@ A node is low on space if it has less than `low_space_bytes` free, or less than 
 - Such a node rejects its own clients' commands that need more space before proposing them (`kv_server/admission.py`).
   The check cannot happen at apply time, because a command must have the same result on every replica, however full
   its disk is.
-- A leader that is low on space transfers leadership to a voter that is not, at most once per
-  `LEADER_TRANSFER_INTERVAL_MS`. If there is no such voter, the leader reports the condition in its heartbeats, and
-  every node rejects those commands.
+- A leader that is low on space transfers leadership to a voter that is not (`leadership/succession.py`). If there is
+  no such voter, the leader reports the condition in its heartbeats, and every node rejects those commands.
 - A node that is low on space still acknowledges entries and votes. Otherwise a few full disks would stop the cluster.
 - A node whose disk was full at startup is passive: it writes nothing, and serves the part of its log that is known to
   be committed (`read_only_index`).
@@ -21,7 +20,6 @@ also includes the free space, by which the kv-server schedules snapshots.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 
 from danube_raft.config import MIB
 from danube_raft.config.thresholds import AMPLE_SPACE_FACTOR
@@ -32,34 +30,27 @@ from danube_raft.raft.core import Core
 from danube_raft.wire.local import FreeSpace, Recovered, SnapshotDone, SpaceStatus
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
-LEADER_TRANSFER_INTERVAL_MS = 60_000
-LEADER_TRANSFER_RETRY_MS = 1_000
-"""The retry delay when no voter could take over leadership."""
-
 log = logging.getLogger("danube_raft.space")
 
 
 class DiskSpace(Collaborator):
     """Tracks this node's free disk space, and keeps the fsync durations that the log-writer reports with it.
 
-    `last_snapshot_bytes` is the size of the last snapshot. `on_leader_transfer` is called with the reason for a
-    transfer.
+    `last_snapshot_bytes` is the size of the last snapshot.
     """
 
-    def __init__(self, state: ConsensusState, on_leader_transfer: Callable[[str, int], None]) -> None:
+    def __init__(self, state: ConsensusState) -> None:
         self.local_messages = {
             Recovered: self._on_log_recovered,
             FreeSpace: self._on_free_space,
             SnapshotDone: self._on_snapshot_done,
         }
         self._state = state
-        self._on_leader_transfer = on_leader_transfer
         self.free_bytes: int | None = None
         self._free_and_spare_bytes = (-1, -1)
         """As in `SpaceStatus`."""
         self._logged_peer_ids: set[int] = set()
         self.last_snapshot_bytes = 0
-        self._next_leader_transfer_at = 0
         self._last_reported_status = SpaceStatus()
         self._fsync_samples = Samples()
 
@@ -111,17 +102,6 @@ class DiskSpace(Collaborator):
                     free_bytes // MIB,
                     extra={"fields": log_fields},
                 )
-
-    def before_output(self, core: Core, now: int) -> None:
-        """Transfer leadership if necessary."""
-        if self.is_low and core.role == "leader" and now >= self._next_leader_transfer_at:
-            rejection = core.transfer_leadership(0, now)
-            self._next_leader_transfer_at = now + (
-                LEADER_TRANSFER_INTERVAL_MS if rejection is None else LEADER_TRANSFER_RETRY_MS
-            )
-            if rejection is None:
-                log.info("transferring leadership: this node's disk is nearly full")
-                self._on_leader_transfer("because its disk is nearly full", now)
 
     def run_housekeeping(self, core: Core, now: int) -> None:  # noqa: ARG002
         """Notify the kv-server if the space status has changed."""

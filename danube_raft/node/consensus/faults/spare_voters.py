@@ -9,11 +9,9 @@ may be too low at any time. It is too high only until a new fault is detected:
     a stalled disk         the time of `raft/disk.py`, plus at most election_max_ms
     lost large packets     the time until the next padded ping, plus that for a silent voter
 
-- Every member pings every voter, which replies with its `VoterState`. A reply expires by the time of the *ping*, on the
-  clock of its sender, so neither a delayed message nor a paused process can revive an old state.
-- A voter counts only by its own reply, and only if it has the same voters in its configuration.
+- A voter counts only by its own reply to a ping (`pings/`), and only if it has the same voters.
 - During a membership change, the result holds for each set of voters that may still be needed.
-- A voter of 0.6.0 sends a plain echo, and earlier releases accept no pings. The count is then unknown.
+- The count is unknown while a voter runs a release before 0.7.0, which reports no state.
 """
 
 from __future__ import annotations
@@ -23,29 +21,19 @@ from itertools import permutations
 
 from danube_raft.config import NEVER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
-from danube_raft.node.consensus.leadership.link_monitor import PADDING
 from danube_raft.raft.core import Core
 from danube_raft.raft.quorum import count_spare_voters
 from danube_raft.wire import features, local, peer
 from danube_raft.wire.status import ConsensusStatus
 
-ROUNDS_PER_PADDED_PING = 20
-"""On a link that drops large packets, a padded ping blocks all later pings until the link reconnects. Every ping to a
-silent voter is therefore padded, or that voter would count again after each reconnect."""
-
 
 class SpareVoters(Collaborator):
-    """Exchanges `VoterState` with the voters, and reports the result."""
+    """Judges this node's health, and counts the healthy voters."""
 
     def __init__(self, state: ConsensusState) -> None:
-        self.member_messages = {peer.VoterState: self._on_voter_state}
         self.local_messages = {local.TransferLeadership: self._on_shutdown}
         self._state = state
         self._node_id = state.identity.node_id
-        self._replies: dict[int, peer.VoterState] = {}
-        self._disconnected_at: dict[int, int] = {}
-        self._older_release_ids: set[int] = set()
-        self._round_count = self._next_round_at = 0
         self._target_index, self._target_set_at = 0, -NEVER
         """A commit index of the leader that this node has yet to persist, and when it was current."""
         self._caught_up_at = -NEVER
@@ -57,7 +45,9 @@ class SpareVoters(Collaborator):
     def _on_shutdown(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
         self._is_stopping = True
 
-    def _track_lag(self, core: Core, now: int) -> None:
+    def run_housekeeping(self, core: Core, now: int) -> None:
+        if not core.leader_id:
+            return
         persisted_index = min(core.commit_index, core.log.durable_index)
         # The core has no commit index of a leader until the history check has passed.
         if persisted_index >= self._target_index and (core.role == "leader" or core.log.leader_commit_index):
@@ -75,64 +65,27 @@ class SpareVoters(Collaborator):
             and not (core.passive or self._is_stopping or core.disk.is_stalled(now))
         )
 
-    # ---------------------------------------------------------------- messages
-
-    def run_housekeeping(self, core: Core, now: int) -> None:
-        state = self._state
-        if not core.leader_id:
-            return
-        self._track_lag(core, now)
-        if now < self._next_round_at or state.feature_level < features.LATENCY_REPORTS:
-            return
-        self._next_round_at = now + state.config.election_min_ms // 2
-        self._round_count += 1
-        self._replies = self._recent_replies(now)
-        core.disk.record_peer_latencies(
-            reply.disk_latency_ms for reply in self._replies.values() if reply.disk_latency_ms >= 0
-        )
-        for node_id in _voter_ids(core):
-            if node_id != self._node_id and core.membership.has_member(self._node_id):
-                is_responding = node_id in self._replies or node_id in self._older_release_ids
-                padding = b"" if is_responding and self._round_count % ROUNDS_PER_PADDED_PING else PADDING
-                state.send(node_id, peer.Ping(peer.UNKNOWN_TIME, padding, now))
-
-    def on_state_ping(self, core: Core, sender: int, message: peer.Ping | peer.PingReply, now: int) -> None:
-        """Handle a ping that requests the `VoterState`, or the plain echo of such a ping."""
-        if isinstance(message, peer.PingReply):
-            self._older_release_ids.add(sender)
-            return
+    def build_reply(self, core: Core, ping_time_ms: int, now: int) -> peer.VoterState:
+        """Return this node's state, without the latencies."""
         group = self._best_group(core, self._healthy_groups(core, now)) if core.role == "leader" else ()
-        reply = peer.VoterState(
-            message.state_time_ms,
+        return peer.VoterState(
+            ping_time_ms,
             self._is_healthy(core, now),
             -1 if core.passive else core.disk.last_latency_ms,
             _voter_ids(core),
-            tuple(self._recent_replies(now)),
-            group if count_spare_voters(_voter_sets(core), group) >= 0 else (),
+            tuple(self.recent_replies(now)),
+            group if group and count_spare_voters(_voter_sets(core), group) >= 0 else (),
         )
-        self._state.send(sender, reply)
 
-    def _on_voter_state(self, core: Core, header: peer.Header, reply: peer.VoterState, now: int) -> bool:  # noqa: ARG002
-        previous = self._replies.get(header.sender, reply)
-        if max(previous.time_ms, self._disconnected_at.get(header.sender, -1) + 1) <= reply.time_ms <= now:
-            self._replies[header.sender] = reply
-            self._older_release_ids.discard(header.sender)
-        return True
-
-    def record_disconnect(self, node_id: int, now: int) -> None:
-        """Discard the state of a node, including any reply that is in flight."""
-        self._replies.pop(node_id, None)
-        self._disconnected_at[node_id] = now
-
-    def _recent_replies(self, now: int) -> dict[int, peer.VoterState]:
-        oldest_ms = now - self._state.config.election_max_ms
-        return {node_id: reply for node_id, reply in self._replies.items() if reply.time_ms >= oldest_ms}
+    def recent_replies(self, now: int) -> dict[int, peer.VoterState]:
+        pings = self._state.pings.items()
+        return {key: each.reply for key, each in pings if each.reply and each.reply.voter_ids and each.is_reached(now)}
 
     # ---------------------------------------------------------------- the result
 
     def _healthy_groups(self, core: Core, now: int) -> set[tuple[int, ...]]:
         """Groups of healthy voters that all reach each other. Every such group is part of one of them."""
-        replies, voter_ids = self._recent_replies(now), _voter_ids(core)
+        replies, voter_ids = self.recent_replies(now), _voter_ids(core)
         links = {
             node_id: reply.reached_ids
             for node_id, reply in replies.items()
@@ -151,13 +104,13 @@ class SpareVoters(Collaborator):
         is_leader_counting = core.leader_id in _voter_ids(core) and not self._has_older_voter(core)
         if core.role == "leader" or self._node_id not in _voter_ids(core) or not is_leader_counting:
             return True
-        reply = self._recent_replies(now).get(core.leader_id)
+        reply = self.recent_replies(now).get(core.leader_id)
         return reply is not None and (self._node_id in reply.counted_ids or not reply.counted_ids)
 
     def _has_older_voter(self, core: Core) -> bool:
-        peer_ids = {*_voter_ids(core)} - {self._node_id}
+        replies = [each.reply for node_id, each in self._state.pings.items() if node_id in _voter_ids(core)]
         is_level_low = self._state.feature_level < features.LATENCY_REPORTS
-        return bool(peer_ids if is_level_low else peer_ids & self._older_release_ids)
+        return any(is_level_low or (reply and not reply.voter_ids) for reply in replies)
 
     def report(self, core: Core, now: int) -> ConsensusStatus:
         voter_sets = _voter_sets(core)

@@ -19,18 +19,14 @@ from typing import NamedTuple
 from danube_raft.config import Config
 from danube_raft.node.consensus.collaborator import Collaborator
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
-from danube_raft.node.histogram import Histogram
 from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
-from danube_raft.wire.entry import Configuration
 from danube_raft.wire.status import OTHER_CAUSE, PLANNED_TRANSFER, ConsensusDiagnostics, ConsensusStatus
 
 MAX_RECENT_EVENTS = 20
 """The number of lines that `diagnostics` returns."""
 MAX_LEADER_CHANGE_CAUSE_AGE_MS = 3_000
 """A pause or a transfer may explain a change that follows within this time."""
-MAX_ROUND_TRIP_SAMPLES = 20
-"""The number of round-trip times kept per peer, which covers the last three seconds."""
 _SLOW_LEADER_REASONS = {
     peer.STALLED_DISK: " because it was slow: its disk has stalled",
     peer.SLOW_NETWORK: " because it was slow: its network delays or loses packets",
@@ -108,9 +104,9 @@ class LeaderChanges(Collaborator):
         """Record that this leader has started a leadership transfer."""
         self._last_leader_transfer = _LeaderChangeCause(now, f"it handed over leadership {reason}", PLANNED_TRANSFER)
 
-    def record_takeover(self, successor_id: int, now: int) -> None:
-        """Record that a follower has started an election, because the leader is too slow for a quorum."""
-        successor = "this node" if successor_id == self._node_id else self._nodes.describe_node(successor_id)
+    def _record_takeover(self, successor_id: int, now: int) -> None:
+        """Record that a follower of 0.7.0 has started an election, because the leader is too slow for a quorum."""
+        successor = self._nodes.describe_node(successor_id)
         leader = "it" if self._leader_id == self._node_id else self._nodes.describe_node(self._leader_id)
         self._last_leader_transfer = _LeaderChangeCause(
             now, f"{leader} was replaced by {successor} because it was slow: writes did not reach a quorum in time"
@@ -122,7 +118,7 @@ class LeaderChanges(Collaborator):
             isinstance(message, peer.RequestVote) and message.transfer and header.term > self._term
         )
         if is_transfer and isinstance(message, peer.RequestVote) and message.is_takeover:
-            self.record_takeover(header.sender, now)
+            self._record_takeover(header.sender, now)
         elif is_transfer and self._leader_id != self._node_id:
             reason = _SLOW_LEADER_REASONS.get(message.cause, "") if isinstance(message, peer.TimeoutNow) else ""
             self._last_leader_transfer = _LeaderChangeCause(
@@ -251,34 +247,3 @@ class LeaderChanges(Collaborator):
             "elections": [(now - line.time_ms, line.term, line.event, line.text) for line in self._recent_events],
             "election_codes": [(line.cause_code, line.leader_id == self._node_id) for line in self._recent_events],
         }
-
-
-class RoundTrips(Collaborator):
-    """The round-trip times of this leader's heartbeats to each peer, including the peer's processing time."""
-
-    def __init__(self) -> None:
-        self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
-        self._histogram = Histogram()
-        self._recent_rtt_ms_by_peer: dict[int, deque[int]] = {}
-
-    def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:
-        if reply.time_ms:
-            round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms)
-            self._histogram.observe(round_trip_ms * 1_000_000)
-            if header.sender not in self._recent_rtt_ms_by_peer:
-                self._recent_rtt_ms_by_peer[header.sender] = deque(maxlen=MAX_ROUND_TRIP_SAMPLES)
-            self._recent_rtt_ms_by_peer[header.sender].append(round_trip_ms)
-
-    def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
-        self._recent_rtt_ms_by_peer.clear()
-
-    def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:  # noqa: ARG002
-        self._recent_rtt_ms_by_peer.clear()
-
-    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
-        return {"peer_round_trip_seconds": self._histogram.report()}
-
-    def diagnostics(self, now: int) -> ConsensusDiagnostics:  # noqa: ARG002
-        """Return the node ID and the median in ms of each peer."""
-        recent_samples = self._recent_rtt_ms_by_peer.items()
-        return {"round_trips": [(node_id, sorted(samples)[len(samples) // 2]) for node_id, samples in recent_samples]}

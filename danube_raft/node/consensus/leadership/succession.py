@@ -1,124 +1,98 @@
-"""Progress, not heartbeats, keeps a leader: a voter that would serve clearly better replaces it.
+"""Decides when a leader leaves because of a fault. Progress, not heartbeats, keeps a leader.
 
 Promise: if a quorum of voters is healthy and connected among itself, writes at those voters resume within seconds.
 
-1. Any voter that sees overdue progress has all voters measure their links and disks (`link_monitor.py`).
-2. Every voter applies one rule to the reports (`leader_ranking.py`), whatever the fault is.
-3. A leader that is outranked transfers leadership, which clients hardly notice. A sick leader may be unable to, so if
-   it is far too slow for a quorum, a follower that outranks it campaigns without it. That follower needs nothing from
-   the leader: it takes the response times of the leader's links from the followers at their other ends.
+1. If a voter that has caught up outranks the leader (`leader_ranking.py`), and its replies keep showing that, the
+   leadership moves to it. That takes three seconds, because TCP restores the links of a follower at different times.
+   One second suffices if the pings show that a quorum would gain.
+2. If that did not help, the next leader first waits for a backoff, which doubles each time. A leader whose traffic may
+   explain its slowness (`traffic.py`) waits ten times as long. During an outage, no leader waits for long.
+3. If an operator chose the leader, its distance from a quorum does not count, because the operator has accepted it.
 
-Safety does not depend on this module, because both ways lead to an ordinary election. These rules prevent flapping:
-
-- If only a minority would gain, the leader waits for seconds of evidence (`patience.py`).
-- A follower leaves a single pause of the leader to the election timeout, which states what the operator tolerates.
-- The margin grows with the leader's traffic, which would follow the leadership. A recent rise counts far more, because
-  a leader that slows down while it sends more than before is overloaded, and a transfer would add to the overload.
-- If an operator chose the leader, the margin includes its distance from a quorum, which the operator has accepted.
+A leader whose disk is nearly full leaves too. Safety does not depend on this module, because a transfer is an ordinary
+election. It needs only small messages to and from one voter, and without those, CheckQuorum removes the leader.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
 
 from danube_raft.config import NEVER
+from danube_raft.node.consensus.backlog import Backlog
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
-from danube_raft.node.consensus.leadership.leader_ranking import (
-    MIN_GAIN_MS,
-    Latencies,
-    LeaderRanking,
-    commit_latency_ms,
-)
-from danube_raft.node.consensus.leadership.link_monitor import LinkMonitor
-from danube_raft.node.consensus.leadership.patience import Patience
-from danube_raft.node.consensus.leadership.response_times import LASTING_WINDOWS, MAX_WINDOWS, ResponseTimes, window_ms
-from danube_raft.node.consensus.peers.known_nodes import KnownNodes
+from danube_raft.node.consensus.leadership.leader_ranking import MIN_GAIN_MS, LeaderRanking, commit_latency_ms
+from danube_raft.node.consensus.leadership.traffic import Traffic
+from danube_raft.node.consensus.pings.pinger import Pinger
 from danube_raft.node.handler import PEER_SENT_BYTES
 from danube_raft.raft.core import Core
-from danube_raft.raft.output import RandomSource
-from danube_raft.wire import features, local, peer
-from danube_raft.wire.commands import EMPTY_BATCH
-from danube_raft.wire.entry import Configuration
+from danube_raft.wire import local, peer
 
-MIN_NETWORK_BYTES_PER_MS = 10_000
-"""A leader that sends at this rate does not count as slow."""
-RISE_BYTES_PER_MARGIN_MS = 1_000
-MIN_RISE_BYTES = 256 << 10
-MAX_RISE_MARGIN_MS = 700
-USUAL_TRAFFIC_WINDOWS = 200
-"""A rise is the recent traffic above its moving average over this many windows."""
+CONFIRMATION_MS = 3_000
+QUORUM_SPEED_UP = 3
+OUTAGE_MEMORY_MS = 10_000
+"""Outages within this time add up, so that a link that fails again and again moves the leadership too."""
+MIN_BACKOFF_MS = 2_000
+MAX_OUTAGE_BACKOFF_MS = 4_000
+MAX_BACKOFF_MS = 60_000
+OVERLOAD_BACKOFF_FACTOR = 10
 MAX_ACCEPTED_DISTANCE_MS = 300
 """The round-trip time between continents."""
+LOW_SPACE_TRANSFER_INTERVAL_MS = 60_000
 
 log = logging.getLogger("danube_raft.consensus")
 
 
+class _Timer(NamedTuple):
+    """For how long the replies of a rival have shown that it outranks the leader."""
+
+    elapsed_ms: int
+    updated_at: int
+    expires_at: int
+
+
 class _Leadership:
-    """What a leader has measured in its term, with the current voters."""
+    """What a leader has observed in its term."""
 
-    def __init__(self, heartbeat_times: ResponseTimes, sent_bytes: int) -> None:
-        self.heartbeat_times = heartbeat_times
-        self.sent_bytes_at_window_starts = deque([sent_bytes], maxlen=MAX_WINDOWS)
-        self.usual_sent_bytes = 0
-        self.lowest_distance_ms = NEVER
-        """The shortest time in which a quorum has responded to the heartbeats of a window."""
-        self.link_ms: dict[int, int] = {}
-        """The lasting response times in the last round, to heartbeats or pings."""
-        self.was_paused = False
-        """Whether a round of this measurement has run late."""
-
-
-def _diagnose_slow_commits(leadership: _Leadership, configuration: Configuration) -> str:
-    if commit_latency_ms(configuration, leadership.link_ms, {}) <= MIN_GAIN_MS:
-        # The links to a quorum are fast, but that quorum has a slow disk, and the link to another voter is bad.
-        return peer.UNREACHED_VOTER
-    return peer.SLOW_CPU if leadership.was_paused else peer.SLOW_NETWORK
+    def __init__(self, backoff_ms: int, sent_bytes: int, now: int) -> None:
+        self.elected_at = self.outranked_at = now
+        self.outranked_since = NEVER
+        """NEVER once no voter has outranked the leader for `CONFIRMATION_MS`."""
+        self.backoff_ms = backoff_ms
+        self.timers: dict[int, _Timer] = {}
+        self.traffic = Traffic(sent_bytes, now)
+        self.missing_entries: defaultdict[int, Backlog] = defaultdict(Backlog)
+        """By peer: the committed entries that it has not persisted."""
+        self.distance_ms = MAX_ACCEPTED_DISTANCE_MS
 
 
 class Succession(Collaborator):
-    """Detects overdue progress, and replaces a leader that is outranked."""
+    """`on_planned_transfer` is called with the reason for a transfer that is not due to slowness."""
 
     def __init__(
         self,
         state: ConsensusState,
-        monitor: LinkMonitor,
-        random: RandomSource,
-        nodes: KnownNodes,
-        on_takeover: Callable[[int, int], None],
+        pinger: Pinger,
+        describe_node: Callable[[int], str],
+        on_planned_transfer: Callable[[str, int], None],
     ) -> None:
-        self.local_messages = {local.Propose: self._on_proposal}
-        self.observed_raft_messages = {
-            peer.HeartbeatReply: self._on_heartbeat_reply,
-            peer.TimeoutNow: self._on_timeout_now,
-        }
+        self.observed_raft_messages = {peer.TimeoutNow: self._on_timeout_now}
         self._state = state
         self._node_id = state.identity.node_id
-        self._monitor = monitor
-        self._random = random
-        self._nodes = nodes
-        self._on_takeover = on_takeover
+        self._pinger = pinger
+        self._describe_node = describe_node
+        self._on_planned_transfer = on_planned_transfer
         self._leadership: _Leadership | None = None
-        self._operator_chosen_term = 0
-        self._patience = Patience(state.config)
-        self._awaited_index = self._awaited_since = 0
-        """A commit index of the leader, and when this follower noticed it."""
-        self._takeover_at = NEVER
-        self._leader_silent_at = -NEVER
+        self._operator_chosen_term = self._next_low_space_transfer_at = self._next_ranking_at = 0
 
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
-        if self._leadership is not None and core.leadership.recent_transfer_cause in peer.FAULT_CAUSES:
-            self._monitor.record_replacement(commit_latency_ms(core.configuration, self._leadership.link_ms, {}), now)
-        self.configuration_changed(core, core.configuration, now)
-
-    def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:
-        state, peer_ids = self._state, sorted({*configuration.voters, *configuration.outgoing} - {self._node_id})
-        self._leadership, self._takeover_at, self._awaited_index = None, NEVER, 0
-        if core.role == "leader" and len(peer_ids) > 1:
-            heartbeat_times = ResponseTimes(peer_ids, state.config, core.cluster_time(now))
-            self._leadership = _Leadership(heartbeat_times, state.counters[PEER_SENT_BYTES])
-            self._patience.start_over(now)
+        state, self._leadership = self._state, None
+        if role.role == "leader":
+            backoff_ms = min(state.successor_backoff_ms, MAX_BACKOFF_MS)
+            self._leadership = _Leadership(backoff_ms, state.counters[PEER_SENT_BYTES], now)
 
     def _on_timeout_now(self, core: Core, header: peer.Header, message: peer.TimeoutNow, now: int) -> None:  # noqa: ARG002
         if message.cause == peer.OPERATOR_REQUEST and header.term == core.term:
@@ -126,106 +100,120 @@ class Succession(Collaborator):
 
     def before_output(self, core: Core, now: int) -> None:
         # The core may have changed its role since the last output.
-        leadership = self._leadership if core.role == "leader" else None
-        if leadership is not None:
-            self._run_as_leader(core, leadership, now)
-        else:
-            self._run_as_follower(core, now)
-
-    def next_timer(self, core: Core) -> int:  # noqa: ARG002
-        return self._takeover_at
-
-    def _on_proposal(self, proposal: local.Propose, now: int) -> None:
-        """The kv-server sends a probe for a batch that is overdue, which may never have reached the leader."""
-        if proposal.payload == EMPTY_BATCH:
-            self._monitor.request_measurement(now)
-
-    # ---------------------------------------------------------------- the leader
-
-    def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:
-        if self._leadership is not None and reply.time_ms:
-            self._leadership.heartbeat_times.record_echo(header.sender, reply.time_ms, core.cluster_time(now))
-
-    def _run_as_leader(self, core: Core, leadership: _Leadership, now: int) -> None:
-        monitor, times = self._monitor, leadership.heartbeat_times
-        if times.advance(core.cluster_time(now)):
-            rise_bytes = self._recent_sent_bytes(leadership) - leadership.usual_sent_bytes
-            leadership.usual_sent_bytes += rise_bytes // USUAL_TRAFFIC_WINDOWS
-            leadership.sent_bytes_at_window_starts.append(self._state.counters[PEER_SENT_BYTES])
-        current_ms = times.current_ms()
-        if times.complete_window_count > 1:
-            distance_ms = commit_latency_ms(core.configuration, current_ms, {})
-            leadership.lowest_distance_ms = min(leadership.lowest_distance_ms, distance_ms)
-        if monitor.next_round_at == NEVER:
-            leadership.was_paused = False
-        if max(core.disk.stall_ms(now), *current_ms.values()) > MIN_GAIN_MS:
-            monitor.request_measurement(now)
-        if now < monitor.next_round_at:
+        if self._leadership is None or core.role != "leader" or core.leadership.transfer_target:
             return
-        leadership.was_paused |= now - monitor.next_round_at > MIN_GAIN_MS // 2
-        if reports := monitor.run_round(core, self._margin_ms(core, leadership), now):
-            ping_ms = reports[self._node_id].lasting_ms
-            leadership.link_ms = {key: max(each, ping_ms.get(key, 0)) for key, each in times.lasting_ms().items()}
-            if max(ping_ms.values(), default=0) > MIN_GAIN_MS or self._patience.has_evidence:
-                monitor.request_measurement(now)
-            if not core.leadership.transfer_target:
-                self._transfer_if_outranked(core, leadership, reports, now)
+        if core.leadership.recent_transfer_cause == peer.STALLED_DISK and core.disk.is_frozen(now):
+            # The transfer has failed, which it does if its target needs anything from this disk.
+            core.step_down(now)
+        elif core.low_space and now >= self._next_low_space_transfer_at and core.transfer_leadership(0, now) is None:
+            self._next_low_space_transfer_at = now + LOW_SPACE_TRANSFER_INTERVAL_MS
+            log.info("transferring leadership: this node's disk is nearly full")
+            self._on_planned_transfer("because its disk is nearly full", now)
+        elif now >= self._next_ranking_at and len(self._state.pings) > 1:
+            self._next_ranking_at = now + self._pinger.urgent_interval_ms // 2
+            self._transfer_if_outranked(core, self._leadership, now)
 
-    def _recent_sent_bytes(self, leadership: _Leadership) -> int:
-        return self._state.counters[PEER_SENT_BYTES] - leadership.sent_bytes_at_window_starts[0]
+    def _transfer_if_outranked(self, core: Core, leadership: _Leadership, now: int) -> None:
+        state, traffic = self._state, leadership.traffic
+        if now - leadership.outranked_at > CONFIRMATION_MS:
+            leadership.outranked_since, leadership.backoff_ms, state.successor_backoff_ms = NEVER, 0, 0
+        traffic.update(state.counters[PEER_SENT_BYTES], now, is_slow=leadership.outranked_since != NEVER)
+        by_pings, by_writes = self._rank(core, leadership, now) or (None, None)
+        if by_pings is None or by_writes is None or not (by_pings.better_ids or by_writes.better_ids):
+            leadership.timers = {key: timer for key, timer in leadership.timers.items() if now < timer.expires_at}
+            return
+        leadership.outranked_at, leadership.outranked_since = now, min(leadership.outranked_since, now)
+        state.successor_backoff_ms = min(max(MIN_BACKOFF_MS, 2 * leadership.backoff_ms), MAX_BACKOFF_MS)
+        ranking, backoff_ms = by_pings if by_pings.better_ids else by_writes, leadership.backoff_ms
+        is_outage = by_pings.has_outage(state.config.election_min_ms + traffic.queueing_ms)
+        if is_outage:
+            backoff_ms = min(backoff_ms, MAX_OUTAGE_BACKOFF_MS)
+        elif ranking is by_writes and not traffic.has_dropped:
+            backoff_ms = OVERLOAD_BACKOFF_FACTOR * state.successor_backoff_ms
+        if now < leadership.outranked_since + backoff_ms:
+            return
+        self._pinger.mark_urgent(now)
+        self._advance_timers(leadership, ranking, by_pings, now + is_outage * OUTAGE_MEMORY_MS, now)
+        if any(leadership.timers[rival_id].elapsed_ms >= CONFIRMATION_MS for rival_id in ranking.better_ids):
+            leadership.outranked_since, leadership.backoff_ms, leadership.timers = now, state.successor_backoff_ms, {}
+            self._transfer(core, ranking, now)
 
-    def _margin_ms(self, core: Core, leadership: _Leadership) -> int:
-        sent_bytes = self._recent_sent_bytes(leadership)
-        rise_bytes = sent_bytes - leadership.usual_sent_bytes - MIN_RISE_BYTES
-        margin_ms = MIN_GAIN_MS + max(
-            sent_bytes // LASTING_WINDOWS // MIN_NETWORK_BYTES_PER_MS,
-            min(rise_bytes // RISE_BYTES_PER_MARGIN_MS, MAX_RISE_MARGIN_MS),
-        )
+    def _rank(self, core: Core, leadership: _Leadership, now: int) -> tuple[LeaderRanking, LeaderRanking] | None:
+        """Rank the voters by the pings, and by the age of the writes too. None if nothing is slow."""
+        config, configuration = self._state.config, core.configuration
+        states, link_ms, lagging_ids = {}, {}, []
+        for node_id in sorted(self._state.pings.keys() & {*configuration.voters, *configuration.outgoing}):
+            history, entries = self._state.pings[node_id], leadership.missing_entries[node_id]
+            progress = core.leadership.peers[node_id]
+            entries.add(core.commit_index, now)
+            entries.complete(progress.match_index, now)
+            if entries.age_ms(now) > config.election_max_ms:
+                lagging_ids.append(node_id)
+            # A missing heartbeat reply shows the start of a fault before the next ping does.
+            silent_ms = min(now - progress.replied_at - config.heartbeat_ms, config.election_min_ms)
+            link_ms[node_id] = max(history.times(now).recent_ms, silent_ms)
+            if (reply := history.reply) and now - history.replied_at < config.election_max_ms:
+                # Only the other end notices if its large packets are lost.
+                inbound_ms = dict(zip(reply.voter_ids, reply.best_ms, strict=False)).get(self._node_id, 0)
+                states[node_id], link_ms[node_id] = reply, max(link_ms[node_id], inbound_ms)
+        margin_ms = MIN_GAIN_MS
         if core.term == self._operator_chosen_term:
-            margin_ms += min(leadership.lowest_distance_ms, MAX_ACCEPTED_DISTANCE_MS)
-        return margin_ms
+            if now - leadership.elected_at > config.election_max_ms:
+                leadership.distance_ms = min(leadership.distance_ms, commit_latency_ms(configuration, link_ms, {}))
+            margin_ms += leadership.distance_ms
+        # A quorum can commit without the leader's disk, but not for long, because the entries fill its memory.
+        stall_ms = _log_stall_ms(core, now)
+        waits_ms = {node_id: reply.write_wait_ms for node_id, reply in states.items()}
+        write_ms = self._pinger.write_wait_ms(now)
+        if max(stall_ms, write_ms, *link_ms.values(), *waits_ms.values()) <= MIN_GAIN_MS:
+            return None
+        states[self._node_id] = self._pinger.build_reply(core, now, now)
+        rank = partial(LeaderRanking, configuration, self._node_id, states, link_ms, lagging_ids=lagging_ids)
+        by_pings = rank(margin_ms + leadership.traffic.queueing_ms, measured_commit_ms=stall_ms)
+        write_ms = max(write_ms, commit_latency_ms(configuration, waits_ms, {}))
+        overdue_ms = write_ms if write_ms > config.propose_retry_ms else 0
+        return by_pings, by_pings if leadership.traffic.is_fast else rank(margin_ms, measured_commit_ms=overdue_ms)
 
-    def _transfer_if_outranked(
-        self, core: Core, leadership: _Leadership, reports: dict[int, Latencies], now: int
+    def _advance_timers(
+        self, leadership: _Leadership, ranking: LeaderRanking, by_pings: LeaderRanking, expires_at: int, now: int
     ) -> None:
-        stall_ms = core.disk.stall_ms(now)
-        stall_ms = stall_ms if stall_ms > self._state.config.election_max_ms else 0
-        if stall_ms and self._state.feature_level < features.LATENCY_REPORTS:
-            # Nodes before 0.6.0 send no reports, so only the disks can be compared.
-            reports = dict.fromkeys(leadership.link_ms, Latencies(0)) | reports
-        # A report of 0.6.0 omits the disks, which the heartbeat replies show.
-        reports = reports | {
-            node_id: Latencies(reports[node_id].commit_ms + core.leadership.successor_disk_latency_ms(node_id))
-            for node_id in leadership.link_ms
-            if node_id in reports and not reports[node_id].worst_ms
-        }
-        margin_ms = reports[self._node_id].margin_ms
-        ranking = LeaderRanking(core.configuration, reports, leadership.link_ms, margin_ms, stall_ms)
-        rival_ids = [voter for voter in core.configuration.voters if voter in reports and voter != self._node_id]
-        successor_ids = list(filter(ranking.commits_faster, rival_ids))
-        cause = peer.STALLED_DISK if stall_ms else _diagnose_slow_commits(leadership, core.configuration)
-        if not successor_ids:
-            rival_ids = [] if core.membership.is_changing else rival_ids
-            successor_ids, cause = self._patience.choose_successors(ranking, rival_ids, now), peer.UNREACHED_VOTER
-        match_indexes = core.leadership.match_indexes
+        """A timer runs only while replies arrive, so neither an outdated promise nor a single pause completes it."""
+        timers = {key: timer for key, timer in leadership.timers.items() if now < timer.expires_at}
+        for rival_id in ranking.better_ids:
+            replied_at = self._state.pings[rival_id].replied_at
+            timer = leadership.timers.get(rival_id, _Timer(0, NEVER, 0))
+            step_ms = min(max(0, replied_at - timer.updated_at), 2 * self._pinger.urgent_interval_ms)
+            step_ms *= QUORUM_SPEED_UP if by_pings.commits_faster(rival_id) else 1
+            timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, replied_at, max(timer.expires_at, expires_at))
+        leadership.timers = timers
+
+    def _transfer(self, core: Core, ranking: LeaderRanking, now: int) -> None:
+        link_ms, match_indexes = ranking.leader_link_ms, core.leadership.match_indexes
+        successor_ids = list(filter(ranking.commits_faster, ranking.better_ids))
+        are_links_fast = commit_latency_ms(core.configuration, link_ms, {}) <= MIN_GAIN_MS
+        if _log_stall_ms(core, now):
+            cause = peer.STALLED_DISK
+        elif not successor_ids or (are_links_fast and not ranking.measured_commit_ms):
+            cause = peer.UNREACHED_VOTER
+        else:
+            cause = peer.SLOW_CPU if now - self._pinger.paused_at < CONFIRMATION_MS else peer.SLOW_NETWORK
+        successor_ids = successor_ids or ranking.better_ids * (not core.membership.is_changing)
         successor_ids.sort(key=lambda voter: (ranking.count_served_voters(voter), match_indexes[voter]), reverse=True)
-        # A transfer is impossible if its target needs anything from the stalled disk.
-        has_failed = cause == core.leadership.recent_transfer_cause == peer.STALLED_DISK
-        for successor_id in () if has_failed else successor_ids:
+        for successor_id in successor_ids:
             if core.transfer_leadership(successor_id, now, cause) is None:
-                self._log_transfer(ranking, leadership, successor_id, cause)
+                self._log_transfer(ranking, successor_id, cause)
                 return
         if cause == peer.STALLED_DISK:
             core.step_down(now)
 
-    def _log_transfer(self, ranking: LeaderRanking, leadership: _Leadership, successor_id: int, cause: str) -> None:
-        successor = self._nodes.describe_node(successor_id)
+    def _log_transfer(self, ranking: LeaderRanking, successor_id: int, cause: str) -> None:
+        successor = self._describe_node(successor_id)
         if cause == peer.UNREACHED_VOTER:
-            peer_id = max(leadership.link_ms, key=leadership.link_ms.__getitem__)
+            peer_id = max(ranking.leader_link_ms, key=ranking.leader_link_ms.__getitem__)
             log.warning(
                 "transferring leadership: this node needs %d ms or more to reach %s, and %s has better links",
-                leadership.link_ms[peer_id],
-                self._nodes.describe_node(peer_id),
+                ranking.leader_link_ms[peer_id],
+                self._describe_node(peer_id),
                 successor,
             )
         else:
@@ -236,51 +224,7 @@ class Succession(Collaborator):
                 ranking.commit_ms(successor_id),
             )
 
-    # ---------------------------------------------------------------- the followers
 
-    def _run_as_follower(self, core: Core, now: int) -> None:
-        monitor, config = self._monitor, self._state.config
-        if core.commit_index >= self._awaited_index or not core.leader_id:
-            self._awaited_index, self._awaited_since = self._state.leader_commit_index, now
-        elif now - self._awaited_since > config.propose_retry_ms:
-            monitor.request_measurement(now)
-        if now < min(monitor.next_round_at, self._takeover_at):
-            return
-        ranking = self._rank_leader(core, monitor.run_round(core, 0, now), now)
-        if self._is_single_pause(core, now) or ranking is None or not ranking.commits_faster(self._node_id):
-            self._takeover_at = NEVER
-        elif self._takeover_at == NEVER:
-            # The other followers come to the same result at the same time.
-            self._takeover_at = now + self._random.randrange(config.retry_min_ms, config.retry_max_ms + 1)
-        elif now >= self._takeover_at:
-            self._takeover_at = NEVER
-            log.warning(
-                "taking over leadership: %s needs %d ms or more to commit a write, and this node needs %d ms",
-                self._nodes.describe_node(core.leader_id),
-                ranking.leader_commit_ms,
-                ranking.commit_ms(self._node_id),
-            )
-            self._on_takeover(self._node_id, now)
-            core.take_over(now)
-
-    def _is_single_pause(self, core: Core, now: int) -> bool:
-        """Whether the leader is silent or just was, and no other silence came shortly before. Call it in each round."""
-        config, silent_ms = self._state.config, self._nodes.silent_ms(core.leader_id, now) or 0
-        is_repeated = 0 <= now - silent_ms - self._leader_silent_at < config.election_max_ms
-        if silent_ms > config.election_min_ms // 2 and not is_repeated:
-            self._leader_silent_at = now
-        # The response times of a pause remain current for two windows.
-        return now - self._leader_silent_at < LASTING_WINDOWS * window_ms(config)
-
-    def _rank_leader(self, core: Core, reports: dict[int, Latencies], now: int) -> LeaderRanking | None:
-        """Rank the leader by the reports of its followers. None: there is no other leader, or no measurement."""
-        leader_id = core.leader_id
-        if not reports or leader_id in (0, self._node_id):
-            return None
-        link_ms = {node_id: report.lasting_ms.get(leader_id, 0) for node_id, report in reports.items()}
-        if link_ms[self._node_id] > MIN_GAIN_MS:
-            self._monitor.request_measurement(now)
-        leader_margin_ms = max(MIN_GAIN_MS, reports[leader_id].margin_ms if leader_id in reports else 0)
-        # A leader that is slower by less than half an election timeout is well enough to transfer leadership itself.
-        margin_ms = leader_margin_ms + self._state.config.election_min_ms // 2
-        return LeaderRanking(core.configuration, reports, link_ms, margin_ms)
+def _log_stall_ms(core: Core, now: int) -> int:
+    """For how long the disk has been frozen, if entries wait for it. Idle followers could not show that theirs work."""
+    return core.disk.stall_ms(now) if core.disk.is_frozen(now) and core.log.durable_index < core.log.last_index else 0

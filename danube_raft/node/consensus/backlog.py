@@ -1,0 +1,39 @@
+"""For how long numbered items, such as entries or batches, have waited. They complete in the order of their numbers."""
+
+from __future__ import annotations
+
+from collections import deque
+
+RESOLUTION_MS = 50
+MAX_MARKS = 256
+
+
+class Backlog:
+    """Ages are accurate to `RESOLUTION_MS`. Beyond `MAX_MARKS` times that, they may stop growing."""
+
+    def __init__(self) -> None:
+        self._marks: deque[tuple[int, int]] = deque(maxlen=MAX_MARKS)
+        """(time, number): the items up to that number have waited since that time."""
+        self._completed_number = self._progress_at = 0
+
+    def add(self, number: int, now: int) -> None:
+        marks = self._marks
+        if not marks or number > marks[-1][1]:
+            marks.append((marks.pop()[0] if marks and now - marks[-1][0] < RESOLUTION_MS else now, number))
+
+    def complete(self, number: int, now: int) -> None:
+        if number > self._completed_number:
+            self._completed_number, self._progress_at = number, now
+        while self._marks and self._marks[0][1] <= number:
+            self._marks.popleft()
+
+    def clear(self) -> None:
+        self._marks.clear()
+
+    def age_ms(self, now: int) -> int:
+        """The age of the oldest item, or 0."""
+        return now - self._marks[0][0] if self._marks else 0
+
+    def stall_ms(self, now: int) -> int:
+        """For how long no item has completed, although one was waiting."""
+        return min(self.age_ms(now), now - self._progress_at)

@@ -1,0 +1,90 @@
+"""The recent pings to one peer: how long it takes to reply, and what it has replied.
+
+A response time starts when the ping was *due*, and a missing reply counts from then on. The result therefore includes
+delay, retransmissions, and pauses of either process. It is limited to twice the maximum election timeout, so that an
+unreachable peer has the same response time on all nodes.
+
+Some pings are padded, because a path may drop only large packets. They have their own connection, so the small pings
+and all replies still pass. The peer counts as silent until it has replied to a padded ping.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import islice
+from typing import NamedTuple
+
+from danube_raft.config import NEVER, Config
+from danube_raft.wire import peer
+
+RECENT_REPLIES = 3
+MAX_REPLIES = 8
+MAX_PENDING_PINGS = 64
+MIN_RESPONSE_LIMIT_MS = 2_000
+
+
+class LinkTimes(NamedTuple):
+    """The lowest and highest response time of the last `MAX_REPLIES` pings, and the highest of the last few."""
+
+    best_ms: int
+    worst_ms: int
+    recent_ms: int
+
+
+class PingHistory:
+    """All times are on this node's clock. The time at which a ping was due identifies it."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self.reply: peer.VoterState | None = None
+        """The reply to the newest ping."""
+        self.replied_at = self.disconnected_at = -NEVER
+        self.response_ms: deque[int] = deque(maxlen=MAX_REPLIES)
+        """Newest first."""
+        self._pending_pings: deque[int] = deque(maxlen=MAX_PENDING_PINGS)
+        self._pending_padded_pings: deque[int] = deque(maxlen=MAX_REPLIES)
+        self._verified_at = -NEVER
+        """The time of the last padded ping that got a reply."""
+
+    def start_ping(self, due_at: int, padding_interval_ms: int) -> bool:
+        """Record a ping, and return whether to pad it."""
+        is_padding_due = not self._pending_padded_pings and due_at - self._verified_at >= padding_interval_ms
+        is_padded = is_padding_due or self.has_lost_padding
+        (self._pending_padded_pings if is_padded else self._pending_pings).append(due_at)
+        return is_padded
+
+    @property
+    def has_lost_padding(self) -> bool:
+        """Whether a much later ping has returned before the last padded ping."""
+        pings, delay_ms = self._pending_padded_pings, self._config.election_min_ms // 2
+        return bool(pings) and self.reply is not None and self.reply.time_ms >= pings[-1] + delay_ms
+
+    def record_reply(self, reply: peer.VoterState, now: int) -> None:
+        due_at = reply.time_ms
+        if due_at in self._pending_padded_pings:
+            self._verified_at = due_at
+            self._pending_padded_pings.clear()
+        else:
+            while self._pending_pings and self._pending_pings[0] <= reply.time_ms:
+                due_at = min(due_at, self._pending_pings.popleft())
+            self.response_ms.appendleft(now - due_at)
+        if self.reply is None or reply.time_ms >= self.reply.time_ms:
+            self.reply, self.replied_at = reply, now
+
+    def times(self, now: int) -> LinkTimes:
+        """A peer that persists no entries counts as unreachable."""
+        limit_ms, samples = max(2 * self._config.election_max_ms, MIN_RESPONSE_LIMIT_MS), self.response_ms or [0]
+        silent_ms = now - min((*islice(self._pending_pings, 1), *self._pending_padded_pings, now))
+        if self.reply is not None and self.reply.disk_latency_ms < 0:
+            silent_ms = limit_ms
+        figures = min(samples), max(samples), max(islice(samples, RECENT_REPLIES))
+        return LinkTimes(*[min(max(each, silent_ms), limit_ms) for each in figures])
+
+    def is_reached(self, now: int) -> bool:
+        """Whether the peer has replied to a recent ping on its current connection, and large packets reach it.
+
+        A reply expires by the time of its *ping*, so neither a delayed message nor a paused process can revive it.
+        """
+        if self.reply is None or self.reply.time_ms <= self.disconnected_at or self._verified_at == -NEVER:
+            return False
+        return now - min((self.reply.time_ms, *self._pending_padded_pings)) <= self._config.election_max_ms

@@ -1,0 +1,211 @@
+"""Every member pings every voter, which replies with its `VoterState`: its links, its disk and its oldest write.
+
+Pings are sent about twice per second. They become *urgent* for a few seconds if the writes of a voter make no progress,
+or if the leader may have to leave (`leadership/succession.py`). All voters then ping once per heartbeat interval, and
+test sooner whether large packets pass.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from statistics import median_high
+
+from danube_raft.config import NEVER
+from danube_raft.node.consensus.backlog import Backlog
+from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.faults.spare_voters import SpareVoters
+from danube_raft.node.consensus.leadership.leader_ranking import commit_latency_ms
+from danube_raft.node.consensus.pings.older_releases import OlderReleases
+from danube_raft.node.consensus.pings.ping_history import PingHistory
+from danube_raft.node.histogram import Histogram
+from danube_raft.raft.core import Core
+from danube_raft.wire import features, local, peer
+from danube_raft.wire.entry import Configuration
+from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
+
+MIN_URGENT_INTERVAL_MS = 150
+URGENT_ROUNDS = 20
+URGENT_ROUNDS_PER_PADDED_PING = 10
+ELECTION_TIMEOUTS_PER_PADDED_PING = 12
+
+log = logging.getLogger("danube_raft.consensus")
+
+
+class Pinger(Collaborator):
+    """Sends pings and replies, and keeps `ConsensusState.pings`."""
+
+    def __init__(
+        self,
+        state: ConsensusState,
+        spare_voters: SpareVoters,
+        forwarded_batches: Backlog,
+        describe_node: Callable[[int], str],
+    ) -> None:
+        self._older_releases = OlderReleases(state, self._on_ping, self._on_reply, self._speed_up)
+        self.member_messages = self._older_releases.handlers
+        self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
+        self._state = state
+        self._node_id = state.identity.node_id
+        self._spare_voters = spare_voters
+        self._forwarded_batches = forwarded_batches
+        self._uncommitted_entries = Backlog()
+        self._describe_node = describe_node
+        self._usual_interval_ms = state.config.election_min_ms // 2
+        self.urgent_interval_ms = min(max(MIN_URGENT_INTERVAL_MS, state.config.heartbeat_ms), self._usual_interval_ms)
+        self._last_round_at = self._fast_until = -NEVER
+        self._next_round_at, self._round_deadline = 0, NEVER
+        """Between these times, a round waits for another reason to wake the process."""
+        self._is_urgent = False
+        self.paused_at = -NEVER
+        """When a round last ran late."""
+        self._unresponsive_ids: set[int] = set()
+        self._heartbeat_round_trips = Histogram()
+
+    def mark_urgent(self, now: int) -> None:
+        """Make the next pings urgent."""
+        self._is_urgent = True
+        self._speed_up(now)
+
+    def _speed_up(self, now: int) -> None:
+        self._fast_until = now + URGENT_ROUNDS * self.urgent_interval_ms
+        self._schedule_round(self._last_round_at + self.urgent_interval_ms, now)
+
+    def _schedule_round(self, due_at: int, now: int) -> None:
+        if max(due_at, now) < self._round_deadline:
+            self._next_round_at = self._round_deadline = max(due_at, now)
+            self._state.housekeeping_due_at = now
+
+    def record_disconnect(self, node_id: int, now: int) -> None:
+        if node_id in self._state.pings:
+            self._state.pings[node_id].disconnected_at = now
+
+    def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
+        self._forwarded_batches.clear()
+        self._uncommitted_entries.clear()
+
+    def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:  # noqa: ARG002
+        state = self._state
+        peer_ids = sorted(
+            {*[each.node_id for each in configuration.members], *configuration.outgoing} - {self._node_id}
+        )
+        state.pings = {node_id: state.pings.get(node_id) or PingHistory(state.config) for node_id in peer_ids}
+
+    # ---------------------------------------------------------------- pings
+
+    def run_housekeeping(self, core: Core, now: int) -> None:
+        state, entries = self._state, self._uncommitted_entries
+        if core.leader_id and not core.passive and self._node_id in core.configuration.voters:
+            entries.add(max(core.log.last_index, state.leader_commit_index), now)
+            entries.complete(core.commit_index, now)
+            if max(entries.stall_ms(now), self._forwarded_batches.stall_ms(now)) > state.config.propose_retry_ms:
+                self.mark_urgent(now)
+        if now >= self._next_round_at:
+            self._run_round(core, now)
+
+    def next_timer(self, core: Core) -> int:  # noqa: ARG002
+        return self._round_deadline
+
+    def _run_round(self, core: Core, now: int) -> None:
+        state, due_at = self._state, min(now, self._round_deadline)
+        self._last_round_at = now
+        if now - due_at > self.urgent_interval_ms // 3:
+            self.paused_at = now
+        if now < self._fast_until:
+            self._next_round_at = self._round_deadline = now + self.urgent_interval_ms
+            padding_interval_ms = URGENT_ROUNDS_PER_PADDED_PING * self.urgent_interval_ms
+        else:
+            self._next_round_at = now + self._usual_interval_ms
+            self._round_deadline = self._next_round_at + 2 * state.config.heartbeat_ms
+            padding_interval_ms = ELECTION_TIMEOUTS_PER_PADDED_PING * state.config.election_min_ms
+        if not (pinged_ids := self._pinged_ids(core)):
+            self._round_deadline = NEVER
+        for node_id in pinged_ids:
+            padding = peer.PADDING if state.pings[node_id].start_ping(due_at, padding_interval_ms) else b""
+            ping = peer.Ping(peer.UNKNOWN_TIME, padding, due_at, self._is_urgent)
+            self._older_releases.send_ping(core, node_id, ping, self.build_reply, now)
+        self._is_urgent = False
+        latencies_ms = [reply.disk_latency_ms for reply in self._spare_voters.recent_replies(now).values()]
+        core.disk.record_peer_latencies([each for each in latencies_ms if each >= 0])
+        self._track_unresponsive_voters(core, now)
+
+    def _pinged_ids(self, core: Core) -> list[int]:
+        voter_ids = {*core.configuration.voters, *core.configuration.outgoing}
+        is_supported = self._state.feature_level >= features.LATENCY_REPORTS
+        # A leader that is being removed is no member, but the voters depend on it until the change is committed.
+        is_member = core.membership.has_member(self._node_id) or core.role == "leader"
+        return [node_id for node_id in self._state.pings if node_id in voter_ids and is_supported and is_member]
+
+    def _on_ping(self, core: Core, sender: int, ping: peer.Ping, now: int) -> None:
+        if ping.is_urgent:
+            self._speed_up(now)
+        self._state.send(sender, self.build_reply(core, ping.state_time_ms, now))
+
+    def build_reply(self, core: Core, ping_time_ms: int, now: int) -> peer.VoterState:
+        reply, pings = self._spare_voters.build_reply(core, ping_time_ms, now), self._state.pings
+        times = [pings[node_id].times(now) if node_id in pings else (0, 0) for node_id in reply.voter_ids]
+        best_ms, worst_ms = tuple([each[0] for each in times]), tuple([each[1] for each in times])
+        commit_ms = NEVER
+        if core.can_campaign and not core.low_space:
+            disk_ms = {node_id: history.reply.disk_ms for node_id, history in pings.items() if history.reply}
+            link_ms = dict(zip(reply.voter_ids, worst_ms, strict=True))
+            # The election needs this node's own disk, whichever quorum is the fastest.
+            commit_ms = max(core.disk.latency_ms(now), commit_latency_ms(core.configuration, link_ms, disk_ms))
+        return reply._replace(
+            commit_ms=commit_ms,
+            best_ms=best_ms,
+            worst_ms=worst_ms,
+            disk_wait_ms=core.disk.pending_ms(now),
+            write_wait_ms=self.write_wait_ms(now),
+            backoff_ms=self._state.successor_backoff_ms,
+        )
+
+    def write_wait_ms(self, now: int) -> int:
+        """The age of the oldest write whose commit this node awaits."""
+        return max(self._uncommitted_entries.age_ms(now), self._forwarded_batches.age_ms(now))
+
+    def _on_reply(self, core: Core, sender: int, reply: peer.VoterState, now: int) -> None:
+        history = self._state.pings.get(sender)
+        if history is not None and reply.time_ms <= now:
+            history.record_reply(reply, now)
+            if history.has_lost_padding:
+                self._schedule_round(self._last_round_at + 1, now)
+            if sender == core.leader_id:
+                self._state.successor_backoff_ms = reply.backoff_ms
+
+    def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:
+        round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms) if reply.time_ms else 0
+        if reply.time_ms:
+            self._heartbeat_round_trips.observe(round_trip_ms * 1_000_000)
+        if header.sender in core.configuration.voters:
+            self._older_releases.on_heartbeat_reply(core, header.sender, now - round_trip_ms, now)
+        elif header.sender in self._state.pings:
+            # A learner gets no pings.
+            self._state.pings[header.sender].response_ms.appendleft(round_trip_ms)
+
+    # ---------------------------------------------------------------- reports
+
+    def _track_unresponsive_voters(self, core: Core, now: int) -> None:
+        pings, limit_ms = self._state.pings, self._state.config.election_max_ms
+        voter_ids = pings.keys() & core.configuration.voters if core.role == "leader" else set()
+        unresponsive_ids = {node_id for node_id in voter_ids if pings[node_id].times(now).best_ms > limit_ms}
+        for node_id in sorted(unresponsive_ids - self._unresponsive_ids):
+            log.warning(
+                "%s does not respond to this leader's pings; unless it is stopped or its disk is full, check the "
+                "network in both directions, including the MTU",
+                self._describe_node(node_id),
+            )
+        for node_id in sorted(self._unresponsive_ids.intersection(voter_ids) - unresponsive_ids):
+            log.info("%s responds to pings again", self._describe_node(node_id))
+        self._unresponsive_ids = unresponsive_ids
+
+    def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
+        return {"peer_round_trip_seconds": self._heartbeat_round_trips.report()}
+
+    def diagnostics(self, now: int) -> ConsensusDiagnostics:  # noqa: ARG002
+        core = self._state.core
+        pings = self._state.pings.items() if core is not None and core.role == "leader" else ()
+        return {
+            "unresponsive_voters": sorted(self._unresponsive_ids),
+            "round_trips": [(node_id, median_high(each.response_ms)) for node_id, each in pings if each.response_ms],
+        }

@@ -1,0 +1,119 @@
+"""The pings and replies of node 2, also among older releases."""
+
+import pytest
+
+from danube_raft.config import NEVER
+from danube_raft.node.handler import KV, LINKS, LOG, SendFailed
+from danube_raft.wire import local, peer
+from tests.support.stepped.scripted_voters import STEP_MS, UNREACHABLE_MS, follow, lead
+
+
+@pytest.mark.parametrize("round_trip_ms", [{1: 60, 3: 60}, {1: 200, 3: 200}, {1: 0}], ids=str)
+def test_pings_stay_rare_while_no_voter_would_do_better(round_trip_ms):
+    peers = lead(round_trip_ms, between_ms=round_trip_ms.get(3, UNREACHABLE_MS))
+    assert peers.run(5_000) is None
+    peers.received.clear()
+    peers.run(5_000)
+    assert 0 < len(peers.list_received(peer.Ping)) <= 2 * 10
+    assert not peers.list_received(peer.MeasureLatency | peer.LatencyReport)
+
+
+def test_nodes_before_0_6_receive_no_pings():
+    peers = lead({1: 300, 3: 300}, feature_level=5)
+    assert peers.run(3_000) is None
+    assert not peers.list_received(peer.Ping | peer.MeasureLatency | peer.LatencyReport)
+
+
+def test_forwarded_write_without_progress_makes_the_pings_urgent():
+    peers = follow()
+    peers.node.receive_from_peer(1, peer.AppendEntries(1, 1, 1, 0, ()))
+    peers.run(1_000)
+    assert not any(ping.is_urgent for ping in peers.list_received(peer.Ping))
+    peers.node.receive(KV, local.Propose(1, b"batch"))
+    peers.run(1_000)
+    assert peers.list_received(peer.Ping)[-1].is_urgent
+    assert peers.ping().write_wait_ms == 1_000
+
+
+def test_committed_entries_that_do_not_arrive_make_the_pings_urgent():
+    node = follow().node
+    node.receive_from_peer(1, peer.AppendEntries(1, 1, 1, 0, ()))
+    for _ in range(10):
+        node.receive_from_peer(1, peer.Heartbeat(0, 9, 0))
+        node.advance(150)
+    assert node.pop_peer_messages(peer.Ping)[-1][1].is_urgent
+
+
+def test_urgency_ends_and_is_not_passed_on():
+    peers = lead()
+    peers.ping(is_urgent=True)
+    peers.run(3_500)
+    pings = peers.list_received(peer.Ping)
+    assert len(pings) >= 2 * 20
+    assert 0 < 6 * sum(bool(ping.padding) for ping in pings) < len(pings)
+    assert not any(ping.is_urgent for ping in pings)
+    peers.received.clear()
+    peers.run(1_000)
+    assert len(peers.list_received(peer.Ping)) <= 2 * 2
+
+
+def test_late_reply_causes_no_further_padded_ping():
+    peers = lead({1: 1_500, 3: 1_500}, between_ms=1_500)
+    peers.ping(is_urgent=True)
+    peers.run(1_400)
+    pings = peers.list_received(peer.Ping)
+    assert sum(bool(ping.padding) for ping in pings) == 2 < len(pings)
+
+
+def test_leader_names_a_voter_that_gets_only_small_packets(caplog):
+    caplog.set_level("INFO")
+    peers = lead(mtu_ids=(3,), between_ms=UNREACHABLE_MS)
+    for mtu_ids in ((3,), ()):
+        peers.mtu_ids = mtu_ids
+        assert peers.run(4_000) is None
+        assert peers.node.handler._diagnostics(peers.node.now)["unresponsive_voters"] == list(mtu_ids)
+    assert caplog.text.count("(node 3) does not respond to this leader's pings") == 1
+    assert caplog.text.count("(node 3) responds to pings again") == 1
+
+
+def test_follower_that_is_low_on_space_offers_no_succession():
+    peers = follow()
+    peers.run(2_000)
+    assert peers.ping().commit_ms <= STEP_MS
+    peers.node.receive(LOG, local.FreeSpace(0))
+    assert peers.ping().commit_ms == NEVER
+
+
+def test_ping_that_cannot_be_sent_does_not_pause_replication():
+    peers = lead()
+    peers.run(500)
+    peers.node.receive(LINKS, SendFailed(peer.Header(7, 2, 3, 2, 4), peer.Ping(1)))
+    peers.node.receive(KV, local.Propose(1, b"batch"))
+    peers.node.advance(STEP_MS)
+    assert 3 in dict(peers.node.pop_peer_messages(peer.AppendEntries))
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        peer.LatencyReport(-1),
+        peer.LatencyReport(1, 0, 0, (1, 2), (1,), (1, 1)),
+        peer.VoterState(1, True, 0, (1, 2, 3), (), (), 0, (1,), (1,)),
+    ],
+)
+def test_inconsistent_report_is_rejected(report):
+    node = follow().node
+    node.receive_from_peer(3, report)
+    assert node.rejected_messages == 1
+
+
+@pytest.mark.parametrize("release", ["0.6.0", "0.7.0"])
+def test_leader_of_an_older_release_gets_its_echoes_and_reports(release):
+    peers = follow(round_trip_ms={1: 300, 3: 50}, release=release)
+    peers.run(8_000)
+    peers.node.receive_from_peer(1, peer.MeasureLatency())
+    peers.node.receive_from_peer(1, peer.Ping(7, b"x"))
+    peers.run(300)
+    report = peers.list_received(peer.LatencyReport)[-1]
+    assert (report.latency_ms, report.peer_ids, report.best_ms) == (50, (1, 3), (300, 50))
+    assert peers.list_received(peer.PingReply) == [peer.PingReply(7, peer.PADDING)]
