@@ -3,6 +3,7 @@
 import pytest
 
 from danube_raft.wire import peer
+from danube_raft.wire.entry import KIND_BATCH, NO_ORIGIN, Entry
 
 from .cluster import Cluster, cluster_with_leader
 
@@ -24,7 +25,9 @@ def test_election_takes_one_term_however_slow_a_vote_is(slow_node_id):
 def test_voter_does_not_campaign_while_it_persists_its_vote():
     cluster = Cluster()
     cluster.down_nodes, cluster.stalled_disks = {1, 3}, {2}
-    cluster.inject(2, 1, 2, peer.RequestVote(1, 1, False))
+    # The vote waits behind a large entry, so the disk does not count as frozen.
+    cluster.inject(2, 3, 1, peer.AppendEntries(1, 1, 0, 0, (Entry(2, 1, KIND_BATCH, 0, 0, NO_ORIGIN, bytes(5 << 20)),)))
+    cluster.inject(2, 1, 2, peer.RequestVote(2, 1, True))
     cluster.run(1_500)
     assert cluster[2].role == "follower"
 
