@@ -31,7 +31,7 @@ def test_healthy_nodes_serve_despite_known_faults_of_the_leader(name, round_numb
     _assert_passes("known", round_number * len(KNOWN_EPISODES) + list(KNOWN_EPISODES).index(name))
 
 
-@pytest.mark.parametrize("seed", series([0, 1, 10, 91], long=ENUMERATED_COUNTS["three"]))
+@pytest.mark.parametrize("seed", series([0, 10, 91, 140], long=ENUMERATED_COUNTS["three"]))
 def test_two_of_three_nodes_serve_despite_any_faults_of_the_third(seed):
     _assert_passes("three", seed)
 

@@ -17,7 +17,10 @@ class Backlog:
         self._completed_number = self._progress_at = 0
 
     def add(self, number: int, now: int) -> None:
+        """Record the number of the last item. It is lower than before if items were withdrawn."""
         marks = self._marks
+        while marks and marks[-1][1] > number:
+            marks.pop()
         if not marks or number > marks[-1][1]:
             marks.append((marks.pop()[0] if marks and now - marks[-1][0] < RESOLUTION_MS else now, number))
 

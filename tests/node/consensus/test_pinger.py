@@ -2,7 +2,8 @@
 
 import pytest
 
-from danube_raft.config import NEVER
+from danube_raft.config import NEVER, Config
+from danube_raft.node.consensus.backlog import Backlog
 from danube_raft.node.handler import KV, LINKS, LOG, SendFailed
 from danube_raft.wire import local, peer
 from tests.support.stepped.scripted_voters import STEP_MS, UNREACHABLE_MS, follow, lead
@@ -42,6 +43,22 @@ def test_committed_entries_that_do_not_arrive_make_the_pings_urgent():
         node.receive_from_peer(1, peer.Heartbeat(0, 9, 0))
         node.advance(150)
     assert node.pop_peer_messages(peer.Ping)[-1][1].is_urgent
+
+
+def test_truncated_entries_are_no_longer_awaited():
+    entries = Backlog()
+    entries.add(20, 0)
+    entries.add(5, 100)
+    entries.complete(5, 200)
+    assert entries.age_ms(1_000) == 0
+
+
+def test_lost_padding_is_remembered_however_often_it_is_resent():
+    peers = follow(Config(election_min_ms=600, election_max_ms=40_000))
+    peers.run(1_000)
+    peers.mtu_ids = (3,)
+    peers.run(50_000)
+    assert peers.ping().reached_ids == (1,)
 
 
 def test_urgency_ends_and_is_not_passed_on():

@@ -2,6 +2,7 @@
 
 import pytest
 
+from danube_raft.config import Config
 from danube_raft.node.handler import KV
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Member, pack_configuration
@@ -131,9 +132,10 @@ def test_stalled_leader_steps_down_if_its_transfer_fails():
     assert peers.node.handler.report(peers.node.now)["role"] == "follower"
 
 
-@pytest.mark.parametrize("pause_ms", [300, 900, 1_700])
-def test_leader_stays_after_one_interruption(pause_ms):
-    peers = lead()
+@pytest.mark.parametrize("pause_ms", [300, 900, 1_400])
+@pytest.mark.parametrize("heartbeat_ms", [50, 150, 300])
+def test_leader_stays_after_one_interruption(pause_ms, heartbeat_ms):
+    peers = lead(config=Config(heartbeat_ms=heartbeat_ms))
     peers.round_trip_ms = {}
     assert peers.run(pause_ms) is None
     peers.round_trip_ms = {1: 0, 3: 0}
@@ -181,7 +183,7 @@ def test_backoff_doubles_if_the_transfer_has_not_helped(backoff_ms, next_backoff
     assert peers.ping().backoff_ms == next_backoff_ms
 
 
-@pytest.mark.parametrize(("calm_ms", "round_trip_ms", "limit_ms"), [(3_500, 300, 2_500), (0, 1_400, 7_000)])
+@pytest.mark.parametrize(("calm_ms", "round_trip_ms", "limit_ms"), [(10_500, 300, 2_500), (0, 1_400, 5_000)])
 def test_backoff_does_not_delay_a_new_fault_or_prolong_an_outage(calm_ms, round_trip_ms, limit_ms):
     peers = succeed(60_000)
     peers.run(calm_ms)

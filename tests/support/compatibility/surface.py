@@ -34,6 +34,7 @@ from unittest.mock import patch
 
 import danube_raft
 from danube_raft import errors
+from danube_raft.node.condition import Condition
 from tests.support.nodes.ports import free_ports
 
 ENV_PREFIX = "DANUBE_RAFT_"
@@ -352,6 +353,7 @@ def _metrics():
         backup=backup,
         has_etcd_port=True,
         report=lambda _: {"full": True},
+        condition=Condition.from_status({"full": True}),
         dropped_log_lines=lambda: {"log_lines_dropped": 0},
         last_restart=SimpleNamespace(process="etcd", cause="PortInUse"),
     )

@@ -85,8 +85,8 @@ def _make_node(feature_level=features.LATENCY_REPORTS, config=None):
     return node
 
 
-def lead(round_trip_ms=None, feature_level=features.LATENCY_REPORTS, **conditions):
-    node = _make_node(features.BASE)
+def lead(round_trip_ms=None, feature_level=features.LATENCY_REPORTS, config=None, **conditions):
+    node = _make_node(features.BASE, config)
     node.win_election()
     node.receive(KV, local.Applied(0, feature_level=feature_level))
     peers = ScriptedVoters(node, **conditions)

@@ -44,6 +44,7 @@ class LeaderRanking:
 
     `leader_link_ms` has the response times of the leader's links. `measured_commit_ms` is a commit latency that those
     do not show. A rival then has to commit without the leader, because the cause is in that node or its links.
+    `ignores_load` marks a comparison that is unfair if the leader is overloaded, because the rivals carry no load.
     """
 
     def __init__(
@@ -55,11 +56,14 @@ class LeaderRanking:
         margin_ms: int = MIN_GAIN_MS,
         lagging_ids: Collection[int] = (),
         measured_commit_ms: int = 0,
+        *,
+        ignores_load: bool = False,
     ) -> None:
         self._configuration = configuration
         self._states = states
         self.leader_link_ms = leader_link_ms
         self.measured_commit_ms = measured_commit_ms
+        self.ignores_load = ignores_load
         self._margin_ms = margin_ms
         self._disk_ms = {node_id: state.disk_ms for node_id, state in states.items()}
         self.leader_commit_ms = max(measured_commit_ms, commit_latency_ms(configuration, leader_link_ms, self._disk_ms))
@@ -74,6 +78,8 @@ class LeaderRanking:
                     row[other_end] = max(row.get(other_end, 0), worst_ms)
                     if worst_ms > best_ms + MIN_GAIN_MS:
                         self._unsteady_links.add((end, other_end))
+        self.unsteady_ids = {end for end, other_end in self._unsteady_links if other_end != leader_id}
+        """The nodes whose link to a follower has recently had a retransmission or a pause."""
         rival_ids = [voter for voter in configuration.voters if voter in states and voter != leader_id]
         self.better_ids = [
             rival_id

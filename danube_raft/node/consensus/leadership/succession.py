@@ -31,12 +31,11 @@ from danube_raft.node.handler import PEER_SENT_BYTES
 from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
 
-CONFIRMATION_MS = 3_000
+CONFIRMATION_ROUNDS = 20
 QUORUM_SPEED_UP = 3
-OUTAGE_MEMORY_MS = 10_000
-"""Outages within this time add up, so that a link that fails again and again moves the leadership too."""
+MEMORY_MS = 10_000
+"""Outages within this time add up, so that a flapping link counts too. A leader that serves this long has helped."""
 MIN_BACKOFF_MS = 2_000
-MAX_OUTAGE_BACKOFF_MS = 4_000
 MAX_BACKOFF_MS = 60_000
 OVERLOAD_BACKOFF_FACTOR = 10
 MAX_ACCEPTED_DISTANCE_MS = 300
@@ -60,7 +59,7 @@ class _Leadership:
     def __init__(self, backoff_ms: int, sent_bytes: int, now: int) -> None:
         self.elected_at = self.outranked_at = now
         self.outranked_since = NEVER
-        """NEVER once no voter has outranked the leader for `CONFIRMATION_MS`."""
+        """NEVER once no voter has outranked the leader for `CONFIRMATION_ROUNDS`."""
         self.backoff_ms = backoff_ms
         self.timers: dict[int, _Timer] = {}
         self.traffic = Traffic(sent_bytes, now)
@@ -83,6 +82,7 @@ class Succession(Collaborator):
         self._state = state
         self._node_id = state.identity.node_id
         self._pinger = pinger
+        self._confirmation_ms = CONFIRMATION_ROUNDS * pinger.urgent_interval_ms
         self._describe_node = describe_node
         self._on_planned_transfer = on_planned_transfer
         self._leadership: _Leadership | None = None
@@ -115,31 +115,43 @@ class Succession(Collaborator):
 
     def _transfer_if_outranked(self, core: Core, leadership: _Leadership, now: int) -> None:
         state, traffic = self._state, leadership.traffic
-        if now - leadership.outranked_at > CONFIRMATION_MS:
-            leadership.outranked_since, leadership.backoff_ms, state.successor_backoff_ms = NEVER, 0, 0
+        if now - leadership.outranked_at > self._confirmation_ms:
+            leadership.outranked_since = NEVER
+            if now - leadership.outranked_at > MEMORY_MS:
+                leadership.backoff_ms = state.successor_backoff_ms = 0
         traffic.update(state.counters[PEER_SENT_BYTES], now, is_slow=leadership.outranked_since != NEVER)
-        by_pings, by_writes = self._rank(core, leadership, now) or (None, None)
-        if by_pings is None or by_writes is None or not (by_pings.better_ids or by_writes.better_ids):
-            leadership.timers = {key: timer for key, timer in leadership.timers.items() if now < timer.expires_at}
+        ranking = self._rank(core, leadership, now)
+        better_ids, unsteady_ids = (ranking.better_ids, ranking.unsteady_ids) if ranking else ([], set())
+        leadership.timers = {
+            rival_id: timer
+            for rival_id, timer in leadership.timers.items()
+            if rival_id in better_ids or (now < timer.expires_at and rival_id not in unsteady_ids)
+        }
+        if ranking is None or not better_ids:
             return
         leadership.outranked_at, leadership.outranked_since = now, min(leadership.outranked_since, now)
         state.successor_backoff_ms = min(max(MIN_BACKOFF_MS, 2 * leadership.backoff_ms), MAX_BACKOFF_MS)
-        ranking, backoff_ms = by_pings if by_pings.better_ids else by_writes, leadership.backoff_ms
-        is_outage = by_pings.has_outage(state.config.election_min_ms + traffic.queueing_ms)
-        if is_outage:
-            backoff_ms = min(backoff_ms, MAX_OUTAGE_BACKOFF_MS)
-        elif ranking is by_writes and not traffic.has_dropped:
-            backoff_ms = OVERLOAD_BACKOFF_FACTOR * state.successor_backoff_ms
-        if now < leadership.outranked_since + backoff_ms:
+        is_outage = not ranking.ignores_load and ranking.has_outage(state.config.election_min_ms + traffic.queueing_ms)
+        if now < leadership.outranked_since + self._choose_wait_ms(core, leadership, ranking, is_outage, now):
             return
         self._pinger.mark_urgent(now)
-        self._advance_timers(leadership, ranking, by_pings, now + is_outage * OUTAGE_MEMORY_MS, now)
-        if any(leadership.timers[rival_id].elapsed_ms >= CONFIRMATION_MS for rival_id in ranking.better_ids):
+        for rival_id in better_ids:
+            self._advance_timer(leadership, ranking, rival_id, now + is_outage * MEMORY_MS)
+        if any(leadership.timers[rival_id].elapsed_ms >= self._confirmation_ms for rival_id in better_ids):
             leadership.outranked_since, leadership.backoff_ms, leadership.timers = now, state.successor_backoff_ms, {}
             self._transfer(core, ranking, now)
 
-    def _rank(self, core: Core, leadership: _Leadership, now: int) -> tuple[LeaderRanking, LeaderRanking] | None:
-        """Rank the voters by the pings, and by the age of the writes too. None if nothing is slow."""
+    def _choose_wait_ms(
+        self, core: Core, leadership: _Leadership, ranking: LeaderRanking, is_outage: bool, now: int
+    ) -> int:
+        if ranking.ignores_load and not leadership.traffic.has_dropped:
+            return OVERLOAD_BACKOFF_FACTOR * self._state.successor_backoff_ms
+        if _log_stall_ms(core, now):
+            return 0
+        return min(leadership.backoff_ms, MIN_BACKOFF_MS) if is_outage else leadership.backoff_ms
+
+    def _rank(self, core: Core, leadership: _Leadership, now: int) -> LeaderRanking | None:
+        """Rank the voters by what no load explains, or else by the age of the writes too. None if nothing is slow."""
         config, configuration = self._state.config, core.configuration
         states, link_ms, lagging_ids = {}, {}, []
         for node_id in sorted(self._state.pings.keys() & {*configuration.voters, *configuration.outgoing}):
@@ -169,23 +181,20 @@ class Succession(Collaborator):
             return None
         states[self._node_id] = self._pinger.build_reply(core, now, now)
         rank = partial(LeaderRanking, configuration, self._node_id, states, link_ms, lagging_ids=lagging_ids)
-        by_pings = rank(margin_ms + leadership.traffic.queueing_ms, measured_commit_ms=stall_ms)
+        ranking = rank(margin_ms + leadership.traffic.queueing_ms, measured_commit_ms=stall_ms)
+        if ranking.better_ids or leadership.traffic.is_fast:
+            return ranking
         write_ms = max(write_ms, commit_latency_ms(configuration, waits_ms, {}))
         overdue_ms = write_ms if write_ms > config.propose_retry_ms else 0
-        return by_pings, by_pings if leadership.traffic.is_fast else rank(margin_ms, measured_commit_ms=overdue_ms)
+        return rank(margin_ms, measured_commit_ms=overdue_ms, ignores_load=True)
 
-    def _advance_timers(
-        self, leadership: _Leadership, ranking: LeaderRanking, by_pings: LeaderRanking, expires_at: int, now: int
-    ) -> None:
+    def _advance_timer(self, leadership: _Leadership, ranking: LeaderRanking, rival_id: int, expires_at: int) -> None:
         """A timer runs only while replies arrive, so neither an outdated promise nor a single pause completes it."""
-        timers = {key: timer for key, timer in leadership.timers.items() if now < timer.expires_at}
-        for rival_id in ranking.better_ids:
-            replied_at = self._state.pings[rival_id].replied_at
-            timer = leadership.timers.get(rival_id, _Timer(0, NEVER, 0))
-            step_ms = min(max(0, replied_at - timer.updated_at), 2 * self._pinger.urgent_interval_ms)
-            step_ms *= QUORUM_SPEED_UP if by_pings.commits_faster(rival_id) else 1
-            timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, replied_at, max(timer.expires_at, expires_at))
-        leadership.timers = timers
+        timer, replied_at = leadership.timers.get(rival_id, _Timer(0, NEVER, 0)), self._state.pings[rival_id].replied_at
+        step_ms = min(max(0, replied_at - timer.updated_at), 2 * self._pinger.urgent_interval_ms)
+        if ranking.commits_faster(rival_id) and not ranking.ignores_load:
+            step_ms *= QUORUM_SPEED_UP
+        leadership.timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, replied_at, max(timer.expires_at, expires_at))
 
     def _transfer(self, core: Core, ranking: LeaderRanking, now: int) -> None:
         link_ms, match_indexes = ranking.leader_link_ms, core.leadership.match_indexes
@@ -196,7 +205,7 @@ class Succession(Collaborator):
         elif not successor_ids or (are_links_fast and not ranking.measured_commit_ms):
             cause = peer.UNREACHED_VOTER
         else:
-            cause = peer.SLOW_CPU if now - self._pinger.paused_at < CONFIRMATION_MS else peer.SLOW_NETWORK
+            cause = peer.SLOW_CPU if now - self._pinger.paused_at < self._confirmation_ms else peer.SLOW_NETWORK
         successor_ids = successor_ids or ranking.better_ids * (not core.membership.is_changing)
         successor_ids.sort(key=lambda voter: (ranking.count_served_voters(voter), match_indexes[voter]), reverse=True)
         for successor_id in successor_ids:

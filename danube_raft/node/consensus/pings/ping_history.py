@@ -41,8 +41,8 @@ class PingHistory:
         self.replied_at = self.disconnected_at = -NEVER
         self.response_ms: deque[int] = deque(maxlen=MAX_REPLIES)
         """Newest first."""
-        self._pending_pings: deque[int] = deque(maxlen=MAX_PENDING_PINGS)
-        self._pending_padded_pings: deque[int] = deque(maxlen=MAX_REPLIES)
+        self._pending_pings: deque[int] = deque()
+        self._pending_padded_pings: deque[int] = deque()
         self._verified_at = -NEVER
         """The time of the last padded ping that got a reply."""
 
@@ -50,7 +50,10 @@ class PingHistory:
         """Record a ping, and return whether to pad it."""
         is_padding_due = not self._pending_padded_pings and due_at - self._verified_at >= padding_interval_ms
         is_padded = is_padding_due or self.has_lost_padding
-        (self._pending_padded_pings if is_padded else self._pending_pings).append(due_at)
+        pings = self._pending_padded_pings if is_padded else self._pending_pings
+        pings.append(due_at)
+        if len(pings) > MAX_PENDING_PINGS:
+            del pings[1]  # the first shows for how long the peer has been silent
         return is_padded
 
     @property
@@ -60,13 +63,13 @@ class PingHistory:
         return bool(pings) and self.reply is not None and self.reply.time_ms >= pings[-1] + delay_ms
 
     def record_reply(self, reply: peer.VoterState, now: int) -> None:
-        due_at = reply.time_ms
-        if due_at in self._pending_padded_pings:
-            self._verified_at = due_at
-            self._pending_padded_pings.clear()
+        due_at, is_padded = reply.time_ms, reply.time_ms in self._pending_padded_pings
+        pings = self._pending_padded_pings if is_padded else self._pending_pings
+        while pings and pings[0] <= reply.time_ms:
+            due_at = min(due_at, pings.popleft())
+        if is_padded:
+            self._verified_at = reply.time_ms
         else:
-            while self._pending_pings and self._pending_pings[0] <= reply.time_ms:
-                due_at = min(due_at, self._pending_pings.popleft())
             self.response_ms.appendleft(now - due_at)
         if self.reply is None or reply.time_ms >= self.reply.time_ms:
             self.reply, self.replied_at = reply, now
@@ -74,7 +77,7 @@ class PingHistory:
     def times(self, now: int) -> LinkTimes:
         """A peer that persists no entries counts as unreachable."""
         limit_ms, samples = max(2 * self._config.election_max_ms, MIN_RESPONSE_LIMIT_MS), self.response_ms or [0]
-        silent_ms = now - min((*islice(self._pending_pings, 1), *self._pending_padded_pings, now))
+        silent_ms = now - min((*islice(self._pending_pings, 1), *islice(self._pending_padded_pings, 1), now))
         if self.reply is not None and self.reply.disk_latency_ms < 0:
             silent_ms = limit_ms
         figures = min(samples), max(samples), max(islice(samples, RECENT_REPLIES))

@@ -1,7 +1,7 @@
 """Every member pings every voter, which replies with its `VoterState`: its links, its disk and its oldest write.
 
 Pings are sent about twice per second. They become *urgent* for a few seconds if the writes of a voter make no progress,
-or if the leader may have to leave (`leadership/succession.py`). All voters then ping once per heartbeat interval, and
+or if the leader may have to leave (`leadership/succession.py`). All voters then ping three times as often, and
 test sooner whether large packets pass.
 """
 
@@ -24,7 +24,7 @@ from danube_raft.wire import features, local, peer
 from danube_raft.wire.entry import Configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
-MIN_URGENT_INTERVAL_MS = 150
+URGENT_INTERVAL_MS = 150
 URGENT_ROUNDS = 20
 URGENT_ROUNDS_PER_PADDED_PING = 10
 ELECTION_TIMEOUTS_PER_PADDED_PING = 12
@@ -52,7 +52,7 @@ class Pinger(Collaborator):
         self._uncommitted_entries = Backlog()
         self._describe_node = describe_node
         self._usual_interval_ms = state.config.election_min_ms // 2
-        self.urgent_interval_ms = min(max(MIN_URGENT_INTERVAL_MS, state.config.heartbeat_ms), self._usual_interval_ms)
+        self.urgent_interval_ms = max(state.config.heartbeat_ms, min(URGENT_INTERVAL_MS, self._usual_interval_ms // 3))
         self._last_round_at = self._fast_until = -NEVER
         self._next_round_at, self._round_deadline = 0, NEVER
         """Between these times, a round waits for another reason to wake the process."""
@@ -95,6 +95,8 @@ class Pinger(Collaborator):
 
     def run_housekeeping(self, core: Core, now: int) -> None:
         state, entries = self._state, self._uncommitted_entries
+        if core.log.is_installing_snapshot:
+            self._forwarded_batches.clear()
         if core.leader_id and not core.passive and self._node_id in core.configuration.voters:
             entries.add(max(core.log.last_index, state.leader_commit_index), now)
             entries.complete(core.commit_index, now)
