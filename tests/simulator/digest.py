@@ -1,6 +1,8 @@
 """A digest of a node's entire replicated state, which must be bit-for-bit equal on all replicas."""
 
-from hashlib import blake2b
+from hashlib import sha256
+from pickle import Pickler
+from types import SimpleNamespace
 
 
 def state_digest(machine):
@@ -35,4 +37,8 @@ def state_digest(machine):
         ],
         sessions.cached_bytes,
     )
-    return blake2b(repr(state_components).encode(), digest_size=16).hexdigest()
+    digest = sha256()
+    pickler = Pickler(SimpleNamespace(write=digest.update), protocol=5)
+    pickler.fast = True  # without the memo, the output does not depend on which equal objects are identical
+    pickler.dump(state_components)
+    return digest.hexdigest()[:32]
