@@ -382,7 +382,7 @@ class Config:
         doc="Size of the in-memory cache of the newest log entries.")
     read_log_max_bytes: int = setting(DISK, MIB, low=1_024,
         doc="Maximum total size of the log entries read from disk in one batch. While fsync is slow, "
-            "a value of at least 1 MiB grows up to half of `log_cache_bytes`.")
+            "a value of at least 1 MiB grows up to `inflight_max_bytes`.")
     drain_max_messages: int = setting(LOOP, 1_000, low=1, high=100_000,
         doc="Maximum number of messages received from one socket per event-loop iteration.")
     drain_max_ms: int = setting(LOOP, 100, low=1, high=1_000,

@@ -319,9 +319,7 @@ class Core:
         read_results, state.read_results = state.read_results, []
         log_reads, log.read_requests = log.read_requests, []
         if log_reads and state.config.read_log_max_bytes >= MIB:
-            min_bytes = min(
-                READ_BYTES_PER_FSYNC_MS * state.disk.latency_ms(state.now), state.config.log_cache_bytes // 2
-            )
+            min_bytes = min(READ_BYTES_PER_FSYNC_MS * state.disk.latency_ms(state.now), state.config.inflight_max_bytes)
             log_reads = [read._replace(max_bytes=max(read.max_bytes, min_bytes)) for read in log_reads]
         lost_acks, state.lost_acks = tuple(state.lost_acks), []
         role_update = None

@@ -73,7 +73,12 @@ def test_follower_with_full_disk_gets_no_payloads():
 
 
 def test_catch_up_reads_more_at_once_while_fsync_is_slow():
-    cluster = Cluster(append_max_bytes=len(PAYLOAD), log_cache_bytes=40 * len(PAYLOAD), inflight_max_messages=4)
+    cluster = Cluster(
+        append_max_bytes=len(PAYLOAD),
+        log_cache_bytes=4 * len(PAYLOAD),
+        inflight_max_bytes=30 * len(PAYLOAD),
+        inflight_max_messages=4,
+    )
     cluster.elect(1)
     cluster.isolate(3)
     for _ in range(100):

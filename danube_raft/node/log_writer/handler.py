@@ -2,7 +2,8 @@
 
 - Consensus sends Write, InstallPoint, Purge, ReadLog and snapshot jobs. The log-writer executes them in the order in
   which they arrive, except that reads of entries and snapshot chunks go first: they concern only durable data, and
-  a node that catches up would otherwise wait for several fsyncs per read.
+  a node that catches up would otherwise wait for several fsyncs per read. So does a request for the log's outline, if
+  its result is already known.
 - Consecutive Writes share one fsync, up to 1/`MIN_FSYNCS_PER_UNACKED_WINDOW` of the credit that consensus has for
   unacknowledged writes. Writes that arrive during an fsync share the next one, so the first group's ack returns credit
   while the second group is being written. A CommitIndex within a group takes effect after the group's fsync, never
@@ -179,8 +180,9 @@ class LogWriter(Handler):
         self._durable_mark_keeper.tick(now)
         processed_bytes = 0
         # Reads get an iteration of their own, so that their results leave before the next fsync starts.
-        self._has_just_read = bool(self._reads) and not (self._has_just_read and self._jobs)
+        may_read = not (self._has_just_read and self._jobs)
         try:
+            self._has_just_read = may_read and (self._send_outline_early() or bool(self._reads))
             while self._has_just_read and self._reads and processed_bytes < self._write_group_max_bytes:
                 processed_bytes += self._execute_job(self._reads.pop(0))
             while not self._has_just_read and self._jobs and processed_bytes < self._write_group_max_bytes:
@@ -221,6 +223,28 @@ class LogWriter(Handler):
         except Fatal:
             if not self._lost_file:
                 raise
+
+    def _send_outline_early(self) -> bool:
+        """Respond to a GetOutline if the writes before it only extend the last term. Returns True if there was one.
+
+        Invariant: the outline equals the one that the request would get in its turn.
+        """
+        if self._lost_file:
+            return False
+        stored = self._store.last
+        last_index = stored.index
+        for position, job in enumerate(self._jobs):
+            if isinstance(job, local.Write):
+                if job.truncate_from or not job.entries or job.entries[-1].term != stored.term:
+                    break
+                last_index = job.entries[-1].index
+            elif isinstance(job, local.GetOutline) and job.index <= stored.index:
+                del self._jobs[position]
+                self._send(self._read_outline(job, last_index))
+                return True
+            elif not isinstance(job, local.CommitIndex | local.DiskProbe):
+                break
+        return False
 
     def _execute_next_jobs(self, max_bytes: int) -> int:
         """Execute the first job, or the leading group of writes that can share an fsync. Returns the byte count."""
@@ -273,8 +297,11 @@ class LogWriter(Handler):
             if not (self._check_files() or self._read_only):
                 self._durable_mark_keeper.before_snapshot(job.index)
             self._send(local.Chain(*self._store.position_at(job.index)))
-        elif isinstance(job, local.GetOutline | local.CompareEntry):
-            self._send(self._read_for_log_divergence_check(job))
+        elif isinstance(job, local.GetOutline):
+            self._send(self._read_outline(job, self._store.last.index))
+        elif isinstance(job, local.CompareEntry):
+            stored_entries = self._store.read(job.entry.index, job.entry.index, 0)
+            self._send(local.EntryCompared(job.id, stored_entries not in ((), (job.entry,))))
         elif isinstance(job, local.ReadChunk):
             chunk = self._snapshot_io.read(job, self._now)
             self._send(chunk)
@@ -296,14 +323,10 @@ class LogWriter(Handler):
             self._durable_mark_keeper.rewrite()
             self._send(local.DiskProbe())
 
-    def _read_for_log_divergence_check(self, job: local.GetOutline | local.CompareEntry) -> local.Message:
-        """Return what a history check needs from the log."""
+    def _read_outline(self, job: local.GetOutline, last_index: int) -> local.Outline:
         store = self._store
-        if isinstance(job, local.CompareEntry):
-            stored_entries = store.read(job.entry.index, job.entry.index, 0)
-            return local.EntryCompared(job.id, stored_entries not in ((), (job.entry,)))
         term_starts, chain_hash = pack_term_starts(store.term_starts), store.chain_at(job.index)
-        return local.Outline(job.follower_id, job.id, job.index, term_starts, store.last.index, chain_hash)
+        return local.Outline(job.follower_id, job.id, job.index, term_starts, last_index, chain_hash)
 
     def _advance_write_seq(self, seq: int) -> None:
         assert seq == self._last_write_seq + 1, f"write {seq} came after write {self._last_write_seq}"

@@ -3,6 +3,8 @@
 It runs on the in-memory log and is driven in the same way as by the event loop.
 """
 
+from random import Random
+
 import pytest
 
 from danube_raft.config import NEVER, Config
@@ -24,8 +26,10 @@ from danube_raft.wire.local import (
     Durable,
     EntryCompared,
     GetChain,
+    GetOutline,
     InstallPoint,
     LogChunk,
+    Outline,
     Purge,
     ReadChunk,
     ReadLog,
@@ -214,6 +218,32 @@ def test_reads_leave_before_the_next_fsync_and_alternate_with_writes(log):
     assert run_iteration(writer, ReadLog(2, 9, MAX_BYTES)) == [Durable(3)]
     assert writer.next_timer() == 1_001
     assert run_iteration(writer) == [LogChunk(2, (entry(2, 3),))]
+
+
+def test_outline_waits_for_no_append(log):
+    writer = start_writer(log)
+    run_iteration(writer, FIRST_WRITE)
+    (outline,) = run_iteration(writer, write(2, entry(2)), CommitIndex(1), GetOutline(2, 7, 1), write(3, entry(3)))
+    assert (outline.last_index, outline.chain) == (2, log.chain_at(1))
+    assert run_iteration(writer) == [Durable(3)]
+    assert log.groups == [[1], [2, 3]]
+
+
+def test_outline_is_the_same_whether_earlier_writes_are_queued_or_stored():
+    for seed in range(100):
+        rng, jobs, index, term = Random(seed), [], 3, 2
+        for seq in range(2, rng.randint(3, 5)):
+            truncate_from = rng.choice((0, 0, rng.randint(2, index)))
+            index, term = truncate_from or index + 1, term + (rng.random() < 0.2)
+            jobs.append(write(seq, entry(index, term, b"new"), truncate_from=truncate_from))
+        jobs += [Purge(2, 0, b"")] * (rng.random() < 0.2) + [GetOutline(2, 7, rng.randint(1, index + 1))]
+        outlines = []
+        for batches in ([jobs], zip(jobs)):
+            writer = start_writer(CountingLog())
+            run_iteration(writer, write(1, entry(1), entry(2, 2), entry(3, 2), hard_state=HardState(9, 5)))
+            outlines += [each for batch in batches for each in run_iteration(writer, *batch) if type(each) is Outline]
+        queued, stored = outlines
+        assert queued == stored, f"seed {seed}"
 
 
 def test_read_outside_log_returns_empty_chunk(log):
