@@ -59,6 +59,7 @@ class Pinger(Collaborator):
         self._is_urgent = False
         self.paused_at = -NEVER
         """When a round last ran late."""
+        self._leading_since = NEVER
         self._unresponsive_ids: set[int] = set()
         self._heartbeat_round_trips = Histogram()
 
@@ -83,6 +84,7 @@ class Pinger(Collaborator):
     def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
         self._forwarded_batches.clear()
         self._uncommitted_entries.clear()
+        self._leading_since = now if role.role == "leader" else NEVER
 
     def configuration_changed(self, core: Core, configuration: Configuration, now: int) -> None:  # noqa: ARG002
         state = self._state
@@ -189,7 +191,7 @@ class Pinger(Collaborator):
 
     def _track_unresponsive_voters(self, core: Core, now: int) -> None:
         pings, limit_ms = self._state.pings, self._state.config.election_max_ms
-        voter_ids = pings.keys() & core.configuration.voters if core.role == "leader" else set()
+        voter_ids = pings.keys() & core.configuration.voters if now - self._leading_since > limit_ms else set()
         unresponsive_ids = {node_id for node_id in voter_ids if pings[node_id].times(now).best_ms > limit_ms}
         for node_id in sorted(unresponsive_ids - self._unresponsive_ids):
             log.warning(
