@@ -154,7 +154,7 @@ def test_voter_that_is_far_behind_is_no_fast_member_of_a_quorum(lagging_ids, rou
     assert not (lagging_ids and peers.node.handler._state.core.leadership.transfer_target == 3)
 
 
-@pytest.mark.parametrize(("bytes_per_ms", "wait_s"), [(1_000, 3), (2_500, 23), (20_000, None)])
+@pytest.mark.parametrize(("bytes_per_ms", "wait_s"), [(1_000, 3), (2_500, 21), (20_000, None)])
 def test_overdue_writes_move_the_leadership_sooner_if_the_traffic_drops(bytes_per_ms, wait_s):
     peers = lead(bytes_per_ms=2_000)
     peers.run(2_000)

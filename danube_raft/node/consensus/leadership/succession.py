@@ -4,9 +4,10 @@ Promise: if a quorum of voters is healthy and connected among itself, writes at 
 
 1. If a voter that has caught up outranks the leader (`leader_ranking.py`), and its replies keep showing that, the
    leadership moves to it. That takes three seconds, because TCP restores the links of a follower at different times.
-   One second suffices if the pings show that a quorum would gain.
-2. If that did not help, the next leader first waits for a backoff, which doubles each time. A leader whose traffic may
-   explain its slowness (`traffic.py`) waits ten times as long. During an outage, no leader waits for long.
+   One second suffices if a quorum would gain.
+2. If that did not help, the next leader first waits for a backoff, which doubles each time. During an outage, no leader
+   waits for long. If its load may be the cause, even the first leader waits, and ten times as long unless its traffic
+   has dropped (`traffic.py`).
 3. If an operator chose the leader, its distance from a quorum does not count, because the operator has accepted it.
 
 A leader whose disk is nearly full leaves too. Safety does not depend on this module, because a transfer is an ordinary
@@ -144,8 +145,8 @@ class Succession(Collaborator):
     def _choose_wait_ms(
         self, core: Core, leadership: _Leadership, ranking: LeaderRanking, is_outage: bool, now: int
     ) -> int:
-        if ranking.ignores_load and not leadership.traffic.has_dropped:
-            return OVERLOAD_BACKOFF_FACTOR * self._state.successor_backoff_ms
+        if ranking.ignores_load:
+            return self._state.successor_backoff_ms * (1 if leadership.traffic.has_dropped else OVERLOAD_BACKOFF_FACTOR)
         if _log_stall_ms(core, now):
             return 0
         return min(leadership.backoff_ms, MIN_BACKOFF_MS) if is_outage else leadership.backoff_ms
@@ -176,7 +177,7 @@ class Succession(Collaborator):
         # A quorum can commit without the leader's disk, but not for long, because the entries fill its memory.
         stall_ms = _log_stall_ms(core, now)
         waits_ms = {node_id: reply.write_wait_ms for node_id, reply in states.items()}
-        write_ms = self._pinger.write_wait_ms(now)
+        write_ms = self._pinger.write_wait_ms(core, now)
         if max(stall_ms, write_ms, *link_ms.values(), *waits_ms.values()) <= MIN_GAIN_MS:
             return None
         states[self._node_id] = self._pinger.build_reply(core, now, now)
@@ -192,7 +193,7 @@ class Succession(Collaborator):
         """A timer runs only while replies arrive, so neither an outdated promise nor a single pause completes it."""
         timer, replied_at = leadership.timers.get(rival_id, _Timer(0, NEVER, 0)), self._state.pings[rival_id].replied_at
         step_ms = min(max(0, replied_at - timer.updated_at), 2 * self._pinger.urgent_interval_ms)
-        if ranking.commits_faster(rival_id) and not ranking.ignores_load:
+        if ranking.commits_faster(rival_id):
             step_ms *= QUORUM_SPEED_UP
         leadership.timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, replied_at, max(timer.expires_at, expires_at))
 

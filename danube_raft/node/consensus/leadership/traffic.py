@@ -10,7 +10,7 @@ from collections import deque
 
 MARK_INTERVAL_MS = 1_000
 MAX_MARKS = 4
-DROP_RATIO = 0.8
+DROP_RATIO = 0.85
 FAST_BYTES_PER_MS = 10_000
 """A leader that sends at this rate does not count as slow."""
 MAX_QUEUEING_MS = 700

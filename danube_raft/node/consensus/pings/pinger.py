@@ -160,12 +160,13 @@ class Pinger(Collaborator):
             best_ms=best_ms,
             worst_ms=worst_ms,
             disk_wait_ms=core.disk.pending_ms(now),
-            write_wait_ms=self.write_wait_ms(now),
+            write_wait_ms=self.write_wait_ms(core, now),
             backoff_ms=self._state.successor_backoff_ms,
         )
 
-    def write_wait_ms(self, now: int) -> int:
+    def write_wait_ms(self, core: Core, now: int) -> int:
         """The age of the oldest write whose commit this node awaits."""
+        self._uncommitted_entries.complete(core.commit_index, now)
         return max(self._uncommitted_entries.age_ms(now), self._forwarded_batches.age_ms(now))
 
     def _on_reply(self, core: Core, sender: int, reply: peer.VoterState, now: int) -> None:
