@@ -26,6 +26,7 @@ from danube_raft.raft.state import LeadershipTransfer, LeaderState, RaftState
 from danube_raft.wire import peer
 
 TRANSFERRING = "transferring"
+_SLOW_LEADER_CAUSES = (peer.SLOW_NETWORK, peer.SLOW_CPU)
 
 
 def start(state: RaftState, target_id: int, cause: str = "") -> Rejection | None:
@@ -38,7 +39,7 @@ def start(state: RaftState, target_id: int, cause: str = "") -> Rejection | None
         return (
             None if leader_state.transfer.target == target_id else Rejection(TRANSFERRING, leader_state.transfer.target)
         )
-    if not _is_eligible_transfer_target(state, leader_state, target_id):
+    if not _is_eligible_transfer_target(state, leader_state, target_id, cause):
         return Rejection("unfit", 0)
     deadline = state.now + state.config.election_min_ms
     leader_state.transfer = state.last_transfer = LeadershipTransfer(target_id, deadline, cause)
@@ -85,7 +86,7 @@ def maybe_send_timeout_now(state: RaftState, leader_state: LeaderState) -> None:
     """Send TimeoutNow to the target if it has the whole log on disk, or if this leader is too slow to wait for that."""
     transfer = leader_state.transfer
     if transfer is not None and (
-        transfer.cause in (peer.SLOW_NETWORK, peer.SLOW_CPU)
+        transfer.cause in _SLOW_LEADER_CAUSES
         or leader_state.peers[transfer.target].quorum_match_index == state.log.last_index
     ):
         state.send(transfer.target, peer.TimeoutNow(transfer.cause))
@@ -108,12 +109,13 @@ def tick(state: RaftState, leader_state: LeaderState) -> None:
     maybe_send_timeout_now(state, leader_state)
 
 
-def _is_eligible_transfer_target(state: RaftState, leader_state: LeaderState, peer_id: int) -> bool:
+def _is_eligible_transfer_target(state: RaftState, leader_state: LeaderState, peer_id: int, cause: str = "") -> bool:
     progress = leader_state.peers.get(peer_id)
     return (
         progress is not None
         and peer_id in state.membership.voters
         and progress.quorum_match_index > 0
         and progress.state != SNAPSHOT
-        and state.now - progress.replied_at < state.config.election_min_ms
+        # A slow leader is itself the reason for late replies.
+        and (state.now - progress.replied_at < state.config.election_min_ms or cause in _SLOW_LEADER_CAUSES)
     )

@@ -19,10 +19,11 @@ def test_leader_behind_slow_link_transfers_and_logs_the_cause(caplog, release):
     assert "handed over leadership because it was slow: its network delays or loses packets" in caplog.text
 
 
-def test_leader_transfers_after_repeated_pauses_but_not_after_one():
+@pytest.mark.parametrize("pause_ms", [400, 1_050])
+def test_leader_transfers_after_repeated_pauses_but_not_after_one(pause_ms):
     peers, transfers = lead(), []
     for _ in range(8):
-        peers.node.now += 400
+        peers.node.now += pause_ms
         peers.node.tick()
         transfers.append(peers.run(100))
     assert transfers[:2] == [None, None]

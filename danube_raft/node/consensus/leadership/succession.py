@@ -33,6 +33,7 @@ from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
 
 CONFIRMATION_ROUNDS = 20
+MAX_ROUNDS_PER_REPLY = 3
 QUORUM_SPEED_UP = 3
 MEMORY_MS = 10_000
 """Outages within this time add up, so that a flapping link counts too. A leader that serves this long has helped."""
@@ -145,6 +146,8 @@ class Succession(Collaborator):
     def _choose_wait_ms(
         self, core: Core, leadership: _Leadership, ranking: LeaderRanking, is_outage: bool, now: int
     ) -> int:
+        if ranking.ignores_load and leadership.traffic.is_fast:
+            return NEVER
         if ranking.ignores_load:
             return self._state.successor_backoff_ms * (1 if leadership.traffic.has_dropped else OVERLOAD_BACKOFF_FACTOR)
         if _log_stall_ms(core, now):
@@ -183,7 +186,7 @@ class Succession(Collaborator):
         states[self._node_id] = self._pinger.build_reply(core, now, now)
         rank = partial(LeaderRanking, configuration, self._node_id, states, link_ms, lagging_ids=lagging_ids)
         ranking = rank(margin_ms + leadership.traffic.queueing_ms, measured_commit_ms=stall_ms)
-        if ranking.better_ids or leadership.traffic.is_fast:
+        if ranking.better_ids:
             return ranking
         write_ms = max(write_ms, commit_latency_ms(configuration, waits_ms, {}))
         overdue_ms = write_ms if write_ms > config.propose_retry_ms else 0
@@ -192,7 +195,7 @@ class Succession(Collaborator):
     def _advance_timer(self, leadership: _Leadership, ranking: LeaderRanking, rival_id: int, expires_at: int) -> None:
         """A timer runs only while replies arrive, so neither an outdated promise nor a single pause completes it."""
         timer, replied_at = leadership.timers.get(rival_id, _Timer(0, NEVER, 0)), self._state.pings[rival_id].replied_at
-        step_ms = min(max(0, replied_at - timer.updated_at), 2 * self._pinger.urgent_interval_ms)
+        step_ms = min(max(0, replied_at - timer.updated_at), MAX_ROUNDS_PER_REPLY * self._pinger.urgent_interval_ms)
         if ranking.commits_faster(rival_id):
             step_ms *= QUORUM_SPEED_UP
         leadership.timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, replied_at, max(timer.expires_at, expires_at))

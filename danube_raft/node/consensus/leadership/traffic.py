@@ -11,10 +11,15 @@ from collections import deque
 MARK_INTERVAL_MS = 1_000
 MAX_MARKS = 4
 DROP_RATIO = 0.85
-FAST_BYTES_PER_MS = 10_000
-"""A leader that sends at this rate does not count as slow."""
+FAST_BYTES_PER_MS = 5_000
+"""Overdue writes do not count against a leader that sends at this rate."""
 MAX_QUEUEING_MS = 700
 """A full link delays pings too, by the length of its router's queue."""
+
+
+def _bytes_per_ms(first_mark: tuple[int, int], last_mark: tuple[int, int]) -> int:
+    """A mark is a time, and the bytes that were sent until then."""
+    return (last_mark[1] - first_mark[1]) // max(last_mark[0] - first_mark[0], MARK_INTERVAL_MS)
 
 
 class Traffic:
@@ -22,16 +27,18 @@ class Traffic:
 
     def __init__(self, sent_bytes: int, now: int) -> None:
         self._marks = deque([(now, sent_bytes)] * 2, maxlen=MAX_MARKS)
+        self._onset = self._marks[0]
         self._usual_bytes_per_ms = self._bytes_per_ms = 0
+        """Before and since the onset of the slowness."""
 
     def update(self, sent_bytes: int, now: int, *, is_slow: bool) -> None:
         marks = self._marks
-        if not is_slow and now - marks[-1][0] >= MARK_INTERVAL_MS:
+        if now - marks[-1][0] >= MARK_INTERVAL_MS:
             marks.append((now, sent_bytes))
-        # The last mark may already include the burst that has made the leader slow.
-        (first_at, first_bytes), (onset_at, onset_bytes) = marks[0], marks[-2]
-        self._usual_bytes_per_ms = (onset_bytes - first_bytes) // max(onset_at - first_at, MARK_INTERVAL_MS)
-        self._bytes_per_ms = (sent_bytes - onset_bytes) // max(now - onset_at, MARK_INTERVAL_MS)
+        if not is_slow:
+            # The last mark may already include the burst that is about to make the leader slow.
+            self._onset, self._usual_bytes_per_ms = marks[-2], _bytes_per_ms(marks[0], marks[-2])
+        self._bytes_per_ms = _bytes_per_ms(self._onset, (now, sent_bytes))
 
     @property
     def has_dropped(self) -> bool:
@@ -39,7 +46,7 @@ class Traffic:
 
     @property
     def is_fast(self) -> bool:
-        return self._bytes_per_ms >= FAST_BYTES_PER_MS
+        return _bytes_per_ms(self._marks[0], self._marks[-1]) >= FAST_BYTES_PER_MS
 
     @property
     def queueing_ms(self) -> int:
