@@ -16,7 +16,7 @@ import zmq
 
 from danube_raft.client.core import link
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.poller import new_poller
+from danube_raft.client.runtime.poller import new_poller
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.node.transport import local_edge
 from tests.support.client.interrupts import Alarm, assert_no_leaks

@@ -195,7 +195,9 @@ def _module(path):
     return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
 
 
-@pytest.mark.parametrize(("package", "forbidden"), [("core", ("aio", "sync")), ("aio", ("sync",))])
+@pytest.mark.parametrize(
+    ("package", "forbidden"), [("core", ("aio", "sync")), ("runtime", ("aio", "sync")), ("aio", ("sync",))]
+)
 def test_client_packages_import_only_lower_layers(package, forbidden):
     prefixes = tuple(f"danube_raft.client.{name}" for name in forbidden)
     paths = sorted(ROOT.glob(f"danube_raft/client/{package}/*.py"))

@@ -305,9 +305,11 @@ def test_bulk_write_with_on_error_survives_timeout_if_cluster_is_up(open_store, 
     assert failures == [(("/k/0", 0), errors.Uncertain)]
 
 
-def test_sync_store_rejects_async_callback(danube_store):
-    async def on_error(item, error):
-        pass
+def test_sync_store_awaits_async_callbacks(danube_store):
+    keys = []
 
-    with pytest.raises(errors.InvalidArgument, match="must not be async"):
-        danube_store.put_many({"/a": {1}}, on_error=on_error)
+    async def report(item, _):
+        keys.append(item[0])
+
+    danube_store.put_many({"/a": {1}, "/b": 1}, on_result=report, on_error=report)
+    assert keys == ["/a", "/b"]

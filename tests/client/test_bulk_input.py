@@ -273,9 +273,12 @@ def test_interrupted_put_many_adds_item_counts_to_the_exception(node):
             store.put_many(generate(FrozenInterrupt))
 
 
-def test_async_on_incomplete_is_rejected(store):
-    async def on_incomplete(_):
-        pass
+def test_async_on_incomplete_is_awaited(store):
+    reports = []
 
-    with pytest.raises(errors.InvalidArgument, match="must not be async"):
-        store.put_many(ITEMS, on_incomplete=on_incomplete)
+    async def on_incomplete(incomplete):
+        reports.append(type(incomplete))
+
+    with pytest.raises(ZeroDivisionError):
+        store.put_many(ITEMS, on_result=lambda *_: 1 / 0, on_incomplete=on_incomplete)
+    assert reports == [errors.Incomplete]

@@ -8,7 +8,7 @@ import pytest
 
 from danube_raft import AsyncMetadataStore, MetadataStore, errors
 from danube_raft.client.core import call, endpoints, watch_connection
-from danube_raft.client.core.claim import run_claimed
+from danube_raft.client.runtime.claim import run_claimed
 from danube_raft.wire import client as wire
 from tests.support.client.fake_node import DISCONNECT, DROP
 

@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import queue
+import random
 import select
 import threading
 import traceback
@@ -224,12 +226,28 @@ def test_mirror_wait_times_out_despite_blocked_callback(danube_store):
         unblock.set()
 
 
-def test_async_listener_is_rejected(danube_store):
-    async def listener(_):
-        """The client would never await this listener."""
+def test_async_on_change_keeps_order_survives_errors_and_is_cancelled(danube_store):
+    finished, generator = queue.SimpleQueue(), random.Random(1)
 
-    with danube_store.lease() as lease, pytest.raises(errors.InvalidArgument, match="a regular function"):
-        lease.add_listener(listener)
+    async def on_change(events):
+        for event in events:
+            value = event.record.value
+            for _ in range(generator.randrange(20)):
+                await asyncio.to_thread(int)
+            finished.put(value)
+            if value == 29:
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    finished.put("cancelled")
+            if generator.random() < 0.3:
+                raise generator.choice([ValueError, asyncio.CancelledError])
+
+    with danube_store.mirror("/ordered", on_change=on_change):
+        danube_store.put_many(("/ordered", value) for value in range(35))
+        assert [finished.get(timeout=20) for _ in range(30)] == list(range(30))
+    assert finished.get(timeout=20) == "cancelled"
+    assert finished.empty()
 
 
 def test_sync_callbacks_and_log_handlers_see_no_running_loop(danube_store):

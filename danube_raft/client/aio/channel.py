@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import math
 from collections.abc import AsyncIterable, Callable, Iterable
 from functools import partial
@@ -22,10 +21,10 @@ from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
-from danube_raft.client.aio.executor import run_blocking
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure, Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
 from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
+from danube_raft.client.runtime.executor import run_blocking
 
 T = TypeVar("T")
 AsyncItems: TypeAlias = Iterable[T] | AsyncIterable[T]
@@ -48,13 +47,6 @@ def resolve_future(future: asyncio.Future[None]) -> None:
     """Set the result of a future that several timers and descriptors may set."""
     if not future.done():
         future.set_result(None)
-
-
-async def run_callback(callback: Callable[..., object], *args: Any) -> None:
-    """Call a function or a coroutine function of the application."""
-    result = callback(*args)
-    if result is not None and inspect.isawaitable(result):
-        await result
 
 
 class _LinkPoller:

@@ -21,15 +21,14 @@ from types import TracebackType
 from typing import Self
 
 from danube_raft.client.aio.requests import AsyncStoreBase
+from danube_raft.client.aio.subscriber import Subscriber
 from danube_raft.client.core.call import RETRYABLE_ERRORS
-from danube_raft.client.core.callback import call_soon
 from danube_raft.client.state import Listener, State
 from danube_raft.errors import (
     ClusterIdMismatch,
     Compacted,
     Fatal,
     FutureRevision,
-    InvalidArgument,
     NoConnection,
     Rejected,
 )
@@ -48,7 +47,7 @@ class AsyncManagedResource(ABC):
         self._store = store
         self._is_claimed = False
         """Whether a call of `open` is in progress, or has started the background task."""
-        self._listeners: list[Listener] = []
+        self._listeners: list[Subscriber[State]] = []
         self._notified_state = State.CONNECTED
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that runs the background task, or None before `open`."""
@@ -61,22 +60,21 @@ class AsyncManagedResource(ABC):
     def add_listener(self, listener: Listener) -> None:
         """Register a callback that receives each new `State` shortly after the state changes.
 
-        If the object is open and not `CONNECTED`, the listener is also called with the current state. It must be a
-        regular function that returns quickly, because it blocks all background work, including lease renewals.
+        If the object is open and not `CONNECTED`, the listener is also called with the current state. It may be
+        `async def`. It must not block, because that delays all background work, including lease renewals.
         """
-        if inspect.iscoroutinefunction(listener):
-            raise InvalidArgument("a listener must not be async: use a regular function, which may create a task")
+        subscriber = Subscriber(listener)
         if self._loop is None:
-            self._listeners.append(listener)
+            self._listeners.append(subscriber)
             return
         if not self._is_forked:
             with suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._register_listener, listener)
+                self._loop.call_soon_threadsafe(self._register_listener, subscriber)
 
-    def _register_listener(self, listener: Listener) -> None:
+    def _register_listener(self, listener: Subscriber[State]) -> None:
         self._notify_listeners(self.state)
         if self._notified_state is not State.CONNECTED:
-            call_soon(listener, self._notified_state)
+            listener.notify(self._notified_state)
         self._listeners.append(listener)
 
     @abstractmethod
@@ -125,7 +123,7 @@ class AsyncManagedResource(ABC):
         if state is not self._notified_state:
             self._notified_state = state
             for listener in self._listeners:
-                call_soon(listener, state)
+                listener.notify(state)
 
     def _report_unexpected_error(self, error: Exception) -> Rejected:
         """Log an unexpected exception of the background task, and return the error to raise to the application."""
@@ -135,3 +133,9 @@ class AsyncManagedResource(ABC):
         failure = Rejected(f"the background task stopped because of a bug: {error!r}")
         failure.__cause__ = error
         return failure
+
+
+async def finish_callback(_store: AsyncStoreBase, result: object) -> None:
+    """Await the result of a request's callback, if it is awaitable."""
+    if result is not None and inspect.isawaitable(result):
+        await result

@@ -10,7 +10,6 @@ that the client has seen. The only exception is a replaced cluster, for example 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -24,8 +23,8 @@ from danube_raft.client.aio.managed import (
     AsyncManagedResource,
 )
 from danube_raft.client.aio.requests import AsyncStoreBase
+from danube_raft.client.aio.subscriber import Subscriber
 from danube_raft.client.aio.watch import AsyncWatch
-from danube_raft.client.core.callback import call_soon, get_callback_timer
 from danube_raft.client.core.endpoints import MEMBER_DISCOVERY_INTERVAL_MS
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.mirror_state import MirrorContents, MirrorMapping
@@ -34,7 +33,6 @@ from danube_raft.client.record import Event
 from danube_raft.client.state import State
 from danube_raft.errors import (
     DanubeRaftError,
-    InvalidArgument,
     PermissionDenied,
     Rejected,
     Timeout,
@@ -234,12 +232,16 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
     """
 
     def __init__(self, store: AsyncStoreBase, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
-        if inspect.iscoroutinefunction(on_change):
-            raise InvalidArgument("on_change must not be async: use a regular function, which may create a task")
         self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None)
         AsyncConnection.__init__(self, store)
         MirrorMapping.__init__(self, self.contents)
-        self._on_change = on_change
+        self._on_change = None if on_change is None else Subscriber(on_change)
+
+    async def aclose(self) -> None:
+        """Close the mirror, and cancel the calls of an async `on_change`. In a forked process, this does nothing."""
+        if self._on_change is not None and self._can_close():
+            self._on_change.close()
+        await super().aclose()
 
     async def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
         """Wait until the mirror has reached `revision`, for example to read your own write.
@@ -263,18 +265,20 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
             changes = await contents.replace(records, revision)
             if self._watch_task is None and self._on_change is not None and not self._is_stopped:
                 # If the first call fails, `open` raises its error. Later errors are only logged.
-                await get_callback_timer().run_and_wait(self._on_change, changes)
+                await self._on_change.call(changes)
             else:
                 self._notify_on_change(changes)
             exit_stack.pop_all()
         return watch
 
     async def _apply_events(self, events: Sequence[Event], revision: int) -> None:
+        if self._on_change is not None:
+            await self._on_change.wait_for_capacity()
         self._notify_on_change(await self._contents.apply((event.record for event in events), revision))
 
     def _notify_on_change(self, changes: list[Event]) -> None:
         if self._on_change is not None and changes and not self._is_stopped:
-            call_soon(self._on_change, changes)
+            self._on_change.notify(changes)
 
     def _stop(self, error: DanubeRaftError) -> None:
         self._contents.fail(error)

@@ -14,12 +14,14 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
+from types import CoroutineType
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
-from danube_raft.client.aio.channel import AsyncItems, run_callback, run_in_thread, sleep_ms
+from danube_raft.client.aio.channel import AsyncItems, run_in_thread, sleep_ms
 from danube_raft.client.aio.election import AsyncElection
 from danube_raft.client.aio.leadership import AsyncLeadershipHandle
 from danube_raft.client.aio.lease import AsyncLease, AsyncLock
+from danube_raft.client.aio.managed import finish_callback
 from danube_raft.client.aio.mirror import AsyncConnection, AsyncMirror
 from danube_raft.client.aio.reader import AsyncInputReader
 from danube_raft.client.aio.requests import AsyncStoreBase, Consistency
@@ -543,13 +545,18 @@ class AsyncMetadataStore(AsyncStoreBase):
         on_error: Callable[[Any, DanubeRaftError], object] | None,
         on_incomplete: Callable[[Incomplete], object] | None,
     ) -> int:
-        with IncompleteReporter(backlog, on_incomplete) as incomplete_reporter:
-            reader = self._create_input_reader(items, backlog)
-            async with reader, aclosing(self._run_pipelined(reader, SESSION, on_error is None, True)) as results:
-                cause = await _report_write_results(results, backlog, on_result, on_error)
-            if cause is not None:
-                raise incomplete_reporter.build_error(cause)
-            return backlog.success_count
+        incomplete_reporter = IncompleteReporter(backlog, on_incomplete)
+        try:
+            with incomplete_reporter:
+                reader = self._create_input_reader(items, backlog)
+                async with reader, aclosing(self._run_pipelined(reader, SESSION, on_error is None, True)) as results:
+                    cause = await _report_write_results(self, results, backlog, on_result, on_error)
+                if cause is not None:
+                    raise incomplete_reporter.build_error(cause)
+                return backlog.success_count
+        finally:
+            if isinstance(incomplete_reporter.callback_result, CoroutineType):
+                await finish_callback(self, incomplete_reporter.callback_result)
 
     def _create_input_reader(self, items: AsyncItems[Any], backlog: Backlog) -> AsyncInputReader:
         self._pool.check_usable()
@@ -708,7 +715,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         Args:
             prefix: The key prefix to mirror.
             on_change: Called first with all existing records, then with the events of each revision after the mirror
-                has applied them. It must be a regular function that returns quickly.
+                has applied them. It may be `async def`, and must not block.
             max_bytes: Memory limit in bytes. If the records exceed it, the mirror fails with `RequestTooLarge`.
         """
         return AsyncMirror(self, prefix, on_change, max_bytes)
@@ -969,7 +976,9 @@ class AsyncMetadataStore(AsyncStoreBase):
         while not response["done"]:
             change_may_have_started |= response["node_id"] != 0
             if progress is not None:
-                progress(response)
+                result = progress(response)
+                if isinstance(result, CoroutineType):
+                    await finish_callback(self, result)
             await sleep_ms(min(operation.MEMBER_CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
             remaining_ms = round(deadline - now_ms())
             if remaining_ms <= 0:
@@ -1238,6 +1247,7 @@ class AsyncMetadataStore(AsyncStoreBase):
 
 
 async def _report_write_results(
+    store: AsyncStoreBase,
     results: AsyncIterator[list[Job] | DanubeRaftError],
     backlog: Backlog,
     on_result: Callable[[Any, Any], object] | None,
@@ -1251,11 +1261,11 @@ async def _report_write_results(
             if job.error is None:
                 backlog.success_count += bool(job.result)
                 if on_result is not None:
-                    await run_callback(on_result, job.item, job.result)
+                    await finish_callback(store, on_result(job.item, job.result))
             elif on_error is None:
                 backlog.failures[backlog.reported_count] = (job.item, job.error)
             else:
-                await run_callback(on_error, job.item, job.error)
+                await finish_callback(store, on_error(job.item, job.error))
             backlog.remove_oldest_item()
     if not backlog.failures:
         return None

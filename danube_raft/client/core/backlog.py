@@ -11,7 +11,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -20,7 +19,7 @@ from typing import Any, Self
 
 from danube_raft.client.core import pipeline
 from danube_raft.client.core.pipeline import Job
-from danube_raft.errors import DanubeRaftError, Incomplete, InvalidArgument, Uncertain
+from danube_raft.errors import DanubeRaftError, Incomplete, Uncertain
 
 INTERRUPTED_MESSAGE = "the call was interrupted while the write was in flight; it may have been applied"
 
@@ -136,8 +135,8 @@ class IncompleteReporter:
     """
 
     def __init__(self, backlog: Backlog, on_incomplete: Callable[[Incomplete], object] | None) -> None:
-        if inspect.iscoroutinefunction(on_incomplete):
-            raise InvalidArgument("on_incomplete must not be async, because it also runs during cancellation")
+        self.callback_result: object = None
+        """The result of `on_incomplete`. If it is a coroutine, the caller must run it."""
         self._backlog = backlog
         self._on_incomplete = on_incomplete
         self._incomplete_error: Incomplete | None = None
@@ -160,7 +159,7 @@ class IncompleteReporter:
             self._incomplete_error if error is self._incomplete_error else self._backlog.build_incomplete_error(error)
         )
         if self._on_incomplete is not None:
-            self._on_incomplete(incomplete_error)
+            self.callback_result = self._on_incomplete(incomplete_error)
         elif error is not incomplete_error and (incomplete_error.failures or incomplete_error.unsent):
             # Some exceptions, such as frozen dataclasses, reject notes.
             with suppress(AttributeError):

@@ -27,13 +27,13 @@ import math
 from typing import NamedTuple, cast
 
 from danube_raft import errors
-from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.hedging import MAX_HEDGED_REQUEST_BYTES, has_omitted_records
 from danube_raft.client.core.large_request import LIMIT_ERRORS, LargeRequest
 from danube_raft.client.core.probing import JUDGE_INTERVAL_FRACTION, ROUND_INTERVAL_FRACTION, Probe, ProbeRound
 from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES, RETRY_SHARE, RetryBudget
 from danube_raft.client.core.session import ClientSession, SessionToken
+from danube_raft.client.runtime.claim import Claim
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, limits

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
 from pathlib import PurePath
+from types import CoroutineType
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -32,6 +33,22 @@ class _Invocation(NamedTuple):
     callback: Callable[..., object]
     started_at: float
     ended_at: float
+
+
+class CoroutineCatcher:
+    """Calls a callback, and passes on the coroutine that it returns, if any."""
+
+    def __init__(self, callback: Callable[[Any], object], on_coroutine: Callable[[Any], object]) -> None:
+        self.callback = callback
+        self._on_coroutine = on_coroutine
+
+    def __call__(self, argument: object) -> None:
+        """Call the callback."""
+        if isinstance(result := self.callback(argument), CoroutineType):
+            self._on_coroutine(result)
+
+    def __repr__(self) -> str:
+        return repr(self.callback)
 
 
 class CallbackTimer:
@@ -118,6 +135,8 @@ def call_soon(callback: Callable[[T], object], argument: T) -> None:
 
 def _describe_callback(callback: Callable[..., object]) -> str:
     """Return the qualified name and source location of a callback."""
+    if isinstance(callback, CoroutineCatcher):
+        callback = callback.callback
     while isinstance(callback, partial):
         callback = callback.func
     name = getattr(callback, "__qualname__", type(callback).__qualname__)

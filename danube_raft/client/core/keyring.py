@@ -24,7 +24,7 @@ from zmq.utils import z85
 
 from danube_raft.client.core.endpoints import QUOTES_AND_WHITESPACE
 from danube_raft.client.core.port_probe import CurveKey, PortState, probe_client_port
-from danube_raft.client.core.shield import run_shielded
+from danube_raft.client.runtime.shield import run_shielded
 from danube_raft.errors import ConfigInvalid, InvalidArgument
 from danube_raft.net import is_unix_endpoint
 from danube_raft.wire import credentials

@@ -35,10 +35,10 @@ import zmq
 import zmq.backend
 
 from danube_raft.client.core.keyring import HandshakeFailure, Keyring
-from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS, CurveKey
 from danube_raft.client.core.probing import PROBE_LINK_PREFIX
-from danube_raft.client.core.shield import run_shielded
+from danube_raft.client.runtime.poller import new_poller
+from danube_raft.client.runtime.shield import run_shielded
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected
 from danube_raft.net import enable_keepalive, ipc_url, is_ip_address, is_unix_endpoint, resolve_in_background

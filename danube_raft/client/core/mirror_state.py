@@ -39,9 +39,9 @@ from weakref import ref
 
 from sortedcontainers import SortedList
 
-from danube_raft.client.core.claim_lock import ClaimLock
 from danube_raft.client.core.link import FORKED_MESSAGE, ITEMS_PER_YIELD, yield_control
 from danube_raft.client.record import DELETE, PUT, Event, Record
+from danube_raft.client.runtime.claim_lock import ClaimLock
 from danube_raft.errors import DanubeRaftError, Rejected, RequestTooLarge
 from danube_raft.wire.byte_key import has_prefix, to_key
 from danube_raft.wire.permissions import children_prefix

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import zmq
 
-from danube_raft.client.core.poller import new_poller
+from danube_raft.client.runtime.poller import new_poller
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
 from danube_raft.wire.address import split_host_port
 

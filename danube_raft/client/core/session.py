@@ -6,7 +6,7 @@ import itertools
 import random
 from typing import NamedTuple
 
-from danube_raft.client.core.claim import Claim, new_atomic_section
+from danube_raft.client.runtime.claim import Claim, new_atomic_section
 from danube_raft.wire import limits
 from danube_raft.wire.codec import new_tuple
 

@@ -9,10 +9,10 @@ asyncio client is garbage-collected. Only the synchronous client and its connect
 that client.
 
 Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself. They
-start, stop and wake the thread in shielded code (`core/shield.py`), because asyncio is not safe against interrupts.
+start, stop and wake the thread in shielded code (`runtime/shield.py`), because asyncio is not safe against interrupts.
 
-Callbacks run in this thread while the loop is hidden, because libraries such as Django reject blocking calls wherever a
-loop runs. They can still create tasks (`loop_fallback.py`). Under gevent, see `native_thread.py`.
+Callbacks run in this thread. The loop is hidden from plain functions (`runtime/loop_fallback.py`), because libraries
+such as Django reject blocking calls wherever a loop runs. Under gevent, see `runtime/native_thread.py`.
 
 The thread does not run in a forked process, or during interpreter shutdown, when Python stops threads before it
 collects the remaining objects. If one of those objects closes a lease, the lease is revoked without the thread.
@@ -37,16 +37,16 @@ from danube_raft.client.core.call import MAX_TIMEOUT_MS
 from danube_raft.client.core.callback import CallbackTimer, get_callback_timer, set_callback_timer
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import lease_revoke
-from danube_raft.client.core.poller import Inbox, new_inbox
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.shield import (
+from danube_raft.client.runtime.loop_fallback import BackgroundLoop, HiddenLoopCallbacks
+from danube_raft.client.runtime.poller import Inbox, new_inbox
+from danube_raft.client.runtime.shield import (
     ThreadFinalizer,
     can_wait_for_thread,
     run_shielded,
     run_with_cleanup_on_error,
     wait_for_exit,
 )
-from danube_raft.client.sync.loop_fallback import call_with_loop_fallback
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.requests import StoreBase
 from danube_raft.errors import DanubeRaftError, Rejected, Timeout
@@ -127,9 +127,8 @@ class _StandardThread:
     """The `LoopThread` of an application that gevent has not patched."""
 
     def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> None:
-        # The default loop of Windows cannot wait for the sockets of ZeroMQ.
-        self.loop: asyncio.AbstractEventLoop = asyncio.SelectorEventLoop()
-        self.callbacks = _HiddenLoopCallbacks()
+        self.loop: asyncio.AbstractEventLoop = BackgroundLoop()
+        self.callbacks = HiddenLoopCallbacks()
         self._thread = threading.Thread(target=run_loop, args=(self.loop,), name="danube-raft-background", daemon=True)
         try:
             self._thread.start()
@@ -146,27 +145,12 @@ class _StandardThread:
         return threading.get_native_id() == self._thread.native_id and not self.loop.is_closed()
 
 
-class _HiddenLoopCallbacks(CallbackTimer):
-    def _invoke(self, callback: Callable[[Any], object], argument: Any) -> None:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        # Since Python 3.14, a task that is still entered keeps the callback from running a loop of its own.
-        if task is not None:
-            asyncio._leave_task(loop, task)
-        asyncio._set_running_loop(None)
-        try:
-            call_with_loop_fallback(lambda: loop, callback, argument)
-        finally:
-            asyncio._set_running_loop(loop)
-            if task is not None:
-                asyncio._enter_task(loop, task)
-
-
 def _start_loop_thread(run_loop: Callable[[asyncio.AbstractEventLoop], None]) -> LoopThread:
     if not has_any_patch():
         return _StandardThread(run_loop)
-    from danube_raft.client.sync.native_thread import NativeThread  # noqa: PLC0415 -- it needs gevent
+    from danube_raft.client.runtime.native_thread import NativeThread  # noqa: PLC0415 -- it needs gevent
 
-    return NativeThread(run_loop, None if is_patched("_thread") else _HiddenLoopCallbacks())
+    return NativeThread(run_loop, None if is_patched("_thread") else HiddenLoopCallbacks())
 
 
 class BackgroundThread:
@@ -241,7 +225,7 @@ class BackgroundThread:
         """Run a coroutine in the thread, and return its result. Interrupting the caller cancels it.
 
         `timeout_ms` is the coroutine's own timeout. If a callback still blocks the thread after it, this raises
-        Timeout. For `is_open_ended`, see `core/poller.py`.
+        Timeout. For `is_open_ended`, see `runtime/poller.py`.
         """
         if self._thread.is_current:
             raise Rejected(

@@ -14,22 +14,21 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
-from types import CoroutineType
 from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
 from danube_raft.client.core.call import Attempt, Call
-from danube_raft.client.core.claim_lock import ClaimLock
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import Connector, Link, now_ms, poll_timeout_ms
 from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.core.pipeline import Pipeline
-from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.probing import PROBE_LINK_PREFIX
-from danube_raft.client.core.shield import run_shielded
+from danube_raft.client.runtime.claim_lock import ClaimLock
+from danube_raft.client.runtime.poller import new_poller
+from danube_raft.client.runtime.shield import run_shielded
 from danube_raft.client.sync.permits import WritePermits
-from danube_raft.errors import DanubeRaftError, InvalidArgument, Rejected
+from danube_raft.errors import DanubeRaftError, Rejected
 from danube_raft.wire import codec
 from danube_raft.wire.client import unpack_replies
 
@@ -45,19 +44,6 @@ def run_in_thread(function: Callable[..., T], *args: Any) -> T:
 def sleep_ms(ms: float) -> None:
     """Sleep for `ms` milliseconds. A negative duration does not wait."""
     time.sleep(max(0.0, ms) / 1000)
-
-
-def run_callback(callback: Callable[..., object], *args: Any) -> None:
-    """Call a function of the application.
-
-    Raises InvalidArgument for a coroutine function, whose body would never run.
-    """
-    result = callback(*args)
-    if isinstance(result, CoroutineType):
-        result.close()
-        raise InvalidArgument(
-            "a callback of MetadataStore must not be async: use a plain function, or AsyncMetadataStore"
-        )
 
 
 class Channel:

@@ -27,13 +27,13 @@ from danube_raft.client.core.call import Call
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.leader_view import RETRY_DELAY_MS, STATE_VALIDITY_MS, Leadership, LeaderView
 from danube_raft.client.core.link import Connector, ForkGuard, now_ms, open_context
-from danube_raft.client.core.poller import Inbox, new_inbox, new_poller
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.shield import ThreadFinalizer, join_thread, run_shielded, run_with_cleanup_on_error
+from danube_raft.client.runtime.poller import Inbox, new_inbox, new_poller
+from danube_raft.client.runtime.shield import ThreadFinalizer, join_thread, run_shielded, run_with_cleanup_on_error
+from danube_raft.client.runtime.with_block import enter_block, guarded_exit
 from danube_raft.client.sync.channel import Channel
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.wake_pipe import WakePipe
-from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import DanubeRaftError
 from danube_raft.greenlets import destroy_hub, is_patched
 

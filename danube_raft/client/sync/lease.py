@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
+from danube_raft.client.runtime.with_block import guarded_exit
 from danube_raft.client.state import State, should_report_loss
 from danube_raft.client.sync.managed import ManagedResource
 from danube_raft.client.sync.requests import StoreBase
-from danube_raft.client.sync.with_block import guarded_exit
 from danube_raft.client.transaction import Condition
 from danube_raft.errors import LeaseNotFound, Rejected
 

@@ -5,19 +5,19 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial
-from types import TracebackType
+from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Self, cast
 
-from danube_raft.client.core.shield import (
+from danube_raft.client.runtime.shield import (
     ThreadFinalizer,
     clean_up_without_thread,
     prepare_cleanup,
     run_shielded,
     run_with_cleanup_on_error,
 )
+from danube_raft.client.runtime.with_block import enter_block, guarded_exit
 from danube_raft.client.state import Listener, State
 from danube_raft.client.sync.requests import StoreBase
-from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import DanubeRaftError, Rejected
 
 if TYPE_CHECKING:
@@ -60,8 +60,8 @@ class ManagedResource:
     def add_listener(self, listener: Listener) -> None:
         """Register a callback that receives each new `State` shortly after the state changes.
 
-        If the object is open and not `CONNECTED`, the listener is also called with the current state. It must be a
-        regular function that returns quickly, because it blocks all background work, including lease renewals.
+        If the object is open and not `CONNECTED`, the listener is also called with the current state. It may be
+        `async def`. It must not block, because that delays all background work, including lease renewals.
         """
         self._background_thread.owner.check_process()
         run_shielded(self._async_resource.add_listener, listener)
@@ -139,6 +139,12 @@ class _OpenAttempt:
         self._is_abandoned = True
         if self._is_owner or not self._resource._is_claimed:  # noqa: SLF001 -- internal to the client
             await self._resource.aclose()
+
+
+def finish_callback(store: StoreBase, result: object) -> None:
+    """If a request's callback has returned a coroutine, run it in the background thread and wait for it."""
+    if isinstance(result, CoroutineType):
+        _get_background_thread(store).run(lambda: result)
 
 
 def _get_background_thread(store: StoreBase) -> BackgroundThread:

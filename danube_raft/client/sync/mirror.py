@@ -7,8 +7,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from danube_raft.client.core.mirror_state import MirrorMapping
-from danube_raft.client.core.shield import release_in_thread_after_gc
 from danube_raft.client.record import Event
+from danube_raft.client.runtime.shield import release_in_thread_after_gc
 from danube_raft.client.sync.managed import ManagedResource
 from danube_raft.client.sync.requests import StoreBase
 from danube_raft.errors import Timeout

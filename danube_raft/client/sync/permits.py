@@ -1,6 +1,6 @@
 """The request and write permits of the synchronous client.
 
-They are owned by claims (`core/claim.py`), and derived from the claims that are active. There is no counter that an
+They are owned by claims (`runtime/claim.py`), and derived from the claims that are active. There is no counter that an
 interrupt could leave wrong.
 """
 
@@ -9,9 +9,9 @@ from __future__ import annotations
 import itertools
 from functools import partial
 
-from danube_raft.client.core.claim import Claim, list_first_claims
-from danube_raft.client.core.claim_lock import WaitQueue
 from danube_raft.client.core.session import ClientSession
+from danube_raft.client.runtime.claim import Claim, list_first_claims
+from danube_raft.client.runtime.claim_lock import WaitQueue
 
 PRUNE_EVERY_N_ACQUIRES = 64
 """A semaphore looks for inactive claims after this many concurrent acquisitions, even if it has free permits."""

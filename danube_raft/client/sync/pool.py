@@ -5,7 +5,7 @@ use one `SharedChannel` instead.
 
 A signal handler or finalizer may interrupt a request anywhere, and send a request of its own or raise an exception. The
 pool therefore has no lock that such a request would wait for, and everything that a request takes belongs to its claim
-(`core/claim.py`). The `finally` blocks here release resources early, but correctness does not depend on them.
+(`runtime/claim.py`). The `finally` blocks here release resources early, but correctness does not depend on them.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from contextlib import suppress
 from typing import Protocol
 
 from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
-from danube_raft.client.core.claim import Claim, run_claimed
-from danube_raft.client.core.claim_lock import ClaimLock, WaitQueue
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Connector, ForkGuard, now_ms, open_context
 from danube_raft.client.core.pipeline import Pipeline
-from danube_raft.client.core.poller import has_greenlets
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.shield import run_shielded, run_with_cleanup_on_error
+from danube_raft.client.runtime.claim import Claim, run_claimed
+from danube_raft.client.runtime.claim_lock import ClaimLock, WaitQueue
+from danube_raft.client.runtime.poller import has_greenlets
+from danube_raft.client.runtime.shield import run_shielded, run_with_cleanup_on_error
 from danube_raft.client.sync.channel import Channel
 from danube_raft.client.sync.permits import ClaimSemaphore, WritePermits
 from danube_raft.client.sync.shared_channel import SharedChannel

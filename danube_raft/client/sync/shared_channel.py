@@ -15,11 +15,11 @@ from collections import deque
 from weakref import finalize
 
 from danube_raft.client.core.call import Call
-from danube_raft.client.core.claim import Claim
-from danube_raft.client.core.claim_lock import RECHECK_INTERVAL_MS
 from danube_raft.client.core.link import Connector, now_ms
 from danube_raft.client.core.multiplexer import Multiplexer, PendingCall
-from danube_raft.client.core.poller import Inbox, new_inbox
+from danube_raft.client.runtime.claim import Claim
+from danube_raft.client.runtime.claim_lock import RECHECK_INTERVAL_MS
+from danube_raft.client.runtime.poller import Inbox, new_inbox
 from danube_raft.client.sync.channel import Channel
 from danube_raft.client.sync.wake_pipe import WakePipe
 from danube_raft.errors import Uncertain

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing, suppress
 from functools import partial
+from types import CoroutineType
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
 from danube_raft.client.core import comparison, operation, pipeline
@@ -38,10 +39,11 @@ from danube_raft.client.record import (
     VersionedValue,
     lease_id,
 )
-from danube_raft.client.sync.channel import Items, run_callback, run_in_thread, sleep_ms
+from danube_raft.client.sync.channel import Items, run_in_thread, sleep_ms
 from danube_raft.client.sync.election import Election
 from danube_raft.client.sync.leadership import LeadershipHandle
 from danube_raft.client.sync.lease import Lease, Lock
+from danube_raft.client.sync.managed import finish_callback
 from danube_raft.client.sync.mirror import Connection, Mirror
 from danube_raft.client.sync.reader import InputReader
 from danube_raft.client.sync.requests import Consistency, StoreBase
@@ -533,13 +535,18 @@ class MetadataStore(StoreBase):
         on_error: Callable[[Any, DanubeRaftError], object] | None,
         on_incomplete: Callable[[Incomplete], object] | None,
     ) -> int:
-        with IncompleteReporter(backlog, on_incomplete) as incomplete_reporter:
-            reader = self._create_input_reader(items, backlog)
-            with reader, closing(self._run_pipelined(reader, SESSION, on_error is None, True)) as results:
-                cause = _report_write_results(results, backlog, on_result, on_error)
-            if cause is not None:
-                raise incomplete_reporter.build_error(cause)
-            return backlog.success_count
+        incomplete_reporter = IncompleteReporter(backlog, on_incomplete)
+        try:
+            with incomplete_reporter:
+                reader = self._create_input_reader(items, backlog)
+                with reader, closing(self._run_pipelined(reader, SESSION, on_error is None, True)) as results:
+                    cause = _report_write_results(self, results, backlog, on_result, on_error)
+                if cause is not None:
+                    raise incomplete_reporter.build_error(cause)
+                return backlog.success_count
+        finally:
+            if isinstance(incomplete_reporter.callback_result, CoroutineType):
+                finish_callback(self, incomplete_reporter.callback_result)
 
     def _create_input_reader(self, items: Items[Any], backlog: Backlog) -> InputReader:
         self._pool.check_usable()
@@ -698,7 +705,7 @@ class MetadataStore(StoreBase):
         Args:
             prefix: The key prefix to mirror.
             on_change: Called first with all existing records, then with the events of each revision after the mirror
-                has applied them. It must be a regular function that returns quickly.
+                has applied them. It may be `async def`, and must not block.
             max_bytes: Memory limit in bytes. If the records exceed it, the mirror fails with `RequestTooLarge`.
         """
         return Mirror(self, prefix, on_change, max_bytes)
@@ -957,7 +964,9 @@ class MetadataStore(StoreBase):
         while not response["done"]:
             change_may_have_started |= response["node_id"] != 0
             if progress is not None:
-                progress(response)
+                result = progress(response)
+                if isinstance(result, CoroutineType):
+                    finish_callback(self, result)
             sleep_ms(min(operation.MEMBER_CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
             remaining_ms = round(deadline - now_ms())
             if remaining_ms <= 0:
@@ -1224,6 +1233,7 @@ class MetadataStore(StoreBase):
 
 
 def _report_write_results(
+    store: StoreBase,
     results: Iterator[list[Job] | DanubeRaftError],
     backlog: Backlog,
     on_result: Callable[[Any, Any], object] | None,
@@ -1237,11 +1247,11 @@ def _report_write_results(
             if job.error is None:
                 backlog.success_count += bool(job.result)
                 if on_result is not None:
-                    run_callback(on_result, job.item, job.result)
+                    finish_callback(store, on_result(job.item, job.result))
             elif on_error is None:
                 backlog.failures[backlog.reported_count] = (job.item, job.error)
             else:
-                run_callback(on_error, job.item, job.error)
+                finish_callback(store, on_error(job.item, job.error))
             backlog.remove_oldest_item()
     if not backlog.failures:
         return None

@@ -21,16 +21,16 @@ from typing import NamedTuple, Self
 
 import zmq
 
-from danube_raft.client.core.claim import Claim, run_claimed
-from danube_raft.client.core.claim_lock import ClaimLock
 from danube_raft.client.core.link import YIELD_TO_LOOP, Connect, Connector, Link, Steps, Wait, now_ms, poll_timeout_ms
-from danube_raft.client.core.poller import new_poller
-from danube_raft.client.core.shield import ThreadFinalizer, can_wait_for_thread, run_shielded
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
+from danube_raft.client.runtime.claim import Claim, run_claimed
+from danube_raft.client.runtime.claim_lock import ClaimLock
+from danube_raft.client.runtime.poller import new_poller
+from danube_raft.client.runtime.shield import ThreadFinalizer, can_wait_for_thread, run_shielded
+from danube_raft.client.runtime.with_block import enter_block, guarded_exit
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.wake_pipe import WakePipe
-from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import Rejected
 
 KEEP_ALIVE_CHECK_INTERVAL_MS = 100

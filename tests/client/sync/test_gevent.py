@@ -76,7 +76,7 @@ CALLBACK_SCRIPT = """
 import gc, logging, os, resource, sys
 import gevent, gevent.event, psutil
 from danube_raft import errors
-from danube_raft.client.sync import greenlet_callbacks
+from danube_raft.client.runtime import greenlet_callbacks
 
 logging.disable()
 greenlet_callbacks.MAX_PENDING_CALLBACKS = 8
@@ -170,3 +170,22 @@ def test_background_thread_leaves_its_hub_after_exit_handlers(danube_node):
     """The process would crash if the thread woke in its hub while the interpreter exits."""
     process = run_command(sys.executable, "-c", PATCH_LINE + IMPORT_LINE + EXIT_SCRIPT, danube_node.endpoint)
     assert (process.returncode, process.stdout, process.stderr) == (0, "[]\nparked", "")
+
+
+THREAD_POOL_SCRIPT = """
+import sys, gevent, gevent.queue
+
+calls = gevent.queue.Queue()
+store = MetadataStore(sys.argv[1])
+gevent.get_hub().threadpool.apply(lambda: store.lease().open().close())
+with gevent.Timeout(10), store.mirror("/pool", on_change=calls.put):
+    store.put("/pool", 1)
+    print(len(calls.get()), len(calls.get()))
+store.close()
+"""
+
+
+@pytest.mark.process
+def test_mirror_opens_after_first_use_in_thread_pool(danube_node):
+    process = run_command(sys.executable, "-c", PATCH_LINE + IMPORT_LINE + THREAD_POOL_SCRIPT, danube_node.endpoint)
+    assert (process.returncode, process.stdout, process.stderr) == (0, "0 1\n", "")

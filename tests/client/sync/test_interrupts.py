@@ -14,7 +14,8 @@ from contextlib import suppress
 import pytest
 
 from danube_raft import Key, MetadataStore, State, errors, when
-from danube_raft.client.core import call, endpoints, shield
+from danube_raft.client.core import call, endpoints
+from danube_raft.client.runtime import shield
 from danube_raft.client.sync import pool
 from danube_raft.client.sync.lease import Lock
 from danube_raft.client.sync.permits import ClaimSemaphore

@@ -4,7 +4,9 @@ import sys
 
 import pytest
 
-from tests.support.client.program_checks import check_callbacks
+from tests.support.client.program_checks import DIRECTORY, check_callbacks
+from tests.support.compatibility.release import RELEASES, load_release
+from tests.support.nodes.real_node import run_command
 from tests.support.suite.seeds import series
 
 
@@ -13,3 +15,25 @@ from tests.support.suite.seeds import series
 @pytest.mark.parametrize("seed", series(1, long=10))
 def test_callbacks_can_mix_tasks_and_blocking_libraries(danube_node, seed, mode):
     check_callbacks(sys.executable, danube_node.endpoint, seed, mode)
+
+
+@pytest.mark.process
+@pytest.mark.nightly
+@pytest.mark.parametrize("version", list(RELEASES)[1:])
+def test_idioms_on_each_release(danube_node, version):
+    """Shows which releases each idiom serves. The test above requires all idioms of this checkout."""
+    variables = [f"{name}={value}" for name, value in load_release(version).variables.items()]
+    process = run_command(
+        "env", *variables, sys.executable, DIRECTORY / "callback_program.py", danube_node.endpoint, "1"
+    )
+    outcomes = dict(line.split(": ", 1) for line in process.stdout.splitlines())
+    expected = {
+        "create_task": version != "0.6.0",
+        "get_running_loop in a block": version != "0.6.0",
+        "Django": version >= "0.6.0",
+        "async_to_sync": version >= "0.6.0",
+        "get or create a loop": version >= "0.6.0",
+        "except Exception": version == "0.6.0" or version > "0.7.0",
+        "async def": version > "0.7.0",
+    }
+    assert {name: outcomes[name] == "ok" for name in expected} == expected, process.stdout

@@ -88,6 +88,18 @@ def get_or_create_loop(name):
     loop.close()
 
 
+def run_in_any_loop(name, should_close=False):
+    try:
+        loop = asyncio.get_event_loop()
+    except Exception:  # noqa: BLE001 -- the idiom under test
+        loop = asyncio.new_event_loop()
+    loop.run_until_complete(record(name))
+    if should_close:
+        loop.run_until_complete(loop.shutdown_asyncgens())
+        loop.run_until_complete(loop.shutdown_default_executor())
+        loop.close()
+
+
 def check_other_thread(name):
     def try_to_create_task():
         try:
@@ -124,6 +136,8 @@ ACTIONS = {
     "asyncio.run": lambda name: asyncio.run(record(name)),
     "async_to_sync": lambda name: async_to_sync(record)(name),  # noqa: PLW0108 -- created inside the callback
     "get or create a loop": get_or_create_loop,
+    "except Exception": run_in_any_loop,
+    "except Exception, then close": lambda name: run_in_any_loop(name, should_close=True),
 }
 
 
@@ -133,6 +147,14 @@ def check_sequence(names):
             for name in names:
                 ACTIONS[name](name)
 
+    async def async_callback(argument):
+        if argument not in (State.CONNECTED, State.SUSPENDED):
+            await record("async def")
+
+    check_callback(async_callback if names == ["async def"] else callback, names)
+
+
+def check_callback(callback, names):
     records.clear()
     failures.clear()
     key, deadline = f"/callbacks/{os.getpid()}", time.monotonic() + LIMIT_S
@@ -149,7 +171,7 @@ def check_sequence(names):
 
 logging.getLogger("asyncio").addFilter(lambda entry: entry.exc_info and failures.append(entry.exc_info[1]))
 generator = random.Random(int(sys.argv[2]))
-sequences = [[name] for name in ACTIONS] + [["Django", "create_task", "Django"]]
+sequences = [[name] for name in ACTIONS] + [["Django", "create_task", "Django"], ["async def"]]
 with MetadataStore(sys.argv[1], timeout_ms=1_000 * LIMIT_S) as store:
     for sequence in sequences + [generator.choices(list(ACTIONS), k=6) for _ in range(3)]:
         try:

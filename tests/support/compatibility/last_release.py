@@ -10,6 +10,7 @@ another release.
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -27,7 +28,21 @@ PYTHON_TESTS = (
     "tests/test_readme.py::test_guide_examples_run_and_print_documented_output",
     "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster",
 )
-EXCEPTIONS = {}
+MOVED_INTERNALS = {
+    r"client\.(?:core|sync|aio)(?=\.(?:claim|shield|poller|executor|with_block)| import greenlet_)": "client.runtime",
+    r"(?<=import call, endpoints), shield": "; from danube_raft.client.runtime import shield",
+}
+"""Patterns and replacements for the release's tests, which import some internal modules."""
+EXCEPTIONS = {
+    ("0.7.0", "python"): dict.fromkeys(
+        (
+            "tests/client/test_bulk.py::test_sync_store_rejects_async_callback",
+            "tests/client/test_bulk_input.py::test_async_on_incomplete_is_rejected",
+            "tests/client/test_misbehaving_callbacks.py::test_async_listener_is_rejected",
+        ),
+        "forbids an addition: async callbacks",
+    ),
+}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
 
@@ -36,6 +51,9 @@ def build_tree(commit, tree):
     archive = subprocess.check_output(["git", "archive", commit, *RELEASED_PATHS], cwd=ROOT)
     # All files of the crate get new timestamps, because Cargo would otherwise reuse the build of an earlier run.
     subprocess.run(["tar", "-x", "--touch", "-C", tree], input=archive, check=True)
+    for path in tree.glob("tests/**/*.py"):
+        for pattern, replacement in MOVED_INTERNALS.items():
+            path.write_text(re.sub(pattern, replacement, path.read_text()))
     shutil.copytree(ROOT / CRATE / "src", tree / CRATE / "src", copy_function=shutil.copy)
     for path in (*ROOT.iterdir(), *(ROOT / CRATE).glob("Cargo.*")):
         link = tree / path.relative_to(ROOT)

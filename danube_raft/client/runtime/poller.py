@@ -56,7 +56,7 @@ def new_poller(is_open_ended: bool = False) -> zmq.Poller:
     """Create a poller that blocks only the calling thread or greenlet."""
     if not has_greenlets() and not (is_open_ended and has_any_patch()):
         return SignalSafePoller()
-    from danube_raft.client.core.greenlet_wait import GreenletPoller  # noqa: PLC0415 -- it needs gevent
+    from danube_raft.client.runtime.greenlet_wait import GreenletPoller  # noqa: PLC0415 -- it needs gevent
 
     return GreenletPoller(partial(should_yield, is_open_ended))
 
@@ -74,6 +74,6 @@ def new_inbox(is_open_ended: bool = False) -> Inbox[T]:
     """Create an inbox that blocks only the calling thread or greenlet."""
     if not should_yield(is_open_ended):
         return new_native_inbox()
-    from danube_raft.client.core.greenlet_wait import GreenletInbox  # noqa: PLC0415 -- it needs gevent
+    from danube_raft.client.runtime.greenlet_wait import GreenletInbox  # noqa: PLC0415 -- it needs gevent
 
     return GreenletInbox()

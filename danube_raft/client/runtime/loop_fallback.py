@@ -9,11 +9,16 @@ unless the getter fails inside a callback:
     called by code that expects a RuntimeError     raises, because that is how libraries detect a loop
     otherwise                                      returns the background loop
 
+A callback may take the background loop for an idle loop of its own, so `BackgroundLoop` lets it run a coroutine there.
+
+This module exists for compatibility: a callback that needs a loop should be `async def`. Do not refine the guess in the
+second row. `tests/client/sync/test_loop_fallback.py` checks it against the idioms of each release.
+
 The call stack shows whether code is inside a callback. Unlike a thread-local or context variable, it is not shared with
 other greenlets or inherited by other threads.
 """
 
-# ruff: noqa: SLF001 -- `sys._getframe` is a documented function
+# ruff: noqa: SLF001 -- these functions of `sys` and `asyncio` are meant for extensions
 
 from __future__ import annotations
 
@@ -27,6 +32,8 @@ from functools import lru_cache, wraps
 from types import CodeType, FrameType
 from typing import Any, TypeAlias
 
+from danube_raft.client.core.callback import CallbackTimer
+
 LoopGetter: TypeAlias = Callable[..., asyncio.AbstractEventLoop]
 
 MAX_CACHED_CALL_SITES = 256
@@ -36,6 +43,55 @@ _fallbacks_by_frame: dict[FrameType, LoopGetter] = {}
 """The calls of `call_with_loop_fallback` that are in progress."""
 _locks_by_pid: dict[int, _thread.RLock] = {}
 """A forked child needs its own lock, because the holder of the parent's lock may not exist there."""
+
+
+class BackgroundLoop(asyncio.SelectorEventLoop):
+    """The loop of the background thread. The default loop of Windows cannot wait for the sockets of ZeroMQ."""
+
+    _spare_loop: asyncio.AbstractEventLoop | None = None
+    """Runs the coroutines that callbacks wait for. It outlives each call, because their connections belong to it."""
+
+    def run_until_complete(self, future: Any) -> Any:
+        """Run the loop until `future` is done. For a coroutine of a callback, run the spare loop instead."""
+        if not self.is_running() or asyncio.isfuture(future):
+            return super().run_until_complete(future)
+        self._spare_loop = self._spare_loop or asyncio.new_event_loop()
+        return self._spare_loop.run_until_complete(future)
+
+    async def shutdown_asyncgens(self) -> None:
+        """Close the generators of the loop that runs this call, so that a callback cannot close the client's."""
+        loop = asyncio.get_running_loop()
+        await (super().shutdown_asyncgens() if loop is self else loop.shutdown_asyncgens())
+
+    async def shutdown_default_executor(self, *args: Any, **kwargs: Any) -> None:
+        """Shut down the executor of the loop that runs this call."""
+        loop = asyncio.get_running_loop()
+        await (super().shutdown_default_executor if loop is self else loop.shutdown_default_executor)(*args, **kwargs)
+
+    def close(self) -> None:
+        """Close both loops. A callback closes only the spare loop."""
+        if self._spare_loop is not None:
+            self._spare_loop.close()
+            self._spare_loop = None
+        if not self.is_running():
+            super().close()
+
+
+class HiddenLoopCallbacks(CallbackTimer):
+    """Runs callbacks in the thread of the loop, while no loop seems to run there."""
+
+    def _invoke(self, callback: Callable[[Any], object], argument: Any) -> None:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        # Since Python 3.14, a task that is still entered keeps the callback from running a loop of its own.
+        if task is not None:
+            asyncio._leave_task(loop, task)
+        asyncio._set_running_loop(None)
+        try:
+            call_with_loop_fallback(lambda: loop, callback, argument)
+        finally:
+            asyncio._set_running_loop(loop)
+            if task is not None:
+                asyncio._enter_task(loop, task)
 
 
 def call_with_loop_fallback(get_loop: LoopGetter, callback: Callable[[Any], object], argument: Any) -> None:

@@ -27,15 +27,24 @@ from typing import Any
 import gevent
 
 from danube_raft.client.core.callback import CallbackTimer
-from danube_raft.client.core.greenlet_wait import GreenletInbox
-from danube_raft.client.core.poller import Inbox, new_native_inbox
-from danube_raft.client.sync.loop_fallback import call_with_loop_fallback
+from danube_raft.client.runtime.greenlet_wait import GreenletInbox
+from danube_raft.client.runtime.loop_fallback import call_with_loop_fallback
+from danube_raft.client.runtime.poller import Inbox, new_native_inbox
 from danube_raft.errors import Rejected
 
 MAX_PENDING_CALLBACKS = 1_024
 CALLS_PER_HUB_YIELD = 64
 """A steady stream of changes must not starve the other greenlets."""
 PAUSE_POLL_S = 0.005
+
+
+def _find_application_hub() -> Any:
+    """Return the caller's hub or, in a thread pool, the hub that owns the pool. An idle worker does not run its hub."""
+    hub = ancestor = gevent.get_hub()
+    while (ancestor := ancestor.parent) is not None:
+        if type(ancestor).__module__ == "gevent.threadpool" and hasattr(ancestor, "_hub"):
+            hub = ancestor = ancestor._hub  # noqa: SLF001 -- gevent has no public link from a worker to its pool
+    return hub
 
 
 class GreenletCallbacks(CallbackTimer):
@@ -51,7 +60,9 @@ class GreenletCallbacks(CallbackTimer):
         """The loop is blocked until this many calls have finished."""
         self._resume_queue: Inbox[None] | None = None
         """Resumes the loop, if the running callback has paused it."""
-        self.greenlet = gevent.spawn(self._run_calls, os.getpid())
+        self.greenlet: object = None
+        """The greenlet that runs the calls, once it has started."""
+        _find_application_hub().loop.run_callback_threadsafe(gevent.spawn, self._run_calls, os.getpid())
 
     @property
     def has_pending_calls(self) -> bool:
@@ -139,6 +150,7 @@ class GreenletCallbacks(CallbackTimer):
         self._calls.put(call)
 
     def _run_calls(self, pid: int) -> None:
+        self.greenlet = gevent.getcurrent()
         # A fork copies this greenlet, but the pending calls belong to the parent.
         while os.getpid() == pid and (call := self._calls.get()) is not None:
             try:

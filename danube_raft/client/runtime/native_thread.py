@@ -34,10 +34,11 @@ import gevent
 from gevent import monkey
 from gevent.selectors import GeventSelector
 
-from danube_raft.client.aio.executor import run_blocking
 from danube_raft.client.core.callback import CallbackTimer
-from danube_raft.client.core.poller import Inbox, new_native_inbox
-from danube_raft.client.sync.greenlet_callbacks import GreenletCallbacks
+from danube_raft.client.runtime.executor import run_blocking
+from danube_raft.client.runtime.greenlet_callbacks import GreenletCallbacks
+from danube_raft.client.runtime.loop_fallback import BackgroundLoop
+from danube_raft.client.runtime.poller import Inbox, new_native_inbox
 from danube_raft.greenlets import destroy_hub
 
 T = TypeVar("T")
@@ -50,7 +51,7 @@ _start_native_thread = monkey.get_original("_thread", "start_new_thread")
 _get_native_thread_id = monkey.get_original("_thread", "get_ident")
 
 
-class _NativeThreadLoop(asyncio.SelectorEventLoop):
+class _NativeThreadLoop(BackgroundLoop):
     """An event loop without a thread pool, whose workers the main thread could not join at exit from another hub."""
 
     def __init__(self) -> None:
@@ -75,7 +76,7 @@ class _NativeThreadLoop(asyncio.SelectorEventLoop):
 
 
 class NativeThread:
-    """See `background.LoopThread`. Without `callbacks`, they run in a greenlet of the calling thread."""
+    """See `background.LoopThread`. Without `callbacks`, they run in a greenlet of the application."""
 
     def __init__(self, run_loop: Callable[[asyncio.AbstractEventLoop], None], callbacks: CallbackTimer | None) -> None:
         self._thread_id: int | None = None

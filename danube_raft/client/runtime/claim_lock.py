@@ -18,9 +18,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from danube_raft.client.core.claim import Claim, list_first_claims, new_atomic_section, run_claimed
 from danube_raft.client.core.link import now_ms
-from danube_raft.client.core.poller import Inbox, new_inbox, should_yield
+from danube_raft.client.runtime.claim import Claim, list_first_claims, new_atomic_section, run_claimed
+from danube_raft.client.runtime.poller import Inbox, new_inbox, should_yield
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ from functools import partial
 from types import FrameType, MethodType
 from typing import Any, TypeVar, cast
 
-from danube_raft.client.core.shield import ThreadFinalizer
+from danube_raft.client.runtime.shield import ThreadFinalizer
 
 MethodT = TypeVar("MethodT", bound=Callable[..., None])
 

@@ -23,7 +23,7 @@ from functools import partial
 from itertools import starmap
 from typing import Any, TypeVar
 
-from danube_raft.client.core.poller import Inbox, has_greenlets, new_inbox
+from danube_raft.client.runtime.poller import Inbox, has_greenlets, new_inbox
 from danube_raft.greenlets import destroy_hub, is_in_hub, is_patched
 
 T = TypeVar("T")
