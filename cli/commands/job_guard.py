@@ -1,0 +1,139 @@
+"""The guard: the process between a job's command and its owner, which is `lock`, `elect` or `watch`.
+
+    owner ── guard ─┬─ command ── ...
+                    └─ orphans of the job
+
+- The guard adopts orphans (Linux only), so the job is exactly its descendants, whatever their group or session.
+- It reports the command's exit code to the owner, and exits when it has no descendants.
+- It kills the job when the owner dies, or when the lease expires because the owner is suspended.
+- It has its own session, so a signal to the owner's process group neither kills nor suspends it.
+- The command stays in the owner's process group, so the terminal treats it as a direct child of the owner.
+
+The guard is a fork of the owner, because `watch` cannot afford a new interpreter for each event. It must not use the
+owner's threads, locks or files.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import os
+import select
+import signal
+import struct
+import time
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
+
+import psutil
+
+from danube_raft.node.system import prctl
+
+POLL_INTERVAL_S = 0.02
+"""Interval at which terminating processes are polled."""
+MAX_POLL_TIMEOUT_S = 3_600
+DEADLINE = struct.Struct("d")
+"""The only message from the owner: the `time.monotonic()` at which to kill the job."""
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_RELAYED_SIGNALS = (*STOP_SIGNALS, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+"""A command that runs `kill $PPID` addresses the owner."""
+
+
+def fork_guard(owner_pid: int, owner_fd: int, signal_mask: Iterable[int]) -> None:
+    """A `preexec_fn` that turns the child into the guard. It returns in a grandchild, which executes the command.
+
+    The caller has blocked `STOP_SIGNALS`. The command starts with `signal_mask`.
+    """
+    gc.disable()
+    signal.set_wakeup_fd(-1)
+    with ExitStack() as stack:
+        with suppress(OSError):
+            stack.enter_context(prctl.adopting_orphans())
+        guard_pid = os.getpid()
+        ready_reader, ready_writer = os.pipe()
+        if command_pid := os.fork():
+            try:
+                _detach(owner_pid, owner_fd)
+                _guard_job(command_pid, owner_fd)
+                os._exit(0)
+            finally:
+                os._exit(1)
+    prctl.die_with_parent(guard_pid)
+    # The pipe closes when the guard has detached.
+    os.close(ready_writer)
+    os.read(ready_reader, 1)
+    for signal_number in STOP_SIGNALS:
+        if signal.getsignal(signal_number) is not signal.SIG_IGN:
+            signal.signal(signal_number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
+
+
+def _detach(owner_pid: int, owner_fd: int) -> None:
+    """Give up the session, name, signal handlers and files of the owner."""
+
+    def relay_signal(signal_number: int, _frame: object) -> None:
+        if os.getppid() == owner_pid:
+            with suppress(ProcessLookupError):
+                os.kill(owner_pid, signal_number)
+
+    os.setsid()
+    prctl.set_process_name(b"dr-job-guard")
+    prctl.set_command_line(["dr-job-guard"])
+    signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+    for signal_number in _RELAYED_SIGNALS:
+        signal.signal(signal_number, relay_signal)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    os.closerange(0, owner_fd)
+    os.closerange(owner_fd + 1, os.sysconf("SC_OPEN_MAX"))
+
+
+def _guard_job(command_pid: int, owner_fd: int) -> None:
+    """Return when all processes of the job have exited."""
+    wakeup_reader, wakeup_writer = os.pipe()
+    os.set_blocking(wakeup_writer, False)
+    signal.set_wakeup_fd(wakeup_writer, warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    poller = select.poll()
+    poller.register(wakeup_reader, select.POLLIN)
+    poller.register(owner_fd, select.POLLIN)
+    kill_at = math.inf
+    while _reap_children(command_pid, owner_fd):
+        timeout_s = min(max(kill_at - time.monotonic(), POLL_INTERVAL_S), MAX_POLL_TIMEOUT_S)
+        ready_fds = dict(poller.poll(1_000 * timeout_s))
+        if wakeup_reader in ready_fds:
+            os.read(wakeup_reader, select.PIPE_BUF)
+        if owner_fd in ready_fds:
+            if not (kill_at := _read_deadline(owner_fd)):
+                poller.unregister(owner_fd)
+        elif time.monotonic() >= kill_at:
+            # A process can fork between the listing and the signal, so this repeats.
+            send_signal(psutil.Process().children(recursive=True), signal.SIGKILL)
+
+
+def _read_deadline(owner_fd: int) -> float:
+    """Return the next deadline that the owner has sent, or 0 if the owner has died."""
+    with suppress(ConnectionError):
+        if message := os.read(owner_fd, DEADLINE.size):
+            return float(DEADLINE.unpack(message)[0])
+    return 0
+
+
+def _reap_children(command_pid: int, owner_fd: int) -> bool:
+    """Reap the children that have exited, and report the command's exit code. Returns whether any child remains."""
+    while True:
+        try:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+        except ChildProcessError:
+            return False
+        if not pid:
+            return True
+        if pid == command_pid:
+            with suppress(ConnectionError):
+                os.write(owner_fd, b"%d" % os.waitstatus_to_exitcode(status))
+
+
+def send_signal(processes: Iterable[psutil.Process], signal_number: int) -> None:
+    """Signal the processes, except those that have exited or belong to another user."""
+    for process in processes:
+        with suppress(psutil.Error):
+            process.send_signal(signal_number)

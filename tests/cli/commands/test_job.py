@@ -1,0 +1,157 @@
+"""No process of a stopped job outlives its lock, and a job still behaves like a direct child of its owner."""
+
+import os
+import random
+import select
+import shlex
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+
+import psutil
+import pytest
+
+from danube_raft import MetadataStore
+from tests.support.nodes.real_node import is_running, until
+
+pytestmark = pytest.mark.slow
+TIMEOUT_S = 20
+LAUNCHERS = ["sh {} &", "setsid sh {} &", "(sh {} &)", "(setsid sh {} &)", "bash -c 'set -m; sh {} &'"]
+WORKER_COUNT = len(LAUNCHERS)
+
+
+def write_tree(directory, seed):
+    """Write a random tree of workers that print their IDs and stop slowly. Returns the script of its root."""
+    rng = random.Random(seed)
+    scripts = [["exec 2>/dev/null"]]
+    for index, launcher in enumerate(rng.sample(LAUNCHERS, WORKER_COUNT), 1):
+        rng.choice(scripts).append(launcher.format(directory / f"{index}.sh"))
+        cleanup = f"sleep {rng.uniform(0.05, 0.2):.2f}; : > {directory}/{index}.stopped; exit"
+        scripts.append([f"trap '{cleanup}' TERM HUP"])
+    for index, lines in enumerate(scripts):
+        (directory / f"{index}.sh").write_text("\n".join([*lines, "sh -c 'echo $PPID $$; exec sleep 60' & wait"]))
+    return f". {directory}/0.sh"
+
+
+@pytest.fixture
+def store(live_node):
+    with MetadataStore(live_node.endpoint) as store:
+        yield store
+
+
+@pytest.fixture
+def start_job(store, run_live, spawn_cli, tmp_path):
+    """Starts a script that prints lines of process IDs. Returns the owner and those processes."""
+    processes = []
+
+    def start(command, script, line_count=WORKER_COUNT + 1, ttl="30s"):
+        name = str(tmp_path)
+        if command == "watch":
+            revision = store.put(name, "x" * 100_000).revision
+            owner = spawn_cli("watch", name, "--from-revision", str(revision), "--count", "1", "--exec", script)
+        else:
+            owner = spawn_cli(command, name, "--ttl", ttl, "--", "sh", "-c", script)
+        for _ in range(line_count):
+            processes.extend(psutil.Process(int(pid)) for pid in owner.stdout.readline().split())
+        assert len(processes) >= line_count
+        return owner, processes
+
+    yield start
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 4))])
+@pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGHUP", "SIGKILL"])
+@pytest.mark.parametrize("command", ["lock", "watch", pytest.param("elect", marks=pytest.mark.nightly)])
+def test_signaled_owner_leaves_no_process(start_job, store, tmp_path, command, signal_name, seed):
+    owner, processes = start_job(command, write_tree(tmp_path, f"{command} {signal_name} {seed}"))
+    number = signal.Signals[signal_name]
+    owner.send_signal(number)
+    if number == signal.SIGKILL:
+        until(lambda: not any(map(is_running, processes)), "the job to exit")
+        assert command == "watch" or store.count(f"{tmp_path}/") == 1
+        return
+    if command == "watch":
+        owner.wait(TIMEOUT_S)
+    until(lambda: not store.count(f"{tmp_path}/"), "the release of the lock")
+    assert not any(map(is_running, processes))
+    assert len(list(tmp_path.glob("*.stopped"))) == WORKER_COUNT
+    assert owner.wait(TIMEOUT_S) == (-number if command == "watch" else 128 + number)
+
+
+def test_lost_lock_leaves_no_process(start_job, run_live, tmp_path):
+    owner, processes = start_job("elect", write_tree(tmp_path, 1))
+    assert run_live("elect", str(tmp_path), "--break").code == 0
+    assert owner.wait(TIMEOUT_S) == 1
+    assert not any(map(is_running, processes))
+
+
+def test_job_of_suspended_owner_dies_with_the_lease(start_job, store, tmp_path):
+    owner, processes = start_job("lock", write_tree(tmp_path, 2), ttl="2s")
+    owner.send_signal(signal.SIGSTOP)
+    until(lambda: not any(map(is_running, processes)), "the job to exit")
+    owner.send_signal(signal.SIGCONT)
+    assert (owner.wait(TIMEOUT_S), "LeaseNotFound" in owner.stderr.read()) == (1, True)
+
+
+def test_killed_guard_leaves_no_process(start_job, tmp_path):
+    owner, processes = start_job("lock", write_tree(tmp_path, 3))
+    (guard,) = psutil.Process(owner.pid).children()
+    guard.kill()
+    assert owner.wait(TIMEOUT_S) == 128 + signal.SIGKILL
+    assert not any(map(is_running, processes))
+
+
+@pytest.mark.parametrize("command", ["lock", "watch"])
+def test_daemon_of_finished_command_keeps_running(start_job, command):
+    owner, (daemon,) = start_job(command, "sleep 60 >/dev/null 2>&1 & echo $!", 1)
+    assert (owner.communicate(timeout=TIMEOUT_S), owner.returncode) == (("", ""), 0)
+    assert is_running(daemon)
+
+
+def test_handler_stops_watch_by_signaling_its_parent(start_job):
+    owner, _ = start_job("watch", "kill $PPID", 0)
+    assert owner.wait(TIMEOUT_S) == -signal.SIGTERM
+
+
+def test_terminal_input_ctrl_z_and_ctrl_c_reach_the_job(run_live, tmp_path):
+    script = tmp_path / "job.sh"
+    script.write_text(
+        "trap 'exit 9' INT; (setsid sleep 60 & echo \"ids $$ $! .\")\n"
+        'read -r line; echo "got $line"; read -r line </dev/tty; echo "got $line"; read -r line'
+    )
+    terminal, device = os.openpty()
+    shell = subprocess.Popen(
+        ["setsid", "--ctty", "bash", "--norc", "--noediting", "+o", "history", "-i"],
+        stdin=device,
+        stdout=device,
+        stderr=device,
+        env=os.environ | {"LC_ALL": "C"},
+    )
+
+    def type_until(keys, expected):
+        os.write(terminal, keys.encode())
+        output = ""
+        while expected not in output:
+            assert select.select([terminal], [], [], TIMEOUT_S)[0], output
+            output += os.read(terminal, 4_096).decode()
+        return output
+
+    try:
+        line = shlex.join([sys.executable, "-m", "danube_raft_cli", "lock", str(tmp_path), "--", "sh", str(script)])
+        ids = type_until(f"{line}\n", " .\r").rpartition("ids ")[2].split()[:2]
+        command, daemon = (psutil.Process(int(pid)) for pid in ids)
+        type_until("one\n", "got one")
+        type_until("\x1a", "Stopped")
+        until(lambda: command.status() == psutil.STATUS_STOPPED, "the command to be suspended")
+        type_until('fg; echo "code $?"\ntwo\n', "got two")
+        until(lambda: command.status() == psutil.STATUS_SLEEPING, "the command to read")
+        type_until("\x03", "code 9")
+        assert not is_running(daemon)
+    finally:
+        os.close(device)
+        os.close(terminal)
+        shell.wait(TIMEOUT_S)
