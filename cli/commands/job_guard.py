@@ -83,8 +83,9 @@ def _detach(owner_pid: int, owner_fd: int) -> None:
     for signal_number in _RELAYED_SIGNALS:
         signal.signal(signal_number, relay_signal)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    os.closerange(0, owner_fd)
-    os.closerange(owner_fd + 1, os.sysconf("SC_OPEN_MAX"))
+    for fd in set(map(int, os.listdir("/dev/fd"))) - {owner_fd}:  # noqa: PTH208 -- the names are numbers
+        with suppress(OSError):
+            os.close(fd)
 
 
 def _guard_job(command_pid: int, owner_fd: int) -> None:

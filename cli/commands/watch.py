@@ -93,18 +93,18 @@ def run_event_command(command: str, event: Event) -> None:
         "DANUBE_RAFT_EVENT_KEY": key_to_env_value(event.key),
         "DANUBE_RAFT_EVENT_REVISION": str(event.revision),
     }
-    process = subprocess.run(  # noqa: S602 -- the user's own command; stored data is never part of it
-        command,
-        shell=True,
-        input=compact_json(event_to_json(event)).encode(),
-        env=os.environ | event_environment,
-        check=False,
-    )
-    if process.returncode:
+    env, stdin = os.environ | event_environment, compact_json(event_to_json(event)).encode()
+    if hasattr(os, "fork"):
+        from .job import run_shell_job
+
+        exit_code = run_shell_job(command, env, stdin)
+    else:
+        exit_code = subprocess.run(command, shell=True, input=stdin, env=env, check=False).returncode  # noqa: S602 -- the user's own command
+    if exit_code:
         from danube_raft.errors import Rejected
 
         raise Rejected(
-            f"the command exited with code {process.returncode} for {format_key(event.key)}: to resume at this "
+            f"the command exited with code {exit_code} for {format_key(event.key)}: to resume at this "
             f"change, use --from-revision {event.revision}"
         )
 
