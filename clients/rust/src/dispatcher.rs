@@ -175,16 +175,17 @@ impl Dispatcher {
     pub async fn execute(&self, mut request: Request) -> Result<Reply> {
         let started_at = Instant::now();
         let deadline = started_at + request.timeout;
-        let halfway_at = started_at + request.timeout / 2;
+        let preparation_deadline =
+            || started_at + self.endpoints.preparation_timeout(request.is_write(), request.timeout);
         let mut queue_position = request
             .is_write()
             .then(|| self.write_order.enqueue(payload_bytes(&request.arguments)));
         if self.endpoints.is_revision_old(started_at) && request.is_write() && self.endpoints.is_cluster_known() {
-            Box::pin(self.refresh_revision(halfway_at)).await;
+            Box::pin(self.refresh_revision(preparation_deadline())).await;
         }
         if self.endpoints.is_cluster_known() && self.endpoints.should_discover_members(started_at) {
             // Refresh the members first, because the current node may be partitioned from the others.
-            Box::pin(self.discover_members(time_left(halfway_at))).await;
+            Box::pin(self.discover_members(time_left(preparation_deadline()))).await;
         }
         loop {
             if !self.endpoints.is_cluster_known() {
@@ -211,12 +212,11 @@ impl Dispatcher {
     async fn refresh_revision(&self, deadline: Instant) {
         let mut request = self.request("range", empty_range_arguments());
         (request.timeout, request.consistency) = (time_left(deadline), Some("linearizable"));
-        let result = self
-            .run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT, None)
-            .await;
-        if result.is_ok() {
-            self.endpoints.confirm_revision(Instant::now());
-        }
+        drop(
+            self.run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT, None)
+                .await,
+        );
+        self.endpoints.record_refresh();
     }
 
     /// Discovers the endpoints of all members, because the configured nodes may all be replaced over time. Also moves
@@ -575,7 +575,7 @@ mod tests {
     async fn only_first_write_after_idle_time_refreshes_the_revision() {
         let (listener, endpoint) = listen().await;
         let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
-        dispatcher.endpoints.confirm_revision(Instant::now());
+        dispatcher.endpoints.is_revision_old(Instant::now());
         tokio::time::pause();
         advance(Duration::from_secs(600)).await;
         tokio::time::resume();
@@ -596,6 +596,47 @@ mod tests {
         };
         let ((), (ops, ..)) = futures_util::future::join(writes, node).await;
         assert_eq!(ops, ["range", "put", "put"]);
+    }
+
+    /// Runs one put per round-trip time, each after a minute without a write, and returns which puts succeeded.
+    async fn put_after_idle_times(round_trips_ms: &[u64]) -> Vec<bool> {
+        let _clock_guard = hold_clock();
+        let (listener, endpoint) = listen().await;
+        let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(500));
+        let (mut link, mut successes) = (None, Vec::new());
+        for &round_trip_ms in round_trips_ms {
+            advance(Duration::from_secs(62)).await;
+            // Leaves only the refresh to precede the put.
+            dispatcher.endpoints.should_discover_members(Instant::now());
+            let preparation_timeout = dispatcher.endpoints.preparation_timeout(true, dispatcher.timeout);
+            let client = dispatcher.clone();
+            let write = tokio::spawn(async move { client.execute(put(&client)).await });
+            let deadline = Instant::now() + dispatcher.timeout;
+            if link.is_none() {
+                link = Some(accept(&listener).await);
+            }
+            let (writer, reader) = link.as_mut().unwrap();
+            let (op, mut id) = receive_requests(reader).await.remove(0);
+            if op == "range" {
+                advance(preparation_timeout + Duration::from_millis(2)).await;
+                id = receive_requests(reader).await[0].1;
+            }
+            advance(Duration::from_millis(round_trip_ms)).await;
+            if Instant::now() < deadline {
+                writer.send(&encode_response(id)).await.unwrap();
+            }
+            successes.push(write.await.unwrap().is_ok());
+        }
+        successes
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refresh_on_slow_link_leaves_time_for_the_write() {
+        assert_eq!(put_after_idle_times(&[300, 300, 300]).await, [true; 3]);
+        assert_eq!(
+            put_after_idle_times(&[1, 300, 300, 300]).await,
+            [true, false, true, true]
+        );
     }
 
     /// Starts 2,000 copies of a write, and counts those that get a serial while no response arrives.

@@ -53,8 +53,10 @@ struct EndpointsState {
     /// For each endpoint index that is down: the time of the next probe, and the delay after that probe.
     down_endpoints: HashMap<usize, (Instant, Duration)>,
     next_discovery_at: Option<Instant>,
-    /// The time of the last write or refresh of the revision, or else of the first request.
+    /// The time of the last write, or else of the first request.
     revision_confirmed_at: Option<Instant>,
+    has_refreshed_since_write: bool,
+    last_write_latency: Duration,
     hedging: Hedging,
     retry_budget: RetryBudget,
     verdicts: Verdicts,
@@ -93,6 +95,8 @@ impl Endpoints {
             down_endpoints: HashMap::new(),
             next_discovery_at: None,
             revision_confirmed_at: None,
+            has_refreshed_since_write: false,
+            last_write_latency: Duration::ZERO,
             hedging: Hedging::default(),
             retry_budget: RetryBudget::default(),
             verdicts: Verdicts::default(),
@@ -146,13 +150,24 @@ impl Endpoints {
 
     /// Whether a write must refresh the client's revision first. The first call only starts the timer.
     pub fn is_revision_old(&self, now: Instant) -> bool {
-        let confirmed_at = *lock_mutex(&self.0).revision_confirmed_at.get_or_insert(now);
-        now.saturating_duration_since(confirmed_at) > MAX_REVISION_AGE
+        let mut state = lock_mutex(&self.0);
+        let confirmed_at = *state.revision_confirmed_at.get_or_insert(now);
+        !state.has_refreshed_since_write && now.saturating_duration_since(confirmed_at) > MAX_REVISION_AGE
     }
 
-    /// Records that a quorum has confirmed the client's revision.
-    pub fn confirm_revision(&self, now: Instant) {
-        lock_mutex(&self.0).revision_confirmed_at = Some(now);
+    /// Allows no further refresh until a write succeeds, because refreshes may take the time that writes need.
+    pub fn record_refresh(&self) {
+        lock_mutex(&self.0).has_refreshed_since_write = true;
+    }
+
+    /// The time for updating the revision and members: half of what the request is not expected to need.
+    pub fn preparation_timeout(&self, is_write: bool, timeout: Duration) -> Duration {
+        let latency = if is_write {
+            lock_mutex(&self.0).last_write_latency
+        } else {
+            Duration::ZERO
+        };
+        timeout.saturating_sub(latency) / 2
     }
 
     /// Adds the members' endpoints after the configured endpoints. A new member reuses the slot of a former member.
@@ -230,6 +245,7 @@ impl Endpoints {
     pub fn record_write(&self, index: usize, started_at: Instant) {
         let mut state = lock_mutex(&self.0);
         (state.last_write, state.revision_confirmed_at) = (Some((index, started_at)), Some(started_at));
+        (state.last_write_latency, state.has_refreshed_since_write) = (started_at.elapsed(), false);
     }
 
     /// When the client's last write started, if this endpoint completed it.

@@ -237,7 +237,7 @@ mod tests {
             let (dispatcher, node, other_node) = start_two_nodes().await;
             if seed % 2 == 0 {
                 // The first writes must refresh the revision and discover the members.
-                dispatcher.endpoints.confirm_revision(Instant::now());
+                dispatcher.endpoints.is_revision_old(Instant::now());
                 dispatcher.endpoints.should_discover_members(Instant::now());
                 advance(Duration::from_secs(61)).await;
             }

@@ -128,12 +128,13 @@ class AsyncStoreBase:
 
     async def _prepare_request(self, is_write: bool, started_at: float, deadline: float) -> None:
         """Update the client's revision, members and cluster, as far as they are unknown or old."""
-        endpoints, halfway_at = self._endpoints, (started_at + deadline) / 2
+        endpoints = self._endpoints
+        preparation_deadline = started_at + endpoints.preparation_timeout_ms(is_write, deadline - started_at)
         if is_write and endpoints.is_revision_old(started_at):
-            await self._refresh_revision(halfway_at - started_at)
+            await self._refresh_revision(preparation_deadline - now_ms())
         if endpoints.is_cluster_selected and endpoints.is_discovery_due(started_at):
             # Refresh before the request, because the node that would serve it may be partitioned.
-            await self._discover_members(halfway_at - now_ms())
+            await self._discover_members(preparation_deadline - now_ms())
         if not endpoints.is_cluster_selected:
             await self._discover_cluster(started_at, deadline)
 
@@ -145,7 +146,7 @@ class AsyncStoreBase:
         read = operation.empty_read()
         with suppress(DanubeRaftError):
             await self._pool.run(self._endpoints, read.op, read.args, max(1, round(remaining_ms)), LINEARIZABLE)
-            self._endpoints.revision_confirmed_at = now_ms()
+        self._endpoints.record_refresh()
 
     async def _discover_members(self, remaining_ms: float) -> None:
         """Discover the endpoints of all members, and fail over if the current node has no leader.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from danube_raft.client.core.hedging import Hedging
@@ -71,8 +72,8 @@ class Endpoints:
         self._retry_state_by_index: dict[int, tuple[float, int]] = {}
         """By endpoint index: the time of the next retry, and the backoff after it."""
         self._next_member_discovery_at = 0.0
-        self.revision_confirmed_at: float | None = None
-        """The time of the last write or refresh of the revision, or else of the first request."""
+        self._revision_confirmed_at: float | None = None
+        """The time of the last write, or else of the first request. Infinite from a refresh until a write succeeds."""
         self.hedging = Hedging()
         self.retry_budget = RetryBudget()
         self.verdicts = Verdicts()
@@ -96,9 +97,17 @@ class Endpoints:
 
     def is_revision_old(self, now: float) -> bool:
         """Whether a write must refresh the client's revision first. The first call only starts the timer."""
-        if self.revision_confirmed_at is None:
-            self.revision_confirmed_at = now
-        return now - self.revision_confirmed_at > MAX_REVISION_AGE_MS
+        if self._revision_confirmed_at is None:
+            self._revision_confirmed_at = now
+        return now - self._revision_confirmed_at > MAX_REVISION_AGE_MS
+
+    def record_refresh(self) -> None:
+        """Allow no further refresh until a write succeeds, because refreshes may take the time that writes need."""
+        self._revision_confirmed_at = math.inf
+
+    def preparation_timeout_ms(self, is_write: bool, timeout_ms: float) -> float:
+        """The time for updating the revision and members: half of what the request is not expected to need."""
+        return (timeout_ms - (self._last_write_latency_ms if is_write else 0)) / 2
 
     def add_members(self, addresses: Sequence[str]) -> None:
         """Add the endpoints of discovered members. A new member reuses the index of a removed member.
@@ -167,7 +176,7 @@ class Endpoints:
         A late response from an endpoint that the client has left does not move the client back.
         """
         if is_write:
-            self._last_write_latency_ms, self.revision_confirmed_at = latency_ms, now
+            self._last_write_latency_ms, self._revision_confirmed_at = latency_ms, now
             if self.watch_groups and (watch_group := self.watch_groups.get(self.addresses[index])) is not None:
                 watch_group.postpone_check(now - latency_ms)
         if index != initial_index:
