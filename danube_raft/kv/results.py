@@ -62,7 +62,8 @@ EXPOSED_NODE_MESSAGE = (
 _MESSAGES_BY_DETAILS = {
     BEHIND_HORIZON: (
         "this attempt was not applied, because its min_revision is too old to rule out a duplicate: unless an earlier "
-        "attempt may have been applied, retry with the revision of this response"
+        "attempt may have been applied, retry with the revision of this response; if your client takes revisions only "
+        "from successful responses, read any key and then start a new write"
     ),
     TOO_MANY_LOCK_KEYS: f"the limit of {limits.MAX_KEYS_PER_LOCK} keys under the lock's name is reached: choose a "
     "name with no other keys under it",

@@ -8,12 +8,13 @@ import pytest
 from danube_raft.errors import Overloaded, StaleSerial, Timeout
 from danube_raft.kv import limits
 from danube_raft.kv.restorer import restore
+from danube_raft.kv.results import BEHIND_HORIZON, error_message
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire import codec, features
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import to_command, unpack_batch
 from danube_raft.wire.records import VERSION
-from tests.support.kv.kv_driver import Driver, request
+from tests.support.kv.kv_driver import Driver, dump, request
 from tests.support.suite.seeds import series
 
 CLUSTER_ID = 9
@@ -106,6 +107,20 @@ def test_write_behind_horizon_succeeds_only_with_a_newer_revision(forgetful_stor
     assert _put(forgetful_store, 2, seen=seen) == Timeout.code
     assert _put(forgetful_store, 2, seen=3) == STATUS_OK
     assert _put(forgetful_store, 2, seen=seen) == STATUS_OK, "a cached result needs no revision"
+
+
+def test_idle_client_looks_like_a_duplicate_and_gets_a_remedy(monkeypatch):
+    """The write is a duplicate in one store and new in the other, but the states of the stores are equal."""
+    monkeypatch.setattr(limits, "MAX_EXPIRED_SESSIONS", 0)
+    duplicate_store, idle_store = Driver(), Driver()
+    for store, writer_id in (duplicate_store, 1), (idle_store, 2):
+        _put(store, 1)
+        store.execute("put", "/1/2", b"", client_id=writer_id, serial=2, low_water=2, min_revision=(CLUSTER_ID, 2))
+        _expire_sessions(store)
+        assert _put(store, 1, serial=2, seen=2, low_water=2) == Timeout.code
+    assert dump(duplicate_store.machine) == dump(idle_store.machine)
+    assert "read any key and then start a new write" in error_message(Timeout.code, BEHIND_HORIZON)
+    assert _put(idle_store, 1, serial=3, seen=idle_store.machine.revision, low_water=3) == STATUS_OK
 
 
 def test_write_with_current_revision_passes_the_horizon(forgetful_store):
