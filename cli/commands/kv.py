@@ -318,6 +318,14 @@ def cas(
     absent: Annotated[bool, typer.Option("--absent", help="Store NEW only if the key does not exist.")] = False,
     revision: Annotated[int | None, count_option("Store NEW only if the key was last changed at revision N.")] = None,
     ttl: Annotated[str | None, duration_option("Delete the key after this time.")] = None,
+    lease: Annotated[
+        int | None,
+        typer.Option(
+            metavar="ID",
+            min=1,
+            help="Attach the key to this lease. The key is deleted when the lease expires or is revoked.",
+        ),
+    ] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Treat EXPECTED and NEW as bytes instead of JSON.")] = False,
 ) -> None:
     """Compare and swap the value of a key.
@@ -333,6 +341,8 @@ def cas(
 
     if absent and revision is not None:
         raise typer.BadParameter("use --absent or --revision, not both")
+    if ttl is not None and lease is not None:
+        raise typer.BadParameter("use --ttl or --lease, not both")
     omits_expected_value = absent or revision is not None
     if len(values) != (1 if omits_expected_value else 2):
         raise typer.BadParameter(
@@ -346,12 +356,12 @@ def cas(
     encoded_values = [_raw_value_argument(value) if raw else encode_value_argument(value) for value in values]
     expected: Any = None if absent else Revision(revision) if revision is not None else encoded_values[0]
     with settings.store(raw=raw) as store:
-        result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms)
+        result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms, lease=lease or 0)
     _show_cas_result(key, result, settings.format())
     if not result.swapped:
         raise typer.Exit(FAILED)
     if values[-1] == "-":
-        _warn_if_value_empty(settings, key, encoded_values[-1], raw, result.revision, is_leased=ttl is not None)
+        _warn_if_value_empty(settings, key, encoded_values[-1], raw, result.revision, is_leased=bool(ttl_ms or lease))
 
 
 def _show_cas_result(key: str, result: SwapResult, output_format: Format) -> None:

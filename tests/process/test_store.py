@@ -42,6 +42,15 @@ def test_prefix_read_returns_every_match(store):
     assert store.count("/many/") == len(keys)
 
 
+def test_swap_keeps_a_lease_only_if_it_names_the_lease(store):
+    lease = store.lease_grant(60_000)
+    store.put_many({"/leased": 1, "/permanent": 1}, lease=lease)
+    assert store.compare_and_swap("/leased", 1, 2, lease=lease)
+    assert store.compare_and_swap("/permanent", 1, 2)
+    assert store.lease_keys(lease) == ["/leased"]
+    store.lease_revoke(lease)
+
+
 def test_store_serves_danube_broker_startup_sequence(store):
     """Cluster, namespaces, topics, registration, a watch for unassigned topics, and cleanup."""
     assert store.compare_and_swap("/cluster", None, {"name": "main"})

@@ -16,8 +16,8 @@ use crate::error::{Error, Reason, Result};
 use crate::key::{KeySource, Keyring, Secret};
 use crate::probing::empty_range_arguments;
 use crate::record::{BinaryKeys, LeaseInfo, Listing, PutResult, Record, SwapResult};
-use crate::transaction::{Outcome, Transaction};
-use crate::wire::{nil_or, Arguments};
+use crate::transaction::{Condition, Outcome, Output, Step, Transaction};
+use crate::wire::{nil_or, unexpected_response, Arguments};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const SESSION_CONSISTENCY: &str = "session";
@@ -271,7 +271,7 @@ impl Client {
 
     /// Writes `new` to a key if the key's current state matches `expected`.
     ///
-    /// A successful swap detaches the key from its lease. Use a [`Transaction`] to write conditionally with a lease.
+    /// A successful swap detaches the key from its lease. See [`Client::compare_and_swap_with_lease`].
     ///
     /// # Errors
     /// Returns [`Error::Rejected`] if the request was not applied, and [`Error::Uncertain`] if its outcome is unknown.
@@ -293,6 +293,36 @@ impl Client {
         } else {
             SwapResult::No(put_result.previous)
         })
+    }
+
+    /// Like [`Client::compare_and_swap`], but a successful swap attaches the key to `lease`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Client::transact`]. A mismatch is not an error: it returns [`SwapResult::No`].
+    pub async fn compare_and_swap_with_lease(
+        &self,
+        key: &str,
+        expected: Expected,
+        new: impl Into<Vec<u8>>,
+        lease: u64,
+    ) -> Result<SwapResult> {
+        let condition = match expected {
+            Expected::Absent => Condition::absent(key),
+            Expected::Revision(0) => {
+                let message = "the expected revision must be at least 1: use Expected::Absent for a missing key";
+                return Err(Error::Rejected(Reason::InvalidArgument, message.to_owned()));
+            }
+            Expected::Revision(revision) => Condition::mod_revision(key, revision),
+            Expected::Value(value) => Condition::value(key, value),
+        };
+        let swap = Transaction::when([condition])
+            .then([Step::put_with_lease(key, new, lease)])
+            .otherwise([Step::get(key)]);
+        match self.transact(&swap).await?.outputs.pop() {
+            Some(Output::Written(result)) => Ok(SwapResult::Yes(result)),
+            Some(Output::Read(current)) => Ok(SwapResult::No(current)),
+            _ => Err(unexpected_response()),
+        }
     }
 
     /// Allocates the next unique ID from a counter. IDs start at 1, or higher in a recovered cluster.

@@ -76,6 +76,15 @@ async fn swap_and_transaction_write_only_if_conditions_hold() {
             SwapResult::Yes(_)
         ));
     }
+    let lease = store.grant_lease(Duration::from_secs(60)).await.unwrap();
+    let swap = |expected| store.compare_and_swap_with_lease("/k", expected, "b", lease);
+    assert!(matches!(
+        swap(Expected::Value(b"b".to_vec())).await,
+        Ok(SwapResult::Yes(_))
+    ));
+    for expected in [Expected::Absent, Expected::Revision(first.revision)] {
+        assert!(matches!(swap(expected).await, Ok(SwapResult::No(Some(record))) if record.lease == lease));
+    }
     let transaction = Transaction::when([Condition::value("/k", "b"), Condition::empty("/none/")])
         .then([
             Step::delete("/k"),

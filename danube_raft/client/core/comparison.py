@@ -14,13 +14,13 @@ may have modified the values in the meantime.
 from __future__ import annotations
 
 from collections.abc import Generator
-from typing import Any, TypeVar
+from typing import Any, SupportsIndex, TypeVar
 
 from danube_raft.client.core import operation
 from danube_raft.client.core.operation import Request, build_request
-from danube_raft.client.record import SwapResult
-from danube_raft.client.transaction import Condition, Nested, Outcome, Txn
-from danube_raft.client.value import Codec, are_equal, stores_json
+from danube_raft.client.record import Record, SwapResult, lease_id
+from danube_raft.client.transaction import Condition, Key, Nested, Outcome, Txn, when
+from danube_raft.client.value import RAW, Codec, are_equal, stores_json
 from danube_raft.errors import Compacted, InvalidArgument, Timeout
 from danube_raft.wire.client import validate_before_sending
 from danube_raft.wire.key_operations import CompareAndSwapOp, RangeOp
@@ -39,22 +39,28 @@ def contention_error(timeout_ms: int) -> Timeout:
 
 
 def compare_and_swap(
-    codec: Codec, key: str | bytes, expected: Any, new: Any, ttl_ms: int | None
+    codec: Codec, key: str | bytes, expected: Any, new: Any, ttl_ms: int | None, lease: SupportsIndex = 0
 ) -> RequestSequence[SwapResult]:
     """Store `new` if the key is as expected."""
     op = CompareAndSwapOp(
         key=key, expected=operation.encode_expected(codec, expected), new=codec.encode(new), ttl_ms=ttl_ms
     )
+    if lease := lease_id(lease):
+        if ttl_ms is not None:
+            raise InvalidArgument("compare_and_swap takes ttl_ms or lease, not both")
+        validate_before_sending(op.declaration.name, op.to_wire())
     while True:
-        result: SwapResult
-        result, revision = yield operation.compare_and_swap(codec, op)
-        if not result and result.current is None and result.version:
+        result: SwapResult | None
+        result, revision = (
+            yield _build_leased_swap(codec, op, lease) if lease else operation.compare_and_swap(codec, op)
+        )
+        if result is None or (not result and result.current is None and result.version):
             # The first response was lost, and the record was too large for the nodes to keep for the retry.
             try:
                 record, _ = yield operation.get(codec, key, revision)
             except Compacted:
                 continue
-            result = result._replace(current=record)
+            result = _build_mismatch(record)
         if result or result.current is None or type(op.expected) is not bytes:
             return result
         stored_bytes = result.current.raw
@@ -62,6 +68,31 @@ def compare_and_swap(
         if not are_equal(codec, op.expected, stored_bytes):
             return result
         op = op._replace(expected=stored_bytes)
+
+
+def _build_leased_swap(codec: Codec, op: CompareAndSwapOp, lease: SupportsIndex) -> Request[SwapResult | None]:
+    """Express a swap as a transaction, which can attach a lease. Its result is None if a mismatch lacks its record."""
+    key = Key(op.key)
+    if op.expected is None:
+        condition = key.is_absent()
+    else:
+        condition = Condition("value" if type(op.expected) is bytes else "mod_revision", op.key, op.expected)
+    put, get = key.put(op.new, lease=lease), key.get()
+    txn = when(condition).then(put).otherwise(get)
+
+    def convert(result: TxnResult) -> SwapResult | None:
+        if result.succeeded:
+            put_result = txn.outcome(result, codec)[put]
+            return SwapResult(True, put_result.revision, put_result.version, None)
+        return None if result.step_results is None else _build_mismatch(txn.outcome(result, codec)[get])
+
+    return build_request(txn.to_wire(RAW), convert)
+
+
+def _build_mismatch(record: Record | None) -> SwapResult:
+    if record is None:
+        return SwapResult(False, 0, 0, None)
+    return SwapResult(False, record.mod_revision, record.version, record)
 
 
 def transact(codec: Codec, txn: Txn) -> RequestSequence[Outcome]:

@@ -361,7 +361,9 @@ class MetadataStore(StoreBase):
         """
         return self._send(build_request(DeletePrefixOp(prefix=prefix), lambda result: result.removed_count))
 
-    def compare_and_swap(self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None) -> SwapResult:
+    def compare_and_swap(
+        self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None, lease: SupportsIndex = 0
+    ) -> SwapResult:
         """Atomically set the value of a key if its current state matches `expected`.
 
         JSON values are compared after decoding: `1` equals `1.0` but not `true`, and the order of object members is
@@ -372,12 +374,14 @@ class MetadataStore(StoreBase):
             expected: The expected value, None if the key must not exist, or `Revision(n)` if its `mod_revision` must
                 be `n`.
             new: The new value.
-            ttl_ms: Time to live of the key in milliseconds. Without it, the key becomes permanent.
+            ttl_ms: Time to live of the key in milliseconds.
+            lease: A lease or lease ID to attach the key to, instead of `ttl_ms`. Without either, the key becomes
+                permanent.
 
         Returns:
             A result that is true if the new value was stored, and otherwise contains the current record.
         """
-        return self._run_request_sequence(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
+        return self._run_request_sequence(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms, lease))
 
     def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
         """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""

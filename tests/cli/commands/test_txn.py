@@ -97,6 +97,7 @@ def test_txn_error_names_the_invalid_condition_or_step(txn, transaction, message
 def test_lease_revoke_deletes_attached_keys(run_live):
     lease = run_live("lease", "grant", "50s").out.strip()
     assert run_live("put", "/leased", "1", "--lease", lease).out == "OK\n"
+    assert run_live("cas", "/leased", "1", "1", "--lease", lease).out == "swapped\n"
     assert run_live("lease", "keep-alive", lease, "--once", "-o", "json").json == [
         {"lease": int(lease), "ttl_ms": 50_000}
     ]
@@ -108,6 +109,7 @@ def test_lease_revoke_deletes_attached_keys(run_live):
     result = run_live("lease", "keep-alive", lease)
     assert (result.code, result.err[:22]) == (1, "error: LeaseNotFound: ")
     assert run_live("put", "/leased", "1", "--lease", lease, "--ttl", "3s").code == 2
+    assert run_live("cas", "/leased", "1", "1", "--lease", lease, "--ttl", "3s").code == 2
 
 
 def test_txn_accepts_binary_keys_as_base64(txn):

@@ -2,6 +2,7 @@
 the real state machine.
 """
 
+import random
 from functools import partial
 
 import pytest
@@ -9,11 +10,13 @@ import pytest
 from danube_raft import Key, Prefix, Revision, when
 from danube_raft.client.core import comparison
 from danube_raft.client.value import JSON, JSON_TEXT, RAW, are_equal
-from danube_raft.errors import Compacted, DuplicateKey, Rejected, Uncertain
+from danube_raft.errors import Compacted, DuplicateKey, InvalidArgument, LeaseNotFound, Rejected, Uncertain
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.records import LEASE
 from tests.support.kv.kv_driver import Driver
+from tests.support.suite.seeds import series
 
 NONCANONICAL_JSON = b'{ "n" : 1.0, "a": [true, "\\u20ac"] }'
 VALUE = {"a": [True, "€"], "n": 1}
@@ -114,6 +117,39 @@ def test_compare_and_swap_with_unequal_value_fails_in_one_request(driver):
         attempts = []
         assert not swap(driver, expected, before_request=attempts.append)
         assert len(attempts) == 1
+
+
+@pytest.mark.parametrize("seed", series(3, long=100))
+def test_leased_swap_differs_from_plain_swap_only_in_its_lease(seed):
+    rng, plain, leased = random.Random(seed), Driver(), Driver()
+    lease, _ = (driver.execute("lease_grant", 60_000)[0] for driver in (leased, plain))
+    for _ in range(60):
+        write = rng.choice([("delete", "/k"), ("put", "/k", NONCANONICAL_JSON), ("put", "/other", b"")])
+        plain.execute(*write)
+        leased.execute(*write)
+        expected = rng.choice([None, VALUE, "new", Revision(max(1, plain.machine.revision - rng.randrange(2)))])
+        model = swap(plain, expected)
+        result = run_sequence(leased, comparison.compare_and_swap(JSON, "/k", expected, "new", None, lease))
+        assert result[:3] == model[:3]
+        assert (result.current and result.current.value) == (model.current and model.current.value)
+        assert leased.value("/k") == plain.value("/k")
+        assert not result or leased.machine.history.records["/k"][LEASE] == lease
+
+
+@pytest.mark.parametrize(
+    ("expected", "ttl_ms", "error"),
+    [(None, None, LeaseNotFound), (None, 1_000, InvalidArgument), (Revision(0), None, InvalidArgument)],
+)
+def test_invalid_leased_swap_writes_nothing(driver, expected, ttl_ms, error):
+    with pytest.raises(error):
+        run_sequence(driver, comparison.compare_and_swap(JSON, "/k", expected, "new", ttl_ms, 7))
+    assert "/k" not in driver.machine.history.records
+
+
+def test_leased_swap_fetches_record_omitted_from_reply():
+    sequence = comparison.compare_and_swap(JSON, "/k", VALUE, "new", None, 3)
+    read = sequence.send((next(sequence).decode((False, None)), 7))
+    assert (read.op, read.args) == ("get", ("/k", 7))
 
 
 def test_compare_and_swap_fetches_record_omitted_from_reply():
