@@ -43,6 +43,7 @@ from .commands import (
 )
 from .diagnostics import doctor, top
 from .exit_codes import FAILED, INTERRUPTED, SUCCESS, USAGE, exit_code
+from .help_format import apply_help_format
 from .migrate.command import import_
 from .options import (
     DataDirOption,
@@ -51,7 +52,6 @@ from .options import (
     KeyFileOption,
     OutputOption,
     TimeoutOption,
-    hide_env_variables,
     require_subcommand,
 )
 from .output import configure_stdout_encoding, escape_controls
@@ -195,7 +195,7 @@ def _run(arguments: list[str]) -> int:
     if sys.stdout is None:
         print_error("standard output is closed")
         return FAILED
-    command = hide_env_variables(get_command(app))
+    command = apply_help_format(get_command(app))
     if COMPLETION_VARIABLE in os.environ:
         command.main(arguments, NAME)  # prints the completions and exits
     try:

@@ -281,6 +281,7 @@ class Settings:
     timeout_ms: int
     key_file: str | None
     """If None, the client checks its environment variables and then the user's default key file."""
+    is_timeout_specified: bool = False
 
     def format(self, default: Format = Format.SIMPLE) -> Format:
         """Return the format that the user selected, or else the command's `default`."""
@@ -427,6 +428,7 @@ def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
         None if output is None else FORMATS[output],
         timeout_ms,
         options.key_file,
+        is_timeout_specified=bool(options.timeout),
     )
 
 
@@ -481,15 +483,3 @@ def command_group(name: str, help_text: str) -> typer.Typer:
         invoke_without_command=True,
         rich_markup_mode=None,
     )
-
-
-def hide_env_variables(command: Any) -> Any:
-    """Omit the environment variables of options from the help of a command and its subcommands.
-
-    The epilog of `danube-raft --help` explains the naming scheme instead.
-    """
-    for parameter in command.params:
-        parameter.show_envvar = False
-    for subcommand in getattr(command, "commands", {}).values():
-        hide_env_variables(subcommand)
-    return command

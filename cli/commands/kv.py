@@ -9,7 +9,7 @@ A VALUE that is valid JSON is stored as JSON, with sorted keys and no whitespace
     put k '{b:1}'            rejected         text that starts with { [ or " must be valid JSON
 
 A number outside the range of a double (1e999) is also rejected, because the user meant neither infinity nor a string.
-`-` reads the value from stdin. `--raw` stores the bytes of VALUE unchanged.
+`-` reads the value from stdin. `--text` stores any VALUE as a string, and `--raw` stores its bytes unchanged.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ from ..output import (
     show_json,
     show_records,
     show_result,
+    value_to_json,
     warn,
 )
 from ..progress import ProgressBar
@@ -69,13 +70,15 @@ BYTE_ORDER_MARK = "\ufeff"
 
 VALUE_HELP = (
     "JSON, or plain text to store as a JSON string. A value that starts with "
-    '{ [ or " must be valid JSON. `-` reads stdin. If a value starts with a dash, put `--` before KEY.'
+    '{ [ or " must be valid JSON. `-` reads stdin. If a value starts with a dash, put `--` before KEY. '
+    "Use --text for a string that may look like JSON, such as 77950e8."
 )
+TextOption = Annotated[bool, typer.Option("--text", help="Treat each value as a string, even if it looks like JSON.")]
 
 
 def encode_value_argument(text: str) -> bytes:
     """Convert a VALUE argument to the bytes to store. Raises typer.BadParameter."""
-    text = (_read_stdin_text() if text == "-" else parse_text_argument(text)).removeprefix(BYTE_ORDER_MARK)
+    text = _read_text_argument(text)
     try:
         return encode_json(parse_user_json(text))
     except (json.JSONDecodeError, NonFiniteNumberError) as error:
@@ -83,11 +86,13 @@ def encode_value_argument(text: str) -> bytes:
             raise typer.BadParameter(
                 f"VALUE starts with {text.lstrip()[0]} but is not valid JSON ({error}): correct it, and put it in "
                 "single quotes so that the shell keeps the double quotes; write a string as '\"hello\"', or store "
-                "the bytes with --raw"
+                "the bytes with --raw, or the text with `put --text`"
             ) from None
         return encode_json(text)
     except (ValueError, RecursionError):
-        raise typer.BadParameter("VALUE is nested too deeply or contains a number that is too long") from None
+        raise typer.BadParameter(
+            "VALUE is nested too deeply or contains a number that is too long: to store a string, use `put --text`"
+        ) from None
 
 
 def parse_user_json(text: str | bytes) -> Any:
@@ -105,7 +110,9 @@ def encode_json(value: Any) -> bytes:
 
 def _parse_finite_float(text: str) -> Any:
     if float(text) in (float("inf"), float("-inf")):
-        raise typer.BadParameter(f"the number {text[:40]} is out of range: quote it to store a string")
+        raise typer.BadParameter(
+            f"the number {text[:40]} is out of range: quote it to store a string, or use `put --text`"
+        )
     return parse_float_literal(text)
 
 
@@ -121,8 +128,26 @@ def _read_stdin_text() -> str:
     return text.removesuffix("\r\n") if text.endswith("\r\n") else text.removesuffix("\n")
 
 
-def _raw_value_argument(text: str) -> bytes:
-    return read_stdin() if text == "-" else os.fsencode(text)
+def _read_text_argument(argument: str) -> str:
+    return (_read_stdin_text() if argument == "-" else parse_text_argument(argument)).removeprefix(BYTE_ORDER_MARK)
+
+
+def _encode_value(argument: str, *, raw: bool, text: bool) -> bytes:
+    _reject_raw_with_text(raw, text)
+    if raw:
+        return read_stdin() if argument == "-" else os.fsencode(argument)
+    return encode_json(_read_text_argument(argument)) if text else encode_value_argument(argument)
+
+
+def _reject_raw_with_text(raw: bool, text: bool) -> None:
+    if raw and text:
+        raise typer.BadParameter("use --raw or --text, not both")
+
+
+def _unquote_string(data: bytes) -> bytes:
+    """Return the content of a JSON string, and any other value unchanged."""
+    value = value_to_json(data)
+    return value.encode(errors="backslashreplace") if isinstance(value, str) else data
 
 
 @with_settings()
@@ -136,13 +161,18 @@ def get(
     revision: Annotated[int | None, count_option("Read the state as of revision N.")] = None,
     consistency: ConsistencyOption = None,
     raw: Annotated[bool, typer.Option("--raw", help="Print the stored bytes unchanged.")] = False,
+    text: Annotated[
+        bool, typer.Option("--text", help="Print a string without quotes or escapes, and other values as stored.")
+    ] = False,
 ) -> None:
     """Print the value of a key, or all keys with a prefix.
 
     Exit code 3 if the key does not exist.
     """
-    if raw and (prefix or keys_only):
-        raise typer.BadParameter("--raw prints a single value and cannot be used with --prefix or --keys-only")
+    _reject_raw_with_text(raw, text)
+    if (raw or text) and (prefix or keys_only):
+        option = "--raw" if raw else "--text"
+        raise typer.BadParameter(f"{option} prints a single value and cannot be used with --prefix or --keys-only")
     if (limit is not None or count) and not prefix:
         raise typer.BadParameter(f"{'--count' if count else '--limit'} works only with --prefix")
     output_format = settings.format()
@@ -161,6 +191,8 @@ def get(
         fail(f"key {key!r} does not exist{hint}", NOT_FOUND)
     if raw:
         sys.stdout.buffer.write(record.raw or b"")
+    elif text:
+        sys.stdout.buffer.write(_unquote_string(record.raw or b"") + b"\n")
     elif output_format is Format.JSON:
         fields = record_to_json(record)
         if keys_only:
@@ -229,6 +261,7 @@ def put(
     ] = None,
     prev: Annotated[bool, typer.Option("--prev", help="Also print the previous value.")] = False,
     raw: Annotated[bool, typer.Option("--raw", help="Store the bytes of VALUE unchanged instead of as JSON.")] = False,
+    text: TextOption = False,
 ) -> None:
     """Store a value under a key.
 
@@ -239,7 +272,7 @@ def put(
     if ttl is not None and lease is not None:
         raise typer.BadParameter("use --ttl or --lease, not both")
     ttl_ms = None if ttl is None else parse_duration_ms("--ttl", ttl)
-    data = _raw_value_argument(value) if raw else encode_value_argument(value)
+    data = _encode_value(value, raw=raw, text=text)
     with settings.store() as store:
         if ttl_ms is None:
             put_result = store.put(key, data, prev=prev, lease=lease or 0)
@@ -327,6 +360,7 @@ def cas(
         ),
     ] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Treat EXPECTED and NEW as bytes instead of JSON.")] = False,
+    text: TextOption = False,
 ) -> None:
     """Compare and swap the value of a key.
 
@@ -353,7 +387,7 @@ def cas(
     if values.count("-") > 1:
         raise typer.BadParameter("only one of EXPECTED and NEW can come from stdin")
     ttl_ms = None if ttl is None else parse_duration_ms("--ttl", ttl)
-    encoded_values = [_raw_value_argument(value) if raw else encode_value_argument(value) for value in values]
+    encoded_values = [_encode_value(value, raw=raw, text=text) for value in values]
     expected: Any = None if absent else Revision(revision) if revision is not None else encoded_values[0]
     with settings.store(raw=raw) as store:
         result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms, lease=lease or 0)

@@ -1,4 +1,4 @@
-"""`danube-raft watch`: print changes as they happen, or run a command for each, until Ctrl-C or --count.
+"""`danube-raft watch`: print changes as they happen, or run a command for each, until Ctrl-C, --count or --wait.
 
 A command receives the event as JSON on stdin, and its type, key and revision in environment variables. The next event
 is handled after the command exits. If the command fails, the watch stops with an error that gives the revision to
@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -20,8 +21,10 @@ from ..options import (
     PrefixOption,
     Settings,
     count_option,
+    duration_option,
     key_to_env_value,
     option_without_env,
+    parse_duration_ms,
     with_settings,
 )
 from ..output import Format, compact_json, event_to_json, format_key, format_value, print_line, show_json
@@ -38,6 +41,9 @@ def watch(
     from_revision: Annotated[
         int | None, count_option("Start at revision N, which may be in the past. [default: now]")
     ] = None,
+    initial: Annotated[
+        bool, typer.Option("--initial", help="First report each existing key as a put, then the changes.")
+    ] = False,
     prev: Annotated[bool, typer.Option("--prev", help="Include the previous record in JSON output.")] = False,
     keys_only: KeysOnlyOption = False,
     latest: Annotated[
@@ -45,6 +51,12 @@ def watch(
         typer.Option("--latest", help="If changes arrive too fast, report only the latest change of each key."),
     ] = False,
     count: Annotated[int | None, count_option("Exit after N changes.")] = None,
+    wait: Annotated[
+        str | None,
+        duration_option(
+            "Exit with code 1 after this time. A running --exec command finishes first. [default: unlimited]"
+        ),
+    ] = None,
     command: Annotated[
         str | None,
         option_without_env(
@@ -58,8 +70,27 @@ def watch(
 ) -> None:
     """Watch a key or a prefix and print its changes.
 
-    Runs until Ctrl-C. After a lost connection, the watch resumes without missing a change.
+    Runs until Ctrl-C, or until the pipe that it prints to closes. After a lost connection, the watch resumes
+    without missing a change.
     """
+    from .watch_events import WatchEvents, WatchQuery
+
+    if initial and from_revision is not None:
+        raise typer.BadParameter("use --initial or --from-revision, not both")
+    wait_ms = None if wait is None else parse_duration_ms("--wait", wait)
+    if wait_ms is not None:
+        settings = replace(settings, timeout_ms=min(settings.timeout_ms, wait_ms))
+    query = WatchQuery(
+        key=key,
+        prefix=prefix,
+        from_revision=from_revision,
+        initial=initial,
+        prev=prev,
+        keys_only=keys_only,
+        latest=latest,
+        wait_ms=wait_ms,
+        has_command=command is not None,
+    )
     output_format = settings.format()
     event_count = 0
     if not prefix and key.endswith(("/", "*")):
@@ -67,13 +98,8 @@ def watch(
     if command is None:
         print_event_header(output_format)
     try:
-        with (
-            settings.store() as store,
-            store.watch(key, from_revision=from_revision, prev=prev, keys_only=keys_only, latest=latest) as events,
-        ):
-            for event in events:
-                if not prefix and event.key != key:
-                    continue
+        with settings.store() as store:
+            for event in WatchEvents(store, settings, query):
                 if command is None:
                     print_event(event, output_format)
                 else:

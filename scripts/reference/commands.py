@@ -9,7 +9,7 @@ from itertools import chain
 from typing import Any
 
 from danube_raft_cli import main
-from danube_raft_cli.options import hide_env_variables
+from danube_raft_cli.help_format import apply_help_format
 from danube_raft_cli.tasks import COMMANDS_BY_TASK
 from scripts.reference.markdown import escape, render_code, render_table
 
@@ -21,7 +21,7 @@ follow a command that accepts them; such a command names them under "Shared opti
 
 def render_blocks() -> Iterator[str]:
     """The blocks of the page."""
-    root = hide_env_variables(main.get_command(main.app))
+    root = apply_help_format(main.get_command(main.app))
     root_context = _make_context(root, None, main.NAME)
     contexts_by_task = {
         task: [_make_context(root.commands[name], root_context, name) for name in names]
@@ -65,7 +65,7 @@ def _render_command(context: Any, shared_options: dict[tuple[str, ...], str]) ->
             if shared_options.get(tuple(parameter.opts), ...) == parameter.help:
                 shared_names.append(f"`{max(parameter.opts, key=len)}`")
             else:
-                rows.append((f"`{record[0].removesuffix(' <str>')}`", record[1]))
+                rows.append((f"`{record[0]}`", record[1]))
     yield render_table(("Argument or option", "Description"), rows)
     if shared_names:
         yield f"Shared options: {', '.join(shared_names)}."

@@ -20,7 +20,7 @@ def watch(spawn_cli, node):
 
     def call(*arguments):
         process = spawn_cli("watch", *arguments, "--endpoints", node.endpoint)
-        node.until(lambda: node.requests_for("watch"), "the subscription")
+        node.until(lambda: node.requests_for("watch" if "--prefix" in arguments else "watch_key"), "the subscription")
         return process
 
     return call

@@ -426,7 +426,7 @@ class FakeNode:
         return self.leader, self.term, "role"
 
     def _watch(self, op, connection, request_id, args):
-        if op == "watch":
+        if op in ("watch", "watch_key"):
             self.streams[request_id] = connection
             return (wire.FRAME_PROGRESS, args[1] - 1) if self.sends_initial_progress else None
         if op == "watch_cancel":

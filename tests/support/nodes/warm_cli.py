@@ -289,8 +289,9 @@ def preload_command_line():
     """Do the work that all commands have in common."""
     module = importlib.import_module("danube_raft_cli.main")
     module.get_command = cache(module.get_command)
-    if hasattr(module, "hide_env_variables"):
-        module.hide_env_variables = cache(module.hide_env_variables)
+    for name in ("apply_help_format", "hide_env_variables"):  # of this checkout, and of the releases
+        if hasattr(module, name):
+            setattr(module, name, cache(getattr(module, name)))
     # A usage error builds the command tree and loads the validators.
     with redirect_stderr(io.StringIO()), suppress(SystemExit):
         module.main(["get", "/key", "--limit", "invalid"])
