@@ -252,17 +252,17 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
             f"{node.name}: {NOT_CAUGHT_UP_FINDING}",
             "wait for it to catch up; its log shows the progress",
         )
+    elif (node.member.get("reachable") is False or _misses_pings(node, survey)) and has_slow_round_trips(node, survey):
+        yield Finding(
+            PROBLEM,
+            f"{node.name} responds to the leader too late",
+            "check the network between the two hosts for delay and packet loss, and whether either host pauses",
+        )
     elif node.member.get("reachable") is False:
         yield Finding(
             PROBLEM,
             f"the leader receives no messages from {node.name}",
             "check the network between that node and the leader, and whether its host pauses",
-        )
-    elif _misses_pings(node, survey) and has_slow_round_trips(node, survey):
-        yield Finding(
-            PROBLEM,
-            f"{node.name} responds to the leader too late",
-            "check the network between the two hosts for delay and packet loss, and whether either host pauses",
         )
     elif _misses_pings(node, survey):
         yield Finding(

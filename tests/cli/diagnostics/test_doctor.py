@@ -514,6 +514,12 @@ def test_restart_after_space_was_freed_is_no_warning(healthy_survey):
     assert [finding.level for finding in checks.check_restarts(healthy_survey)] == ["note"]
 
 
+def test_follower_in_a_long_pause_is_reported_as_late(healthy_survey):
+    healthy_survey.nodes[0].diagnostics["round_trips"] = [(2, 1), (3, 900)]
+    healthy_survey.nodes[2].member["reachable"] = False
+    assert "host3:7750 responds to the leader too late" in str(problems_and_warnings(healthy_survey))
+
+
 def test_delay_at_the_leader_names_it_and_not_the_mtu(healthy_survey):
     healthy_survey.nodes[0].diagnostics |= {"unresponsive_voters": [3], "round_trips": [(2, 300), (3, 2_900)]}
     findings = str(problems_and_warnings(healthy_survey))
