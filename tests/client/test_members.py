@@ -1,5 +1,7 @@
 """Membership changes: the store retries its request until the leader reports that the change is complete."""
 
+import asyncio
+
 import pytest
 
 from danube_raft import errors
@@ -28,6 +30,22 @@ def test_member_change_is_polled_until_done(store, node):
     assert [request[ARGS:] for request in node.requests_for("change_members")] == [
         ("add", "h:1", False, "9", False)
     ] * 3
+
+
+@pytest.mark.usefixtures("long_attempt_timeout")
+def test_async_progress_finishes_before_next_poll_and_raises_to_caller(store, node):
+    node.member_change_waits.extend([("fetches the log", 7, 700), ("fetches the log", 1, 100)])
+    poll_counts = []
+
+    async def progress(report):
+        await asyncio.to_thread(int)
+        poll_counts.append(len(node.requests_for("change_members")))
+        if report["entries"] == 1:
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        store.add_member("h:1", progress=progress)
+    assert poll_counts == [1, 2]
 
 
 @pytest.mark.usefixtures("long_attempt_timeout")

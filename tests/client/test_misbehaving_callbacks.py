@@ -13,6 +13,8 @@ import pytest
 
 from danube_raft import AsyncMetadataStore, Event, MetadataStore, Record, State, errors
 from danube_raft.client.aio.lease import AsyncLease
+from danube_raft.client.aio.mirror import REVISIONS_PER_LOOP_YIELD
+from danube_raft.client.aio.subscriber import MAX_PENDING_COROUTINES
 from danube_raft.client.core.callback import CallbackTimer
 from danube_raft.client.core.mirror_state import MirrorContents
 from danube_raft.client.sync.background import BackgroundThread
@@ -248,6 +250,30 @@ def test_async_on_change_keeps_order_survives_errors_and_is_cancelled(danube_sto
         assert [finished.get(timeout=20) for _ in range(30)] == list(range(30))
     assert finished.get(timeout=20) == "cancelled"
     assert finished.empty()
+
+
+async def test_mirror_pauses_for_pending_async_calls_and_loses_no_change(danube_node):
+    values, unblock = asyncio.Queue(), asyncio.Event()
+    # A call counts as pending only two iterations of the loop later.
+    change_count = MAX_PENDING_COROUTINES + 4 * REVISIONS_PER_LOOP_YIELD
+
+    async def on_change(events):
+        for event in events:
+            await unblock.wait()
+            values.put_nowait(event.record.value)
+
+    async with (
+        asyncio.timeout(LIMIT_S),
+        AsyncMetadataStore(danube_node.endpoint) as store,
+        store.mirror("/paused", on_change=on_change) as mirror,
+    ):
+        await store.put_many(("/paused", value) for value in range(MAX_PENDING_COROUTINES))
+        await mirror.wait((await store.get("/paused")).mod_revision, 1_000 * LIMIT_S)
+        await store.put_many(("/paused", value) for value in range(MAX_PENDING_COROUTINES, change_count))
+        with pytest.raises(errors.Timeout):
+            await mirror.wait(await store.revision(), 200)
+        unblock.set()
+        assert [await values.get() for _ in range(change_count)] == list(range(change_count))
 
 
 def test_sync_callbacks_and_log_handlers_see_no_running_loop(danube_store):
