@@ -62,6 +62,7 @@ class Endpoints:
         """The index of an endpoint that has responded, by node ID."""
         self._last_write_latency_ms = 0.0
         """How long the last write took."""
+        self._last_request_latency_ms = 0.0
         self._read_from_leader_until = 0.0
         self.has_responded = False
         """Whether any endpoint has ever responded."""
@@ -107,7 +108,7 @@ class Endpoints:
 
     def preparation_timeout_ms(self, is_write: bool, timeout_ms: float) -> float:
         """The time for updating the revision and members: half of what the request is not expected to need."""
-        return (timeout_ms - (self._last_write_latency_ms if is_write else 0)) / 2
+        return (timeout_ms - max(self._last_request_latency_ms, self._last_write_latency_ms if is_write else 0)) / 2
 
     def add_members(self, addresses: Sequence[str]) -> None:
         """Add the endpoints of discovered members. A new member reuses the index of a removed member.
@@ -175,6 +176,7 @@ class Endpoints:
 
         A late response from an endpoint that the client has left does not move the client back.
         """
+        self._last_request_latency_ms = latency_ms
         if is_write:
             self._last_write_latency_ms, self._revision_confirmed_at = latency_ms, now
             if self.watch_groups and (watch_group := self.watch_groups.get(self.addresses[index])) is not None:
