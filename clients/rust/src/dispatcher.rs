@@ -639,6 +639,24 @@ mod tests {
         );
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn slow_read_shortens_the_next_preparation() {
+        let _clock_guard = hold_clock();
+        let (listener, endpoint) = listen().await;
+        let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(500));
+        let client = dispatcher.clone();
+        let read = tokio::spawn(async move { client.execute(client.request("range", empty_range_arguments())).await });
+        let (mut writer, mut reader) = accept(&listener).await;
+        let id = receive_requests(&mut reader).await[0].1;
+        advance(Duration::from_millis(300)).await;
+        writer.send(&encode_response(id)).await.unwrap();
+        assert!(read.await.unwrap().is_ok());
+        for is_write in [false, true] {
+            let timeout = dispatcher.endpoints.preparation_timeout(is_write, dispatcher.timeout);
+            assert_eq!(timeout, Duration::from_millis(100));
+        }
+    }
+
     /// Starts 2,000 copies of a write, and counts those that get a serial while no response arrives.
     async fn count_admitted(op: &'static str, arguments: Arguments) -> u64 {
         let (_listener, endpoint) = listen().await;

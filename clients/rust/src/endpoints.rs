@@ -57,6 +57,7 @@ struct EndpointsState {
     revision_confirmed_at: Option<Instant>,
     has_refreshed_since_write: bool,
     last_write_latency: Duration,
+    last_request_latency: Duration,
     hedging: Hedging,
     retry_budget: RetryBudget,
     verdicts: Verdicts,
@@ -97,6 +98,7 @@ impl Endpoints {
             revision_confirmed_at: None,
             has_refreshed_since_write: false,
             last_write_latency: Duration::ZERO,
+            last_request_latency: Duration::ZERO,
             hedging: Hedging::default(),
             retry_budget: RetryBudget::default(),
             verdicts: Verdicts::default(),
@@ -162,10 +164,11 @@ impl Endpoints {
 
     /// The time for updating the revision and members: half of what the request is not expected to need.
     pub fn preparation_timeout(&self, is_write: bool, timeout: Duration) -> Duration {
+        let state = lock_mutex(&self.0);
         let latency = if is_write {
-            lock_mutex(&self.0).last_write_latency
+            state.last_request_latency.max(state.last_write_latency)
         } else {
-            Duration::ZERO
+            state.last_request_latency
         };
         timeout.saturating_sub(latency) / 2
     }
@@ -239,6 +242,11 @@ impl Endpoints {
     /// Makes new requests start with this endpoint.
     pub fn prefer(&self, index: usize) {
         lock_mutex(&self.0).preferred_index = index;
+    }
+
+    /// Records how long a successful request took.
+    pub fn record_request_latency(&self, latency: Duration) {
+        lock_mutex(&self.0).last_request_latency = latency;
     }
 
     /// Records that an endpoint completed a write, so that it had applied everything committed before `started_at`.

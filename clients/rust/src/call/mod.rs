@@ -659,6 +659,7 @@ impl<'a> Call<'a> {
                 if attempt.endpoint_index != self.initial_endpoint_index {
                     self.endpoints.prefer(attempt.endpoint_index);
                 }
+                self.endpoints.record_request_latency(now - self.started_at);
                 if self.write.is_some() {
                     self.endpoints.record_write(attempt.endpoint_index, self.started_at);
                 }
