@@ -116,11 +116,14 @@ def _parse_finite_float(text: str) -> Any:
     return parse_float_literal(text)
 
 
-def _read_stdin_text() -> str:
+def _read_stdin_text(*, allow_nul: bool) -> str:
     """Read stdin without its final line break. Accepts the CRLF and UTF-16 that Windows editors may write."""
     data = read_stdin()
+    encoding = json.detect_encoding(data)
+    if allow_nul and encoding.endswith(("-le", "-be")):
+        encoding = "utf-8"  # without a byte order mark, the detection relies only on NUL bytes
     try:
-        text = data.decode(json.detect_encoding(data))
+        text = data.decode(encoding)
     except UnicodeDecodeError:
         raise typer.BadParameter(
             "stdin is not UTF-8 text: convert it to UTF-8, or use --raw to store its bytes"
@@ -128,15 +131,16 @@ def _read_stdin_text() -> str:
     return text.removesuffix("\r\n") if text.endswith("\r\n") else text.removesuffix("\n")
 
 
-def _read_text_argument(argument: str) -> str:
-    return (_read_stdin_text() if argument == "-" else parse_text_argument(argument)).removeprefix(BYTE_ORDER_MARK)
+def _read_text_argument(argument: str, *, allow_nul: bool = False) -> str:
+    text = _read_stdin_text(allow_nul=allow_nul) if argument == "-" else parse_text_argument(argument)
+    return text.removeprefix(BYTE_ORDER_MARK)
 
 
 def _encode_value(argument: str, *, raw: bool, text: bool) -> bytes:
     _reject_raw_with_text(raw, text)
     if raw:
         return read_stdin() if argument == "-" else os.fsencode(argument)
-    return encode_json(_read_text_argument(argument)) if text else encode_value_argument(argument)
+    return encode_json(_read_text_argument(argument, allow_nul=True)) if text else encode_value_argument(argument)
 
 
 def _reject_raw_with_text(raw: bool, text: bool) -> None:

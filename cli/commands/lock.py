@@ -130,7 +130,8 @@ def _dispatch_lock_command(
             FAILED,
         )
     if shutil.which(command[0]) is None:
-        fail(f"{command[0]}: command not found", COMMAND_NOT_FOUND)
+        exists = os.sep in command[0] and os.access(command[0], os.F_OK)
+        fail(f"{command[0]}: {'not an executable file' if exists else 'command not found'}", COMMAND_NOT_FOUND)
     import asyncio
     import socket
 

@@ -70,8 +70,8 @@ def watch(
 ) -> None:
     """Watch a key or a prefix and print its changes.
 
-    Runs until Ctrl-C, or until the pipe that it prints to closes. After a lost connection, the watch resumes
-    without missing a change.
+    Runs until Ctrl-C, until the --exec command fails or, without --exec, until stdout closes. After a lost
+    connection, the watch resumes without missing a change.
     """
     from .watch_events import WatchEvents, WatchQuery
 
@@ -103,7 +103,7 @@ def watch(
                 if command is None:
                     print_event(event, output_format)
                 else:
-                    run_event_command(command, event)
+                    run_event_command(command, event, initial=initial)
                 event_count += 1
                 if event_count == count:
                     return
@@ -112,7 +112,7 @@ def watch(
         return
 
 
-def run_event_command(command: str, event: Event) -> None:
+def run_event_command(command: str, event: Event, *, initial: bool) -> None:
     """Run a shell command for one event. Raises Rejected if it fails."""
     event_environment = {
         "DANUBE_RAFT_EVENT": event.kind,
@@ -129,10 +129,11 @@ def run_event_command(command: str, event: Event) -> None:
     if exit_code:
         from danube_raft.errors import Rejected
 
-        raise Rejected(
-            f"the command exited with code {exit_code} for {format_key(event.key)}: to resume at this "
-            f"change, use --from-revision {event.revision}"
-        )
+        remedy = f"to resume at this change, use --from-revision {event.revision}"
+        if initial:
+            # The revision of an existing key may have been compacted.
+            remedy = f"to start from the current state, run the watch again; {remedy} instead of --initial"
+        raise Rejected(f"the command exited with code {exit_code} for {format_key(event.key)}: {remedy}")
 
 
 def print_event_header(output_format: Format) -> None:

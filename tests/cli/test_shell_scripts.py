@@ -4,6 +4,7 @@ import json
 import os
 import random
 import re
+from functools import partial
 
 import pytest
 from typer.main import get_command
@@ -92,6 +93,22 @@ def test_latest_skips_values_overwritten_during_command(store, spawn_cli, tmp_pa
         revisions = {key: store.put(prefix + key, "x" * value_bytes).revision for key in rng.choices("abc", k=50)}
     out, _ = process.communicate(timeout=TIMEOUT_S)
     assert list(map(int, out.split())) == [first, *sorted(revisions.values())]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_text_from_stdin_keeps_nul_characters(run_live, store, monkeypatch, encoding):
+    rng = random.Random(1)
+    for text in ["a\0b\0", *("a" + "".join(rng.choices("\0bé", k=length)) for length in range(6))]:
+        monkeypatch.setattr("danube_raft_cli.commands.kv.read_stdin", partial(text.encode, encoding))
+        assert run_live("put", "/nul", "-", "--text").code == 0
+        assert store.get("/nul").value == text
+
+
+def test_failed_command_after_initial_names_usable_options(store, spawn_cli):
+    revision = store.put("/failing", 1).revision
+    process = spawn_cli("watch", "/failing", "--initial", "--exec", "exit 3")
+    _, err = process.communicate(timeout=TIMEOUT_S)
+    assert (process.returncode, f"--from-revision {revision} instead of --initial" in err) == (1, True)
 
 
 def test_wait_expires_with_code_1(run_live):

@@ -189,6 +189,13 @@ def test_missing_command_exits_127_without_locking(run):
     assert run("lock", "/a").code == run("lock", "/a", "--who", "--", "true").code == 2
 
 
+def test_script_without_execute_permission_is_not_reported_as_missing(run, tmp_path):
+    script = tmp_path / "job.sh"
+    script.touch()
+    result = run("lock", "/a", "--", str(script))
+    assert (result.code, result.err) == (127, f"error: {script}: not an executable file\n")
+
+
 def test_lock_holder_without_value_is_shown_by_lease_id(live_node, run_live):
     with MetadataStore(live_node.endpoint) as store:
         lease = store.lease_grant(60_000)
