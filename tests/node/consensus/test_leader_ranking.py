@@ -109,3 +109,8 @@ def test_outdated_report_of_fast_disks_does_not_move_the_leader():
     """A third voter is down, and the leader's fsync has started since the follower's report."""
     reports = {1: make_state(0, 900, {}), 2: make_state(1, 0, {1: 1, 3: UNREACHABLE_MS})}
     assert not LeaderRanking(voters((1, 2, 3)), LEADER, reports, {2: 1, 3: UNREACHABLE_MS}).commits_faster(2)
+
+
+def test_rival_commits_faster_if_the_leaders_quorum_needs_a_slow_disk():
+    reports = {1: make_state(0, 700, {}), 2: make_state(1, 0, {1: 1, 3: 1})}
+    assert LeaderRanking(voters((1, 2, 3)), LEADER, reports, {2: 1, 3: UNREACHABLE_MS}).commits_faster(2)
