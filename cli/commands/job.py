@@ -39,7 +39,9 @@ MAX_EXIT_CODE_BYTES = 8
 class Job:
     """Starts a command and forwards `STOP_SIGNALS` to its processes. Use it in the main thread, in a `with` block."""
 
-    def __init__(self, command: Sequence[str], env: Mapping[str, str], stdin: bytes | None = None) -> None:
+    def __init__(
+        self, command: Sequence[str], env: Mapping[str, str], stdin: bytes | None = None, deadline: float = math.inf
+    ) -> None:
         self.stop_signal = 0
         """The latest signal that the owner has received."""
         self._is_ctrl_c = False
@@ -47,6 +49,7 @@ class Job:
         self._kill_at = math.inf
         self._processes: list[psutil.Process] = []
         self.guard_socket, owner_socket = socket.socketpair()
+        self.set_deadline(deadline)
         signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         try:
             with owner_socket, ExitStack() as stack:
@@ -98,10 +101,10 @@ class Job:
         return self.exit_code
 
     def set_deadline(self, deadline: float) -> None:
-        """Have the guard kill the job at this `time.monotonic()`, unless another call changes the deadline."""
+        """Have the guard kill the job by this `time.monotonic()`, unless another call changes the deadline."""
         self.guard_socket.settimeout(0)
         with suppress(BlockingIOError, ConnectionError):
-            self.guard_socket.send(DEADLINE.pack(deadline))
+            self.guard_socket.send(DEADLINE.pack(deadline - 2 * POLL_INTERVAL_S))
 
     def stop(self, grace_period_s: float) -> None:
         """Send SIGTERM to all processes. `continue_stopping` kills any that remain after the grace period."""

@@ -74,7 +74,7 @@ class _CommandRunner:
         """Run the job to completion. Losing the lock cancels this coroutine, which stops the job."""
         env = {**os.environ, LOCK_KEY_VARIABLE: key_to_env_value(lock.key), FENCING_TOKEN_VARIABLE: str(lock.token)}
         grace_period_s = lock.ttl_ms / 3_000
-        with Job(command, env) as job:
+        with Job(command, env, deadline=time.monotonic() + lock.left_ms / 1_000) as job:
             self._job = job
             extender = asyncio.create_task(_extend_deadline(job, lock))
             try:
