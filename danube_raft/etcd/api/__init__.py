@@ -15,18 +15,13 @@
     health.py, probes.py, metrics.py     gRPC's health service; `/health`, `/livez` and `/readyz`; `/metrics`
     unsupported.py    errors for unsupported calls, with alternatives
     records.py    shared conversions: headers, records, key ranges and errors
-    large_reads.py, turns.py     how a read finds that it is large, and how it waits for its turn
-    chunks.py, response_memory.py     a large response, and whether the node has the memory for it
+    flow/         flow control: the connection to the kv-server, and the queues in which a request can wait
     gateway.py, websocket_gateway.py    the JSON gateway; its streams over WebSocket
     front.py      routes requests, and tracks whether there is a leader
     redirects.py  moves the Go client away from a node that cannot serve it
     retries.py    recognizes that client's retries
     monitoring.py     routes the requests at `etcd_metrics_listen`
     startup_probes.py     serves that address while a new node waits for its cluster
-    node_link.py, batch_window.py     the connection to the kv-server, and how long it holds requests to batch them
-    backlog.py    the requests that wait because a queue of the node was full
-    adaptive_lifo.py  lets new requests go first in a queue whose clients give up
-    reply_queue.py, client_ids.py     shares the time for large replies among the connections; numbers the connections
     sockets.py    binds the URLs
     tls.py, auto_tls.py   load and reload the certificates; generate a self-signed one
     scrapes.py    fetches the node's metrics from the supervisor

@@ -28,12 +28,12 @@ from danube_raft.etcd.api import (
 )
 from danube_raft.etcd.api.auth.callers import Callers
 from danube_raft.etcd.api.auth.calls import AuthService
+from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.gateway import GRPC_METHOD_BY_PATH, JsonCall, respond_error, respond_json
 from danube_raft.etcd.api.health import Health
 from danube_raft.etcd.api.messages import METHODS, Method
 from danube_raft.etcd.api.metrics import FetchMetrics, serve_metrics
 from danube_raft.etcd.api.monitoring import serve_monitoring
-from danube_raft.etcd.api.node_link import NodeLink
 from danube_raft.etcd.api.redirects import (
     REQUIRE_LEADER_HEADER,
     Redirects,

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from google.protobuf import json_format
 
-from danube_raft.etcd.api.chunks import ChunkedMessage
+from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.messages import METHODS
 from danube_raft.etcd.grpc.call import LargeMessage, Status, describe_oversized_message
 from danube_raft.etcd.grpc.exchange import Exchange, HeaderFields, ignore

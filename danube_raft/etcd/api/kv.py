@@ -8,9 +8,17 @@ from operator import itemgetter
 from typing import Any, Final
 
 from danube_raft.errors import RequestTooLarge
-from danube_raft.etcd.api import messages, turns
-from danube_raft.etcd.api.chunks import ChunkedMessage
-from danube_raft.etcd.api.large_reads import Reading, has_result, read_in_one_reply, read_in_pages, take_turn_for_write
+from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.flow import turns
+from danube_raft.etcd.api.flow.chunks import ChunkedMessage
+from danube_raft.etcd.api.flow.large_reads import (
+    Reading,
+    has_result,
+    read_in_one_reply,
+    read_in_pages,
+    take_turn_for_write,
+)
+from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.records import (
     EtcdError,
     check_key,
@@ -29,7 +37,6 @@ from danube_raft.etcd.api.service import (
     parse_status,
     require_admin,
 )
-from danube_raft.etcd.api.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.node.alarms import find_blocking_alarms
 from danube_raft.wire import features

@@ -14,11 +14,11 @@ from typing import Any
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.etcd.api.auto_tls import provide_certificate
+from danube_raft.etcd.api.flow.node_link import NodeLink
+from danube_raft.etcd.api.flow.response_memory import ResponseMemory
 from danube_raft.etcd.api.front import EtcdRouter, LeaderPoll
 from danube_raft.etcd.api.monitoring import MAX_MONITORING_CONNECTIONS
-from danube_raft.etcd.api.node_link import NodeLink
 from danube_raft.etcd.api.records import HEADER_IDS, EtcdError
-from danube_raft.etcd.api.response_memory import ResponseMemory
 from danube_raft.etcd.api.scrapes import MetricsFetcher
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
 from danube_raft.etcd.api.sockets import listen_on_urls

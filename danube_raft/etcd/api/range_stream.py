@@ -2,7 +2,7 @@
 
 Rules:
 - The next page is read only after the previous page has been sent, so a call holds one page regardless of range size.
-- Each page is read in a turn of its own (`turns.py`). Pages are sized to be small responses, which end their turn at
+- Each page is read in a turn of its own (`flow/turns.py`). Pages are sized to be small responses, which end their turn at
   once, because an application may leave a stream unread while it waits for another.
 - Only the last response has the header, `more` and `count`.
 - As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order
@@ -14,11 +14,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from danube_raft.etcd.api import kv, messages, turns
-from danube_raft.etcd.api.chunks import ChunkedMessage
+from danube_raft.etcd.api import kv, messages
+from danube_raft.etcd.api.flow import turns
+from danube_raft.etcd.api.flow.chunks import ChunkedMessage
+from danube_raft.etcd.api.flow.turns import LONG_LANE, SHORT_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.etcd.api.records import EtcdError, check_key, fill_key_value, key_range
 from danube_raft.etcd.api.service import Client, Execution, NodeRequest, Procedure
-from danube_raft.etcd.api.turns import LONG_LANE, SHORT_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import ignore
 from danube_raft.wire.client import REPLY_RESULT, STALE

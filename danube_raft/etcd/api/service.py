@@ -7,7 +7,7 @@ response for its client.
         reply = yield NodeRequest(CompactOp(revision=request.revision))
         return with_header(messages.CompactionResponse(), reply)
 
-Before a large read, a procedure yields `TakeTurn` (`turns.py`). Its result then arrives as a `TurnResult`.
+Before a large read, a procedure yields `TakeTurn` (`flow/turns.py`). Its result then arrives as a `TurnResult`.
 
 A lagging node may not have applied a new token or permission yet. After a denial, the port therefore waits until the
 node has caught up (`READ_BARRIER`) and retries the request once. This is safe because a denied request was not applied:
@@ -24,9 +24,10 @@ from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
 
-from danube_raft.etcd.api.chunks import ChunkedMessage
-from danube_raft.etcd.api.client_ids import assign_client_id
-from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY, NodeLink
+from danube_raft.etcd.api.flow.chunks import ChunkedMessage
+from danube_raft.etcd.api.flow.client_ids import assign_client_id
+from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY, NodeLink
+from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.etcd.api.records import (
     ACCESS_DENIED_CODES,
     EtcdError,
@@ -34,7 +35,6 @@ from danube_raft.etcd.api.records import (
     translate_error,
 )
 from danube_raft.etcd.api.request_limits import find_write_size_error
-from danube_raft.etcd.api.turns import LONG_LANE, TakeTurn, Turn, TurnResult, send_response
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange, ignore
 from danube_raft.kv.users import NO_CREDENTIALS

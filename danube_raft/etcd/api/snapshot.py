@@ -24,6 +24,7 @@ from typing import Any, Final
 from danube_raft.backup.snapshot_poll import SnapshotPoll
 from danube_raft.errors import NoLeader, NoSpace, Timeout
 from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.flow.turns import LONG_LANE
 from danube_raft.etcd.api.records import EtcdError, server_error
 from danube_raft.etcd.api.service import (
     INTERNAL_SUPERUSER,
@@ -34,7 +35,6 @@ from danube_raft.etcd.api.service import (
     parse_status,
     serve_coroutine,
 )
-from danube_raft.etcd.api.turns import LONG_LANE
 from danube_raft.etcd.files.bolt_pages import SHA256_BYTES
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.node.condition import Condition

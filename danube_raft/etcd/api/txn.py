@@ -16,8 +16,17 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final
 
-from danube_raft.etcd.api import messages, turns
-from danube_raft.etcd.api.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api import messages
+from danube_raft.etcd.api.flow import turns
+from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api.flow.large_reads import (
+    Reading,
+    has_result,
+    read_in_one_reply,
+    read_in_pages,
+    take_turn_for_write,
+)
+from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.kv import (
     ETCD_SORT_TARGETS,
     SORT_DESCENDING,
@@ -27,7 +36,6 @@ from danube_raft.etcd.api.kv import (
     put_step,
     read_range_at,
 )
-from danube_raft.etcd.api.large_reads import Reading, has_result, read_in_one_reply, read_in_pages, take_turn_for_write
 from danube_raft.etcd.api.locks import check_recipe_key_collision
 from danube_raft.etcd.api.records import (
     check_key,
@@ -40,7 +48,6 @@ from danube_raft.etcd.api.records import (
     with_header,
 )
 from danube_raft.etcd.api.service import NodeRequest, Procedure, parse_status
-from danube_raft.etcd.api.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.kv.reserved import may_be_reserved
 from danube_raft.kv.transaction import record_satisfies_condition

@@ -4,7 +4,7 @@ from h2.settings import SettingCodes
 
 from danube_raft.config import Config
 from danube_raft.etcd.api import front, messages
-from danube_raft.etcd.api.turns import create_lanes
+from danube_raft.etcd.api.flow.turns import create_lanes
 from tests.support.etcd.http2_client import REQUEST, Client
 
 

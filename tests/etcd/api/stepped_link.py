@@ -1,7 +1,7 @@
 """Connects the etcd port's procedures to a stepped node, without sockets."""
 
-from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY
-from danube_raft.etcd.api.turns import create_lanes
+from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
+from danube_raft.etcd.api.flow.turns import create_lanes
 from danube_raft.wire.client import REPLY_REQUEST_ID
 from tests.support.stepped.stepped_node import ENVELOPE
 

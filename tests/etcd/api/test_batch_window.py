@@ -8,8 +8,8 @@ import zmq
 import zmq.asyncio
 
 from danube_raft.config import Config
-from danube_raft.etcd.api import batch_window, node_link
-from danube_raft.etcd.api.batch_window import BatchWindow
+from danube_raft.etcd.api.flow import batch_window, node_link
+from danube_raft.etcd.api.flow.batch_window import BatchWindow
 from danube_raft.node.system import host
 from danube_raft.wire import codec
 from danube_raft.wire.client import LINEARIZABLE, OP, REQUEST_ID, STALE, VERSION

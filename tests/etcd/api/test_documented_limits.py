@@ -10,19 +10,9 @@ from danube_raft.client.sync.store import MAX_MIRROR_BYTES
 from danube_raft.config import Config
 from danube_raft.config.checks import MAX_SEEDS
 from danube_raft.errors import InvalidArgument
-from danube_raft.etcd.api import (
-    gateway,
-    large_reads,
-    lease,
-    monitoring,
-    node_link,
-    reply_queue,
-    scrapes,
-    service,
-    snapshot,
-    turns,
-)
+from danube_raft.etcd.api import gateway, lease, monitoring, scrapes, service, snapshot
 from danube_raft.etcd.api.auth import calls, logins
+from danube_raft.etcd.api.flow import large_reads, node_link, reply_queue, turns
 from danube_raft.etcd.api.watches import stream
 from danube_raft.etcd.grpc import limits as grpc_limits
 from danube_raft.kv import limits as kv_limits

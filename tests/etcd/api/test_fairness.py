@@ -12,7 +12,8 @@ import pytest
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.etcd.api import backlog, kv, lease, messages, node_link, reply_queue, turns
+from danube_raft.etcd.api import kv, lease, messages
+from danube_raft.etcd.api.flow import backlog, node_link, reply_queue, turns
 from danube_raft.etcd.api.service import Client
 from danube_raft.node.handler import CLIENTS, KV, Credentials, FromClient, pack_caller
 from danube_raft.wire import codec, local

@@ -10,8 +10,8 @@ import pytest
 
 from danube_raft.errors import NoLeader
 from danube_raft.etcd.api import cluster
+from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
 from danube_raft.etcd.api.front import LeaderPoll
-from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY
 from danube_raft.node.supervisor.etcd_process import WATCHDOG_TIMEOUT_MS
 from danube_raft.node.transport.client_port import REBIND_STALL_THRESHOLD_MS
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, error_reply, reply

@@ -8,7 +8,7 @@ import pytest
 from google.protobuf import json_format
 
 from danube_raft.etcd.api import messages
-from danube_raft.etcd.api.chunks import CHUNK_BYTES, ChunkedMessage
+from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.etcd.api.gateway import JsonCall
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import GrpcCall

@@ -10,7 +10,7 @@ import zmq.asyncio
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.etcd.api import backlog, node_link
+from danube_raft.etcd.api.flow import backlog, node_link
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     ARGS,

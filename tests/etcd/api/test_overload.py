@@ -13,9 +13,10 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded
-from danube_raft.etcd.api import backlog, node_link, reply_queue, service
+from danube_raft.etcd.api import service
+from danube_raft.etcd.api.flow import backlog, node_link, reply_queue
+from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.service import Client, NodeRequest
-from danube_raft.etcd.api.turns import LONG_LANE, TakeTurn
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STALE, TIMEOUT_MS, VERSION
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, PutOp

@@ -10,7 +10,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.etcd.api import front, messages
-from danube_raft.etcd.api.node_link import NodeLink
+from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.watch_operations import WatchPollOp

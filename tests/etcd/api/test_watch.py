@@ -4,8 +4,8 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import Compacted, PermissionDenied
-from danube_raft.etcd.api import response_memory
-from danube_raft.etcd.api.node_link import CONNECTION_LOST_REPLY
+from danube_raft.etcd.api.flow import response_memory
+from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY
 from danube_raft.etcd.api.watches import encoding, large_revision, progress, range_watch, starts, stream
 from danube_raft.node.memory_budget import MAX_RESERVE_BYTES
 from danube_raft.node.system.memory import MemoryLimit

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from danube_raft.etcd.api.node_link import NodeLink
-from danube_raft.etcd.api.response_memory import ResponseMemory
+from danube_raft.etcd.api.flow.node_link import NodeLink
+from danube_raft.etcd.api.flow.response_memory import ResponseMemory
 from danube_raft.etcd.api.watches.encoding import SharedPart, share_part
 from danube_raft.etcd.grpc import limits
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from time import thread_time
 from typing import Final
 
-from danube_raft.etcd.api.adaptive_lifo import AdaptiveLifo
+from danube_raft.etcd.api.flow.adaptive_lifo import AdaptiveLifo
 from danube_raft.node.fair_queue import FairQueue
 
 MAX_IMMEDIATE_REPLY_BYTES: Final = 2 << 10

@@ -16,11 +16,11 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Any, Final, TypeAlias, TypeVar
 
 from danube_raft.errors import Compacted, FutureRevision, Uncertain
-from danube_raft.etcd.api import turns
-from danube_raft.etcd.api.chunks import ChunkedMessage
+from danube_raft.etcd.api.flow import turns
+from danube_raft.etcd.api.flow.chunks import ChunkedMessage
+from danube_raft.etcd.api.flow.turns import LONG_LANE, SHORT_LANE, TakeTurn
 from danube_raft.etcd.api.records import EtcdError, with_header
 from danube_raft.etcd.api.service import NodeRequest
-from danube_raft.etcd.api.turns import LONG_LANE, SHORT_LANE, TakeTurn
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.declarations import Operation

@@ -38,9 +38,9 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from weakref import WeakSet
 
 from danube_raft.config import MIB
-from danube_raft.etcd.api.adaptive_lifo import AdaptiveLifo
-from danube_raft.etcd.api.chunks import ChunkedMessage
-from danube_raft.etcd.api.client_ids import assign_client_id
+from danube_raft.etcd.api.flow.adaptive_lifo import AdaptiveLifo
+from danube_raft.etcd.api.flow.chunks import ChunkedMessage
+from danube_raft.etcd.api.flow.client_ids import assign_client_id
 from danube_raft.etcd.api.records import EtcdError, server_error
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import Rpc, Status

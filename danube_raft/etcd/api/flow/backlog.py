@@ -20,7 +20,7 @@ from collections.abc import Callable
 from random import uniform
 from typing import Final
 
-from danube_raft.etcd.api.adaptive_lifo import AdaptiveLifo
+from danube_raft.etcd.api.flow.adaptive_lifo import AdaptiveLifo
 
 RELEASE_INTERVAL_S: Final = 0.05
 

@@ -37,14 +37,14 @@ from zmq.utils.monitor import recv_monitor_message
 from danube_raft.config import Config
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import Overloaded, RequestTooLarge, Timeout, Uncertain
-from danube_raft.etcd.api.backlog import Backlog
-from danube_raft.etcd.api.batch_window import (
+from danube_raft.etcd.api.flow.backlog import Backlog
+from danube_raft.etcd.api.flow.batch_window import (
     SLOW_NETWORK_READ_WAIT_FRACTION,
     SLOW_NETWORK_WRITE_WAIT_FRACTION,
     BatchWindow,
 )
-from danube_raft.etcd.api.reply_queue import MAX_IMMEDIATE_REPLY_BYTES, ReplyQueue
-from danube_raft.etcd.api.turns import create_lanes
+from danube_raft.etcd.api.flow.reply_queue import MAX_IMMEDIATE_REPLY_BYTES, ReplyQueue
+from danube_raft.etcd.api.flow.turns import create_lanes
 from danube_raft.node.handler import SUPERUSER, pack_caller
 from danube_raft.node.system.host import cpu_times
 from danube_raft.node.transport.authenticator import set_credentials

@@ -9,9 +9,9 @@ Slow clients may hold only *spare* memory, which the sizing rule does not need f
 
 from __future__ import annotations
 
-from danube_raft.etcd.api.node_link import NodeLink
+from danube_raft.etcd.api.flow.node_link import NodeLink
+from danube_raft.etcd.api.flow.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, parse_status
-from danube_raft.etcd.api.turns import BUDGET_DIVISOR, LONG_LANE, MAX_BUDGET_BYTES
 from danube_raft.etcd.grpc.port import GrpcPort
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY
 from danube_raft.node.memory_budget import IDLE_BYTES, apply_limit_setting, required_free_bytes, required_memory_bytes
