@@ -294,8 +294,9 @@ class Config:
     backup_keep: int = setting(BACKUPS, 24, low=1,
         doc="Number of backups retained in `backup_dir`. Older backups are deleted.")
     connections_max: int = setting(CONNECTIONS, 0, low=0,
-        doc="Maximum number of client connections per port. 0 means half of the limit on open files for the client "
-        "port, and that limit less 150 for the etcd port. Admins and other nodes may exceed it on the client port.")
+        doc="Maximum number of client connections per port. 0 means the limit on open files less 2,048, but at least "
+        "half of it, for the client port, and that limit less 150 for the etcd port. "
+        "Admins and other nodes may exceed it on the client port.")
     heartbeat_ms: int = setting(TIMING, 150, low=10, high=10_000,
         doc="Interval between the leader's heartbeats. Must be at most a third of `election_min_ms`.")
     election_min_ms: int = setting(TIMING, 1_000, low=50, high=60_000,

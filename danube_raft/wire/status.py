@@ -505,7 +505,7 @@ class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnosti
     requests: Sequence[Sequence[float]]
     """Rows of age in ms, requests, errors, and the count, sum and maximum in ms of the write latencies."""
     connections_max: int
-    """The setting `connections_max`; 0 stands for half of `descriptors_max`."""
+    """The setting `connections_max`; with 0, the maximum follows from `descriptors_max`."""
     user_copies: int
     """Number of keys under `/users/` that are copies of user records."""
     other_users_keys: int

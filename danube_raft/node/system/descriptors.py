@@ -12,6 +12,8 @@ from typing import Final
 
 RESERVED_DESCRIPTORS: Final = 150
 """As in etcd, so that a swap loses no clients. At most half of a low limit is reserved."""
+MAX_HEADROOM_DESCRIPTORS: Final = 2_048
+"""By default, ordinary clients of the client port leave this many descriptors free, or half of a low limit."""
 
 
 def read_descriptor_limit() -> int:
@@ -33,9 +35,11 @@ def max_client_port_descriptors(descriptor_limit: int, connections_max: int) -> 
 
     The default is lower than on the etcd port, because libzmq accepts a connection before the node can reject it.
     """
-    return _leave_reserve(descriptor_limit, connections_max or descriptor_limit // 2)
+    default_count = max(descriptor_limit // 2, descriptor_limit - MAX_HEADROOM_DESCRIPTORS)
+    return _leave_reserve(descriptor_limit, connections_max or default_count)
 
 
 def max_client_port_connections(descriptor_limit: int, connections_max: int) -> int:
     """Return how many connections the client port keeps open, including admins and unfinished handshakes."""
-    return _leave_reserve(descriptor_limit, max(connections_max, descriptor_limit * 3 // 4))
+    default_count = max(descriptor_limit * 3 // 4, descriptor_limit - MAX_HEADROOM_DESCRIPTORS // 2)
+    return _leave_reserve(descriptor_limit, max(connections_max, default_count))

@@ -57,6 +57,8 @@ MAX_FRAMES_PER_CLIENT_MESSAGE = 4
 """Identity, REQ's correlation id, empty frame, body. No client needs more."""
 MAX_RECEIVE_QUEUE = 16
 """The receive queue length per connection, in messages of up to `client_frame_max_bytes`. More wait at the client."""
+LISTEN_BACKLOG = 65_535
+"""All clients of a failed node connect at once. The kernel lowers this to `net.core.somaxconn`."""
 KEEPALIVE_TIMEOUT_MS = 60_000
 """The port closes a connection when the client's host has been unreachable for this long, or the client has read
 nothing from a full queue for this long. Otherwise the connection would hold its file descriptor forever."""
@@ -312,7 +314,7 @@ class ClientPort(_RequestRouter):
         # A client that reconnects with its own routing ID replaces its old connection. This is disabled with a cluster
         # key, because it would let any user hijack another user's responses.
         self.socket.setsockopt(zmq.ROUTER_HANDOVER, int(keys is None))
-        self.socket.setsockopt(zmq.BACKLOG, 1024)
+        self.socket.setsockopt(zmq.BACKLOG, LISTEN_BACKLOG)
         enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self.socket.sndhwm = config.client_queue_max_messages
         self._config = config

@@ -13,6 +13,7 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.errors import Fatal
 from danube_raft.node.handler import OpenPort
+from danube_raft.node.system.descriptors import max_client_port_connections, max_client_port_descriptors
 from danube_raft.node.transport import authenticator
 from danube_raft.node.transport.authenticator import (
     AUTHENTICATION_FAILURE,
@@ -187,6 +188,11 @@ def test_port_without_cluster_key_accepts_all_up_to_connection_limit():
     with closing(GuardedPort(None, connections_max=1)) as server:
         server.connect()
         assert server.next_request(REJECTION_WAIT_MS) is None
+
+
+@pytest.mark.parametrize(("limit", "for_clients", "for_admins"), [(1_024, 512, 768), (16_384, 14_336, 15_360)])
+def test_default_limit_leaves_bounded_headroom(limit, for_clients, for_admins):
+    assert (max_client_port_descriptors(limit, 0), max_client_port_connections(limit, 0)) == (for_clients, for_admins)
 
 
 def test_connection_limit_counts_open_descriptors():
