@@ -121,19 +121,24 @@ class WatchProgressOp(_WatchControlOp[EmptyResult], name="watch_progress"):
 
 
 HEARTBEAT_INTERVAL_MS = 400
+MAX_HEARTBEAT_INTERVAL_MS = 10_000
 HEARTBEAT_STREAM_MS = 30_000
 
 
 class WatchHeartbeatResult(NamedTuple):
     """The node has applied everything that was committed `elapsed_ms` after the request arrived."""
 
-    elapsed_ms: int
+    elapsed_ms: int | None
+    """None if the response only announces the interval."""
+    interval_ms: int = HEARTBEAT_INTERVAL_MS
+    """The time until the next heartbeat. The default is omitted on the wire."""
 
 
 class WatchHeartbeatOp(_WatchControlOp[WatchHeartbeatResult], name="watch_heartbeat"):
     """Request periodic evidence that the node does not lag.
 
-    Result: stream of elapsed_ms, which means that the node was up to date this long after the request arrived.
+    Result: stream of elapsed_ms, which means that the node was up to date this long after the request arrived, and
+    interval_ms if that is above 400.
     """
 
 

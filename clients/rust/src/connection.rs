@@ -24,8 +24,9 @@ use crate::mutex::lock_mutex;
 use crate::wire::zmtp::{perform_handshake, Failure, Reader, Writer};
 use crate::wire::{Response, MAX_FRAME_BYTES, MAX_FRAME_REQUESTS};
 
-/// The timeout for the TCP connect and the handshake.
-const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Includes the handshake, which may wait behind those of a whole fleet. A new connection would queue up again.
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Errors name a DNS lookup that has been running for this long. A lookup has no timeout, and outlives its request.
 const SLOW_LOOKUP_DURATION: Duration = Duration::from_millis(100);
 /// A connection is considered lost when the peer has been unreachable for this long.
@@ -177,11 +178,14 @@ async fn connect(
     })?;
     progress.has_resolved.store(true, Ordering::Relaxed);
     let (key, key_source) = keyring.key_for_endpoint(endpoint);
+    let timeout_failure = || Failure::Lost(format!("timed out connecting to {endpoint}"));
     let connect_attempts: Vec<_> = addresses
         .map(|address| {
             let (key, key_source) = (key.as_ref(), &*key_source);
             Box::pin(async move {
-                let stream = TcpStream::connect(address).await?;
+                let stream = timeout(TCP_CONNECT_TIMEOUT, TcpStream::connect(address))
+                    .await
+                    .map_err(|_| timeout_failure())??;
                 configure_socket(&stream)?;
                 perform_handshake(stream, key, key_source).await
             })
@@ -193,7 +197,7 @@ async fn connect(
     let failure = match timeout(MAX_CONNECT_TIMEOUT, select_ok(connect_attempts)).await {
         Ok(Ok((halves, _))) => return Ok(halves),
         Ok(Err(failure)) => failure,
-        Err(_) => Failure::Lost(format!("timed out connecting to {endpoint}")),
+        Err(_) => timeout_failure(),
     };
     match (failure, key) {
         (Failure::AuthFailed(cause), Some(key)) => {

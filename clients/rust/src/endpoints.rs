@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Reason, Result};
 use crate::hedging::{Hedging, LatencyClass};
 use crate::mutex::lock_mutex;
+use crate::pacing::Pacing;
 use crate::probing::Verdicts;
 use crate::retry_budget::RetryBudget;
 use crate::session::Session;
@@ -29,6 +30,8 @@ const MAX_PROBE_BACKOFF: Duration = Duration::from_millis(200);
 const FIRST_DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between member discoveries while the client is in use.
 const MEMBER_DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
+/// That interval grows in proportion to the heartbeat interval.
+const DISCOVERY_SLACK_FACTOR: u32 = 25;
 /// A write first reads the current revision if no quorum has confirmed the client's revision for this long. Nodes may
 /// reject an older revision, and an attempt without a response would commit the write to it.
 const MAX_REVISION_AGE: Duration = Duration::from_secs(60);
@@ -59,6 +62,7 @@ struct EndpointsState {
     last_write_latency: Duration,
     last_request_latency: Duration,
     hedging: Hedging,
+    pacing: Pacing,
     retry_budget: RetryBudget,
     verdicts: Verdicts,
     /// The index of the endpoint that completed the last write, and when that write started.
@@ -100,6 +104,7 @@ impl Endpoints {
             last_write_latency: Duration::ZERO,
             last_request_latency: Duration::ZERO,
             hedging: Hedging::default(),
+            pacing: Pacing::default(),
             retry_budget: RetryBudget::default(),
             verdicts: Verdicts::default(),
             last_write: None,
@@ -141,9 +146,10 @@ impl Endpoints {
     /// Whether member discovery is due. The first call only starts the timer.
     pub fn should_discover_members(&self, now: Instant) -> bool {
         let mut state = lock_mutex(&self.0);
-        let is_due = state.next_discovery_at.is_some_and(|due_at| due_at <= now);
+        let is_due = state.next_discovery_at.is_some_and(|due_at| due_at <= now) && !state.pacing.is_in_outage();
         if is_due {
-            state.next_discovery_at = Some(now + MEMBER_DISCOVERY_INTERVAL);
+            state.next_discovery_at =
+                Some(now + MEMBER_DISCOVERY_INTERVAL + DISCOVERY_SLACK_FACTOR * state.pacing.slack(now));
         } else if state.next_discovery_at.is_none() {
             state.next_discovery_at = Some(now + FIRST_DISCOVERY_DELAY);
         }
@@ -221,7 +227,14 @@ impl Endpoints {
             .down_endpoints
             .entry(index)
             .or_insert((now + PROBE_BACKOFF_MIN, 2 * PROBE_BACKOFF_MIN));
+        self.record_failure(index, now);
         self.deprioritize(index);
+    }
+
+    /// Counts a failed connection towards an outage.
+    pub fn record_failure(&self, index: usize, now: Instant) {
+        let count = self.count();
+        self.with_pacing(|pacing| pacing.record_failure(index, count, now));
     }
 
     /// Records that an endpoint timed out or cannot serve requests now. New requests start with the next endpoint.
@@ -236,6 +249,7 @@ impl Endpoints {
     pub fn mark_up(&self, index: usize) {
         let mut state = lock_mutex(&self.0);
         state.has_responded = true;
+        state.pacing.end_outage();
         state.down_endpoints.remove(&index);
     }
 
@@ -265,6 +279,20 @@ impl Endpoints {
 
     pub fn with_retry_budget<T>(&self, action: impl FnOnce(&mut RetryBudget) -> T) -> T {
         action(&mut lock_mutex(&self.0).retry_budget)
+    }
+
+    pub fn with_pacing<T>(&self, action: impl FnOnce(&mut Pacing) -> T) -> T {
+        action(&mut lock_mutex(&self.0).pacing)
+    }
+
+    /// The current slack (see `pacing`).
+    pub fn slack(&self) -> Duration {
+        self.with_pacing(|pacing| pacing.slack(Instant::now()))
+    }
+
+    /// The current grace (see `pacing`).
+    pub fn grace(&self) -> Duration {
+        self.with_pacing(|pacing| pacing.grace(Instant::now()))
     }
 
     pub fn with_verdicts<T>(&self, action: impl FnOnce(&mut Verdicts) -> T) -> T {

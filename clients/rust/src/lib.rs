@@ -52,6 +52,7 @@ mod lease;
 mod members;
 mod mirror;
 mod mutex;
+mod pacing;
 mod probing;
 mod record;
 mod retry_budget;

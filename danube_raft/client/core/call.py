@@ -61,6 +61,7 @@ BYTES_PER_BACKOFF_MS = 512
 MAX_UPLOAD_BACKOFF_MS = 500
 """A busy node's rejection adds a backoff that grows with the size of the request, because a retry uploads it again."""
 
+MIN_TURNS_PER_CALL = 3
 MAX_AUTH_FAILURES = 3
 """Failed handshakes after which an endpoint is considered to reject the access key. The first failures may have other
 causes: the key file may contain two keys, or the node may have restarted during a handshake."""
@@ -132,6 +133,7 @@ class Call:
         "_endpoint_by_request_id",
         "_endpoint_index",
         "_endpoints",
+        "_grace_ms",
         "_has_side_effects",
         "_has_started",
         "_hedge_endpoint_index",
@@ -219,8 +221,10 @@ class Call:
         self._lock_wait_deadline = now + lock_wait_ms
         """When the wait for a lock ends. Each attempt sends the remaining time, so its response is not late."""
         self._single_attempt = single_attempt
-        self._attempt_timeout_ms = timeout_ms if single_attempt else ATTEMPT_TIMEOUT_MS
-        if timeout_ms < 2 * ATTEMPT_TIMEOUT_MS and not single_attempt and len(endpoints.addresses) > 1:
+        self._grace_ms = endpoints.pacing.announced_slack_ms and min(endpoints.pacing.grace_ms(now), timeout_ms // 4)
+        """The grace (`pacing.py`), limited so that the call can still fail over."""
+        self._attempt_timeout_ms = timeout_ms if single_attempt else ATTEMPT_TIMEOUT_MS + self._grace_ms
+        if timeout_ms < 2 * self._attempt_timeout_ms and not single_attempt and len(endpoints.addresses) > 1:
             # Even a short timeout leaves time for a second endpoint, since the first one may be frozen.
             self._attempt_timeout_ms = max(1, timeout_ms // 2)
         # `members` goes to the node that serves reads, to detect whether that node is partitioned.
@@ -321,13 +325,14 @@ class Call:
         ):
             raise self._build_final_error()
         self._has_started = True
-        endpoint_index = self._endpoints.next_available_index(self._endpoint_index, now)
+        turn_at = None if self._endpoints.pacing.outage is None else self._take_turn(now)
+        endpoint_index = None if turn_at else self._endpoints.next_available_index(self._endpoint_index, now)
         if endpoint_index is None:
-            self.wait_until = min(self._endpoints.retry_at, self._deadline)
+            self.wait_until = min(turn_at or self._endpoints.retry_at, self._deadline)
             return None
         self._endpoint_index = endpoint_index
         self._current_request_id = self._session.next_request_id()
-        connect_deadline = min(now + self._endpoints.connect_timeout_ms, self._deadline)
+        connect_deadline = min(now + self._endpoints.connect_timeout_ms + self._grace_ms, self._deadline)
         body = self._encode_request(self._current_request_id, now, self._consistency)
         self._cost_bytes = len(body) + REQUEST_OVERHEAD_BYTES
         if len(body) > MAX_HEDGED_REQUEST_BYTES or self._large_request is not None:
@@ -352,7 +357,7 @@ class Call:
         if self.wait_until < self._deadline:
             self.probe_at = self.wait_until - self._attempt_timeout_ms / 2
         if self._latency_class is not None and not self._sent_at_by_request_id:
-            self.hedge_at = now + self._endpoints.hedging.select_delay_ms(self._latency_class, now)
+            self.hedge_at = now + self._grace_ms + self._endpoints.hedging.select_delay_ms(self._latency_class, now)
         self._sent_at_by_request_id[self._current_request_id] = now
 
     def next_probes(self, now: float) -> list[Probe]:
@@ -458,6 +463,8 @@ class Call:
                 self._auth_failure = ""
         if not auth_failure or self._record_auth_failure(auth_failure):
             self._endpoints.mark_down(self._endpoint_index, now)
+            endpoint_count = len(self._endpoints.addresses)
+            self._endpoints.pacing.record_failure(self._endpoint_index, endpoint_count, self._session.random, now)
         self._rotate_endpoint()
         self._schedule_retry(now, 0)
 
@@ -649,7 +656,7 @@ class Call:
             # Avoid this node for new requests. With a short timeout, its rejection may leave no time for a retry.
             self._endpoints.deprioritize(self._endpoint_index)
             self._rotate_endpoint()
-            backoff_ms = self._backoff_ms
+            backoff_ms = self._backoff_ms + self._grace_ms
             if isinstance(error, BUSY_ERRORS):
                 backoff_ms += min(self._cost_bytes // BYTES_PER_BACKOFF_MS, MAX_UPLOAD_BACKOFF_MS)
             self._schedule_retry(now, backoff_ms * self._session.random.uniform(0.5, 1.0))
@@ -676,6 +683,11 @@ class Call:
         return isinstance(error, NODE_SPECIFIC_ERRORS) or (
             isinstance(error, errors.FutureRevision) and not self._has_side_effects
         )
+
+    def _take_turn(self, now: float) -> float | None:
+        """See `Pacing.take_turn`. Even during an outage, a call has the time to try every endpoint."""
+        max_delay_ms = (self._deadline - self._started_at) / max(MIN_TURNS_PER_CALL, len(self._endpoints.addresses))
+        return self._endpoints.pacing.take_turn(self._session.random, now, max_delay_ms)
 
     def _schedule_retry(self, now: float, delay_ms: float) -> None:
         self._current_request_id, self._probe_round = 0, None

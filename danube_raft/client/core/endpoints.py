@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 
 from danube_raft.client.core.hedging import Hedging
+from danube_raft.client.core.pacing import Pacing
 from danube_raft.client.core.probing import Verdicts
 from danube_raft.client.core.retry_budget import RetryBudget
 from danube_raft.client.core.watch_group import WatchGroup
@@ -28,6 +29,8 @@ QUOTES_AND_WHITESPACE = " \t\r\n'\""
 """Characters to strip from an environment variable's value, because `docker --env-file` keeps quotes."""
 MEMBER_DISCOVERY_INTERVAL_MS = 10_000
 """Interval at which an active client discovers new members."""
+DISCOVERY_SLACK_FACTOR = 25
+"""That interval grows in proportion to the heartbeat interval."""
 MAX_REVISION_AGE_MS = 60_000
 """A write first reads the current revision if no quorum has confirmed the client's revision for this long. An older
 revision may be behind the horizon (`kv/expired_sessions.py`), and an attempt without a response would commit the write
@@ -76,6 +79,7 @@ class Endpoints:
         self._revision_confirmed_at: float | None = None
         """The time of the last write, or else of the first request. Infinite from a refresh until a write succeeds."""
         self.hedging = Hedging()
+        self.pacing = Pacing()
         self.retry_budget = RetryBudget()
         self.verdicts = Verdicts()
         self.watch_groups: dict[str, WatchGroup] = {}
@@ -91,9 +95,10 @@ class Endpoints:
 
     def is_discovery_due(self, now: float) -> bool:
         """Whether member discovery is due. A new client first waits for a full interval."""
-        is_due = 0 < self._next_member_discovery_at <= now
+        is_due = 0 < self._next_member_discovery_at <= now and self.pacing.outage is None
         if is_due or not self._next_member_discovery_at:
-            self._next_member_discovery_at = now + MEMBER_DISCOVERY_INTERVAL_MS
+            interval_ms = MEMBER_DISCOVERY_INTERVAL_MS + DISCOVERY_SLACK_FACTOR * self.pacing.slack_ms(now)
+            self._next_member_discovery_at = now + interval_ms
         return is_due
 
     def is_revision_old(self, now: float) -> bool:
@@ -223,6 +228,8 @@ class Endpoints:
     def mark_up(self, index: int) -> None:
         """Record that an endpoint has responded."""
         self.has_responded = True
+        if self.pacing.failed_indexes or self.pacing.outage:
+            self.pacing.end_outage()
         self._retry_state_by_index.pop(index, None)
 
 

@@ -67,7 +67,7 @@ class WatchCheck:
         """Join the watches at `address`, on a new link."""
         self.stop()
         if not self._protocol.allows_lag:
-            self._group = self._endpoints.watch_groups.setdefault(address, WatchGroup(now))
+            self._group = self._endpoints.watch_groups.setdefault(address, WatchGroup(self._endpoints.pacing, now))
             self._seen_faster_node = self._group.faster_node
             if self._is_moving:
                 # Otherwise the load of many arriving watches could make a check late, and move them all again.
@@ -123,8 +123,9 @@ class WatchCheck:
     def on_heartbeat(self, reply: wire.WireReply, now: float) -> None:
         """Process a heartbeat. If the node rejects the request, as an older release does, the checks continue."""
         if self._group is not None and self._is_success(reply):
-            elapsed_ms = WatchHeartbeatOp.read_result(reply[wire.REPLY_RESULT :]).elapsed_ms
-            self._group.postpone_check(min(now, self._heartbeats_requested_at + elapsed_ms))
+            elapsed_ms, interval_ms = WatchHeartbeatOp.read_result(reply[wire.REPLY_RESULT :])
+            self._endpoints.pacing.record_interval(interval_ms, now)
+            self._group.postpone_check(min(now, self._heartbeats_requested_at + (elapsed_ms or 0)))
         else:
             self.heartbeat_request_id = 0
 
@@ -160,6 +161,7 @@ class WatchCheck:
             self.request_id, self._body = self._protocol.build_check()
             self._started_at, self._deadline = now, math.inf
             self._hedge_at = now + max(self._min_hedge_delay_ms, min(2 * group.latency_ms, ATTEMPT_TIMEOUT_MS))
+            self._hedge_at += self._endpoints.pacing.grace_ms(now)
             link.send(self._body + self._build_due_heartbeat_request(group, now))
         return None
 
@@ -181,7 +183,8 @@ class WatchCheck:
         return faster_link
 
     def _start_hedge(self, group: WatchGroup, address: str, now: float) -> None:
-        self._hedge_at, self._deadline, self._is_hedge_sent = math.inf, now + ATTEMPT_TIMEOUT_MS, False
+        self._hedge_at, self._is_hedge_sent = math.inf, False
+        self._deadline = now + self._protocol.check_timeout_ms
         if len(group.hedging_watches) < MAX_HEDGE_LINKS:
             with suppress(Rejected):  # the process cannot open another socket
                 self._hedge_link = self._open_link(address)

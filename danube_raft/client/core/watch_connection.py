@@ -192,14 +192,17 @@ class WatchConnection:
         """
         if not self._connect_deadline:
             self._close_link()
+        protocol, pacing = self._protocol, self._endpoints.pacing
         if self._link is None:
-            if now_ms() < self._protocol.retry_at:
-                yield Wait(_cap_at_deadline(self._protocol.retry_at, deadline))
+            now = now_ms()
+            retry_at = protocol.retry_at if now < protocol.retry_at else pacing.take_turn(protocol.random, now)
+            if retry_at is not None:
+                yield Wait(_cap_at_deadline(retry_at, deadline))
                 return
             addresses = self._endpoints.addresses
             self._link = self._open_link(addresses[self._endpoint_index % len(addresses)])
             self._endpoint_index = (self._endpoint_index + 1) % len(addresses)
-            self._connect_deadline = now_ms() + self._connect_timeout_ms
+            self._connect_deadline = now_ms() + self._connect_timeout_ms + pacing.grace_ms(now)
         link, connect_deadline = self._link, self._connect_deadline
         while not (self.closed or link.is_connected or link.is_lost) and now_ms() < connect_deadline:
             yield Wait(connect_deadline, link, zmq.POLLOUT)
@@ -207,6 +210,7 @@ class WatchConnection:
         if self.closed:
             return
         if link.is_connected:
+            pacing.end_outage()
             self._connect_timeout_ms = CONNECT_TIMEOUT_MS
         elif not link.is_lost:
             self._connect_timeout_ms = min(2 * self._connect_timeout_ms, ATTEMPT_TIMEOUT_MS)
@@ -215,7 +219,14 @@ class WatchConnection:
             diagnose_handshake = link.prepare_diagnosis()
             auth_failure = (yield diagnose_handshake).auth_failure if diagnose_handshake else ""
             self._protocol.on_disconnect(now_ms(), auth_failure)
+            self._record_failure(now_ms())
             self._close_link()
+
+    def _record_failure(self, now: float) -> None:
+        """Count a failed link. The jitter spreads the clients of its node over a time that grows with their number."""
+        protocol, pacing, count = self._protocol, self._endpoints.pacing, len(self._endpoints.addresses)
+        pacing.record_failure((self._endpoint_index - 1) % count, count, protocol.random, now)
+        protocol.retry_at += protocol.random.uniform(0, pacing.grace_ms(now))
 
     def _close_link(self) -> None:
         """Call this before the backoff, because ZeroMQ releases the link's descriptors asynchronously."""
@@ -233,8 +244,11 @@ class WatchConnection:
         is_lost = link.is_lost
         yield from self._drain_link(link)
         now = now_ms()
+        self._protocol.slack_ms = self._endpoints.pacing.slack_ms(now)
         if self._protocol.connected and (is_lost or self._protocol.has_timed_out(now) or not self.send_due_requests()):
             self._protocol.on_disconnect(now)
+            if is_lost:
+                self._record_failure(now)
         if self._check.is_due(now) and self._protocol.connected and not link.is_ready(zmq.POLLIN):
             if (faster_address := self._check.try_follow(now)) is not None:
                 self._follow(faster_address, now)

@@ -18,6 +18,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from danube_raft.client.core.pacing import Pacing
+
 CHECK_INTERVAL_MS = 500
 MAX_TIMEKEEPERS = 2
 """With two, a watch can return an event to its consumer without waking another watch."""
@@ -35,8 +37,10 @@ class FasterNode(NamedTuple):
 class WatchGroup:
     """The watches of one client at one node."""
 
-    def __init__(self, now: float) -> None:
-        self.next_check_at = now + CHECK_INTERVAL_MS
+    def __init__(self, pacing: Pacing, now: float) -> None:
+        self._pacing = pacing
+        self.next_check_at = now
+        self.postpone_check(now)
         self.next_heartbeat_request_at = now
         self.latency_ms = 0.0
         """How long the last successful check took."""
@@ -50,13 +54,14 @@ class WatchGroup:
 
     def postpone_check(self, current_at: float) -> None:
         """Record that the node has completed a request that shows it was up to date at `current_at`."""
-        self.next_check_at = max(self.next_check_at, current_at + CHECK_INTERVAL_MS)
+        interval_ms = CHECK_INTERVAL_MS + self._pacing.slack_ms(current_at) + self._pacing.grace_ms(current_at)
+        self.next_check_at = max(self.next_check_at, current_at + interval_ms)
 
     def try_start_check(self, now: float) -> bool:
         """Return whether the caller must start a check."""
         if now < self.next_check_at:
             return False
-        self.next_check_at = now + CHECK_INTERVAL_MS
+        self.postpone_check(now)
         # The timekeepers are waking now. This also drops one that an interrupt has kept from calling `end_wait`.
         self._timekeepers.clear()
         return True

@@ -32,6 +32,7 @@ from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, WireEvent
 from danube_raft.wire.watch_operations import (
+    MAX_HEARTBEAT_INTERVAL_MS,
     WatchCancelOp,
     WatchCreditOp,
     WatchHeartbeatOp,
@@ -159,6 +160,9 @@ class WatchProtocol:
         self.retry_at = now
         self.codec = codec
         self.allows_lag = options.consistency == wire.STALE
+        self.slack_ms = 0
+        """Set by the owner (`pacing.py`)."""
+        self.random = session.random
         self._session = session
         self._options = options
         self.cluster_id = cluster_id
@@ -191,7 +195,7 @@ class WatchProtocol:
         self._incomplete_revision_events = {}
         self._unacked_consumed_bytes = 0
         self.connected = True
-        self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS, now
+        self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS + self.slack_ms, now
         # There may be no events. The reply to the progress request then shows that the node is alive.
         self._reply_deadline = now + PROBE_TIMEOUT_MS
         return (
@@ -201,8 +205,11 @@ class WatchProtocol:
     def due_requests(self, now: float) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""
         if now >= self._next_probe_at:
-            self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS, now
+            self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS + self.slack_ms, now
             self._reply_deadline = min(self._reply_deadline, now + PROBE_TIMEOUT_MS)
+            if self.slack_ms and not self._unacked_consumed_bytes:
+                # A node that announces its interval takes the progress request as a keep-alive.
+                return self._build_progress_request()
             return self._build_flow_control_request() + self._build_progress_request()
         if self._unacked_consumed_bytes >= self._options.credit_bytes // 2:
             return self._build_flow_control_request()
@@ -212,20 +219,25 @@ class WatchProtocol:
         """Request the next progress mark early, because the caller is waiting for it."""
         self._next_probe_at = min(self._next_probe_at, self._last_probe_at + FAST_PROGRESS_POLL_INTERVAL_MS)
 
+    @property
+    def check_timeout_ms(self) -> int:
+        """How long a node may take for a check."""
+        return ATTEMPT_TIMEOUT_MS + self.slack_ms
+
     def build_check(self) -> tuple[int, bytes]:
         """Return the ID and the body of a read that a lagging node cannot complete (`watch_check.py`)."""
         request_id = self._session.next_request_id()
-        return request_id, wire.pack_operation(EMPTY_RANGE_READ, request_id, ATTEMPT_TIMEOUT_MS, wire.LINEARIZABLE)
+        return request_id, wire.pack_operation(EMPTY_RANGE_READ, request_id, self.check_timeout_ms, wire.LINEARIZABLE)
 
     def build_heartbeat_request(self) -> tuple[int, bytes]:
         """Return the ID and the body of a request for heartbeats."""
         request_id = self._session.next_request_id()
-        return request_id, wire.pack_operation(WatchHeartbeatOp(), request_id)
+        return request_id, wire.pack_operation(WatchHeartbeatOp(), request_id, MAX_HEARTBEAT_INTERVAL_MS)
 
     def build_hedged_check(self) -> bytes:
         """Return a check for another node. If that node has compacted, the error has its compaction revision."""
         op = EMPTY_RANGE_READ._replace(revision=1)
-        return wire.pack_operation(op, self._session.next_request_id(), ATTEMPT_TIMEOUT_MS, wire.LINEARIZABLE)
+        return wire.pack_operation(op, self._session.next_request_id(), self.check_timeout_ms, wire.LINEARIZABLE)
 
     def cancel(self) -> bytes:
         """Return the request that cancels the subscription."""
@@ -266,7 +278,7 @@ class WatchProtocol:
 
     @property
     def _extra_reply_time_ms(self) -> int:
-        return self._transfer_timeout_ms - PROBE_TIMEOUT_MS if self._is_awaiting_events else 0
+        return self.slack_ms + (self._transfer_timeout_ms - PROBE_TIMEOUT_MS if self._is_awaiting_events else 0)
 
     def has_timed_out(self, now: float) -> bool:
         """Whether the node has not replied in time."""

@@ -32,12 +32,13 @@ class ModelLink:
         self.world, self.endpoint, self.inbox, self.watch_id = world, endpoint, deque(), 0
         self._heartbeat_id = self._heartbeats_requested_at = 0
         world.open_links.add(self)
+        world.connect_count += 1
         world.close_times = [closed_at for closed_at in world.close_times if closed_at + RELEASE_MS > world.now]
         world.peak_link_count = max(world.peak_link_count, len(world.open_links) + len(world.close_times))
 
     @property
     def is_lost(self):
-        return self.endpoint == self.world.killed_address
+        return self.world.is_down or self.endpoint == self.world.killed_address
 
     @property
     def is_connected(self):
@@ -50,11 +51,12 @@ class ModelLink:
         elapsed_ms, lag_ms = self.world.now - self._heartbeats_requested_at, self.world.lag_ms[self.endpoint]
         if self._heartbeat_id and elapsed_ms < HEARTBEAT_STREAM_MS and lag_ms < math.inf:
             self.world.heartbeat_count += 1
-            self._reply(lag_ms, self._heartbeat_id, elapsed_ms)
+            self._reply(lag_ms, self._heartbeat_id, elapsed_ms, self.world.interval_ms)
 
     def send(self, body):
         world = self.world
         for request in codec.unpack_stream(body):
+            world.request_count += 1
             if request[wire.OP] == "watch":
                 self.watch_id = request[wire.REQUEST_ID]
                 world.subscriptions.append(self.endpoint)
@@ -63,6 +65,9 @@ class ModelLink:
                 self._reply(0, self.watch_id, wire.FRAME_PROGRESS, 1)
             elif request[wire.OP] == "watch_heartbeat" and world.has_heartbeats:
                 self._heartbeat_id, self._heartbeats_requested_at = request[wire.REQUEST_ID], world.now
+                if world.interval_ms > HEARTBEAT_INTERVAL_MS:
+                    assert request[wire.TIMEOUT_MS] >= world.interval_ms
+                    self._reply(0, self._heartbeat_id, None, world.interval_ms)
             elif request[wire.OP] == "watch_heartbeat":
                 self._reply(0, request[wire.REQUEST_ID], "", None, status=ProtocolVersion.code)
             elif request[wire.OP] == "range":
@@ -98,6 +103,7 @@ class World:
         self.subscriptions, self.open_links, self._wait_by_steps = [], set(), {}
         self._steps_by_watch, self._woken_steps, self.wake_count = {}, set(), 0
         self.has_heartbeats, self.heartbeat_count = True, 0
+        self.interval_ms, self.is_down, self.connect_count, self.request_count = HEARTBEAT_INTERVAL_MS, False, 0, 0
         self.killed_address, self.close_times, self.peak_link_count = None, [], 0
 
     def watch(self, consistency=None, from_revision=2):
@@ -120,7 +126,7 @@ class World:
     def run(self, duration_ms):
         for _ in range(duration_ms // TICK_MS):
             self.now += TICK_MS
-            if self.now % HEARTBEAT_INTERVAL_MS == 0:
+            if self.now % self.interval_ms == 0:
                 for link in self.open_links:
                     link.send_heartbeat()
             for steps, wait in self._wait_by_steps.items():
@@ -294,3 +300,28 @@ def test_stale_watch_sends_no_checks(world):
     world.watch(wire.STALE)
     world.run(2_000)
     assert world.check_count == 0
+
+
+def test_fleet_client_spares_busy_node_and_leaves_sick_one(world):
+    world.interval_ms = 10_000
+    world.watch(), world.watch()
+    world.run(6_000)
+    world.lag_ms[A], world.request_count = 2_000, 0
+    world.run(100_000)
+    assert (world.request_count <= 22, world.connect_count) == (True, 2)
+    world.lag_ms[A] = math.inf
+    world.run(16_000)
+    assert world.subscriptions == [A, A, B, B]
+
+
+@pytest.mark.parametrize("seed", series(5, long=300))
+def test_watches_share_one_backoff_during_outage(world, seed):
+    world.interval_ms, world.session.random = 1_200, random.Random(seed)
+    watches = [world.watch() for _ in range(2 + seed % 3)]
+    world.run(1_000)
+    world.is_down, world.connect_count = True, 0
+    world.run(10_000)
+    assert world.connect_count <= 17
+    world.is_down = False
+    world.run(2_700)
+    assert all(watch.connected for watch in watches)

@@ -1,8 +1,11 @@
 """A node sends heartbeats only while it is up to date, and confirms that once for all clients."""
 
+from unittest.mock import patch
+
 import pytest
 
 from danube_raft.node.handler import CLIENTS, ClientDisconnected
+from danube_raft.node.kv_server.clients.queues import PendingRequests
 from danube_raft.wire import local
 from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, HEARTBEAT_STREAM_MS
 from tests.support.stepped.stepped_kv import ENVELOPE, SteppedKv, put
@@ -56,3 +59,42 @@ def test_rounds_stop_when_connection_closes(node):
     node.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]))
     node.advance(2 * HEARTBEAT_INTERVAL_MS)
     assert not node.pop_sent(local.ReadIndex)
+
+
+def open_streams(node, count):
+    for request_id in range(2, count + 2):
+        node.send("watch_heartbeat", request_id, envelope=(b"c%d" % request_id,), timeout_ms=10_000)
+
+
+@pytest.mark.parametrize(("count", "interval_ms"), [(100, 400), (101, 800), (300, 1_200)])
+def test_interval_grows_only_for_clients_that_accept_it(node, count, interval_ms):
+    open_streams(node, count - 1)
+    for _ in range(6):
+        node.advance(HEARTBEAT_INTERVAL_MS)
+        confirm_round(node)
+    assert elapsed_times(node, 1) == list(range(400, 2_401, 400))
+    if interval_ms == HEARTBEAT_INTERVAL_MS:
+        assert elapsed_times(node, count) == list(range(400, 2_401, 400))
+    else:
+        expected_times = [None, *range(interval_ms - 400, 2_401, interval_ms)]
+        assert [tuple(reply[2:]) for reply in node.replies(count)] == [(time, interval_ms) for time in expected_times]
+
+
+def test_slow_round_still_serves_long_intervals(node):
+    open_streams(node, 299)
+    node.advance(HEARTBEAT_INTERVAL_MS)
+    (slow_round,) = node.pop_sent(local.ReadIndex)
+    node.advance(900)
+    node.receive_from_consensus(local.ReadReady(slow_round.id, 0))
+    assert [tuple(reply[2:]) for reply in node.replies(2)] == [(400, 1_200)]
+    assert not node.replies(1)
+
+
+def test_check_does_not_visit_the_checks_that_wait(node):
+    with patch.object(PendingRequests, "pop_matching", autospec=True, side_effect=PendingRequests.pop_matching) as scan:
+        for request_id in range(2, 50):
+            node.send_and_run("get", request_id, "/k", consistency="linearizable")
+    assert scan.call_count <= 1
+    node.receive_from_consensus(local.ReadReady(node.pop_sent(local.ReadIndex)[-1].id, 0))
+    assert node.replies(2)
+    assert node.replies(49)

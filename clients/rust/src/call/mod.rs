@@ -30,9 +30,10 @@ use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
 use crate::error::{REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use crate::hedging::{LatencyClass, MAX_HEDGED_REQUEST_BYTES};
+use crate::pacing::jitter;
 use crate::probing::{ProbeRound, JUDGE_INTERVAL_FRACTION};
 use crate::retry_budget::{BASE_COST_BYTES, SUCCESSES_PER_RETRY};
-use crate::session::{random_below, InFlightWrite, Session};
+use crate::session::{InFlightWrite, Session};
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response};
 use crate::wire::{DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_OPS, MAX_REQUEST_BYTES};
@@ -40,6 +41,8 @@ use crate::write_order::QueuePosition;
 
 /// A request may fail over if an endpoint has not responded after this time or half the timeout, whichever is shorter.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// During an outage, a request connects at least this often within its timeout, unless others take its turns.
+const MIN_TURNS_PER_CALL: usize = 3;
 /// A request that may not fail over yet checks again after this part of the attempt timeout.
 const RECHECK_INTERVAL_FRACTION: f64 = 0.2;
 /// If a connection is neither established nor refused within this time, the request tries the next endpoint.
@@ -195,6 +198,8 @@ pub(crate) struct Call<'a> {
     /// How many keys a `delete_prefix` has deleted so far.
     deleted_key_count: u64,
     attempt_timeout: Duration,
+    /// The grace (see `pacing`), limited so that the request can still fail over.
+    grace: Duration,
     endpoint_index: usize,
     /// The endpoint that was preferred when the call started.
     initial_endpoint_index: usize,
@@ -250,11 +255,14 @@ impl<'a> Call<'a> {
                 .min(MAX_SERVER_TIMEOUT),
             _ => Duration::ZERO,
         };
+        let grace = endpoints
+            .with_pacing(|pacing| pacing.grace(now))
+            .min(request.timeout / 4);
         let attempt_timeout = if request.is_single_attempt {
             request.timeout
         } else if endpoints.count() > 1 {
             // Leave time for a second endpoint even with a short timeout, because the first may be hung.
-            ATTEMPT_TIMEOUT.min(request.timeout / 2)
+            (ATTEMPT_TIMEOUT + grace).min(request.timeout / 2)
         } else {
             ATTEMPT_TIMEOUT
         };
@@ -275,6 +283,7 @@ impl<'a> Call<'a> {
             lock_wait_deadline: now + lock_wait,
             deleted_key_count: 0,
             attempt_timeout,
+            grace,
             endpoint_index,
             initial_endpoint_index: endpoint_index,
             latency_class: LatencyClass::of(request.op, request.consistency).filter(|_| !request.is_single_attempt),
@@ -342,7 +351,11 @@ impl<'a> Call<'a> {
             return Err(self.final_error());
         }
         self.has_started = true;
-        let endpoint = match self.endpoints.choose(self.endpoint_index, now) {
+        // Even during an outage, a request has the time to try every endpoint.
+        let max_delay =
+            self.request.timeout / u32::try_from(self.endpoints.count().max(MIN_TURNS_PER_CALL)).unwrap_or(u32::MAX);
+        let turn = self.endpoints.with_pacing(|pacing| pacing.take_turn(max_delay, now));
+        let endpoint = match turn.and_then(|()| self.endpoints.choose(self.endpoint_index, now)) {
             Ok((endpoint_index, name)) => {
                 self.endpoint_index = endpoint_index;
                 name
@@ -360,7 +373,7 @@ impl<'a> Call<'a> {
         self.hedge_at = self
             .latency_class
             .filter(|_| self.attempts.is_empty())
-            .and_then(|class| Some(now + self.endpoints.select_hedge_delay(class, now)?));
+            .and_then(|class| Some(now + self.grace + self.endpoints.select_hedge_delay(class, now)?));
         if self.is_large() && self.admitting_endpoint_index.take() != Some(self.endpoint_index) {
             self.queue_position = None;
             self.limit_query_ids.push(self.current_attempt_id);
@@ -375,7 +388,7 @@ impl<'a> Call<'a> {
             id: self.current_attempt_id,
             endpoint,
             body,
-            connect_deadline: self.deadline.min(now + self.connect_timeout),
+            connect_deadline: self.deadline.min(now + self.connect_timeout + self.grace),
             send_deadline: self.deadline.min(now + self.attempt_timeout),
         }))
     }
@@ -855,8 +868,7 @@ impl<'a> Call<'a> {
             self.advance_endpoint();
             let upload_backoff = Duration::from_millis((upload_bytes / BYTES_PER_BACKOFF_MS) as u64);
             let half_backoff = (self.backoff + upload_backoff.min(MAX_UPLOAD_BACKOFF)) / 2;
-            let jitter = Duration::from_micros(random_below(1 + u64::try_from(half_backoff.as_micros()).unwrap_or(0)));
-            self.schedule_retry(now + half_backoff + jitter);
+            self.schedule_retry(now + half_backoff + jitter(half_backoff + self.grace));
             self.backoff = MAX_RETRY_BACKOFF.min(2 * self.backoff);
         } else if self.request.op == "change_members" && !self.unsettled_attempt_ids.is_empty() {
             return Err(uncertain_membership_change(error));

@@ -19,20 +19,21 @@ use std::time::Duration;
 use tokio::sync::{watch, Notify};
 use tokio::time::{sleep, sleep_until, timeout, Instant};
 
-use super::{encode_request, MAX_TRANSFER_TIMEOUT};
+use super::MAX_TRANSFER_TIMEOUT;
+use crate::attempt::milliseconds;
 use crate::check_state::{CheckState, FasterNode, Schedule};
 use crate::connection::{ExpectedResponses, Message, Notification, SendToken};
 use crate::dispatcher::Dispatcher;
 use crate::inbox::{Inbox, Sender};
 use crate::io_thread::receive_until;
 use crate::mutex::lock_mutex;
+use crate::pacing::MAX_HEARTBEAT_INTERVAL;
 use crate::probing::empty_range_arguments;
 use crate::wire::{encode, nil_or, Header, Response};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time, a check is sent again, and hedged at the next node.
-const CHECK_TIMEOUT_MS: u64 = 1_000;
-const CHECK_TIMEOUT: Duration = Duration::from_millis(CHECK_TIMEOUT_MS);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(150);
 /// Each move multiplies the hedge delay, because a check may be late behind a large event that must arrive somewhere.
 const MOVE_BACKOFF_FACTOR: u32 = 4;
@@ -94,7 +95,7 @@ pub(super) fn send_check(
 ) -> u64 {
     let header = Header {
         id: dispatcher.session.request_id(),
-        timeout_ms: CHECK_TIMEOUT_MS,
+        timeout_ms: milliseconds(CHECK_TIMEOUT + dispatcher.endpoints.slack()),
         consistency: Some("linearizable"),
         ..Header::default()
     };
@@ -150,9 +151,16 @@ impl NodeCheck {
     /// Postpones the checks until the connection is lost. If an older node rejects the request, they continue.
     async fn receive_heartbeats(&self) {
         let (mut inbox, id, requested_at) = (Inbox::new(), self.dispatcher.session.request_id(), Instant::now());
+        let header = Header {
+            id,
+            timeout_ms: milliseconds(MAX_HEARTBEAT_INTERVAL),
+            ..Header::default()
+        };
+        let mut body = Vec::new();
+        encode(&mut body, "watch_heartbeat", &header, &[]);
         self.dispatcher.connection(&self.endpoint).send(Message {
             id,
-            body: encode_request("watch_heartbeat", id, &[]),
+            body,
             expected_responses: ExpectedResponses::Stream,
             send_token: SendToken::default(),
             notifier: inbox.sender(),
@@ -160,8 +168,11 @@ impl NodeCheck {
         loop {
             match inbox.receive().await {
                 Notification::Response(response) if is_success(&response, self.dispatcher.session.cluster_id()) => {
-                    let elapsed_ms = response.result.ok().and_then(|result| result.peek(0).as_u64());
-                    let elapsed = Duration::from_millis(elapsed_ms.unwrap_or(0)).min(requested_at.elapsed());
+                    let Ok(result) = response.result else { continue };
+                    let [elapsed, interval] =
+                        [0, 1].map(|index| Duration::from_millis(result.peek(index).as_u64().unwrap_or(0)));
+                    let (endpoints, elapsed) = (&self.dispatcher.endpoints, elapsed.min(requested_at.elapsed()));
+                    endpoints.with_pacing(|pacing| pacing.record_interval(interval, Instant::now()));
                     let mut schedule = lock_mutex(&self.state.schedule);
                     schedule.last_check_at = schedule.last_check_at.max(requested_at + elapsed);
                 }
@@ -173,8 +184,12 @@ impl NodeCheck {
 
     fn next_check_at(&self) -> Instant {
         let last_check_at = lock_mutex(&self.state.schedule).last_check_at;
-        let last_write_at = self.dispatcher.endpoints.last_write_at(&self.endpoint);
-        last_write_at.unwrap_or(last_check_at).max(last_check_at) + CHECK_INTERVAL
+        let endpoints = &self.dispatcher.endpoints;
+        let last_write_at = endpoints.last_write_at(&self.endpoint);
+        last_write_at.unwrap_or(last_check_at).max(last_check_at)
+            + CHECK_INTERVAL
+            + endpoints.slack()
+            + endpoints.grace()
     }
 
     /// Runs one check, until this node or another completes it.
@@ -184,6 +199,11 @@ impl NodeCheck {
         send_check(&self.dispatcher, &self.endpoint, None, notifier.clone());
         let find_faster_node = async {
             sleep(hedge_delay).await;
+            // The node may have announced its interval in the meantime.
+            let grace = self.dispatcher.endpoints.grace();
+            if !grace.is_zero() {
+                sleep(grace).await;
+            }
             loop {
                 // The node may have rejected the check.
                 send_check(&self.dispatcher, &self.endpoint, None, notifier.clone());
@@ -214,7 +234,8 @@ impl NodeCheck {
         if let Some(index) = endpoint_index {
             send_check(&self.dispatcher, &names[index], None, inbox.sender());
         }
-        receive_until(Instant::now() + CHECK_TIMEOUT, self.wait_for_success(&mut inbox)).await?;
+        let deadline = Instant::now() + CHECK_TIMEOUT + self.dispatcher.endpoints.slack();
+        receive_until(deadline, self.wait_for_success(&mut inbox)).await?;
         endpoint_index
     }
 

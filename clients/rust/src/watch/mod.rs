@@ -30,6 +30,7 @@ use crate::dispatcher::Dispatcher;
 use crate::error::{Error, ErrorResponse, Reason, Result};
 use crate::inbox::{Inbox, Sender};
 use crate::io_thread::{receive_until, task_panic_error};
+use crate::pacing::{jitter, Pacing};
 use crate::probing::empty_range_arguments;
 use crate::record::{BinaryKeys, Event};
 use crate::wire::zmtp::Failure;
@@ -446,6 +447,8 @@ struct WatchTask {
 enum DisconnectReason {
     /// A transient failure. The watch resumes on the next endpoint.
     Lost,
+    /// Like `Lost`, but the connection itself has failed.
+    Unreachable,
     /// The node lags. The watch resumes on a faster node.
     Lagging(FasterNode),
     /// Authentication failed.
@@ -473,6 +476,9 @@ impl WatchTask {
                 (endpoint_index, arrival) = (faster_node.endpoint_index, Some(faster_node));
                 continue;
             }
+            if matches!(disconnect_reason, DisconnectReason::Unreachable) {
+                self.dispatcher.endpoints.record_failure(endpoint_index, Instant::now());
+            }
             endpoint_index += 1;
             if self.failover_count == 0 {
                 (backoff, auth_failure_count) = (RECONNECT_BACKOFF_MIN, 0);
@@ -486,7 +492,7 @@ impl WatchTask {
             let error = match disconnect_reason {
                 DisconnectReason::Dropped => return,
                 DisconnectReason::Failed(error) => Some(error),
-                DisconnectReason::Lost | DisconnectReason::Lagging(_) => None,
+                DisconnectReason::Lost | DisconnectReason::Unreachable | DisconnectReason::Lagging(_) => None,
                 DisconnectReason::AuthFailed(cause) => {
                     if auth_failure_count == 0 && has_been_connected {
                         auth_grace_ends_at = Instant::now() + AUTH_GRACE_PERIOD;
@@ -503,10 +509,19 @@ impl WatchTask {
                 return;
             }
             tokio::select! {
-                () = tokio::time::sleep(backoff) => {}
+                () = self.wait_to_reconnect(backoff) => {}
                 () = self.batch_sender.closed() => return,
             }
             backoff = MAX_RECONNECT_BACKOFF.min(2 * backoff);
+        }
+    }
+
+    /// The jitter spreads the clients of a failed node over a time that grows with their number.
+    async fn wait_to_reconnect(&self, backoff: Duration) {
+        let endpoints = &self.dispatcher.endpoints;
+        tokio::time::sleep(backoff + jitter(endpoints.grace())).await;
+        while let Err(retry_at) = endpoints.with_pacing(|pacing| pacing.take_turn(Duration::MAX, Instant::now())) {
+            sleep_until(retry_at).await;
         }
     }
 
@@ -549,11 +564,12 @@ impl WatchTask {
             return DisconnectReason::Lost;
         }
         // Wait for the connection.
-        match receive_until(Instant::now() + self.connect_timeout, inbox.receive()).await {
+        let connect_deadline = Instant::now() + self.connect_timeout + self.dispatcher.endpoints.grace();
+        match receive_until(connect_deadline, inbox.receive()).await {
             Some(Notification::Lost(_, failure)) => {
                 return match failure {
                     Failure::AuthFailed(cause) => DisconnectReason::AuthFailed(cause),
-                    Failure::Lost(_) => DisconnectReason::Lost,
+                    Failure::Lost(_) => DisconnectReason::Unreachable,
                 }
             }
             Some(_) => self.connect_timeout = CONNECT_TIMEOUT,
@@ -590,12 +606,13 @@ impl WatchTask {
             if self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2) && !self.grant_credit(node_watch) {
                 return DisconnectReason::Lost;
             }
+            let slack = self.dispatcher.endpoints.slack();
             let is_progress_urgent = self.shared.is_progress_urgent.load(Ordering::Relaxed);
             let next_progress_request_at = progress_requested_at
                 + if is_progress_urgent {
                     URGENT_PROGRESS_INTERVAL
                 } else {
-                    PROGRESS_REQUEST_INTERVAL
+                    PROGRESS_REQUEST_INTERVAL + slack
                 };
             let timeout = if is_awaiting_events {
                 self.transfer_timeout
@@ -609,7 +626,9 @@ impl WatchTask {
                 notification = inbox.receive() => {
                     let response = match notification {
                         Notification::Response(response) if node_watch.has_request(response.id) => response,
-                        Notification::Lost(id, _) if node_watch.has_request(id) => return DisconnectReason::Lost,
+                        Notification::Lost(id, _) if node_watch.has_request(id) => {
+                            return DisconnectReason::Unreachable;
+                        }
                         Notification::Response(response)
                             if response.id == planned_move.0 && check::is_success(&response, self.cluster_id) =>
                         {
@@ -637,12 +656,15 @@ impl WatchTask {
                     self.shared.is_progress_urgent.store(false, Ordering::Relaxed);
                     progress_requested_at = Instant::now();
                     unanswered_since = unanswered_since.or(Some(progress_requested_at));
-                    if !self.grant_credit(node_watch) || !node_watch.request_progress(ExpectedResponses::Nothing) {
+                    // A node that announces its interval takes the progress request as a keep-alive.
+                    if (slack.is_zero() && !self.grant_credit(node_watch))
+                        || !node_watch.request_progress(ExpectedResponses::Nothing)
+                    {
                         return DisconnectReason::Lost;
                     }
                     self.maybe_discover_members();
                 }
-                () = sleep_until(unanswered_since.unwrap_or(next_progress_request_at) + timeout) => {
+                () = sleep_until(unanswered_since.unwrap_or(next_progress_request_at) + timeout + slack) => {
                     if is_awaiting_events {
                         self.transfer_timeout = MAX_TRANSFER_TIMEOUT.min(2 * timeout);
                     }
@@ -705,6 +727,7 @@ impl WatchTask {
             Err(error_response) => return Err(self.on_error_response(response.id == node_watch.id, error_response)),
         };
         self.cluster_id = response.cluster_id;
+        self.dispatcher.endpoints.with_pacing(Pacing::end_outage);
         (self.is_connected_to_node, self.failover_count) = (true, 0);
         let (events, last_revision, size_bytes) = self
             .decode_frame(&mut frame, response.size as u64)

@@ -548,6 +548,19 @@ async fn heartbeat_postpones_the_check_from_when_the_node_was_current() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn announced_interval_postpones_the_check() {
+    let _clock_guard = hold_clock();
+    let (dispatcher, mut node, _other_node) = start_two_nodes().await;
+    let _watches = start_watches(&dispatcher, &mut node, 1).await;
+    let check = await_check(&mut node, &dispatcher, 500).await;
+    let stream_id = node.expect_request("watch_heartbeat").await.id;
+    node.respond(stream_id, vec![Value::Nil, 1_200.into()]).await;
+    node.respond(check.id, Vec::new()).await;
+    node.drain(&dispatcher).await;
+    await_check(&mut node, &dispatcher, 1_500).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn write_replaces_a_check_only_at_its_own_node() {
     let _clock_guard = hold_clock();
     let (dispatcher, mut node, mut other_node) = start_two_nodes().await;

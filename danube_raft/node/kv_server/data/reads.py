@@ -223,6 +223,8 @@ class ReadService(Service):
         self._read_queue = read_queue
         self._page_limits = pages.PageLimits(config.page_max_records, config.page_max_bytes)
         self._pending_reads: PendingRequests[ReadBarrier] = PendingRequests(read_queue.limit)
+        self._scanned_revision = 0
+        """No pending read waits only for a revision up to this one."""
         self._next_read_index_id = 1
         """ID of the unsent round, which new reads join."""
         self._is_next_round_needed = False
@@ -337,6 +339,10 @@ class ReadService(Service):
             elif confirmed_round.commit_index <= machine.applied_index:
                 committed_round_id = confirmed_round.round_id
         revision, slow_log = machine.revision, self._replica.slow_log
+        if not committed_round_id and revision == self._scanned_revision:
+            # Without a leader, each new read would otherwise visit all that wait.
+            return
+        self._scanned_revision = revision
         for (_, round_id, _), request in self._pending_reads.pop_matching(
             lambda barrier: (
                 barrier[_BARRIER_REVISION_FIELD] <= revision
@@ -348,7 +354,7 @@ class ReadService(Service):
                 slow_log.record(request.fields[OP], request.arrived_at, now, self._list_stages(round_id, now))
             self._read_queue.resume(request, self._serve_read, now)
         if 0 < self.heartbeats.round_id <= applied_round_id:
-            self.heartbeats.complete_round(now)
+            self.heartbeats.complete_rounds(applied_round_id, now)
         if applied_round_id:
             self._confirmed_rounds = [each for each in confirmed_rounds if each.round_id > applied_round_id]
         if committed_round_id > applied_round_id:

@@ -6,17 +6,31 @@ Without heartbeats, each client with a watch sends its own linearizable reads (`
 - It carries the time from the client's request to the start of the round, so that the client can compute its age
   without a shared clock.
 - A connection has at most one stream of heartbeats, which expires, because its client may have stopped reading.
+- The interval grows with the number of streams, up to the `timeout_ms` of the request. A request without a timeout
+  keeps the shortest interval, because its client would replace each missing heartbeat with a read.
+- Time is divided into *slots* of the shortest interval. A round visits only the streams whose slot has come.
 
 `reads.py` runs the rounds.
 """
 
 from __future__ import annotations
 
+import math
+from collections import OrderedDict, deque
+
 from danube_raft.config import NEVER
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica
-from danube_raft.wire.client import REQUEST_ID
-from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, HEARTBEAT_STREAM_MS, WatchHeartbeatResult
+from danube_raft.wire.client import REQUEST_ID, TIMEOUT_MS
+from danube_raft.wire.watch_operations import (
+    HEARTBEAT_INTERVAL_MS,
+    HEARTBEAT_STREAM_MS,
+    MAX_HEARTBEAT_INTERVAL_MS,
+    WatchHeartbeatResult,
+)
+
+STREAMS_PER_SLOT = 100
+MAX_INTERVAL_SLOTS = MAX_HEARTBEAT_INTERVAL_MS // HEARTBEAT_INTERVAL_MS
 
 
 class WatchHeartbeats:
@@ -25,42 +39,74 @@ class WatchHeartbeats:
     def __init__(self, replica: Replica) -> None:
         self.next_round_at = NEVER
         self.round_id = 0
-        """The round that the next heartbeats wait for, or 0."""
-        self._round_started_at = 0
+        """The oldest round that heartbeats wait for, or 0."""
+        self._rounds: deque[tuple[int, int]] = deque(maxlen=MAX_INTERVAL_SLOTS)
+        """The ID and start time of each incomplete round. On a busy node, a round outlasts the start of the next."""
         self._replica = replica
-        self._request_by_connection: dict[bytes, ClientRequest] = {}
+        self._slot_by_connection: OrderedDict[bytes, int] = OrderedDict()
+        """In the order in which the streams expire."""
+        self._requests_by_slot: dict[int, dict[bytes, ClientRequest]] = {}
 
     def open_stream(self, request: ClientRequest, now: int) -> None:
         """Start or replace the stream of the request's connection."""
-        self._request_by_connection[request.envelope[0]] = request
+        self.connection_closed(request.envelope[0])
+        interval_ms = _select_interval_ms(request, len(self._slot_by_connection) + 1)
+        self._schedule(request, now + interval_ms - HEARTBEAT_INTERVAL_MS)
+        if interval_ms > HEARTBEAT_INTERVAL_MS:
+            # This needs no round, so it also calms the clients of a node that is too busy to complete one.
+            self._replica.respond(request, WatchHeartbeatResult(None, interval_ms))
         self.next_round_at = min(self.next_round_at, now + HEARTBEAT_INTERVAL_MS)
+
+    def _schedule(self, request: ClientRequest, due_at: int) -> None:
+        identity, slot = request.envelope[0], due_at // HEARTBEAT_INTERVAL_MS
+        self._slot_by_connection[identity] = slot
+        self._requests_by_slot.setdefault(slot, {})[identity] = request
 
     def is_open(self, identity: bytes, request_id: int) -> bool:
         """Whether this request is the stream of its connection."""
-        request = self._request_by_connection.get(identity)
-        return request is not None and request.fields[REQUEST_ID] == request_id
+        slot = self._slot_by_connection.get(identity)
+        return slot is not None and self._requests_by_slot[slot][identity].fields[REQUEST_ID] == request_id
 
     def connection_closed(self, identity: bytes) -> None:
-        """Drop the stream of a closed connection."""
-        self._request_by_connection.pop(identity, None)
+        """Drop the stream of a connection."""
+        if (slot := self._slot_by_connection.pop(identity, None)) is not None:
+            del self._requests_by_slot[slot][identity]
+            if not self._requests_by_slot[slot]:
+                del self._requests_by_slot[slot]
 
     def try_start_round(self, round_id: int, now: int) -> bool:
-        """Return whether the caller must send this round, which replaces an incomplete round."""
-        self._request_by_connection = {
-            identity: request
-            for identity, request in self._request_by_connection.items()
-            if now < request.arrived_at + HEARTBEAT_STREAM_MS
-        }
-        if not self._request_by_connection:
-            self.round_id, self.next_round_at = 0, NEVER
-            return False
-        self.round_id, self._round_started_at, self.next_round_at = round_id, now, now + HEARTBEAT_INTERVAL_MS
-        return True
+        """Drop the expired streams, and return whether the caller must send this round."""
+        while self._slot_by_connection:
+            identity, slot = next(iter(self._slot_by_connection.items()))
+            if now < self._requests_by_slot[slot][identity].arrived_at + HEARTBEAT_STREAM_MS:
+                self._rounds.append((round_id, now))
+                self.round_id, self.next_round_at = self._rounds[0][0], now + HEARTBEAT_INTERVAL_MS
+                return True
+            self.connection_closed(identity)
+        self._rounds.clear()
+        self.round_id, self.next_round_at = 0, NEVER
+        return False
 
-    def complete_round(self, now: int) -> None:
-        """Send the heartbeats, because `round_id` or a later round has been applied."""
-        self.round_id = 0
-        for request in self._request_by_connection.values():
-            if (elapsed_ms := self._round_started_at - request.arrived_at) >= 0:
+    def complete_rounds(self, applied_round_id: int, now: int) -> None:
+        """Send the heartbeats that are due. `applied_round_id` is at least `round_id`."""
+        while 0 < self.round_id <= applied_round_id:
+            _, started_at = self._rounds.popleft()
+            self.round_id = self._rounds[0][0] if self._rounds else 0
+        due_slots = [slot for slot in self._requests_by_slot if slot <= started_at // HEARTBEAT_INTERVAL_MS]
+        for request in [request for slot in due_slots for request in self._requests_by_slot.pop(slot).values()]:
+            interval_ms = _select_interval_ms(request, len(self._slot_by_connection))
+            if request.arrived_at <= started_at and now <= started_at + interval_ms:
+                self._schedule(request, started_at + interval_ms)
+                result = WatchHeartbeatResult(started_at - request.arrived_at, interval_ms)
                 # The age of the stream must not count as latency in the usage statistics.
-                self._replica.respond(request._replace(arrived_at=now), WatchHeartbeatResult(elapsed_ms))
+                self._replica.respond(
+                    request._replace(arrived_at=now), result if interval_ms > HEARTBEAT_INTERVAL_MS else result[:-1]
+                )
+            else:
+                self._schedule(request, started_at)
+
+
+def _select_interval_ms(request: ClientRequest, stream_count: int) -> int:
+    accepted_slots = (request.fields[TIMEOUT_MS] or 0) // HEARTBEAT_INTERVAL_MS
+    needed_slots = math.ceil(stream_count / STREAMS_PER_SLOT)
+    return HEARTBEAT_INTERVAL_MS * max(1, min(needed_slots, accepted_slots, MAX_INTERVAL_SLOTS))

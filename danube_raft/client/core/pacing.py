@@ -1,0 +1,85 @@
+"""Keeps a fleet of clients from overloading its nodes with timers and reconnects. No I/O.
+
+- A node with many clients announces a longer heartbeat interval. The excess is the *slack*, which the client adds to
+  the timers of its watches. A quarter of it is the *grace*, by which a response may be later than usual.
+- An *outage* lasts from when every endpoint has failed until any responds. All requests and watches then take turns to
+  connect, after a random delay that grows with the outage. A failover is no outage, and takes no turn.
+
+Threads share this state without a lock. A race costs one more connection attempt, or one more delay.
+"""
+
+from __future__ import annotations
+
+import math
+from random import Random
+from typing import NamedTuple
+
+from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, MAX_HEARTBEAT_INTERVAL_MS
+
+ANNOUNCEMENT_LIFETIME_MS = 60_000
+"""An announcement outlasts a failover, because the other clients move too."""
+TURN_DELAY_MIN_MS = 20
+MAX_TURN_DELAY_MS = 4_000
+TURN_POLL_INTERVAL_MS = 200
+"""A waiter notices within this time that the turn of another has ended the outage."""
+
+
+class Outage(NamedTuple):
+    """The schedule of the connection attempts while no endpoint responds."""
+
+    started_at: float
+    last_turn_at: float
+    turn_delay_ms: float
+
+
+class Pacing:
+    """The slack and the outage of one client."""
+
+    def __init__(self) -> None:
+        self.outage: Outage | None = None
+        self.failed_indexes: set[int] = set()
+        self.announced_slack_ms = 0
+        self._slack_expires_at = 0.0
+
+    def record_interval(self, interval_ms: int, now: float) -> None:
+        """Record the heartbeat interval that a node has announced."""
+        self.announced_slack_ms = max(0, min(interval_ms, MAX_HEARTBEAT_INTERVAL_MS) - HEARTBEAT_INTERVAL_MS)
+        self._slack_expires_at = now + ANNOUNCEMENT_LIFETIME_MS
+
+    def slack_ms(self, now: float) -> int:
+        """Return the slack. It does not expire during an outage, because the whole fleet returns at its end."""
+        return self.announced_slack_ms if now < self._slack_expires_at or self.outage else 0
+
+    def grace_ms(self, now: float) -> int:
+        """Return how much longer than usual a response or a connection may take."""
+        return self.slack_ms(now) // 4
+
+    def record_failure(self, index: int, endpoint_count: int, rng: Random, now: float) -> None:
+        """Record that a connection to an endpoint was refused or lost."""
+        self.failed_indexes.add(index)
+        if len(self.failed_indexes) >= endpoint_count and self.outage is None:
+            self._start_turn(now, rng, now)
+
+    def end_outage(self) -> None:
+        """Forget all failures."""
+        self.outage = None
+        self.failed_indexes.clear()
+
+    def take_turn(self, rng: Random, now: float, max_delay_ms: float = math.inf) -> float | None:
+        """Return None if the caller may connect, or when to call again. `max_delay_ms` is for a short timeout."""
+        if (outage := self.outage) is None:
+            return None
+        turn_at = outage.last_turn_at + min(outage.turn_delay_ms, max_delay_ms)
+        if now < turn_at:
+            return min(turn_at, now + TURN_POLL_INTERVAL_MS)
+        if now > turn_at + MAX_TURN_DELAY_MS:
+            # The client was idle, so its failures are outdated.
+            self.end_outage()
+        else:
+            self._start_turn(outage.started_at, rng, now)
+        return None
+
+    def _start_turn(self, started_at: float, rng: Random, now: float) -> None:
+        max_delay_ms = min(MAX_TURN_DELAY_MS, 2 * (HEARTBEAT_INTERVAL_MS + self.slack_ms(now)))
+        delay_ms = min(max_delay_ms, TURN_DELAY_MIN_MS + self.grace_ms(now) + now - started_at)
+        self.outage = Outage(started_at, now, delay_ms * rng.uniform(0.5, 1.0))
