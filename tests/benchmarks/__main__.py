@@ -7,6 +7,7 @@
     scripts/bench cpu-cost                 CPU time of Kubernetes' requests and of a start, on one node and one etcd
     scripts/bench danube                   start ten Danube brokers, then add more until requests are late
     scripts/bench exactly-once             concurrent increments while leaders are killed
+    scripts/bench fleet                    thousands of idle clients, which all return at once; has its own --help
     scripts/bench idle-memory              the memory of an empty, idle member of danube-raft and of etcd
     scripts/bench memory-limit             a store that fills a memory cgroup survives snapshots, digests and installs
     scripts/bench mirror                   a mirror of 100,000 keys, compared with `get`
@@ -47,6 +48,7 @@ from tests.benchmarks.cpu_cost import CPU_ROWS, cpu_cost, put_rate
 from tests.benchmarks.danube_cluster import DanubeCluster
 from tests.benchmarks.etcd_cluster import EtcdCluster
 from tests.benchmarks.exactly_once import exactly_once
+from tests.benchmarks.fleet import command as fleet
 from tests.benchmarks.guarantees import GuaranteeViolation
 from tests.benchmarks.idle_memory import idle_memory
 from tests.benchmarks.large_store import SHAPES
@@ -103,6 +105,7 @@ def _build_parser() -> argparse.ArgumentParser:
             Scenarios that run only if named: {", ".join(NAMED_SCENARIOS)}.
             With --compare: {", ".join(COMPARISON_CASES)}.
             With --curves: {", ".join(curves.CURVES)}.
+            For thousands of clients, see scripts/bench fleet --help.
             For slow disks, links and CPUs, see scripts/bench sick-node --help.""",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="what to measure (default: the main cases)")
@@ -213,6 +216,8 @@ def main() -> int:
     """Run the command, and return its exit code."""
     if sys.argv[1:2] == ["sick-node"]:
         return sick_node.main(sys.argv[2:])
+    if sys.argv[1:2] == ["fleet"]:
+        return fleet.main(sys.argv[2:])
     parser = _build_parser()
     options = parser.parse_args()
     if options.rounds is None:

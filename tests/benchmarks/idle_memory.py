@@ -30,11 +30,12 @@ def idle_memory(directory: Path, scale: Scale) -> Iterator[Measurement]:
             hold_for(IDLE_S * scale.share)
             processes = [member, *member.children(recursive=True)]
             for label, field in MEMORY_FIELDS.items():
-                total_kib = sum(_read_memory_kib(process, field) for process in processes)
+                total_kib = sum(read_memory_kib(process, field) for process in processes)
                 yield Measurement(f"{store}, {label} memory", total_kib / 1024, "MiB")
             hosts.stop()
 
 
-def _read_memory_kib(process: psutil.Process, field: str) -> int:
+def read_memory_kib(process: psutil.Process, field: str) -> int:
+    """One of the `MEMORY_FIELDS` of a process."""
     words = Path(f"/proc/{process.pid}/smaps_rollup").read_text().split()
     return int(words[words.index(field) + 1])

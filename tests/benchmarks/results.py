@@ -23,7 +23,8 @@ class Run(NamedTuple):
     """One run of a case on one system. A failed run has no figures.
 
     `x` is the x-coordinate on a curve, such as the number of clients. In a comparison it is the delay between the
-    nodes, in ms, and in `sick-node` the number of nodes. `timeline` has pairs of a time in s and a latency in ms.
+    nodes, in ms, and in `sick-node` the number of nodes. In `fleet` it is the number of clients.
+    `timeline` has pairs of a time in s and a latency in ms.
     """
 
     case: str

@@ -20,6 +20,17 @@ Figures = dict[str, float]
 DANUBE, ETCD, BASELINE = "danube-raft", "etcd", "baseline"
 
 
+def sum_cpu_s(processes: Sequence[psutil.Process]) -> float:
+    """The CPU time of these processes so far, and of their children that have exited."""
+    total = 0.0
+    for process in processes:
+        try:
+            total += sum(process.cpu_times()[:4])
+        except psutil.NoSuchProcess:
+            continue  # Its parent accounts for it.
+    return total
+
+
 class Scale(NamedTuple):
     """The fraction of the full workload to run, as set by `--share`."""
 
@@ -91,13 +102,7 @@ class System(abc.ABC):
 
     def cpu_s(self) -> float:
         """The CPU time of all nodes so far, including child processes that write or wrote snapshots."""
-        total = 0.0
-        for process in self._processes():
-            try:
-                total += sum(process.cpu_times()[:4])
-            except psutil.NoSuchProcess:
-                continue  # Its parent accounts for it.
-        return total
+        return sum_cpu_s(self._processes())
 
     def count_snapshots(self) -> int | None:
         """The number of snapshots that the running nodes have written, or None if the store is not instrumented."""
