@@ -7,7 +7,7 @@ not pay for locks with little contention.
 Invariant: each indexed queue equals a sorted read of its keys at `_revision`.
 
 A queue can be dropped at any time, because the next request rebuilds it. The index belongs to one node, and is not part
-of the replicated state.
+of the replicated state. Transactions use it during apply, so no result or cost may depend on which queues it holds.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from danube_raft.kv.history import History
 from danube_raft.kv.prefixes import PrefixTable
 from danube_raft.kv.record import Record
 from danube_raft.kv.results import TOO_MANY_LOCK_KEYS, error_message
+from danube_raft.kv.spans import Span
 from danube_raft.wire.byte_key import AnyKey, prefix_range
 from danube_raft.wire.lock_keys import is_waiter
 from danube_raft.wire.records import CREATE_REVISION, KEY, LEASE
@@ -68,6 +69,14 @@ class LockQueue:
         create_revision = self._create_revisions.get(key)
         return None if create_revision is None else self._waiters.bisect_left((create_revision, key))
 
+    def find_ends(self, max_create_revision: int) -> set[AnyKey]:
+        """Of the keys created up to this revision, return the first, the last, and the first of the last revision."""
+        count = self._waiters.bisect_left((max_create_revision + 1,))
+        if not count:
+            return set()
+        last_revision, last_key = self._waiters[count - 1]
+        return {self[0], last_key, self[self._waiters.bisect_left((last_revision,))]}
+
     def update(self, key: AnyKey, record: Record | None) -> None:
         """Place `key` according to its current record, or remove it if `record` is None."""
         if key in self._create_revisions:
@@ -110,6 +119,14 @@ class LockIndex:
             )
         return self._read_queue(history, QueueId(prefix, is_native=False), key_count)
 
+    def find_long_queue(self, history: History, span: Span) -> LockQueue | None:
+        """Return the keys of a span as a queue, or None if it is no prefix, or too short or too long for the index."""
+        prefix, _ = span
+        key_count = history.count(*span)
+        if MAX_UNINDEXED_KEYS < key_count <= MAX_KEYS_PER_QUEUE and span == prefix_range(prefix):
+            return self._read_queue(history, QueueId(prefix, is_native=False), key_count)
+        return None
+
     def _read_queue(self, history: History, queue_id: QueueId, key_count: int) -> LockQueue:
         self.follow(history)
         queue = self._queues.get(queue_id)
@@ -148,7 +165,7 @@ class LockIndex:
         self._used_queue_ids.clear()
 
     def clear(self) -> None:
-        """Drop all queues. The owner must call this when it replaces the history."""
+        """Drop all queues."""
         for queue_id in list(self._queues):
             self._drop(queue_id)
 

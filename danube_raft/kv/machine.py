@@ -304,7 +304,7 @@ class Machine(ReplicatedState):
 
     @TxnOp.handler(_handlers)
     def _apply_txn(self, op: TxnOp) -> TxnResult:
-        txn_draft = TxnDraft(self.history, self.feature_level, self.wall_ms, self.new_counter_value)
+        txn_draft = TxnDraft(self.history, self.feature_level, self.wall_ms, self.new_counter_value, self.lock_index)
         succeeded = txn_draft.evaluate_conditions(op.compare)
         steps = op.then if succeeded else op.else_
         if txn_steps_consume_quota(steps):

@@ -16,6 +16,7 @@ from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.digests import Digests
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
+from danube_raft.kv.lock_index import LockIndex
 from danube_raft.kv.record import DELETE_RESERVE_BYTES_PER_KEY, RECORD_OVERHEAD_BYTES
 from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.sessions import Sessions
@@ -75,6 +76,8 @@ class ReplicatedState:
         """The IDs of a new counter follow this one. Only a recovery raises it, from level 6 on (`relocation.py`)."""
         self.digests = Digests()
         """Not part of the state: the digests and reports that were applied since this state was loaded."""
+        self.lock_index = LockIndex()
+        """Not part of the state: a cache that is derived from `history`."""
         self.wall_ms = 0
         """The leader's wall-clock time in the last applied entry, or 0 if unknown."""
 
@@ -145,6 +148,7 @@ class ReplicatedState:
     def release_memory(self) -> None:
         """Free the parts that can be large, even if others still refer to this state. It is unusable afterwards."""
         self.history.release_memory()
+        self.lock_index.clear()
         self.leases, self.sessions = Leases(), Sessions()
 
     def upgrade_feature_level(self, level: int) -> None:

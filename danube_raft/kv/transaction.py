@@ -23,6 +23,7 @@ from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import PROGRESS_INTERVAL_KEYS, History
 from danube_raft.kv.key_index import KeyIndex
 from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.kv.lock_index import LockIndex
 from danube_raft.kv.record import WIRE_OVERHEAD_BYTES, Record, next_version, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view, reserved_keys_for_level
 from danube_raft.kv.results import KEY_IS_NOT_A_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
@@ -206,7 +207,14 @@ class TxnDraft:
     _handlers: ClassVar[Handlers[TxnDraft]] = {}
     """The handler of each step. Bound methods would put every draft in a reference cycle."""
 
-    def __init__(self, history: History, feature_level: int, wall_ms: int, new_counter_value: int = 0) -> None:
+    def __init__(
+        self,
+        history: History,
+        feature_level: int,
+        wall_ms: int,
+        new_counter_value: int = 0,
+        lock_index: LockIndex | None = None,
+    ) -> None:
         self.changes: dict[AnyKey | Span, Record | None] = {}
         """Changes in step order. A key maps to its new record, or to None if deleted. A deleted span maps to None."""
         self.leases: list[int] = []
@@ -218,6 +226,7 @@ class TxnDraft:
         self._deleted_keys = _KeySet()
         """The keys that were deleted one by one, and are in no deleted span."""
         self._history = history
+        self._lock_index = lock_index
         self._records = history.records
         self._feature_level = feature_level
         self._reserved_keys = reserved_keys_for_level(feature_level)
@@ -416,7 +425,7 @@ class TxnDraft:
         min_mod_revision, max_mod_revision = step.min_mod_revision, step.max_mod_revision or MAX_INTEGER
         min_create_revision, max_create_revision = step.min_create_revision, step.max_create_revision or MAX_INTEGER
         records: list[Record] = []
-        for record in self._iter_records(span, revision, step.descending and is_sorted_by_key):
+        for record in self._iter_candidates(step, span):
             if not (
                 min_mod_revision <= record[MOD_REVISION] <= max_mod_revision
                 and min_create_revision <= record[CREATE_REVISION] <= max_create_revision
@@ -443,6 +452,24 @@ class TxnDraft:
             for record in records:
                 self._consume_read_budget(wire_bytes(record), 0)
         return RangeStepResult(tuple(records), has_more, self._count(span, revision) if step.total else None)
+
+    def _iter_candidates(self, step: RangeStep, span: Span) -> Iterator[Record]:
+        """Yield at least the records that decide the result of a range, in the order of a scan.
+
+        etcd's lock recipes read the oldest or newest key of a queue, which the index finds. The skipped keys count
+        towards the read limit, because a replica of another release may scan them and must get the same result.
+        """
+        if (
+            (step.order, step.limit, step.revision) == ("create_revision", 1, None)
+            and not (step.min_mod_revision or step.max_mod_revision or step.min_create_revision)
+            and not (self._deleted_spans or self._deleted_keys.count(span))
+            and self._lock_index is not None
+            and (queue := self._lock_index.find_long_queue(self._history, span)) is not None
+        ):
+            keys = queue.find_ends(step.max_create_revision or MAX_INTEGER)
+            self._consume_read_budget(0, len(queue) - len(keys))
+            return filter(None, map(self._current_record, merge(sorted(keys), self._created_keys.keys(span))))
+        return self._iter_records(span, step.revision, step.descending and step.order == "key")
 
     def _count(self, span: Span, revision: int | None) -> int:
         """Count the keys in a span, after the earlier steps or at a past revision."""

@@ -5,11 +5,13 @@ import re
 
 import pytest
 
-from danube_raft.kv import lock_index
+from danube_raft.kv import lock_index, transaction
 from danube_raft.kv.lock_index import LockIndex
 from danube_raft.wire.byte_key import ByteKey, has_prefix, key_bytes
 from danube_raft.wire.records import CREATE_REVISION, LEASE
+from danube_raft.wire.transactions import RangeStep
 from tests.support.kv.kv_driver import Driver
+from tests.support.suite.line_counter import count_executed_lines
 from tests.support.suite.seeds import series
 
 NAMES = ("/a", "/a/1", "/ab", "/é")
@@ -95,3 +97,46 @@ def test_short_queue_is_not_indexed():
     put_waiters(store, "/a/", range(lock_index.MAX_UNINDEXED_KEYS))
     assert len(index.read_etcd_queue(store.machine.history, "/a/")) == lock_index.MAX_UNINDEXED_KEYS
     assert len(index) == 0
+
+
+def queue_end_step(prefix, **options):
+    return RangeStep(prefix=prefix, limit=1, order="create_revision", total=True, **options).to_step()
+
+
+@pytest.mark.parametrize("seed", series(4, long=100))
+def test_transaction_has_the_same_result_and_limit_without_the_index(monkeypatch, seed):
+    """The driver compares each result with that of its twin, which scans."""
+    rng, store, statuses = random.Random(seed), Driver(), set()
+    monkeypatch.setattr(lock_index, "MAX_UNINDEXED_KEYS", 0)
+    store.twin.lock_index = None
+    store.execute("lease_grant", 60_000, 0x1F)
+    for _ in range(200):
+        change_store(store, rng)
+        prefix = rng.choice(PREFIXES)
+        key_count = len(read_sorted_keys(store.machine.history, prefix))
+        keys = [key_bytes(prefix) + suffix for suffix in rng.sample(SUFFIXES[2:12], rng.randrange(4))]
+        writes = [rng.choice([("put", key, b"v")] * 8 + [("delete", key)]) for key in keys]
+        read = queue_end_step(
+            key_bytes(prefix),
+            descending=rng.random() < 0.5,
+            max_create_revision=rng.choice((None, rng.randint(1, store.machine.revision + 1))),
+            end=rng.choice([None] * 9 + [key_bytes(prefix) + b"5"]),
+        )
+        monkeypatch.setattr(transaction, "MAX_READ_RECORDS", max(0, key_count + rng.randint(-1, 5)))
+        statuses.add(store.result("txn", (), (*writes, read))[0])
+    assert len(statuses) == 2
+    assert store.machine.lock_index.sorted_key_count
+
+
+def test_joining_a_go_mutex_costs_the_same_in_a_long_queue():
+    def measure(count):
+        store = Driver()
+        store.execute("txn", (), (*[("put", f"/q/{number}", b"") for number in range(count)],))
+
+        def join(key):
+            store.execute("txn", (), (("put", key, b""), queue_end_step("", start="/q/", end="/q0")))
+
+        join("/q/a")
+        return count_executed_lines(lambda: join("/q/b"))
+
+    assert measure(900) <= 1.1 * measure(20)

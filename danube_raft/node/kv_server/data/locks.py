@@ -53,8 +53,14 @@ class LockService(Service):
             QueueLimit(replica.config, "{} lock requests are already pending; retry shortly")
         )
         """Waiting requests, each with its fencing token."""
-        self._index = LockIndex()
         self._next_index_sweep_at = 0
+
+    @property
+    def _index(self) -> LockIndex:
+        return self._replica.machine.lock_index
+
+    def start(self, now: int) -> None:  # noqa: ARG002
+        self.wake()
 
     def find_waiter(self, request: ClientRequest) -> tuple[LockWaiterResult, int]:
         """Return the result of `lock_waiter`, and the number of keys visited. Raises RequestTooLarge."""
@@ -71,10 +77,9 @@ class LockService(Service):
         return LockWaiterResult(record, queue[queue_position - 1] if queue_position else None), work_units
 
     def _keep_index_current(self) -> None:
-        """Schedule `tick` after each applied entry, and for the next sweep, if any queue is indexed."""
+        """Schedule `tick` after each applied entry if any queue is indexed."""
         if self._index:
             self.subscribe_to_applied_entries()
-            self.wake(self._next_index_sweep_at)
 
     def list_locks(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Respond with up to one page of held locks, from this node's state."""
@@ -139,7 +144,6 @@ class LockService(Service):
                 )
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
-        self._index.clear()
         self.wake()
 
     def tick(self, now: int) -> None:
@@ -154,4 +158,4 @@ class LockService(Service):
             self._next_index_sweep_at = now + INDEX_SWEEP_INTERVAL_MS
         self.subscribe_to_applied_entries(len(self._waiting_requests) > 0)
         self._keep_index_current()
-        self.wake(self._waiting_requests.deadline)
+        self.wake(min(self._waiting_requests.deadline, self._next_index_sweep_at))
