@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 from collections import deque
 from collections.abc import Callable, Generator, Mapping
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from time import monotonic
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from danube_raft.errors import (
     LeaseExists,
@@ -26,6 +28,7 @@ from danube_raft.etcd.api.records import EtcdError, server_error, to_etcd_lease_
 from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.kv.limits import LEASE_PAGE_SIZE
+from danube_raft.node.renewal_delay import choose_renewal_delay_ms
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import REPLY_RESULT, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
@@ -53,6 +56,10 @@ MISSING_LEASE_TTL: Final = -1
 """The time to live of a lease that does not exist."""
 MAX_PENDING_RENEWALS: Final = 100_000
 """Maximum pending keep-alive requests per call."""
+ROUND_INTERVAL_S: Final = 0.3
+"""The interval between the rounds of idle calls. The Go client repeats a request that has no response after 0.5 s."""
+MAX_TRACKED_LEASES: Final = 64
+"""Maximum leases per call whose due time is tracked. The renewal of any other lease does not wait."""
 _HEADER_ONLY_REQUEST: Final = NodeRequest(StatusOp())
 """A request that is sent only for its response header. It needs no permission."""
 
@@ -124,31 +131,53 @@ def list_leases(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     return with_header(response, reply)
 
 
+class ConnectionActivity:
+    """Shared by the keep-alive calls of a connection, because a client may serve them in turn in one loop."""
+
+    def __init__(self) -> None:
+        self.responded_at = 0.0
+
+
 class KeepAliveCalls:
-    """Starts the rounds of all keep-alive calls, once per event-loop iteration.
+    """Starts the rounds of all keep-alive calls together, so that they share a log entry.
+
+    They start `ROUND_INTERVAL_S` after the previous rounds, or when any call cannot wait (`node/renewal_delay.py`).
 
     The rounds of equal clients share operations, because the node checks the same credentials for all of them. A shared
     operation belongs to no call, so closing a call does not affect it. Its retries are shared too.
     """
 
     def __init__(self) -> None:
-        self._ready_streams: dict[Client, list[KeepAlive]] = {}
-        """The calls that wait for the start of their next round. A call is listed at most once."""
+        self._ready_streams: dict[Client, dict[KeepAlive, None]] = {}
+        """The calls that wait for the start of their next round, as ordered sets."""
+        self._activities: WeakKeyDictionary[object, ConnectionActivity] = WeakKeyDictionary()
+        self._started_at = -math.inf
+        self._starts_at = math.inf
+        self._timer: asyncio.Handle | None = None
 
     def serve(self, call: Rpc, client: Client) -> None:
         """Serve LeaseKeepAlive."""
         call.open()
-        stream = KeepAlive(call, client, partial(self._schedule_round, client))
+        activity = self._activities.setdefault(call.exchange.connection, ConnectionActivity())
+        stream = KeepAlive(call, client, activity, partial(self._schedule_round, client))
         call.on_message, call.on_end = stream.on_request, stream.on_end
 
-    def _schedule_round(self, client: Client, stream: KeepAlive) -> None:
-        if not self._ready_streams:
-            asyncio.get_running_loop().call_soon(self._start_rounds)
-        self._ready_streams.setdefault(client, []).append(stream)
+    def _schedule_round(self, client: Client, stream: KeepAlive, max_delay_s: float) -> None:
+        self._ready_streams.setdefault(client, {})[stream] = None
+        now = monotonic()
+        delay_s = max(0.0, min(max_delay_s, self._started_at + ROUND_INTERVAL_S - now))
+        if now + delay_s < self._starts_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            loop, self._starts_at = asyncio.get_running_loop(), now + delay_s
+            self._timer = (
+                loop.call_later(delay_s, self._start_rounds) if delay_s else loop.call_soon(self._start_rounds)
+            )
 
     def _start_rounds(self) -> None:
         ready_streams, self._ready_streams = self._ready_streams, {}
-        now = monotonic()
+        now = self._started_at = monotonic()
+        self._starts_at, self._timer = math.inf, None
         for client, streams in ready_streams.items():
             batch_by_stream: dict[KeepAlive, list[int]] = {}
             lease_count = 0
@@ -202,9 +231,16 @@ class KeepAlive:
     call of the Go client sooner.
     """
 
-    def __init__(self, call: Rpc, client: Client, schedule_round: Callable[[KeepAlive], None]) -> None:
+    def __init__(
+        self,
+        call: Rpc,
+        client: Client,
+        activity: ConnectionActivity,
+        schedule_round: Callable[[KeepAlive, float], None],
+    ) -> None:
         self._call = call
         self._client = client
+        self._activity = activity
         self._schedule_round = schedule_round
         self._round_requests: deque[int] = deque()
         """The lease of each request of the current round that has no response yet."""
@@ -213,16 +249,27 @@ class KeepAlive:
         self._outcomes: dict[int, bytes | EtcdError] = {}
         """By lease: the serialized response, or the final error, in the current round."""
         self._is_half_closed = False
+        self._can_wait = True
+        """False once a waiting request has made the next round start immediately."""
+        self._round_started_at = 0.0
+        self._due_at_by_lease: dict[int, float] = {}
+        """When half of the TTL has passed since this call last renewed each lease."""
 
     def on_request(self, request: Any) -> None:
         """Renew a lease."""
         if len(self._round_requests) + len(self._waiting_requests) >= MAX_PENDING_RENEWALS:
             self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
             return
-        if self._is_idle():
-            # The other requests of this event-loop iteration join the round.
-            self._schedule_round(self)
+        if not self._round_requests and self._can_wait:
+            delay_s = self._choose_delay_s(request.ID)
+            self._can_wait = delay_s > 0
+            self._schedule_round(self, delay_s)
         self._waiting_requests.append(request.ID)
+
+    def _choose_delay_s(self, lease: int) -> float:
+        now = monotonic()
+        deadline = min(self._due_at_by_lease.get(lease, now), self._call.exchange.deadline or math.inf)
+        return choose_renewal_delay_ms(1_000 * (now - self._activity.responded_at), 1_000 * (deadline - now)) / 1_000
 
     def on_end(self) -> None:
         """Handle the end of the client's request stream."""
@@ -242,6 +289,7 @@ class KeepAlive:
         if not self.is_open:
             return []
         self._round_requests, self._waiting_requests = self._waiting_requests, self._round_requests
+        self._round_started_at, self._can_wait = monotonic(), True
         leases = list(dict.fromkeys(self._round_requests))
         offsets = range(0, len(leases), MAX_LEASES_PER_COMMAND)
         return [leases[offset : offset + MAX_LEASES_PER_COMMAND] for offset in offsets]
@@ -284,11 +332,21 @@ class KeepAlive:
             if isinstance(error := self._outcomes.get(requests[0]), EtcdError):
                 self._call.finish(status=error.status, text=error.text)
             return
-        self._outcomes.clear()
+        self._activity.responded_at = monotonic()
         if self._waiting_requests:
-            self._schedule_round(self)
+            self._schedule_round(self, 0.0)
         elif self._is_half_closed:
             self._call.finish()
+        else:
+            self._track_due_times()
+        self._outcomes.clear()
+
+    def _track_due_times(self) -> None:
+        for lease, outcome in islice(self._outcomes.items(), MAX_TRACKED_LEASES):
+            ttl_s = messages.LeaseKeepAliveResponse.FromString(outcome).TTL
+            self._due_at_by_lease[lease] = self._round_started_at + ttl_s / 2
+        if len(self._due_at_by_lease) > MAX_TRACKED_LEASES:
+            self._due_at_by_lease.clear()
 
 
 def _try_renewal(leases: list[int], requested_at: float) -> Procedure:

@@ -106,7 +106,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("compact", housekeeping.compact),
         # Leases and locks
         Route("lease_grant", writes.write),
-        Route("lease_keep_alive", writes.write),
+        Route("lease_keep_alive", writes.renew),
         Route("lease_time_to_live", writes.write),
         Route("lease_revoke", pace_deletes(writes.write)),
         Route("lease_list", writes.propose_read_heavy_write),

@@ -1,7 +1,8 @@
 """Batches in flight: probes, the window, fencing, deadlines, and the outcome that may be reported for each."""
 
 import random
-from collections import deque
+from collections import Counter, deque
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -16,6 +17,7 @@ from danube_raft.wire.commands import EMPTY_BATCH, pack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Propose
 from tests.support.kv.payloads import command, payload
+from tests.support.suite.line_counter import count_executed_lines
 from tests.support.suite.seeds import series
 
 CONFIG = Config()
@@ -319,3 +321,44 @@ def test_retries_that_are_about_to_expire_do_not_fill_the_window():
     add_put(batches, 10, size=50_000)
     assert len(batches.tick(0)) == 1
     assert batches.tick(100) == [Propose(2, payload("put", "/k10", b"v" * 50_000))]
+
+
+def test_expiry_apply_and_admission_cost_the_same_in_a_long_queue():
+    def measure(count):
+        batches = queue_with_leader(replace(CONFIG, waiting_max_commands=2 * count))
+        for number in range(count):
+            add_put(batches, number, deadline=100 + number, client=b"%d" % number)
+            batches.tick(0)
+        lines = count_executed_lines(lambda: (batches.tick(100), batches.pop_applied(1, 100), add_put(batches, 0)))
+        assert len(batches.failures) == 1
+        return lines
+
+    assert measure(500) == measure(20)
+
+
+@pytest.mark.parametrize("seed", series(10, long=300))
+def test_deadlines_and_owner_counts_stay_exact(seed):
+    rng, batches = random.Random(seed), queue_with_leader(replace(CONFIG, waiting_max_commands=16))
+    for now in range(0, 6_000, 10):
+        seq, choice = batches.last_seq - rng.randrange(4), rng.random()
+        if choice < 0.7:
+            with suppress(Overloaded):
+                add_put(batches, now, now + rng.randrange(600), rng.choice((10, 40_000)), b"%d" % rng.randrange(6))
+                if choice < 0.3:
+                    batches.hold_last_command(min(now + 25, *(each.deadline for each in batches.waiters())))
+        elif choice < 0.9:
+            if (batch := batches.pop_applied(seq, now)) and choice < 0.73:
+                batches.requeue_unapplied(batch)
+        elif choice < 0.96:
+            batches.on_rejected(seq, choice < 0.93, now)
+        elif choice < 0.99:
+            batches.pop_covered(seq)
+        else:
+            batches.expire_all(now)
+        batches.tick(now)
+        assert all(now < batches.next_tick_at <= each.deadline for each in batches.waiters())
+        if (usage := batches._limit.usage_by_owner) is not None:
+            owner_counts = Counter(each.owner for each in batches.waiters())
+            assert {owner: count for owner, (count, _) in usage.items()} == owner_counts
+    batches.tick(2 * MAX_REQUEST_DURATION_MS)
+    assert (batches.waiting_commands, batches.window.used_bytes, batches.unapplied()) == (0, 0, [])

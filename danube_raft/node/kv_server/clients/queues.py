@@ -41,7 +41,7 @@ class QueueLimit:
     """Limits the requests in a set of queues, in total and per owner, so that no client can starve the others.
 
     While the total is below one owner's share, no owner can exceed its share. Per-owner counts are therefore built only
-    above that level, and callers that never call `release` may skip `check` below it. `overloaded_message` is the error
+    above that level, and until then a caller may skip `check` and `release`. `overloaded_message` is the error
     message, with a placeholder for the number of pending requests.
     """
 
@@ -55,7 +55,7 @@ class QueueLimit:
         self.max_commands_per_owner = self._max_commands // OWNER_SHARE_DIVISOR
         """One owner's share in requests. `bytes` is its share in bytes."""
         self.max_bytes_per_owner = self._max_bytes // OWNER_SHARE_DIVISOR
-        self._usage_by_owner: dict[str | bytes, tuple[int, int]] | None = None
+        self.usage_by_owner: dict[str | bytes, tuple[int, int]] | None = None
         """Request count and bytes per owner, or None while they are not tracked."""
 
     def check(self, request: ClientRequest, reserve: bool = True) -> None:
@@ -64,13 +64,13 @@ class QueueLimit:
         for queue in self.queues:
             pending_count += queue.waiting_commands
             total_bytes += queue.waiting_bytes
-        if self._usage_by_owner is None:
+        if self.usage_by_owner is None:
             if self._fits_owner_limit(pending_count, total_bytes):
                 return
-            self._usage_by_owner = {}
+            self.usage_by_owner = {}
             for pending_request in itertools.chain.from_iterable(queue.waiters() for queue in self.queues):
-                self._add_to_owner_usage(self._usage_by_owner, pending_request)
-        owner_request_count, owner_bytes = self._usage_by_owner.get(request.owner, (0, 0))
+                self._add_to_owner_usage(self.usage_by_owner, pending_request)
+        owner_request_count, owner_bytes = self.usage_by_owner.get(request.owner, (0, 0))
         # A few owners can exhaust the limit together, so an owner's first request is still admitted if it is small.
         is_full = pending_count >= self._max_commands or total_bytes > self._max_bytes
         if is_full and ((owner_request_count and request.key != ANONYMOUS) or request.size > MAX_EXEMPT_REQUEST_BYTES):
@@ -79,7 +79,7 @@ class QueueLimit:
         if owner_request_count and not self._fits_owner_limit(owner_request_count, owner_bytes + request.size):
             raise Overloaded(self._overloaded_message.format(f"{owner_request_count} of your"))
         if reserve:
-            self._add_to_owner_usage(self._usage_by_owner, request)
+            self._add_to_owner_usage(self.usage_by_owner, request)
 
     def _fits_owner_limit(self, count: int, size: int) -> bool:
         return count < self.max_commands_per_owner and size <= self.max_bytes_per_owner
@@ -94,16 +94,16 @@ class QueueLimit:
 
         With several queues the owners are recounted, because requests move between the queues without a check.
         """
-        if self._usage_by_owner is None or len(self.queues) > 1:
-            self._usage_by_owner = None
+        if self.usage_by_owner is None or len(self.queues) > 1:
+            self.usage_by_owner = None
             return
-        count, size = self._usage_by_owner.pop(request.owner)
+        count, size = self.usage_by_owner.pop(request.owner)
         if count > 1:
-            self._usage_by_owner[request.owner] = (count - 1, size - request.size)
+            self.usage_by_owner[request.owner] = (count - 1, size - request.size)
 
     def invalidate_owner_usage(self) -> None:
         """Invalidate the per-owner counts after requests have left a queue."""
-        self._usage_by_owner = None
+        self.usage_by_owner = None
 
 
 K = TypeVar("K")

@@ -8,6 +8,8 @@ if its (boot epoch, seq) is the highest so far from this node, so applying a seq
        ▲                        │
        └────────────────────────┘ fenced, or rejected by this node's consensus
 
+A batch that has only renewals may stay open for several iterations (`renewals.py`). Any other command closes it.
+
 Invariants:
 - A queued batch is in no entry that can be applied, and only a queued batch is proposed. A payload is therefore sent
   again only after its loss is certain. A timer sends a *probe*, an empty batch that fences what was lost.
@@ -22,9 +24,10 @@ Invariants:
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Container, Iterator
+from itertools import count
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -71,6 +74,9 @@ class Batch:
         "arrived_at",
         "commands",
         "deadline",
+        "expiry",
+        "held_count",
+        "held_until",
         "load_bytes",
         "may_be_duplicate",
         "number",
@@ -89,8 +95,13 @@ class Batch:
         self.waiters: list[ClientRequest | OnApplied | ResultWaiter | None] = []
         self.size = 0
         self.deadline = NEVER
+        self.expiry = (NEVER, 0)
+        """When a request or the whole batch may expire next, and a unique number."""
+        self.held_count = 0
+        self.held_until = NEVER
+        """The batch stays open until this time, unless it has more than `held_count` commands."""
         self.arrived_at = 0
-        """Arrival time of the requests, taken at the end of their event-loop iteration."""
+        """Arrival time of the requests, taken at the end of the event-loop iteration that closed the batch."""
         self.proposed_at = NEVER
         """NEVER while the batch is queued."""
         self.timeout_ms = self.load_bytes = 0
@@ -135,7 +146,9 @@ class BatchQueue:
         self._probe_at = NEVER
         self._term = 0
         self._has_leader = False
-        self._expiry_at = NEVER
+        self._expiries: list[tuple[int, int, Batch]] = []
+        """Each batch that is queued or in flight, sorted by its `expiry`."""
+        self._expiry_numbers = count()
         self.waiting_commands = 0
         self.waiting_bytes = 0
         self._limit = QueueLimit(config, "{} commands are already pending; retry shortly", self)
@@ -148,14 +161,14 @@ class BatchQueue:
     @property
     def next_tick_at(self) -> int:
         """When to call `tick`, unless a command is added or the state of a batch changes before."""
-        return min(self._probe_at, self._expiry_at)
+        return min(self._probe_at, self._open_batch.held_until, self._expiries[0][0] if self._expiries else NEVER)
 
     @property
     def durations(self) -> Histogram:
         """Latency of commands, from arrival to response."""
         while self._command_count_by_latency_ms:
-            duration_ms, count = self._command_count_by_latency_ms.popitem()
-            self._latency_histogram.observe(duration_ms * 1_000_000, count)
+            duration_ms, command_count = self._command_count_by_latency_ms.popitem()
+            self._latency_histogram.observe(duration_ms * 1_000_000, command_count)
         return self._latency_histogram
 
     def unapplied(self) -> list[Batch]:
@@ -180,11 +193,12 @@ class BatchQueue:
         deadline = NEVER
         if isinstance(waiter, ClientRequest):
             deadline = waiter.deadline
-            # Fast path: most puts need only these two comparisons.
+            # Fast path: most puts need only these comparisons.
             limit = self._limit
             if (
                 self.waiting_commands >= limit.max_commands_per_owner
                 or self.waiting_bytes + size > limit.max_bytes_per_owner
+                or limit.usage_by_owner is not None
             ):
                 limit.check(waiter)
         is_passing = self.queued and command[NAME] == LeaseKeepAliveOp.declaration.name
@@ -202,6 +216,12 @@ class BatchQueue:
         self.waiting_commands += 1
         self.waiting_bytes += size
 
+    def hold_last_command(self, until: int) -> None:
+        """Let the command that was just added wait for others until this time, unless there is a backlog."""
+        if not self.queued and not self._closed_batches:
+            self._open_batch.held_count += 1
+            self._open_batch.held_until = min(self._open_batch.held_until, until)
+
     def _close_batch(self) -> None:
         self._closed_batches.append(self._open_batch)
         self._open_batch = Batch(self._open_batch.number + 1)
@@ -210,7 +230,7 @@ class BatchQueue:
 
     def tick(self, now: int) -> list[Propose]:
         """Queue this iteration's batches, fail overdue requests, and return the proposals to send."""
-        if self._open_batch.commands:
+        if len(self._open_batch.commands) > self._open_batch.held_count or now >= self._open_batch.held_until:
             self._close_batch()
             for batch in self._closed_batches:
                 self._start_timers(batch, now)
@@ -220,8 +240,8 @@ class BatchQueue:
             self._start_timers(self._open_renewals, now)
             self.queued.appendleft(self._open_renewals)
             self._open_renewals = Batch(RENEWALS_NUMBER)
-        if now >= self._expiry_at:
-            self._expire(now)
+        while self._expiries and now >= self._expiries[0][0]:
+            self._expire(self._expiries[0][-1], now)
         proposals = self._probe_if_overdue(now) if now >= self._probe_at else []
         queued = self.queued
         while queued and self._has_leader and not self._awaited_seq:
@@ -233,12 +253,14 @@ class BatchQueue:
                 if must_wait and not self.window.has_space(batch.deadline - now):
                     break
                 proposals.append(self._propose(batch, now))
+            else:
+                self._cancel_expiry(batch)
             queued.popleft()
         return proposals
 
     def _start_timers(self, batch: Batch, now: int) -> None:
         batch.arrived_at = now
-        self._expiry_at = min(self._expiry_at, batch.deadline, now + MAX_REQUEST_DURATION_MS)
+        self._schedule_expiry(batch)
         self._probe_at = min(self._probe_at, now + self._config.propose_retry_ms)
 
     def _propose(self, batch: Batch, now: int) -> Propose:
@@ -293,7 +315,7 @@ class BatchQueue:
         if seq not in in_flight:
             return None
         batch = self._pop_in_flight(seq)
-        self._release_queue_space(len(batch.commands), batch.size)
+        self._release_batch(batch)
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
         if has_deadline and batch.number != RENEWALS_NUMBER:
             self.window.adapt(batch.load_bytes, now - batch.proposed_at, batch.timeout_ms)
@@ -303,6 +325,8 @@ class BatchQueue:
         """Take back a batch from `pop_applied`, because its entry was empty although it is no duplicate."""
         self.waiting_commands += len(batch.commands)
         self.waiting_bytes += batch.size
+        self._limit.invalidate_owner_usage()
+        self._schedule_expiry(batch)
         self._requeue(batch)
 
     def pop_covered(self, seq: int) -> list[Batch]:
@@ -311,7 +335,7 @@ class BatchQueue:
             self._awaited_seq = 0
         batches = [self._pop_in_flight(batch_seq) for batch_seq in list(self._in_flight) if batch_seq <= seq]
         for batch in batches:
-            self._release_queue_space(len(batch.commands), batch.size)
+            self._release_batch(batch)
         return batches
 
     def _pop_in_flight(self, seq: int) -> Batch:
@@ -325,11 +349,24 @@ class BatchQueue:
         self._remove_finished_commands(batch)
         if batch.commands:
             insort(self.queued, batch, key=attrgetter("number"))
+        else:
+            self._cancel_expiry(batch)
+
+    def _release_batch(self, batch: Batch) -> None:
+        self._cancel_expiry(batch)
+        self._release_queue_space(len(batch.commands), batch.size)
+        if self._limit.usage_by_owner is None:
+            return
+        # A recount visits every pending request, so the counts are kept for as long as the queue is long.
+        if self.waiting_commands < self._limit.max_commands_per_owner // 2:
+            self._limit.invalidate_owner_usage()
+        else:
+            for _, request in batch.list_requests():
+                self._limit.release(request)
 
     def _release_queue_space(self, command_count: int, size: int) -> None:
         self.waiting_commands -= command_count
         self.waiting_bytes -= size
-        self._limit.invalidate_owner_usage()
         assert self.waiting_commands >= 0 <= self.waiting_bytes, "each command is counted once"
 
     def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
@@ -354,30 +391,35 @@ class BatchQueue:
 
     def expire_all(self, now: int) -> None:
         """Make the next `tick` fail every pending request."""
-        for batch in (*self._in_flight.values(), *self.queued):
+        for batch in self.unapplied():
             for position, request in batch.list_requests():
                 batch.waiters[position] = request._replace(deadline=now)
-                batch.deadline = self._expiry_at = now
-
-    def _expire(self, now: int) -> None:
-        self._expiry_at = NEVER
+                batch.deadline = batch.held_until = now
+        self._expiries.clear()
         for batch in (*self._in_flight.values(), *self.queued):
-            if now >= batch.deadline:
-                overdue_positions = {position for position, each in batch.list_requests() if each.deadline <= now}
-                self._fail_requests(batch, overdue_positions, self._deadline_error(batch), now)
-            dropped_at = batch.arrived_at + MAX_REQUEST_DURATION_MS
-            if now >= dropped_at:
-                self._drop(batch)
-            elif batch.commands:
-                self._expiry_at = min(self._expiry_at, batch.deadline, dropped_at)
-        self._in_flight = {seq: batch for seq, batch in self._in_flight.items() if batch.commands}
-        self.queued = deque([batch for batch in self.queued if batch.commands])
+            self._schedule_expiry(batch)
 
-    def _drop(self, batch: Batch) -> None:
-        if batch.proposed_at != NEVER:
-            self.window.used_bytes -= batch.size
-        self._release_queue_space(len(batch.commands), batch.size)
-        batch.commands = []
+    def _schedule_expiry(self, batch: Batch) -> None:
+        batch.expiry = min(batch.deadline, batch.arrived_at + MAX_REQUEST_DURATION_MS), next(self._expiry_numbers)
+        insort(self._expiries, (*batch.expiry, batch))
+
+    def _cancel_expiry(self, batch: Batch) -> None:
+        _, _, scheduled_batch = self._expiries.pop(bisect_left(self._expiries, batch.expiry))
+        assert scheduled_batch is batch, "each pending batch has one expiry"
+
+    def _expire(self, batch: Batch, now: int) -> None:
+        overdue_positions = {position for position, each in batch.list_requests() if each.deadline <= now}
+        self._fail_requests(batch, overdue_positions, self._deadline_error(batch), now)
+        if batch.commands and now < batch.arrived_at + MAX_REQUEST_DURATION_MS:
+            self._cancel_expiry(batch)
+            self._schedule_expiry(batch)
+            return
+        # Both searches start at the oldest batch.
+        if batch.proposed_at == NEVER:
+            self.queued.remove(batch)
+        else:
+            self._pop_in_flight(next(seq for seq, each in self._in_flight.items() if each is batch))
+        self._release_batch(batch)
 
     def _deadline_error(self, batch: Batch) -> DanubeRaftError:
         if batch.proposed_at != NEVER:
@@ -413,6 +455,7 @@ class BatchQueue:
                 batch.deadline = min(batch.deadline, request.deadline)
                 continue
             batch.waiters[position] = None
+            self._limit.release(request)
             self.timed_out_command_count += 1
             self._shedding_until = now + self._config.request_timeout_ms
             self._reject(request, error)

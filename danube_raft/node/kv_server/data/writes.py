@@ -26,6 +26,7 @@ from danube_raft.node.kv_server.clients.requests import (
 )
 from danube_raft.node.kv_server.data.batch_queue import Batch, BatchQueue, OnApplied, ResultWaiter
 from danube_raft.node.kv_server.data.reads import ReadQueue
+from danube_raft.node.kv_server.data.renewals import RenewalPacer
 from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
@@ -82,11 +83,21 @@ class WriteService(Service):
         self._read_queue = read_queue
         self._node_id, self._boot_epoch = replica.identity.node_id, replica.identity.boot_epoch
         self._completed_batches: list[Batch] = []
+        self._renewal_pacer = RenewalPacer()
+        self._last_applied_at = 0
 
     def write(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         """Propose a client's write at the end of this event-loop iteration. Raises Overloaded."""
         self.batches.add(self.build_command(request), request.size, request)
         self.wake()
+
+    def renew(self, request: ClientRequest, now: int) -> None:
+        """Like `write`, for a lease renewal, which may wait for other commands to share its entry."""
+        machine = self._replica.machine
+        cluster_time_ms = machine.cluster_ms + now - self._last_applied_at
+        delay_ms = self._renewal_pacer.choose_delay_ms(request, machine, cluster_time_ms, now)
+        self.write(request, now)
+        self.batches.hold_last_command(now + delay_ms)
 
     def propose_rejection(self, request: ClientRequest, rejection: RejectOp) -> None:
         """Propose `rejection` in place of a client's write, with the write's session and serial. Raises Overloaded."""
@@ -175,6 +186,7 @@ class WriteService(Service):
         same commands from the entry.
         """
         machine = self._replica.machine
+        self._last_applied_at = now
         node_id, boot_epoch, seq = entry.origin
         if node_id != self._node_id or boot_epoch != self._boot_epoch:
             machine.apply(entry)

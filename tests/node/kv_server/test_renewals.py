@@ -1,0 +1,78 @@
+"""Renewals of idle clients share log entries, and no other request waits for them."""
+
+import random
+
+import pytest
+
+from danube_raft.node.kv_server.data.renewals import MAX_DELAY_MS
+from danube_raft.wire import local
+from danube_raft.wire.codec import unpack
+from tests.support.stepped.stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch
+from tests.support.suite.seeds import series
+
+CLIENTS = range(1, 301)
+
+
+def commit_proposals(node):
+    """Return the commands that were proposed since the last call."""
+    commands = []
+    for proposal in node.pop_sent(local.Propose):
+        entry = batch(node.machine.applied_index + 1, proposal.payload, (1, 1, proposal.seq))
+        node.commit(entry._replace(stamp_ms=node.now))
+        commands += unpack(proposal.payload)
+    node.sent.clear()
+    return commands
+
+
+def renew(node, client, lease=None, **header):
+    node.send_and_run("lease_keep_alive", 1, (lease or client,), envelope=(b"%d" % client, b""), **header)
+
+
+@pytest.fixture
+def node(tmp_path):
+    """Each client renewed its lease of 10 s two seconds ago."""
+    node = SteppedKv(tmp_path, NO_AUTOMATIC_SNAPSHOTS, digest_ms=0)
+    node.serve()
+    for client in CLIENTS:
+        node.send("lease_grant", 1, 10_000)
+        node.send("lease_keep_alive", 1, (client,), envelope=(b"%d" % client, b""))
+    node.tick()
+    commit_proposals(node)
+    node.advance(2_000)
+    commit_proposals(node)
+    return node
+
+
+@pytest.mark.parametrize("seed", series(2, long=20))
+def test_idle_clients_share_entries_with_bounded_delay(node, seed):
+    first_index, sent_at = node.machine.applied_index, {}
+    for client in random.Random(seed).sample(CLIENTS, len(CLIENTS)):
+        sent_at[client] = node.now
+        renew(node, client)
+        node.advance(1)
+        commit_proposals(node)
+    assert node.machine.applied_index - first_index == len(CLIENTS) // MAX_DELAY_MS
+    for lease in node.machine.leases.all():
+        assert 0 <= lease.deadline_ms - lease.ttl_ms - sent_at[lease.id] <= MAX_DELAY_MS
+
+
+def test_closed_loop_over_many_leases_waits_only_once(node):
+    renew(node, 1)
+    node.advance(MAX_DELAY_MS)
+    for lease in range(2, 20):
+        assert len(commit_proposals(node)) == 1
+        renew(node, 1, lease)
+
+
+def test_write_takes_waiting_renewals_along_in_order(node):
+    renew(node, 1)
+    assert not commit_proposals(node)
+    node.send_and_run("put", 2, "/k", b"")
+    assert [name for name, *_ in commit_proposals(node)] == ["lease_keep_alive", "put"]
+
+
+@pytest.mark.parametrize(("pause_ms", "options"), [(2_600, {}), (0, {"timeout_ms": 400}), (0, {"lease": 999})])
+def test_urgent_renewal_does_not_wait(node, pause_ms, options):
+    node.advance(pause_ms)
+    renew(node, 1, **options)
+    assert len(commit_proposals(node)) == 1
