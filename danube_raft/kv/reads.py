@@ -25,6 +25,7 @@ from typing import NamedTuple
 from danube_raft.errors import InvalidArgument, RequestTooLarge
 from danube_raft.kv.counts import count_keys_at
 from danube_raft.kv.history import History
+from danube_raft.kv.lock_index import LockIndex
 from danube_raft.kv.record import WIRE_OVERHEAD_BYTES, Record, wire_bytes, without_value
 from danube_raft.kv.reserved import client_view
 from danube_raft.kv.spans import Span, contains, prefix_span
@@ -213,7 +214,9 @@ def _decode_key(packed_key: str | bytes) -> AnyKey:
 # ---------------------------------------------------------------- request handlers
 
 
-def execute_read(history: History, request: Request, page_limits: PageLimits) -> ReadOutcome:
+def execute_read(
+    history: History, request: Request, page_limits: PageLimits, lock_index: LockIndex | None = None
+) -> ReadOutcome:
     """Execute a validated read of the key space. Returns its result fields and its cost."""
     op = parse_operation(request)
     if isinstance(op, GetOp):
@@ -221,7 +224,7 @@ def execute_read(history: History, request: Request, page_limits: PageLimits) ->
     if isinstance(op, RangeOp):
         return _range(history, op, page_limits)
     if isinstance(op, ReadTxnOp):
-        return _read_txn(history, op, page_limits)
+        return _read_txn(history, op, page_limits, lock_index)
     if isinstance(op, GetChildrenOp):
         return _get_children(history, op, page_limits)
     assert isinstance(op, GetBulkOp), f"{op.declaration.name} has no handler"
@@ -254,8 +257,8 @@ def _get(history: History, op: GetOp) -> ReadOutcome:
     return GetResult(record if value else client_view(history, record)), 1, len(value or b""), None
 
 
-def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits) -> ReadOutcome:
-    txn_draft = ReadTxnDraft(history, page_limits.max_count_keys, op.max_bytes)
+def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits, lock_index: LockIndex | None) -> ReadOutcome:
+    txn_draft = ReadTxnDraft(history, page_limits.max_count_keys, op.max_bytes, lock_index)
     try:
         result = txn_draft.execute_txn(op)
     except RequestTooLarge:

@@ -548,8 +548,10 @@ class TxnDraft:
 class ReadTxnDraft(TxnDraft):
     """A read-only transaction. It is not replicated, so its limits and methods do not depend on the feature level."""
 
-    def __init__(self, history: History, max_count_keys: int, max_bytes: int | None = None) -> None:
-        super().__init__(history, FEATURE_LEVEL, 0)
+    def __init__(
+        self, history: History, max_count_keys: int, max_bytes: int | None, lock_index: LockIndex | None
+    ) -> None:
+        super().__init__(history, FEATURE_LEVEL, 0, lock_index=lock_index)
         if max_bytes is not None:
             self._max_records = min(self._max_records, max_bytes // WIRE_OVERHEAD_BYTES)
         self._max_count_keys, self._max_result_bytes = max_count_keys, max_bytes or MAX_INTEGER

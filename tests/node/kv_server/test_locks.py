@@ -7,6 +7,7 @@ from danube_raft.errors import LeaseNotFound, Overloaded, Timeout, Uncertain
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.clients.queues import QueueLimit
 from danube_raft.node.kv_server.data.locks import INDEX_SWEEP_INTERVAL_MS, LockService
+from danube_raft.wire.transactions import RangeStep
 from tests.support.stepped.stepped_node import CLUSTER_ID, SteppedNode
 from tests.support.suite.line_counter import count_executed_lines
 
@@ -159,6 +160,15 @@ def test_lock_waiter_reveals_no_key_outside_its_prefix(node):
     """The request needs permission only on the prefix."""
     node.call("put", "/secret", b"")
     assert node.call("lock_waiter", LOCK_NAME + "/", "/secret")[2:] == (None, None)
+
+
+def test_read_only_transaction_finds_a_predecessor_in_the_index(node):
+    node.call("txn", (), tuple(("put", f"/q/{number}", b"") for number in range(30)))
+    for key in ("/q/b", "/q/a"):
+        node.call("put", key, b"")
+    step = RangeStep("/q/", 1, order="create_revision", descending=True, max_create_revision=node.machine.revision - 1)
+    assert node.call("read_txn", (), (step.to_step(),))[3] == (((node.machine.history.records["/q/b"],), True),)
+    assert len(node.machine.lock_index) == 1
 
 
 def test_index_survives_compaction_and_drops_unused_queue():

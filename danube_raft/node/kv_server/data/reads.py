@@ -399,7 +399,7 @@ class ReadService(Service):
             return
         try:
             fields, visited_key_count, response_bytes, continue_token = pages.execute_read(
-                self._replica.machine.history, request.fields, self._page_limits
+                self._replica.machine.history, request.fields, self._page_limits, self._replica.machine.lock_index
             )
         except DanubeRaftError:
             if request.fields[OP] == "read_txn":
