@@ -57,7 +57,7 @@ PROCESS_PACKAGES = ("node/kv_server", "node/consensus", "node/log_writer", "node
 WIRING_MODULES = {"launch/start.py", "launch/swap_check.py", "launch/wiring.py", "launch/process.py"}
 """Only these modules assemble the processes, so only they may import the packages of several."""
 CONTEXT_OWNERS = {
-    "etcd/api/flow/node_link.py",
+    "etcd/api/flow/node_socket.py",
     "launch/process.py",
     "launch/wiring.py",
     "launch/embed/threads.py",

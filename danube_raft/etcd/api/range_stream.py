@@ -2,8 +2,8 @@
 
 Rules:
 - The next page is read only after the previous page has been sent, so a call holds one page regardless of range size.
-- Each page is read in a turn of its own (`flow/turns.py`). Pages are sized to be small responses, which end their turn at
-  once, because an application may leave a stream unread while it waits for another.
+- Each page is read in a turn of its own (`flow/turns.py`). Pages are sized to be small responses, which end their
+  turn at once, because an application may leave a stream unread while it waits for another.
 - Only the last response has the header, `more` and `count`.
 - As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order
   is served in one response.

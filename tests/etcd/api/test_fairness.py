@@ -13,7 +13,7 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.etcd.api import kv, lease, messages
-from danube_raft.etcd.api.flow import backlog, node_link, reply_queue, turns
+from danube_raft.etcd.api.flow import backlog, node_link, node_socket, reply_queue, turns
 from danube_raft.etcd.api.service import Client
 from danube_raft.node.handler import CLIENTS, KV, Credentials, FromClient, pack_caller
 from danube_raft.wire import codec, local
@@ -49,7 +49,8 @@ class Ports:
     def __init__(self, monkeypatch, **settings):
         self.now_s = 0.0
         monkeypatch.setattr(reply_queue, "thread_time", lambda: self.now_s)
-        monkeypatch.setattr(node_link, "monotonic", lambda: 0.0)
+        for module in (node_link, node_socket):
+            monkeypatch.setattr(module, "monotonic", lambda: 0.0)
         monkeypatch.setattr(backlog, "RELEASE_INTERVAL_S", 3_600)
         config = Config(turn_work_max=2 * LISTS_PER_ITERATION * KEY_COUNT, etcd_batch_max_ms=0, **settings)
         self.node = SteppedNode(config)
@@ -57,7 +58,7 @@ class Ports:
         self.node.call("txn", (), [("put", f"k{number:03}", bytes(20)) for number in range(KEY_COUNT)])
         self.node.call("lease_grant", 5_000, LEASE_ID)
         self.link = node_link.NodeLink(config, "inproc://node", None)
-        self._socket = self.link._context.socket(zmq.ROUTER)
+        self._socket = self.link._socket._context.socket(zmq.ROUTER)
         self._socket.bind("inproc://node")
         self.native_callbacks, self.errors = {}, []
         self.etcd_reply_count = 0
@@ -183,13 +184,13 @@ async def test_port_serves_light_client_between_large_replies(monkeypatch, kind)
 async def test_stream_of_events_yields_to_the_event_loop(monkeypatch):
     with closing(Ports(monkeypatch, drain_max_ms=100)) as ports:
         frames = []
-        monkeypatch.setattr(node_link, "monotonic", lambda: 0.03 * len(frames))
+        monkeypatch.setattr(node_socket, "monotonic", lambda: 0.03 * len(frames))
         watch_id = ports.link.watch(USER, "watch_key", ("k",), frames.append)
         ports.link._send_batch()
         *envelope, _ = ports._socket.recv_multipart(zmq.NOBLOCK)
         for revision in range(10):
             ports._deliver(envelope, [(1, watch_id, 0, CLUSTER_ID, 1, 1, revision, 1, revision)])
-        ports.link._receive()
+        ports.link._socket.receive()
         assert len(frames) == 4
         await ports.run(3)
         assert [frame[-1] for frame in frames] == list(range(10))

@@ -10,7 +10,8 @@ import zmq.asyncio
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.etcd.api.flow import backlog, node_link
+from danube_raft.etcd.api.flow import backlog, node_link, node_socket, send_queue
+from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     ARGS,
@@ -76,6 +77,7 @@ class AbsentNode:
 @pytest.fixture
 def address(tmp_path_factory, monkeypatch):
     monkeypatch.setattr(node_link, "TIMEOUT_SWEEP_INTERVAL_S", 0.01)
+    monkeypatch.setattr(node_socket, "REOPEN_INTERVAL_S", 0.01)
     monkeypatch.setattr(node_link, "REPLY_GRACE_MS", 0)
     return f"ipc://{tmp_path_factory.mktemp('link')}/s"
 
@@ -115,9 +117,9 @@ async def test_full_send_queue_rejects_client_requests_but_not_internal_ones(add
 
 
 async def test_requests_arrive_in_order_after_socket_send_queue_fills_up(address, monkeypatch):
-    monkeypatch.setattr(node_link, "GUARANTEED_REQUESTS_PER_FRAME", 1)
+    monkeypatch.setattr(send_queue, "GUARANTEED_REQUESTS_PER_FRAME", 1)
     with AbsentNode(address) as node:
-        keys = list(range(20 * node_link.SOCKET_QUEUE_FRAMES))
+        keys = list(range(20 * node_socket.SOCKET_QUEUE_FRAMES))
         for key in keys:
             node.put(key, bytes(10_000))
         assert [request[ARGS] for request in await node.start(len(keys))] == keys
@@ -178,19 +180,19 @@ def frame_limit(monkeypatch):
     """libzmq handles a frame above MAXMSGSIZE like a frame that it cannot allocate."""
     context = zmq.Context()
     context.setsockopt(zmq.MAXMSGSIZE, 1_000)
-    monkeypatch.setattr(node_link, "open_context", lambda **_: context)
+    monkeypatch.setattr(node_socket, "open_context", lambda **_: context)
 
 
 @pytest.mark.usefixtures("frame_limit")
 async def test_link_retries_if_it_cannot_open_a_new_socket(address, monkeypatch):
     def fail_to_open():
-        until(lambda: not node.link._socket_events() & zmq.POLLOUT, "libzmq to release the closed connection")
+        until(lambda: not node.link._socket.is_writable(), "libzmq to release the closed connection")
         raise zmq.ZMQError(errno.EMFILE)
 
     with AbsentNode(address) as node:
         await node.start(0)
         with monkeypatch.context() as patch:
-            patch.setattr(node.link, "_open_socket", fail_to_open)
+            patch.setattr(node.link._socket, "_open_socket", fail_to_open)
             node.put("large")
             await node.respond(bytes(2_000))
             assert await node.reply() == node_link.CONNECTION_LOST_REPLY
@@ -236,20 +238,21 @@ def test_optimized_reply_decoder_matches_generic_decoder(seed):
         event_frame(bytes(70_000)),
     ]
     results += [(), (FRAME_PROGRESS, 5), (FRAME_PROGRESS, 5, 0), ({"role": "leader"},)]
+    decoder = ReplyDecoder(rng.sample(REQUEST_IDS, 8), lambda _: False)
     for _ in range(100):
         parts = []
         for _ in range(rng.randrange(8)):
             revision, result = rng.choice((5, 300)), rng.choice(results)
             parts += [pack_reply(rng.choice(REQUEST_IDS), revision, *result) for _ in range(rng.randint(1, 4))]
         body = b"".join(parts)
-        assert list(node_link._decode_replies(body, rng.sample(REQUEST_IDS, 8), lambda _: False)) == list(
-            codec.unpack_stream(body)
-        )
+        assert list(decoder.decode(body)) == list(codec.unpack_stream(body))
 
 
 @pytest.mark.parametrize("count", [30, 300])
-def test_shared_watch_frame_is_decoded_once(count):
-    body = b"".join(pack_reply(number, 5, *event_frame(value)) for value in (b"a", b"b") for number in range(count))
-    received = list(node_link._decode_replies(body, range(count), lambda _: False))
+@pytest.mark.parametrize("is_one_host", [True, False])
+def test_shared_watch_frame_is_decoded_once(count, is_one_host):
+    frames = [pack_reply(number, 5, *event_frame(value)) for value in (b"a", b"b") for number in range(count)]
+    decoder = ReplyDecoder(range(count), lambda _: False)
+    received = [reply for body in ([b"".join(frames)] if is_one_host else frames) for reply in decoder.decode(body)]
     assert len(received) == 2 * count
     assert len({id(reply[REPLY_RESULT + 1]) for reply in received}) == 2

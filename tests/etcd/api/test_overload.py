@@ -34,19 +34,23 @@ LARGE_GET = NodeRequest(GetOp(b"a"), STALE)
 STEPS_BY_QUEUE = {"backlog": [PUT], "lane": [TakeTurn(LONG_LANE), RANGE], "replies": [LARGE_GET]}
 
 
-class ModelLink(node_link.NodeLink):
-    """A link whose socket is replaced by the model of a node."""
+class ModelNode:
+    """Replaces the link's socket."""
 
-    def _open_socket(self):
-        self._socket, self._node_queue = SimpleNamespace(closed=False), deque()
+    is_closed = is_blocked = False
+
+    def __init__(self, loop):
+        self._loop, self._node_queue = loop, deque()
         self.slot_count, self.timeouts_ms = NODE_SLOTS, []
 
-    def _receive(self):
+    def connect(self, config, address, keys, callbacks):
+        self._callbacks = callbacks
+        return self
+
+    def receive(self):
         """Do nothing, because `_respond` delivers the replies."""
 
-    _connect = _receive
-
-    def _send_frame(self, user, body):
+    def send(self, user, body):
         for request in codec.unpack_stream(body):
             self.timeouts_ms.append(request[TIMEOUT_MS])
             if request[OP] == "get":
@@ -66,7 +70,7 @@ class ModelLink(node_link.NodeLink):
 
     def _respond(self, request, status, result=""):
         body = codec.pack((VERSION, request[REQUEST_ID], status, 1, 1, 1, 1, result, None))
-        self._dispatch_replies(node_link._decode_replies(body, (), self._try_defer))
+        self._callbacks.on_message(body)
 
 
 class Connection:
@@ -80,12 +84,13 @@ class Port:
             monkeypatch.setattr(module, "monotonic", self.loop.time)
         monkeypatch.setattr(backlog, "uniform", random.Random(1).uniform)
         monkeypatch.setattr(reply_queue, "thread_time", lambda: self.cpu_s)
-        monkeypatch.setattr(node_link, "open_context", lambda **_: None)
+        self.node = ModelNode(self.loop)
+        monkeypatch.setattr(node_link, "NodeSocket", self.node.connect)
         self.loop.call_soon(self._open_link)
         self.run_until(0.001)
 
     def _open_link(self):
-        self.link = ModelLink(Config(etcd_batch_max_ms=0), "", None)
+        self.link = node_link.NodeLink(Config(etcd_batch_max_ms=0), "", None)
 
     def run_until(self, time_s):
         self.loop.schedule.run_until(int(time_s * SECOND))
@@ -177,30 +182,30 @@ def test_burst_is_served_in_order_without_periodic_resends(port):
     assert set(count_outcomes(calls)) == {"ok"}
     assert calls == sorted(calls, key=lambda call: call.ended_at)
     timed_release_count = 30 / backlog.RELEASE_INTERVAL_S * 1.15
-    assert len(port.link.timeouts_ms) <= 2 * len(calls) + timed_release_count
+    assert len(port.node.timeouts_ms) <= 2 * len(calls) + timed_release_count
 
 
 @pytest.mark.parametrize(("timeout_s", "wait_s"), [(1, 0.5), (10, 8.5), (34, 32.5)])
 def test_call_waits_for_room_until_near_its_deadline(port, timeout_s, wait_s):
-    port.link.slot_count = 0
+    port.node.slot_count = 0
     call = Call(port, [PUT], timeout_s)
     port.run_until(40)
     assert (call.outcome, call.ended_at) == ("etcdserver: too many requests", pytest.approx(wait_s, abs=0.02))
-    assert max(port.link.timeouts_ms) <= 7_000
-    assert port.link.timeouts_ms[-1] == pytest.approx(1_000 * (timeout_s - wait_s), abs=60)
+    assert max(port.node.timeouts_ms) <= 7_000
+    assert port.node.timeouts_ms[-1] == pytest.approx(1_000 * (timeout_s - wait_s), abs=60)
 
 
 def test_each_request_has_remaining_time_of_its_call(port):
     Call(port, [PUT] * 10, 0.13)
     port.run_until(1)
-    assert port.link.timeouts_ms == pytest.approx([130, 80, 30], abs=1)
+    assert port.node.timeouts_ms == pytest.approx([130, 80, 30], abs=1)
 
 
 @pytest.mark.parametrize("sends_deadline", [True, False])
 def test_only_cleanup_outlives_its_call(port, sends_deadline):
     Call(port, [PUT, PUT], 0.02, sends_deadline=sends_deadline)
     port.run_until(1)
-    assert len(port.link.timeouts_ms) == 1
+    assert len(port.node.timeouts_ms) == 1
     Call(port, [PUT, PUT._replace(is_cleanup=True)], 0.02, 2, sends_deadline=sends_deadline)
     port.run_until(3)
-    assert port.link.timeouts_ms[2:] == [60_000]
+    assert port.node.timeouts_ms[2:] == [60_000]

@@ -10,7 +10,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.etcd.api import front, messages
-from danube_raft.etcd.api.flow.node_link import NodeLink
+from danube_raft.etcd.api.flow import node_link
 from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.watch_operations import WatchPollOp
@@ -214,13 +214,16 @@ async def test_completed_request_leaves_no_reference_cycle():
 
 async def test_idle_watch_is_kept_alive_by_empty_flow_control_message(monkeypatch):
     """The node closes them after 30 seconds. By the time they restarted, their revision could be compacted."""
-    link = NodeLink(Config(), f"tcp://127.0.0.1:{free_ports(1)[0]}", None)
+    link = node_link.NodeLink(Config(), f"tcp://127.0.0.1:{free_ports(1)[0]}", None)
     try:
         watch_id = link.watch(b"", "watch", ("a",), print)
         one_way_requests = []
         monkeypatch.setattr(link, "send_one_way", lambda *request: one_way_requests.append(request))
-        link._timeout_sweep_timer.cancel()
-        link._sweep_timeouts()
+        started_at = node_link.monotonic()
+        for elapsed_s in (1, 11, 12):
+            monkeypatch.setattr(node_link, "monotonic", lambda elapsed_s=elapsed_s: started_at + elapsed_s)
+            link._timeout_sweep_timer.cancel()
+            link._sweep_timeouts()
         assert one_way_requests == [(b"", "watch_credit", watch_id, 0)]
     finally:
         link.close()

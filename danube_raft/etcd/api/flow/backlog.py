@@ -21,6 +21,7 @@ from random import uniform
 from typing import Final
 
 from danube_raft.etcd.api.flow.adaptive_lifo import AdaptiveLifo
+from danube_raft.etcd.api.flow.pending_request import PendingRequest
 
 RELEASE_INTERVAL_S: Final = 0.05
 
@@ -76,9 +77,9 @@ class Backlog:
         self._timed_release_count = 1
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, kind: str, request_id: int, client_id: int | None, is_urgent: bool) -> None:
+    def add(self, request: PendingRequest) -> None:
         """Add a request for which there was no room just now."""
-        self.queues[kind].push(request_id, client_id, is_urgent)
+        self.queues[request.kind].push(request.id, request.client_id, request.is_urgent)
         self._timed_release_count = 1
         if self._timer is None:
             self._start_timer()
@@ -88,16 +89,17 @@ class Backlog:
         delay_s = RELEASE_INTERVAL_S * uniform(0.2, 1.8)  # noqa: S311 -- jitter
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._release_on_timer)
 
-    def remove(self, kind: str, request_id: int, client_id: int | None) -> None:
+    def remove(self, request: PendingRequest) -> None:
         """Remove a waiting request."""
-        self.queues[kind].remove(request_id, client_id)
+        kind = request.kind
+        self.queues[kind].remove(request.id, request.client_id)
         if not self.queues[kind]:
             del self.queues[kind]
 
-    def record_loss(self, kind: str, client_id: int | None) -> None:
+    def record_loss(self, request: PendingRequest) -> None:
         """Record that a request has expired or was cancelled, here or in the node."""
-        if kind in self.queues:
-            self.queues[kind].lifo.record_loss(client_id)
+        if request.kind in self.queues:
+            self.queues[request.kind].lifo.record_loss(request.client_id)
 
     def release(self, kind: str, count: int = 1) -> None:
         """Send up to `count` requests of this kind again."""

@@ -21,21 +21,16 @@ cluster key, the kv-server trusts that frame because the connection is authentic
 from __future__ import annotations
 
 import asyncio
-import io
 import itertools
 import logging
-import math
-from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections import OrderedDict
+from collections.abc import Iterable
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgpack
-import zmq
-from zmq.utils.monitor import recv_monitor_message
 
 from danube_raft.config import Config
-from danube_raft.eintr import retry_on_eintr
 from danube_raft.errors import Overloaded, RequestTooLarge, Timeout, Uncertain
 from danube_raft.etcd.api.flow.backlog import Backlog
 from danube_raft.etcd.api.flow.batch_window import (
@@ -43,32 +38,28 @@ from danube_raft.etcd.api.flow.batch_window import (
     SLOW_NETWORK_WRITE_WAIT_FRACTION,
     BatchWindow,
 )
-from danube_raft.etcd.api.flow.reply_queue import MAX_IMMEDIATE_REPLY_BYTES, ReplyQueue
+from danube_raft.etcd.api.flow.batcher import Batcher
+from danube_raft.etcd.api.flow.node_socket import NodeSocket, SocketCallbacks
+from danube_raft.etcd.api.flow.pending_request import PendingRequest, ReplyCallback, RequestQueue
+from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder, read_request_id
+from danube_raft.etcd.api.flow.reply_queue import ReplyQueue
+from danube_raft.etcd.api.flow.send_queue import SendQueue
 from danube_raft.etcd.api.flow.turns import create_lanes
-from danube_raft.node.handler import SUPERUSER, pack_caller
 from danube_raft.node.system.host import cpu_times
-from danube_raft.node.transport.authenticator import set_credentials
-from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     CLIENT_ID,
     LINEARIZABLE,
-    OP,
-    REPLY_REQUEST_ID,
     REPLY_RESULT,
-    REPLY_STATUS,
-    STATUS_OK,
     TIMEOUT_MS,
     VERSION,
     WireReply,
 )
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
+from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.declarations import READ, WRITE
-from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from danube_raft.wire.limits import (
     GUARANTEED_FRAME_BYTES,
-    GUARANTEED_REQUESTS_PER_FRAME,
     MAX_COMMAND_BYTES,
     MAX_REQUEST_DURATION_MS,
     MIN_WATCH_IDLE_TIMEOUT_MS,
@@ -76,32 +67,16 @@ from danube_raft.wire.limits import (
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.watch_operations import WatchCreditOp
 
-ReplyCallback = Callable[[WireReply], None]
-
-_SNDMORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
 _READ_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == READ)
-_CALLBACK_TUPLE_INDEX: Final = 0
-"""The position of the callback in the entry of a pending request or a watch."""
 _OVERLOADED: Final = Overloaded.code
 _TIMEOUT_CODES: Final = Timeout.code, Uncertain.code
-_CANCELLED: Final = -math.inf
-"""The deadline of a call whose client is gone."""
-_REPLY_HEADER_BYTES: Final = 2
-"""A reply has fewer than 16 fields and a version below 128, so each takes one byte."""
-_UINT_SIZE_BY_FIRST_BYTE: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
-"""The size of an unsigned integer in MessagePack, by its first byte."""
-MAX_COPIED_BODY_BYTES = 4 << 20
 MAX_PENDING_REQUESTS = 100_000
 """Requests without a response, whether they were sent or not."""
 MAX_QUEUE_BYTES = 128 << 20
 """Requests that were not sent yet, or are in the backlog."""
-REQUEST_OVERHEAD_BYTES = 200
-"""The overhead that each request counts against `MAX_QUEUE_BYTES` in addition to its packed size."""
-SOCKET_QUEUE_FRAMES = 32
-"""Frames that ZeroMQ holds for a node that is connected but does not read."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
-"""How often to check for requests whose response is overdue."""
+"""How often new requests get their timers. Most have a response by then, and never need one."""
 WATCH_KEEP_ALIVE_INTERVAL_S = MIN_WATCH_IDLE_TIMEOUT_MS / 3_000
 """How often keep-alives for the watches are sent to the node."""
 REPLY_GRACE_MS = 1_000
@@ -109,7 +84,6 @@ REPLY_GRACE_MS = 1_000
 MAX_RESERVED_TIME_S = 1.5
 """A request leaves the backlog with half of its timeout left, or with this much of its call's time if that is less.
 Otherwise a lasting overload would give writes an unknown outcome."""
-RECONNECT_INTERVAL_MS = 20
 CONNECTION_LOST_REPLY: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
 """The response to every request that was in flight when the connection was lost."""
 OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
@@ -132,100 +106,19 @@ def _invoke_reply_callback(callback: ReplyCallback, reply: WireReply) -> None:
         log.exception("failed to deliver a response to an etcd client")
 
 
-def _remaining_ms(reply_deadline: float) -> int:
-    """The time that the node has left for a request."""
-    return int((reply_deadline - monotonic()) * 1_000) - REPLY_GRACE_MS
+def _deduct_queue_time(frame: list[PendingRequest]) -> list[PendingRequest]:
+    """Return the requests that have not expired, each packed with the time that it has left."""
+    now = monotonic()
+    live_requests = [request for request in frame if request.deadline > now]
+    for request in live_requests:
+        request.repack(now)
+    return live_requests
 
 
-def _pack_with_timeout(request: WireArray, timeout_ms: int) -> bytes:
-    return codec.pack((*request[:TIMEOUT_MS], timeout_ms, *request[TIMEOUT_MS + 1 :]))
-
-
-def _split_into_frames(requests: Iterable[bytes]) -> Iterator[list[bytes]]:
-    """Split packed requests into frames that every node accepts."""
-    frame: list[bytes] = []
-    frame_bytes = 0
-    for request in requests:
-        if frame and (
-            len(frame) == GUARANTEED_REQUESTS_PER_FRAME or frame_bytes + len(request) > GUARANTEED_FRAME_BYTES
-        ):
-            yield frame
-            frame, frame_bytes = [], 0
-        frame.append(request)
-        frame_bytes += len(request)
-    if frame:
-        yield frame
-
-
-def _read_request_id(reply: memoryview) -> int:
-    id_end = _REPLY_HEADER_BYTES + _UINT_SIZE_BY_FIRST_BYTE[reply[_REPLY_HEADER_BYTES]]
-    return int(codec.unpack(reply[_REPLY_HEADER_BYTES:id_end]))
-
-
-def _decode_replies(
-    body: bytes, watch_ids: Container[int], try_defer: Callable[[memoryview], bool]
-) -> Iterator[WireReply]:
-    """Yield the replies in a message of the node, and decode a frame only once for all `watch_ids` that get it.
-
-    Those replies are adjacent and differ only in the request ID:
-
-        array header, version | request ID | status, cluster ID, node ID, term, revision, result
-        ------- head --------                ----------------------- tail ----------------------
-
-    MessagePack is self-delimiting, so the same head, an integer and the same tail are one complete reply with the same
-    contents. Such replies share their immutable result, which makes comparing their events cheap.
-
-    A large reply is first offered to `try_defer`, and is not decoded if that takes it.
-    """
-    # The decoder copies what it is fed, but reads a file piece by piece.
-    file = io.BytesIO(body) if len(body) > MAX_COPIED_BODY_BYTES else None
-    unpacker = msgpack.Unpacker(file, use_list=False, max_ext_len=0, max_buffer_size=max(len(body), 1))
-    if file is None:
-        unpacker.feed(body)
-    end_offset, body_length, view = 0, len(body), memoryview(body)
-    while end_offset < body_length:
-        unpacker.skip()
-        start_offset, end_offset = end_offset, unpacker.tell()
-        if end_offset - start_offset > MAX_IMMEDIATE_REPLY_BYTES and try_defer(view[start_offset:end_offset]):
-            continue
-        reply = msgpack.unpackb(view[start_offset:end_offset], use_list=False, max_ext_len=0)
-        yield reply
-        if end_offset == body_length or reply[REPLY_REQUEST_ID] not in watch_ids:
-            continue
-        id_offset = start_offset + _REPLY_HEADER_BYTES
-        shared_prefix, shared_suffix = (
-            body[start_offset:id_offset],
-            body[id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]] : end_offset],
-        )
-        prefix_fields, suffix_fields = reply[:REPLY_REQUEST_ID], reply[REPLY_STATUS:]
-        while body.startswith(shared_prefix, end_offset):
-            id_offset = end_offset + _REPLY_HEADER_BYTES
-            suffix_offset = id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]]
-            if not body.startswith(shared_suffix, suffix_offset):
-                break
-            end_offset = suffix_offset + len(shared_suffix)
-            request_id = (
-                body[id_offset]
-                if suffix_offset == id_offset + 1
-                else int.from_bytes(body[id_offset + 1 : suffix_offset])
-            )
-            yield (*prefix_fields, request_id, *suffix_fields)
-        unpacker.read_bytes(end_offset - unpacker.tell())
-
-
-class _Batcher:
-    """The requests that share a batch window: either the writes or the linearizable reads."""
-
-    def __init__(self, window: BatchWindow) -> None:
-        self.window = window
-        self.held: dict[int, tuple[bytes, bytes]] = {}
-        """By ID: the user and the packed request of each request in the window. They count as queued bytes."""
-        self.pending_ids: set[int] = set()
-        """The requests without a response, whether they were sent or not."""
-        self.is_timing = False
-        """Whether the latency of a pending request is being measured for the window."""
-        self.timer: asyncio.Handle | None = None
-        """Sends the held requests when the window closes."""
+class _Watch(NamedTuple):
+    callback: ReplyCallback
+    user: bytes
+    keep_alive_at: float
 
 
 class NodeLink:
@@ -234,37 +127,32 @@ class NodeLink:
     def __init__(self, config: Config, address: str, keys: NodeKeys | None) -> None:
         self.cluster_id = self.node_id = self.term = self.revision = 0
         """Taken from the newest response."""
-        self.config, self._address, self._node_keys = config, address, keys
+        self.config = config
         self.lanes = create_lanes()
         """Where large reads wait before they use this link."""
         self._loop = asyncio.get_running_loop()
-        self._context = open_context(io_threads=1)
         self._request_ids = itertools.count(1)
-        self._pending_requests: dict[int, tuple[ReplyCallback, float, bytes, int | None, float | None, WireArray]] = {}
-        """By ID: the callback, when the response counts as lost, user, client ID, the call's deadline, the request."""
+        self._pending_requests: dict[int, PendingRequest] = {}
+        """In the order of their IDs."""
+        self._last_swept_id = 0
+        self._watches: OrderedDict[int, _Watch] = OrderedDict()
+        """In the order of their next keep-alives."""
         self._reply_queue = ReplyQueue(self._dispatch_deferred_reply)
         self._backlog = Backlog(self._resend)
-        self._backlog_entries: dict[int, tuple[int, asyncio.TimerHandle]] = {}
-        """By ID: the size of a request in the backlog, and the timer that ends its wait."""
-        self._watches: dict[int, tuple[ReplyCallback, bytes]] = {}
-        """By ID: the callback for the watch's frames, and the user."""
-        self._next_keep_alive_at = 0.0
-        self._send_queues: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
-        """By user and id: the packed requests of the next batch."""
+        self._send_queue = SendQueue()
         self._queued_bytes = 0
-        self._is_send_blocked = False
-        """Whether the socket has not taken all of the last batch."""
+        """The size of the requests that are in a queue. Only `_move` changes it."""
         max_wait_s = config.etcd_batch_max_ms / 1_000
-        self._writes = _Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_WRITE_WAIT_FRACTION, cpu_times))
-        self._reads = _Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_READ_WAIT_FRACTION, cpu_times))
+        self._writes = Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_WRITE_WAIT_FRACTION, cpu_times))
+        self._reads = Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_READ_WAIT_FRACTION, cpu_times))
         self._batchers = self._writes, self._reads
         self._is_send_scheduled = False
         """Whether the next batch is sent in this event-loop iteration."""
-        self._is_receive_deferred = False
+        self._decoder = ReplyDecoder(self._watches, self._try_defer)
         self._pack = codec.packer()
         self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
-        self._open_socket()
-        self._connect()
+        callbacks = SocketCallbacks(self._receive, self._send_soon, self._fail_all)
+        self._socket = NodeSocket(config, address, keys, callbacks)
 
     # ---------------------------------------------------------------- requests
 
@@ -290,151 +178,110 @@ class NodeLink:
             return request_id
         # A client ID needs a serial, which the node ignores in a read, but would use to deduplicate a write.
         reader_id, serial = (client_id, 1) if client_id and op in _READ_OPERATIONS else (None, None)
-        request = (VERSION, op, request_id, timeout_ms, consistency, None, reader_id, serial, None, *arguments)
-        packed = self._pack(request)
+        fields = (VERSION, op, request_id, timeout_ms, consistency, None, reader_id, serial, None, *arguments)
+        packed = self._pack(fields)
         if len(packed) > GUARANTEED_FRAME_BYTES:
             self._pack = codec.packer()  # A packer never shrinks its buffer.
             if len(packed) > MAX_COMMAND_BYTES:
                 self._loop.call_soon(_invoke_reply_callback, callback, TOO_LARGE_REPLY)
                 return request_id
-        self._pending_requests[request_id] = (
-            callback,
-            monotonic() + (min(timeout_ms, MAX_REQUEST_DURATION_MS) + REPLY_GRACE_MS) / 1_000,
-            user,
-            client_id,
-            call_deadline,
-            request,
-        )
+        deadline = monotonic() + min(timeout_ms, MAX_REQUEST_DURATION_MS) / 1_000
+        request = PendingRequest(user, fields, packed, callback, deadline, client_id, call_deadline)
+        self._pending_requests[request_id] = request
         if self._reply_queue.is_full and self._reply_queue.has_replies_for(reader_id):
-            self._add_to_backlog(request_id)
+            self._add_to_backlog(request)
             return request_id
-        self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
         batcher = self._writes if op in _WRITE_OPERATIONS else self._reads if consistency == LINEARIZABLE else None
-        if batcher is None:
-            self._send_queues[user][request_id] = packed
-        else:
-            batcher.pending_ids.add(request_id)
-            batcher.held[request_id] = user, packed
-            if len(batcher.held) < batcher.window.target_size:
-                if batcher.timer is None:
-                    batcher.timer = self._loop.call_later(
-                        batcher.window.closes_at - monotonic(), self._close_window, batcher
-                    )
-                return request_id
-        if not self._is_send_scheduled:
+        self._move(request, batcher or self._send_queue)
+        if batcher is None or len(batcher.held) >= batcher.window.target_size:
             self._send_soon()
+        elif batcher.timer is None:
+            batcher.timer = self._loop.call_later(batcher.window.closes_at - monotonic(), self._send_batch, batcher)
         return request_id
 
-    def _close_window(self, batcher: _Batcher) -> None:
-        self._release(batcher)
-        self._send_batch()
-
-    def _release(self, batcher: _Batcher) -> None:
-        """Add the held requests of a batcher to the next batch, and open its next window."""
-        if batcher.timer is not None:
-            batcher.timer.cancel()
-        requests, batcher.held, batcher.timer = batcher.held, {}, None
-        batcher.window.record_in_flight(len(batcher.pending_ids))
-        batcher.window.record_batch(len(requests), monotonic())
-        for request_id, (user, packed) in requests.items():
-            self._send_queues[user][request_id] = packed
-            if not batcher.is_timing:
-                self._time_request(batcher, request_id)
-
-    def _time_request(self, batcher: _Batcher, request_id: int) -> None:
-        """Report the latency of a request that is sent now to the batch window, if the request succeeds."""
-        callback, reply_deadline, user, client_id, call_deadline, request = self._pending_requests[request_id]
-        sent_at = monotonic()
-        is_alone = len(batcher.pending_ids) == 1
-
-        def on_reply(reply: WireReply) -> None:
-            batcher.is_timing = False
-            if reply[REPLY_STATUS] == STATUS_OK:
-                was_alone = is_alone and not batcher.pending_ids
-                batcher.window.record_latency(monotonic() - sent_at, self.term, was_alone)
-            callback(reply)
-
-        batcher.is_timing = True
-        self._pending_requests[request_id] = on_reply, reply_deadline, user, client_id, call_deadline, request
-
-    def _add_to_backlog(self, request_id: int) -> None:
-        _, reply_deadline, user, client_id, call_deadline, request = self._pending_requests[request_id]
-        half_timeout_s = min(request[TIMEOUT_MS], MAX_REQUEST_DURATION_MS) / 2_000
-        if call_deadline is None:
-            wait_s = _remaining_ms(reply_deadline) / 1_000 - half_timeout_s
-        else:
-            wait_s = call_deadline - monotonic() - min(half_timeout_s, MAX_RESERVED_TIME_S)
-        size = len(codec.pack(request)) + REQUEST_OVERHEAD_BYTES
-        self._backlog_entries[request_id] = size, self._loop.call_later(max(0, wait_s), self._expire, request_id)
-        self._queued_bytes += size
-        is_urgent = request[OP] == LeaseKeepAliveOp.declaration.name or user == pack_caller(SUPERUSER)
-        self._backlog.add(OPERATIONS[request[OP]].kind, request_id, client_id, is_urgent)
-
-    def _resend(self, request_id: int) -> None:
-        """Send a request of the backlog again."""
-        callback, reply_deadline, user, client_id, call_deadline, request = self._pending_requests[request_id]
-        _, expiry_timer = self._backlog_entries[request_id]
-        if expiry_timer.when() <= self._loop.time() or call_deadline == _CANCELLED:
-            self._expire(request_id)
-            return
-        if call_deadline is not None:
-            reply_deadline = min(call_deadline, monotonic() + request[TIMEOUT_MS] / 1_000) + REPLY_GRACE_MS / 1_000
-            self._pending_requests[request_id] = callback, reply_deadline, user, client_id, call_deadline, request
-        self._dequeue(request_id)
-        if self._reply_queue.is_full and self._reply_queue.has_replies_for(request[CLIENT_ID]):
-            self._add_to_backlog(request_id)
-        else:
-            self._enqueue(user, request_id, _pack_with_timeout(request, max(1, _remaining_ms(reply_deadline))))
-
-    def _expire(self, request_id: int) -> None:
-        _, _, _, client_id, _, request = self._pending_requests[request_id]
-        self.abandon(request_id, BACKLOG_TIMEOUT_REPLY)
-        self._backlog.record_loss(OPERATIONS[request[OP]].kind, client_id)
+    def _move(self, request: PendingRequest, queue: RequestQueue | None) -> None:
+        """Move a request from its queue, if it is in one, to another or to none."""
+        if request.queue is not None:
+            request.queue.remove(request)
+            self._queued_bytes -= request.size_bytes
+        request.queue = queue
+        if queue is not None:
+            queue.add(request)
+            self._queued_bytes += request.size_bytes
 
     def cancel(self, request_id: int) -> None:
         """Abandon a request whose client is gone. If the node has it, await its response, but never send it again."""
-        if request_id not in self._pending_requests:
+        if (request := self._pending_requests.get(request_id)) is None:
             return
-        callback, reply_deadline, user, client_id, _, request = self._pending_requests[request_id]
-        if self._dequeue(request_id):
+        if request.queue is not None:
             self.abandon(request_id)
         else:
-            self._pending_requests[request_id] = callback, reply_deadline, user, client_id, _CANCELLED, request
-            self._reply_queue.record_loss(client_id)
-        self._backlog.record_loss(OPERATIONS[request[OP]].kind, client_id)
+            request.is_cancelled = True
+            self._reply_queue.record_loss(request.client_id)
+        self._backlog.record_loss(request)
 
     def abandon(self, request_id: int, reply: WireReply = CONNECTION_LOST_REPLY) -> None:
         """Stop waiting for the response to a request. Its callback receives `reply`."""
-        if request_id in self._pending_requests:
-            for batcher in self._batchers:
-                batcher.pending_ids.discard(request_id)
-            self._dequeue(request_id)
-            _invoke_reply_callback(self._pending_requests.pop(request_id)[_CALLBACK_TUPLE_INDEX], reply)
+        if (request := self._pending_requests.get(request_id)) is not None:
+            self._finish(request, reply)
 
-    def _dequeue(self, request_id: int) -> bool:
-        """Remove a pending request from wherever it waits to be sent. Returns whether it was waiting."""
-        _, _, user, client_id, _, request = self._pending_requests[request_id]
-        previous_bytes = self._queued_bytes
-        if request_id in self._backlog_entries:
-            size, expiry_timer = self._backlog_entries.pop(request_id)
-            expiry_timer.cancel()
-            self._queued_bytes -= size
-            self._backlog.remove(OPERATIONS[request[OP]].kind, request_id, client_id)
+    def _finish(self, request: PendingRequest, reply: WireReply) -> None:
+        del self._pending_requests[request.id]
+        if request.queue is not None:
+            self._move(request, None)
+        if request.timer is not None:
+            request.timer.cancel()
         for batcher in self._batchers:
-            if request_id in batcher.held:
-                _, packed = batcher.held.pop(request_id)
-                self._queued_bytes -= len(packed) + REQUEST_OVERHEAD_BYTES
-        queue = self._send_queues.get(user)
-        if queue is not None and request_id in queue:
-            self._queued_bytes -= len(queue.pop(request_id)) + REQUEST_OVERHEAD_BYTES
-            if not queue:
-                del self._send_queues[user]
-        return self._queued_bytes < previous_bytes
+            batcher.pending_ids.discard(request.id)
+            if batcher.timed_request is request:
+                batcher.finish_timing(reply, self.term, monotonic())
+        assert request.callback is not None
+        _invoke_reply_callback(request.callback, reply)
+
+    def _stop_batching_with(self, request: PendingRequest) -> None:
+        """The response is delayed, so no batch window must wait for the next request of its client."""
+        for batcher in self._batchers:
+            batcher.pending_ids.discard(request.id)
+
+    # ---------------------------------------------------------------- the backlog
+
+    def _add_to_backlog(self, request: PendingRequest) -> None:
+        half_timeout_s = min(request.fields[TIMEOUT_MS], MAX_REQUEST_DURATION_MS) / 2_000
+        if request.call_deadline is None:
+            expires_at = request.deadline - half_timeout_s
+        else:
+            expires_at = request.call_deadline - min(half_timeout_s, MAX_RESERVED_TIME_S)
+        wait_s = 0 if request.is_cancelled else max(0, expires_at - monotonic())
+        request.set_timer(self._loop.call_later(wait_s, self._expire, request))
+        self._stop_batching_with(request)
+        self._move(request, self._backlog)
+
+    def _resend(self, request_id: int) -> None:
+        """Send a request of the backlog again."""
+        request = self._pending_requests[request_id]
+        assert request.timer is not None
+        if request.is_cancelled or request.timer.when() <= self._loop.time():
+            self._expire(request)
+        elif self._reply_queue.is_full and self._reply_queue.has_replies_for(request.fields[CLIENT_ID]):
+            self._move(request, self._backlog)
+        else:
+            if request.call_deadline is not None:
+                request.deadline = min(request.call_deadline, monotonic() + request.fields[TIMEOUT_MS] / 1_000)
+            request.repack(monotonic())
+            self._start_reply_timer(request)
+            self._move(request, self._send_queue)
+            self._send_soon()
+
+    def _expire(self, request: PendingRequest) -> None:
+        self._finish(request, BACKLOG_TIMEOUT_REPLY)
+        self._backlog.record_loss(request)
+
+    # ---------------------------------------------------------------- watches
 
     def watch(self, user: bytes, op: str, arguments: WireArray, callback: ReplyCallback) -> int:
         """Start a watch and return its ID. `callback` receives its responses until `remove_watch` is called."""
         request_id = next(self._request_ids)
-        self._watches[request_id] = callback, user
+        self._watches[request_id] = _Watch(callback, user, monotonic() + WATCH_KEEP_ALIVE_INTERVAL_S)
         if self._queued_bytes >= MAX_QUEUE_BYTES:
             self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._fail_watch, request_id)
         else:
@@ -443,8 +290,7 @@ class NodeLink:
 
     def _fail_watch(self, request_id: int) -> None:
         if request_id in self._watches:
-            callback, _ = self._watches.pop(request_id)
-            _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
+            _invoke_reply_callback(self._watches.pop(request_id).callback, CONNECTION_LOST_REPLY)
 
     def send_one_way(self, user: bytes, op: str, *arguments: Any) -> None:
         """Send a request and ignore its response."""
@@ -456,167 +302,75 @@ class NodeLink:
 
     def _enqueue_watch_request(self, user: bytes, op: str, request_id: int, arguments: WireArray) -> None:
         """Send a watch request, which is not tracked as pending."""
-        packed = self._pack((VERSION, op, request_id, None, None, None, None, None, None, *arguments))
-        self._enqueue(user, request_id, packed)
+        fields = (VERSION, op, request_id, None, None, None, None, None, None, *arguments)
+        self._move(PendingRequest(user, fields, self._pack(fields)), self._send_queue)
+        self._send_soon()
 
-    def _enqueue(self, user: bytes, request_id: int, packed: bytes) -> None:
-        self._send_queues[user][request_id] = packed
-        self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
-        if not self._is_send_scheduled:
-            self._send_soon()
+    def _send_due_keep_alives(self) -> None:
+        now = monotonic()
+        while self._watches and self._queued_bytes < MAX_QUEUE_BYTES:
+            watch_id, watch = next(iter(self._watches.items()))
+            if watch.keep_alive_at > now:
+                return
+            self._watches[watch_id] = _Watch(watch.callback, watch.user, now + WATCH_KEEP_ALIVE_INTERVAL_S)
+            self._watches.move_to_end(watch_id)
+            keep_alive_op = WatchCreditOp(watch=watch_id, credit_bytes=0)
+            self.send_one_way(watch.user, keep_alive_op.declaration.name, *keep_alive_op.to_wire())
+
+    # ---------------------------------------------------------------- sending
 
     def _send_soon(self) -> None:
-        self._is_send_scheduled = True
-        self._loop.call_soon(self._send_batch)
+        if not self._is_send_scheduled:
+            self._is_send_scheduled = True
+            self._loop.call_soon(self._send_batch)
 
-    # ---------------------------------------------------------------- the socket
-
-    def _open_socket(self) -> None:
-        socket = self._context.socket(zmq.DEALER)
-        socket.linger = 0
-        socket.rcvhwm, socket.sndhwm = 0, SOCKET_QUEUE_FRAMES
-        # Without a connection, a send fails. What ZeroMQ holds is dropped with the connection.
-        socket.immediate = True
-        socket.reconnect_ivl = RECONNECT_INTERVAL_MS
-        if (keys := self._node_keys) is not None:
-            set_credentials(socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
-        self._monitor_socket = retry_on_eintr(socket.get_monitor_socket, zmq.EVENT_DISCONNECTED)
-        self._socket, self._poll_items = socket, [(socket, zmq.POLLIN)]
-        self._loop.add_reader(int(socket.getsockopt(zmq.FD)), self._receive)
-        self._loop.add_reader(int(self._monitor_socket.getsockopt(zmq.FD)), self._handle_disconnects)
-        # A ZeroMQ descriptor signals nothing until its socket has been found empty.
-        self._monitor_socket.poll(0)
-
-    def _connect(self) -> None:
-        if not self._socket.closed:
-            self._socket.connect(self._address)
-            self._receive()
-
-    def _close_socket(self, socket: zmq.Socket[bytes], monitor_socket: zmq.Socket[bytes]) -> None:
-        self._loop.remove_reader(int(socket.getsockopt(zmq.FD)))
-        self._loop.remove_reader(int(monitor_socket.getsockopt(zmq.FD)))
-        socket.disable_monitor()
-        monitor_socket.close()
-        socket.close()
-
-    def _replace_socket(self) -> None:
-        """Reconnect with a new socket, because libzmq never reconnects after it has failed to allocate a frame."""
-        old_sockets = self._socket, self._monitor_socket
-        try:
-            self._open_socket()
-        except zmq.ZMQError as error:
-            log.warning("cannot open a new socket to the kv-server: %s; keeping the old socket", error)
-            self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._reset_unless_reconnected)
-            return
-        self._close_socket(*old_sockets)
-        self._loop.call_later(RECONNECT_INTERVAL_MS / 1_000, self._connect)
-
-    def _send_batch(self) -> None:
-        if self._socket.closed:
+    def _send_batch(self, due_batcher: Batcher | None = None) -> None:
+        if self._socket.is_closed:
             return
         self._is_send_scheduled = False
         for batcher in self._batchers:
-            if batcher.held and len(batcher.held) >= batcher.window.target_size:
-                self._release(batcher)
-        if not self._is_send_blocked or self._socket_events() & zmq.POLLOUT:
-            self._is_send_blocked = not all(map(self._send, list(self._send_queues)))
-        # The descriptor is edge-triggered, and sending may have consumed the notification.
-        self._receive()
+            if batcher is due_batcher or (batcher.held and len(batcher.held) >= batcher.window.target_size):
+                for request in batcher.close_window(monotonic()):
+                    self._move(request, self._send_queue)
+        if not self._socket.is_blocked or self._socket.is_writable():
+            self._send_frames()
+        self._socket.receive()
 
-    def _resume_receive(self) -> None:
-        self._is_receive_deferred = False
-        if not self._socket.closed:
-            self._receive()
-
-    def _receive(self) -> None:
-        """Receive for up to `drain_max_ms`, so that a stream of large events cannot block the port."""
-        if self._is_receive_deferred:
-            return
-        for batcher in self._batchers:
-            batcher.window.record_in_flight(len(batcher.pending_ids))
-        deadline = None
-        while zmq.zmq_poll(self._poll_items, 0):
-            if deadline is None:
-                deadline = monotonic() + self.config.drain_max_ms / 1_000
-            elif monotonic() > deadline:
-                self._is_receive_deferred = True
-                self._loop.call_soon(self._resume_receive)
+    def _send_frames(self) -> None:
+        """Send until the queue is empty or the socket blocks."""
+        while self._send_queue.requests_by_user:
+            user, frame = self._send_queue.select_frame()
+            live_requests = _deduct_queue_time(frame) if self._socket.is_blocked else frame
+            if live_requests and not self._socket.send(user, b"".join([request.packed for request in live_requests])):
                 return
-            frame = self._socket.recv(zmq.NOBLOCK, copy=False)
-            # The parts of a message arrive together, and each poll costs three system calls.
-            while frame.more:
-                frame = self._socket.recv(zmq.NOBLOCK, copy=False)
-            body = frame.bytes
-            del frame
-            self._dispatch_replies(_decode_replies(body, self._watches, self._try_defer))
-        if self._is_send_blocked and not self._is_send_scheduled and self._socket_events():
-            # The socket is writable again, or this query consumed a message notification. The next batch handles both.
-            self._send_soon()
+            self._send_queue.end_turn(user)
+            for request in frame:
+                self._move(request, None)
+                request.packed = b""
+        self._socket.is_blocked = False
 
-    def _socket_events(self) -> int:
-        return int(self._socket.getsockopt(zmq.EVENTS))
+    # ---------------------------------------------------------------- receiving
 
-    def _send(self, user: bytes) -> bool:
-        """Send the requests of a user. Returns whether the socket took all of them; the rest stays in the queue."""
-        queue, sent_count = self._send_queues.pop(user, {}), 0
-        for frame in _split_into_frames(self._deduct_queue_time(queue) if self._is_send_blocked else queue.values()):
-            body = b"".join(frame)
-            if not self._send_frame(user, body):
-                self._send_queues[user] = dict(itertools.islice(queue.items(), sent_count, None))
-                return False
-            sent_count += len(frame)
-            self._queued_bytes -= len(body) + len(frame) * REQUEST_OVERHEAD_BYTES
-        return True
-
-    def _deduct_queue_time(self, queue: dict[int, bytes]) -> Iterator[bytes]:
-        """Yield each request with the time that it has left, because the node counts from arrival. Drop expired ones.
-
-        This is lazy, or a node that reads slowly would make this process pack the whole queue for every frame.
-        """
-        for request_id, packed in list(queue.items()):
-            if request_id in self._pending_requests:
-                _, reply_deadline, _, _, _, request = self._pending_requests[request_id]
-                if (remaining_ms := _remaining_ms(reply_deadline)) <= 0:
-                    self._queued_bytes -= len(queue.pop(request_id)) + REQUEST_OVERHEAD_BYTES
-                    continue
-                queue[request_id] = _pack_with_timeout(request, remaining_ms)
-                self._queued_bytes += len(queue[request_id]) - len(packed)
-            yield queue[request_id]
-
-    def _send_frame(self, user: bytes, body: bytes) -> bool:
-        """Return whether the socket accepted the frame. Only the first part of a message can block."""
-        try:
-            if user:
-                self._socket.send(user, _SNDMORE | _NOBLOCK)
-                self._socket.send(b"", _SNDMORE)
-                self._socket.send(body)
-            else:
-                self._socket.send(body, _NOBLOCK)
-        except zmq.Again:
-            return False
-        return True
+    def _receive(self, body: bytes) -> None:
+        for batcher in self._batchers:
+            if batcher.pending_ids:
+                batcher.window.record_in_flight(len(batcher.pending_ids))
+        self._dispatch_replies(self._decoder.decode(body))
 
     def _try_defer(self, reply: memoryview) -> bool:
         """Move a large reply to the reply queue, if its request has a client ID."""
-        request_id = _read_request_id(reply)
-        if request_id not in self._pending_requests:
+        request = self._pending_requests.get(read_request_id(reply))
+        if request is None or request.client_id is None:
             return False
-        _, _, _, client_id, _, _ = self._pending_requests[request_id]
-        if client_id is None:
-            return False
-        for batcher in self._batchers:
-            # Otherwise the requests of other clients would wait in the batch window for this client's next request.
-            batcher.pending_ids.discard(request_id)
-        self._reply_queue.add(client_id, bytes(reply))
+        self._stop_batching_with(request)
+        self._reply_queue.add(request.client_id, bytes(reply))
         return True
 
     def _dispatch_deferred_reply(self, reply: bytes) -> None:
-        request_id = _read_request_id(memoryview(reply))
-        if request_id not in self._pending_requests:
+        if (request := self._pending_requests.get(read_request_id(memoryview(reply)))) is None:
             return
-        *_, call_deadline, request = self._pending_requests[request_id]
-        if call_deadline == _CANCELLED and request[OP] in _READ_OPERATIONS:
-            self.abandon(request_id)
+        if request.is_cancelled and request.kind == READ:
+            self.abandon(request.id)
             self._backlog.release(READ)
             return
         newest_term = self.term
@@ -628,69 +382,52 @@ class NodeLink:
             _, request_id, status, self.cluster_id, self.node_id, self.term, revision = reply[:REPLY_RESULT]
             if revision > self.revision:  # noqa: PLR1730 -- without a call
                 self.revision = revision
-            self._writes.pending_ids.discard(request_id)
-            self._reads.pending_ids.discard(request_id)
-            if (status == _OVERLOADED or self._backlog.queues) and request_id in self._pending_requests:
-                if status == _OVERLOADED:
-                    self._add_to_backlog(request_id)
-                    continue
-                _, _, _, client_id, _, request = self._pending_requests[request_id]
+            if (request := self._pending_requests.get(request_id)) is None:
+                if (watch := self._watches.get(request_id)) is not None:
+                    _invoke_reply_callback(watch.callback, reply)
+            elif status == _OVERLOADED:
+                self._add_to_backlog(request)
+            elif self._backlog.queues:
                 if status in _TIMEOUT_CODES:
-                    self._backlog.record_loss(OPERATIONS[request[OP]].kind, client_id)
-                self._backlog.release(OPERATIONS[request[OP]].kind)
-            pending = self._pending_requests.pop(request_id, None) or self._watches.get(request_id)
-            if pending is not None:
-                _invoke_reply_callback(pending[_CALLBACK_TUPLE_INDEX], reply)
+                    self._backlog.record_loss(request)
+                # This may run callbacks, which may abandon the request.
+                self._backlog.release(request.kind)
+                self.abandon(request_id, reply)
+            else:
+                self._finish(request, reply)
 
     # ---------------------------------------------------------------- an unresponsive node
 
-    def _handle_disconnects(self) -> None:
-        while self._monitor_socket.poll(0):
-            recv_monitor_message(self._monitor_socket, zmq.NOBLOCK)
-            self._reset_connection()
+    def _fail_all(self) -> None:
+        """Fail the requests and watches of a lost connection, but not those that their callbacks start."""
+        request_ids, watch_ids = list(self._pending_requests), list(self._watches)
+        for requests in list(self._send_queue.requests_by_user.values()):
+            for request in list(requests.values()):
+                self._move(request, None)
+        for request_id in request_ids:
+            self.abandon(request_id)
+        for watch_id in watch_ids:
+            self._fail_watch(watch_id)
 
-    def _reset_unless_reconnected(self) -> None:
-        if self._socket.closed:
-            return
-        if not self._socket_events() & zmq.POLLOUT:
-            self._reset_connection()
-        self._receive()
-
-    def _reset_connection(self) -> None:
-        """Replace the socket, and fail all requests and watches."""
-        self._replace_socket()
-        for request_id in list(self._backlog_entries):
-            self._dequeue(request_id)
-        pending_requests, self._pending_requests = self._pending_requests, {}
-        watches, self._watches = self._watches, {}
-        self._send_queues.clear()
-        for batcher in self._batchers:
-            batcher.held.clear()
-            batcher.pending_ids.clear()
-        self._queued_bytes = 0
-        for callback, *_ in pending_requests.values():
-            _invoke_reply_callback(callback, CONNECTION_LOST_REPLY)
-        for on_frame, _ in watches.values():
-            _invoke_reply_callback(on_frame, CONNECTION_LOST_REPLY)
+    def _start_reply_timer(self, request: PendingRequest) -> None:
+        wait_s = request.deadline + REPLY_GRACE_MS / 1_000 - monotonic()
+        request.set_timer(self._loop.call_later(max(0, wait_s), self.abandon, request.id))
 
     def _sweep_timeouts(self) -> None:
-        now = monotonic()
-        for request_id in [
-            request_id
-            for request_id, (_, deadline, _, _, _, _) in self._pending_requests.items()
-            if deadline < now and request_id not in self._backlog_entries
-        ]:
-            self.abandon(request_id)
-        if now >= self._next_keep_alive_at and self._queued_bytes < MAX_QUEUE_BYTES:
-            self._next_keep_alive_at = now + WATCH_KEEP_ALIVE_INTERVAL_S
-            for request_id, (_, user) in self._watches.items():
-                keep_alive_op = WatchCreditOp(watch=request_id, credit_bytes=0)
-                self.send_one_way(user, keep_alive_op.declaration.name, *keep_alive_op.to_wire())
+        for request in reversed(self._pending_requests.values()):
+            if request.id <= self._last_swept_id:
+                break
+            if request.timer is None:
+                self._start_reply_timer(request)
+        self._last_swept_id = next(reversed(self._pending_requests), 0)
+        self._send_due_keep_alives()
         self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
 
     def close(self) -> None:
         """Close the connection."""
         self._timeout_sweep_timer.cancel()
+        for request in self._pending_requests.values():
+            if request.timer is not None:
+                request.timer.cancel()
         self._reply_queue.close()
-        self._close_socket(self._socket, self._monitor_socket)
-        self._context.destroy(linger=0)
+        self._socket.close()

@@ -1,0 +1,103 @@
+"""A request to the kv-server, from its creation until its response."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from danube_raft.node.handler import SUPERUSER, pack_caller
+from danube_raft.wire import codec
+from danube_raft.wire.client import (
+    OP,
+    REQUEST_ID,
+    TIMEOUT_MS,
+    WireReply,
+)
+from danube_raft.wire.codec import WireArray
+from danube_raft.wire.lease_operations import LeaseKeepAliveOp
+from danube_raft.wire.operations import OPERATIONS
+
+ReplyCallback = Callable[[WireReply], None]
+
+REQUEST_OVERHEAD_BYTES: Final = 200
+"""The memory that a waiting request is charged in addition to its packed size."""
+
+
+class RequestQueue(Protocol):
+    """A place where requests wait to be sent. A request is in at most one."""
+
+    def add(self, request: PendingRequest) -> None:
+        """Add a request."""
+
+    def remove(self, request: PendingRequest) -> None:
+        """Remove a request that is in this queue."""
+
+
+class PendingRequest:
+    """The state of one request. Times are monotonic."""
+
+    __slots__ = (
+        "call_deadline",
+        "callback",
+        "client_id",
+        "deadline",
+        "fields",
+        "id",
+        "is_cancelled",
+        "packed",
+        "queue",
+        "size_bytes",
+        "timer",
+        "user",
+    )
+
+    def __init__(
+        self,
+        user: bytes,
+        fields: WireArray,
+        packed: bytes,
+        callback: ReplyCallback | None = None,
+        deadline: float = math.inf,
+        client_id: int | None = None,
+        call_deadline: float | None = None,
+    ) -> None:
+        self.id: int = fields[REQUEST_ID]
+        self.user = user
+        self.fields = fields
+        self.packed = packed
+        """Empty once the request has been sent."""
+        self.size_bytes = len(packed) + REQUEST_OVERHEAD_BYTES
+        self.callback = callback
+        """None for the requests of watches, which are forgotten once they are sent."""
+        self.deadline = deadline
+        """When the node must have responded."""
+        self.client_id = client_id
+        self.call_deadline = call_deadline
+        self.is_cancelled = False
+        self.queue: RequestQueue | None = None
+        self.timer: asyncio.TimerHandle | None = None
+        """Ends the wait in the backlog, or else the wait for the response."""
+
+    @property
+    def kind(self) -> str:
+        """The kind of the operation, such as READ or WRITE."""
+        return OPERATIONS[self.fields[OP]].kind
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether this is a lease renewal or one of the port's own requests."""
+        return bool(self.fields[OP] == LeaseKeepAliveOp.declaration.name or self.user == pack_caller(SUPERUSER))
+
+    def repack(self, now: float) -> None:
+        """Pack the request with the time that it has left, because the node counts from arrival."""
+        if self.deadline < math.inf:
+            timeout_ms = max(1, int((self.deadline - now) * 1_000))
+            self.packed = codec.pack((*self.fields[:TIMEOUT_MS], timeout_ms, *self.fields[TIMEOUT_MS + 1 :]))
+
+    def set_timer(self, timer: asyncio.TimerHandle) -> None:
+        """Replace the timer."""
+        if self.timer is not None:
+            self.timer.cancel()
+        self.timer = timer

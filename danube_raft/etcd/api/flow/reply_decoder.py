@@ -1,0 +1,94 @@
+"""Decodes the node's messages, and a watch frame only once for all watches that get it.
+
+Those replies differ only in the request ID:
+
+    array header, version | request ID | status, cluster ID, node ID, term, revision, result
+    ------- head --------                ----------------------- tail ----------------------
+
+MessagePack is self-delimiting, so the same head, an integer and the same tail are one complete reply with the same
+contents. Such replies share their immutable result, which makes comparing their events cheap. They are adjacent, either
+in one message, or in consecutive messages if the watches belong to different hosts.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Container, Generator, Iterator
+from typing import Final
+
+import msgpack
+
+from danube_raft.etcd.api.flow.reply_queue import MAX_IMMEDIATE_REPLY_BYTES
+from danube_raft.wire import codec
+from danube_raft.wire.client import (
+    REPLY_REQUEST_ID,
+    REPLY_STATUS,
+    WireReply,
+)
+
+_REPLY_HEADER_BYTES: Final = 2
+"""A reply has fewer than 16 fields and a version below 128, so each takes one byte."""
+_UINT_SIZE_BY_FIRST_BYTE: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
+"""The size of an unsigned integer in MessagePack, by its first byte."""
+MAX_COPIED_BODY_BYTES = 4 << 20
+
+
+def read_request_id(reply: memoryview) -> int:
+    """The request ID of an encoded reply."""
+    id_end = _REPLY_HEADER_BYTES + _UINT_SIZE_BY_FIRST_BYTE[reply[_REPLY_HEADER_BYTES]]
+    return int(codec.unpack(reply[_REPLY_HEADER_BYTES:id_end]))
+
+
+class ReplyDecoder:
+    """A large reply is first offered to `try_defer`, and is not decoded if that takes it."""
+
+    def __init__(self, watch_ids: Container[int], try_defer: Callable[[memoryview], bool]) -> None:
+        self._watch_ids, self._try_defer = watch_ids, try_defer
+        self._head = self._tail = b""
+        self._last_frame: WireReply = ()
+        """The previous reply, if it was for a watch."""
+
+    def decode(self, body: bytes) -> Iterator[WireReply]:
+        """Yield the replies in a message."""
+        offset, body_length, view, unpacker = 0, len(body), memoryview(body), None
+        while offset < body_length:
+            if self._last_frame:
+                start_offset, offset = offset, (yield from self._repeat_last_frame(body, offset))
+                if offset == body_length:
+                    return
+                self._head, self._tail, self._last_frame = b"", b"", ()
+                unpacker = unpacker or _create_unpacker(body)
+                unpacker.read_bytes(offset - start_offset)
+            unpacker = unpacker or _create_unpacker(body)
+            unpacker.skip()
+            start_offset, offset = offset, unpacker.tell()
+            if offset - start_offset > MAX_IMMEDIATE_REPLY_BYTES and self._try_defer(view[start_offset:offset]):
+                continue
+            reply = msgpack.unpackb(view[start_offset:offset], use_list=False, max_ext_len=0)
+            if reply[REPLY_REQUEST_ID] in self._watch_ids:
+                id_offset = start_offset + _REPLY_HEADER_BYTES
+                self._head, self._last_frame = body[start_offset:id_offset], reply
+                self._tail = body[id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]] : offset]
+            yield reply
+
+    def _repeat_last_frame(self, body: bytes, offset: int) -> Generator[WireReply, None, int]:
+        """Yield the copies of the last frame that start at `offset`, and return the offset after them."""
+        head_fields, tail_fields = self._last_frame[:REPLY_REQUEST_ID], self._last_frame[REPLY_STATUS:]
+        while body.startswith(self._head, offset):
+            id_offset = offset + _REPLY_HEADER_BYTES
+            id_end = id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]]
+            if not body.startswith(self._tail, id_end):
+                break
+            offset = id_end + len(self._tail)
+            request_id = body[id_offset] if id_end == id_offset + 1 else int.from_bytes(body[id_offset + 1 : id_end])
+            yield (*head_fields, request_id, *tail_fields)
+        return offset
+
+
+def _create_unpacker(body: bytes) -> msgpack.Unpacker:
+    # The decoder copies what it is fed, but reads a file piece by piece.
+    file = io.BytesIO(body) if len(body) > MAX_COPIED_BODY_BYTES else None
+    unpacker = msgpack.Unpacker(file, use_list=False, max_ext_len=0, max_buffer_size=max(len(body), 1))
+    if file is None:
+        unpacker.feed(body)
+    return unpacker
