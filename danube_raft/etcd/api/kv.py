@@ -16,8 +16,10 @@ from danube_raft.etcd.api.flow.large_reads import (
     has_result,
     read_in_one_reply,
     read_in_pages,
+    read_short_list,
     take_turn_for_write,
 )
+from danube_raft.etcd.api.flow.shared_lists import ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.records import (
     EtcdError,
@@ -74,14 +76,20 @@ def read_range(request: Any) -> Procedure:
         reply = yield from read_in_one_reply(get_op, consistency)
         if has_result(reply):
             return with_header(_get_response(request, GetOp.read_result(reply[REPLY_RESULT:]).record), reply)
-    else:
-        range_op = _first_page_op(request, revision, turns.SMALL_READ_BYTES)
-        reply = yield from read_in_one_reply(range_op, consistency)
-        if has_result(reply):
-            response = yield from _collect_pages(request, range_op, reply)
-            with_header(response.summary, reply)
-            return response
-    return (yield from read_in_pages(partial(read_range_at, request), consistency, reply))
+        return (yield from read_in_pages(partial(read_range_at, request), consistency, reply))
+    range_op = _first_page_op(request, revision, turns.SMALL_READ_BYTES)
+    reply = yield NodeRequest(range_op, consistency)
+    if has_result(reply):
+        return (yield from _encode_list(request, range_op, reply))
+    ticket = ListTicket(request.SerializeToString(), range_op, reply)
+    response = yield from read_short_list(ticket, consistency, partial(_encode_list, request, range_op))
+    return response or (yield from read_in_pages(partial(read_range_at, request), consistency, reply, ticket))
+
+
+def _encode_list(request: Any, range_op: RangeOp, reply: WireReply) -> Reading[ChunkedMessage]:
+    response = yield from _collect_pages(request, range_op, reply)
+    with_header(response.summary, reply)
+    return response
 
 
 def _get_response(request: Any, record: WireRecord | None) -> Any:

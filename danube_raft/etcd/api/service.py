@@ -298,7 +298,7 @@ class Execution:
         if self._turn is None or self._turn.lane is not lane:
             if self._turn is not None:
                 self._turn.release()
-            self._turn = Turn(lane, self._exchange)
+            self._turn = Turn(lane, self._exchange, turn_request.ticket)
         lane.take(self._turn, turn_request.held_bytes, partial(self.step, None))
 
     def _resend_after_read_barrier(self, node_request: NodeRequest, barrier_reply: WireReply) -> None:

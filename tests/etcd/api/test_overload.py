@@ -15,6 +15,7 @@ from danube_raft.config import Config
 from danube_raft.errors import Overloaded
 from danube_raft.etcd.api import service
 from danube_raft.etcd.api.flow import backlog, node_link, reply_queue
+from danube_raft.etcd.api.flow.shared_lists import ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.service import Client, NodeRequest
 from danube_raft.wire import codec
@@ -22,6 +23,7 @@ from danube_raft.wire.client import OP, REQUEST_ID, STALE, TIMEOUT_MS, VERSION
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, PutOp
 from tests.simulator.schedule import SECOND, Schedule
 from tests.simulator.virtual_loop import VirtualLoop
+from tests.support.suite.line_counter import count_executed_lines
 from tests.support.suite.seeds import series
 
 CAPACITY_PER_S = 20
@@ -173,6 +175,43 @@ def test_overloading_connection_does_not_delay_another(port, queue):
     light_calls = port.offer(rng, 0.2, 0.01, 8, partial(create_call, connection=Connection()))
     port.run_until(11)
     assert set(count_outcomes(light_calls)) == {"ok"}
+
+
+def test_overload_does_not_end_the_sharing_of_lists(port):
+    """A read costs ten times as much as reusing a response, and the revision changes constantly."""
+
+    def current_reply():
+        return VERSION, 0, 0, 1, 1, 1, port.loop.time()
+
+    def list_steps():
+        ticket = ListTicket(b"list", EMPTY_RANGE_READ, current_reply())
+        yield TakeTurn(LONG_LANE, ticket=ticket)
+        if ticket.find_outcome() is None:
+            reply = current_reply()
+            yield from [RANGE] * 9
+            ticket.share(reply, None)
+        yield RANGE
+
+    calls = port.offer(random.Random(1), 2, 0.01, 60, lambda start_s: Call(port, list_steps(), 15, start_s))
+    port.run_until(60)
+    rate_fraction = sum(call.outcome == "ok" and call.ended_at > 35 for call in calls) / 25 / CAPACITY_PER_S
+    print(f"{rate_fraction=:.2f}")
+    assert rate_fraction >= 0.5
+
+
+@pytest.mark.parametrize("queue", ["backlog", "lane"])
+def test_cost_of_service_does_not_grow_with_waiters(monkeypatch, queue):
+    def count_lines(waiter_count):
+        port = Port(monkeypatch)
+        for number in range(waiter_count):
+            # Timers with the same time collide in the virtual loop.
+            Call(port, STEPS_BY_QUEUE[queue], 30 + number / 500)
+        port.run_until(1.5)
+        return count_executed_lines(partial(port.run_until, 2.5))
+
+    few_lines, many_lines = count_lines(80), count_lines(800)
+    print(f"{queue=} {few_lines=} {many_lines=}")
+    assert many_lines < 1.15 * few_lines
 
 
 def test_burst_is_served_in_order_without_periodic_resends(port):

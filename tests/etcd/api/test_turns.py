@@ -11,9 +11,9 @@ from google.protobuf import json_format
 from h2.settings import SettingCodes
 
 from danube_raft.config import Config
-from danube_raft.errors import FutureRevision
+from danube_raft.errors import FutureRevision, PermissionDenied
 from danube_raft.etcd.api import front, gateway, kv, messages
-from danube_raft.etcd.api.flow import response_memory, turns
+from danube_raft.etcd.api.flow import chunks, response_memory, turns
 from danube_raft.etcd.api.flow.chunks import CHUNK_BYTES, ChunkedMessage
 from danube_raft.etcd.api.flow.turns import LONG_LANE
 from danube_raft.etcd.api.records import translate_error
@@ -157,6 +157,7 @@ def port(monkeypatch):
     for lane in port.link.lanes.values():
         assert (lane._started, lane._waiting, lane._waiting_bytes) == ({}, {}, 0)
         assert (lane._parked, lane._deliveries) == ({}, {})
+        assert (lane._started_bytes, lane._shared_lists.counts, lane._shared_lists.outcomes) == (0, {}, {})
 
 
 @pytest.mark.parametrize("budget_bytes", [LIST_BYTES // 4, 3 * LIST_BYTES // 2])
@@ -168,6 +169,79 @@ def test_burst_is_served_in_order_within_the_budget(port, budget_bytes):
     assert done == calls
     assert {len(call.response.kvs) for call in calls} == {KEY_COUNT}
     assert port.peak_held_bytes < budget_bytes + LIST_BYTES + turns.MAX_READERS * 3 * VALUE_BYTES
+
+
+@pytest.fixture(params=[3, KEY_COUNT], ids=["short", "long"])
+def shared_list(request, port, monkeypatch):
+    """The fields of a list whose lane has the memory to share it."""
+    monkeypatch.setattr(turns, "SHORT_READ_BYTES", 4 * VALUE_BYTES)
+    for lane in port.link.lanes.values():
+        lane.budget_bytes = 6 * LIST_BYTES
+    return {**ALL_KEYS, "limit": request.param}
+
+
+def test_identical_lists_share_an_encoding_beside_writes(port, shared_list, monkeypatch):
+    encoded_records = []
+    monkeypatch.setattr(chunks, "fill_key_value", lambda _, record: encoded_records.append(record))
+    calls = [port.start(**shared_list) for _ in range(12)]
+    for _ in range(30):
+        port.step()
+        port.node.send("put", "k00", bytes(VALUE_BYTES))
+    assert {len(call.response.kvs) for call in calls} == {shared_list["limit"]}
+    assert len(encoded_records) <= turns.MAX_READERS * shared_list["limit"]
+
+
+@pytest.mark.parametrize("seed", series(1, long=40))
+def test_shared_lists_are_linearizable_beside_writes(port, shared_list, seed):
+    rng, calls, connections = random.Random(seed), [], [port.connect() for _ in range(4)]
+    for _ in range(12):
+        port.node.send("put", f"k0{rng.randrange(3)}", rng.randbytes(VALUE_BYTES))
+        for _ in range(rng.randint(1, 2)):
+            port.step()
+        for _ in range(rng.randrange(7)):
+            fields = {**shared_list, "sort_order": rng.choice((0, 0, 0, 2))}
+            calls.append((port.node.kv.replica.machine.revision, fields, port.start(rng.choice(connections), **fields)))
+    port.settle()
+    for min_revision, fields, call in calls:
+        response = call.response
+        assert response.header.revision >= min_revision
+        expected = port.call("Range", **fields, revision=response.header.revision).response
+        assert (response.kvs, response.count, response.more) == (expected.kvs, expected.count, expected.more)
+
+
+def test_shared_list_needs_the_permission_at_its_turn(port, shared_list, monkeypatch):
+    def deny_range(user, op, operation, on_reply, *options):
+        denial = (1, 1, PermissionDenied.code, 1, 1, 1, 1, "denied", None)
+        is_denied = (operation.start, operation.end) == (b"k", b"l")
+        return send(user, op, operation, lambda reply: on_reply(denial if is_denied else reply), *options)
+
+    calls, send = [port.start(**shared_list) for _ in range(6)], port.link.request
+    while not calls[0].is_done:
+        assert port.step() or port.step()
+    monkeypatch.setattr(port.link, "request", deny_range)
+    port.settle()
+    assert (calls[0].status[0], calls[-1].status[0]) == (0, Status.PERMISSION_DENIED)
+
+
+def test_kept_responses_stay_within_their_limit(port):
+    port.long_lane.budget_bytes, kept_counts = 10 * LIST_BYTES, set()
+    calls = [port.start(**ALL_KEYS, limit=KEY_COUNT + number % 4) for number in range(8)]
+    while port.step():
+        kept_counts.add(len(port.long_lane._shared_lists.outcomes))
+    assert (max(kept_counts), {len(call.response.kvs) for call in calls}) == (2, {KEY_COUNT})
+
+
+def test_cancellation_during_a_response_lets_new_reads_go_first(port):
+    unread = port.start(port.connect(is_reading=False), "Txn", success=[{"request_range": ALL_KEYS}] * 8)
+    port.settle()
+    port.long_lane.budget_bytes = LIST_BYTES // 4
+    older_calls = [port.start() for _ in range(6)]
+    port.settle()
+    unread.connection.h2.reset_stream(unread.stream_id)
+    newest = port.start()
+    while not newest.is_done:
+        assert port.step() or port.step()
+    assert not older_calls[-1].is_done
 
 
 def test_unsent_responses_delay_only_long_reads(port):

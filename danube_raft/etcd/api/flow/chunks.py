@@ -53,6 +53,14 @@ class ChunkedMessage:
         is_small = element.size_bytes < CHUNK_BYTES
         self.items.append(self._tag(element) + element.SerializeToString() if is_small else element)
 
+    def copy(self) -> ChunkedMessage:
+        """Return a message with the same chunks, which can be sent independently."""
+        message = ChunkedMessage(type(self.summary)(), self.field_name)
+        message.summary.CopyFrom(self.summary)
+        message.items.extend([item if isinstance(item, bytes) else item.copy() for item in self.items])
+        message.record_bytes = self.record_bytes
+        return message
+
     def _add_chunk(self, chunk: Any) -> None:
         self.items.append(data := chunk.SerializeToString())
         self.record_bytes += len(data)

@@ -5,7 +5,7 @@
     3. in `LONG_LANE`      page by page, at the revision that is current when the turn starts
 
 Step 1 checks the permissions and meets the consistency level. Any later state of the node meets that level too, so the
-other steps need no quorum.
+other steps need no quorum, and identical lists can share them (`shared_lists.py`).
 
 A write can run only once. If it returns ranges, step 1 reads those ranges first, and the write waits if they are large.
 """
@@ -18,13 +18,14 @@ from typing import Any, Final, TypeAlias, TypeVar
 from danube_raft.errors import Compacted, FutureRevision, Uncertain
 from danube_raft.etcd.api.flow import turns
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
+from danube_raft.etcd.api.flow.shared_lists import ListOutcome, ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, SHORT_LANE, TakeTurn
 from danube_raft.etcd.api.records import EtcdError, with_header
 from danube_raft.etcd.api.service import NodeRequest
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import REPLY_RESULT, REPLY_REVISION, STALE, WireReply
 from danube_raft.wire.declarations import Operation
-from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, RangeOp
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp
 from danube_raft.wire.transactions import DeleteRangeStep, RangeStep, ReadTxnOp
 
 MAX_RESTARTS: Final = 5
@@ -39,13 +40,36 @@ def has_result(reply: WireReply) -> bool:
     return len(reply) > REPLY_RESULT
 
 
-def read_in_one_reply(operation: GetOp | RangeOp | ReadTxnOp, consistency: str) -> Reading[WireReply]:
+def read_in_one_reply(operation: GetOp | ReadTxnOp, consistency: str) -> Reading[WireReply]:
     """Steps 1 and 2. `operation` has `SMALL_READ_BYTES` as its `max_bytes`. The reply may have no result."""
     reply = yield NodeRequest(operation, consistency)
     if len(reply) > REPLY_RESULT:
         return reply
     yield TakeTurn(SHORT_LANE)
     return (yield from _read_again(operation._replace(max_bytes=turns.SHORT_READ_BYTES), consistency, reply))
+
+
+def read_short_list(
+    ticket: ListTicket, consistency: str, encode: Callable[[WireReply], Reading[ChunkedMessage]]
+) -> Reading[ChunkedMessage | None]:
+    """Step 2 of a list. Returns None if the list needs step 3."""
+    yield TakeTurn(SHORT_LANE, ticket=ticket)
+    if (outcome := ticket.find_outcome()) is not None:
+        yield from _check_permission(ticket, outcome, consistency)
+        return outcome.response and outcome.response.copy()
+    operation = ticket.operation._replace(max_bytes=turns.SHORT_READ_BYTES)
+    reply = yield from _read_again(operation, consistency, ticket.first_reply)
+    response = (yield from encode(reply)) if has_result(reply) else None
+    ticket.share(reply, response)
+    return response
+
+
+def _check_permission(ticket: ListTicket, outcome: ListOutcome, consistency: str) -> Reading[None]:
+    """Read one key of the list's range, because the client may have lost its permission while it waited.
+
+    The round trip also keeps a burst of identical lists from being served in one event-loop iteration.
+    """
+    yield from _read_again(ticket.operation._replace(limit=1, keys_only=True, total=False), consistency, outcome.reply)
 
 
 def take_turn_for_write(steps: Iterable[Operation[Any]]) -> Reading[None]:
@@ -87,12 +111,19 @@ def _read_again(operation: Operation[Any], consistency: str, earlier_reply: Wire
 
 
 def read_in_pages(
-    read_at: Callable[[int], Reading[ChunkedMessage]], consistency: str, earlier_reply: WireReply
+    read_at: Callable[[int], Reading[ChunkedMessage]],
+    consistency: str,
+    earlier_reply: WireReply,
+    ticket: ListTicket | None = None,
 ) -> Reading[ChunkedMessage]:
     """Step 3. `read_at` reads the response at a revision, and yields `TakeTurn` between its pages."""
     restart_count = 0
     while True:
-        yield TakeTurn(LONG_LANE)
+        yield TakeTurn(LONG_LANE, ticket=ticket)
+        if ticket is not None and (outcome := ticket.find_outcome()) is not None:
+            assert outcome.response is not None
+            yield from _check_permission(ticket, outcome, consistency)
+            return outcome.response.copy()
         reply = yield from _read_again(EMPTY_RANGE_READ, consistency, earlier_reply)
         try:
             response = yield from read_at(reply[REPLY_REVISION])
@@ -106,4 +137,6 @@ def read_in_pages(
             restart_count += 1
         else:
             with_header(response.summary, reply)
+            if ticket is not None:
+                ticket.share(reply, response)
             return response

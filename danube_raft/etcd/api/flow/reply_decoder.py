@@ -45,18 +45,18 @@ class ReplyDecoder:
     def __init__(self, watch_ids: Container[int], try_defer: Callable[[memoryview], bool]) -> None:
         self._watch_ids, self._try_defer = watch_ids, try_defer
         self._head = self._tail = b""
-        self._last_frame: WireReply = ()
+        self._last_frame: WireReply | None = None
         """The previous reply, if it was for a watch."""
 
     def decode(self, body: bytes) -> Iterator[WireReply]:
         """Yield the replies in a message."""
         offset, body_length, view, unpacker = 0, len(body), memoryview(body), None
         while offset < body_length:
-            if self._last_frame:
-                start_offset, offset = offset, (yield from self._repeat_last_frame(body, offset))
+            if self._last_frame is not None:
+                start_offset, offset = offset, (yield from self._repeat_frame(self._last_frame, body, offset))
                 if offset == body_length:
                     return
-                self._head, self._tail, self._last_frame = b"", b"", ()
+                self._head, self._tail, self._last_frame = b"", b"", None
                 unpacker = unpacker or _create_unpacker(body)
                 unpacker.read_bytes(offset - start_offset)
             unpacker = unpacker or _create_unpacker(body)
@@ -71,9 +71,9 @@ class ReplyDecoder:
                 self._tail = body[id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]] : offset]
             yield reply
 
-    def _repeat_last_frame(self, body: bytes, offset: int) -> Generator[WireReply, None, int]:
+    def _repeat_frame(self, frame: WireReply, body: bytes, offset: int) -> Generator[WireReply, None, int]:
         """Yield the copies of the last frame that start at `offset`, and return the offset after them."""
-        head_fields, tail_fields = self._last_frame[:REPLY_REQUEST_ID], self._last_frame[REPLY_STATUS:]
+        head_fields, tail_fields = frame[:REPLY_REQUEST_ID], frame[REPLY_STATUS:]
         while body.startswith(self._head, offset):
             id_offset = offset + _REPLY_HEADER_BYTES
             id_end = id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]]

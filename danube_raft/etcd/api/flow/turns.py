@@ -4,9 +4,8 @@ A read whose result exceeds `SMALL_READ_BYTES` needs a *turn*, which lasts until
 one page and longer reads wait in separate lanes, so that a burst of lists does not delay the get of a large value.
 
 Rules of a lane:
-- Connections share the lane by fair queuing (`node/fair_queue.py`), and each page costs the same. At most `MAX_READERS`
-  turns read at a time. A read that waits for its turn holds no records and has no revision yet.
-- While clients give up, new reads go first (`adaptive_lifo.py`).
+- At most `MAX_READERS` turns read at a time, in the order of `waiting_turns.py`. A read that waits for its turn holds
+  no records and has no revision yet.
 - The lane is *full* if its turns, except the largest, hold `budget_bytes`. Then no turn starts, and only the largest
   may read another page. The largest turn therefore always completes, and partly read ranges cannot deadlock:
 
@@ -14,6 +13,8 @@ Rules of a lane:
 
 - A connection that holds its share of the budget is passed over, so that a slow client delays only its own reads.
 - A response is charged only for the part that has not been sent.
+- The responses that are kept for identical lists (`shared_lists.py`) take at most one connection's share, in addition
+  to the budget. A turn that reuses a response gets it as one page, and is charged for all of it.
 
 A client is *slow* if its responses wait for it, and it needs more than `STALL_TIMEOUT_S` for them at its current rate.
 Slow clients must not hold up the lane:
@@ -32,20 +33,18 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections import Counter, OrderedDict
 from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from weakref import WeakSet
 
 from danube_raft.config import MIB
-from danube_raft.etcd.api.flow.adaptive_lifo import AdaptiveLifo
 from danube_raft.etcd.api.flow.chunks import ChunkedMessage
-from danube_raft.etcd.api.flow.client_ids import assign_client_id
+from danube_raft.etcd.api.flow.shared_lists import ListTicket, SharedLists
+from danube_raft.etcd.api.flow.waiting_turns import WaitingTurns
 from danube_raft.etcd.api.records import EtcdError, server_error
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange
-from danube_raft.node.fair_queue import FairClock
 
 LaneName: TypeAlias = Literal["short", "long"]
 SHORT_LANE: Final = "short"
@@ -85,6 +84,7 @@ class TakeTurn(NamedTuple):
     lane_name: LaneName
     held_bytes: int = 0
     """The memory that the procedure holds for its response."""
+    ticket: ListTicket | None = None
 
 
 class TurnResult(NamedTuple):
@@ -97,8 +97,9 @@ class TurnResult(NamedTuple):
 class Turn:
     """A read in a lane. It waits, then reads, then sends."""
 
-    def __init__(self, lane: Lane, exchange: Exchange) -> None:
+    def __init__(self, lane: Lane, exchange: Exchange, ticket: ListTicket | None = None) -> None:
         self.lane = lane
+        self.ticket = ticket
         self.exchange = exchange
         self.waiting_bytes = exchange.message_bytes + WAITING_OVERHEAD_BYTES
         self.held_bytes = 0
@@ -155,16 +156,15 @@ class Lane:
         """Whether a response that holds this many bytes, more than the budget, may grow."""
         self.measure_spare_bytes: Callable[[int], int] = lambda _: 0
         """Returns the memory that slow clients may hold, given what they hold now."""
-        self._waiting: dict[object, OrderedDict[Turn, int]] = {}
-        """By connection: the turns that have not started, each with its position in the order of arrival."""
-        self.lifo = AdaptiveLifo(self._waiting)
-        self._clock = FairClock()
-        self._finish_tags: dict[object, float] = {}
-        """For each connection in `_waiting`."""
-        self._positions = itertools.count()
+        self._order: WaitingTurns[Turn] = WaitingTurns()
+        self._waiting, self.lifo = self._order.by_connection, self._order.lifo
+        self._shared_lists = SharedLists(lambda: self.budget_bytes // CONNECTION_SHARE_DIVISOR)
         self._waiting_bytes = 0
         self._started: dict[Turn, None] = {}
         """The turns that are charged to the budget."""
+        self._started_bytes = 0
+        self._readers: dict[Turn, None] = {}
+        """The started turns that do not send yet."""
         self._parked: dict[Turn, None] = {}
         self._deliveries: dict[object, _Delivery] = {}
         """By connection, for those with a turn that sends."""
@@ -186,8 +186,25 @@ class Lane:
             text = f"the response exceeds {held_bytes // MIB} MiB, and {cause}; use a limit, or RangeStream"
             resume(server_error(Status.RESOURCE_EXHAUSTED, text))
             return
-        turn.held_bytes, turn.resume = held_bytes, resume
+        self.set_held_bytes(turn, held_bytes)
+        turn.resume = resume
         self._advance()
+
+    def set_held_bytes(self, turn: Turn, held_bytes: int) -> None:
+        """Record the memory that a turn holds."""
+        if turn in self._started:
+            self._started_bytes += held_bytes - turn.held_bytes
+        turn.held_bytes = held_bytes
+
+    def _add_to_budget(self, turn: Turn) -> None:
+        if turn not in self._started:
+            self._started[turn] = None
+            self._started_bytes += turn.held_bytes
+
+    def _remove_from_budget(self, turn: Turn) -> None:
+        if turn in self._started:
+            del self._started[turn]
+            self._started_bytes -= turn.held_bytes
 
     def _find_memory(self, turn: Turn, held_bytes: int) -> str:
         """Make room for a response above the budget. Returns why it may not grow, or an empty string."""
@@ -206,8 +223,10 @@ class Lane:
 
     def start_sending(self, turn: Turn, size_bytes: int) -> Callable[[int], None]:
         """Charge a complete response to its turn. Returns a function to report the bytes that have been sent."""
-        turn.held_bytes, turn.is_sending = size_bytes, True
-        self._started[turn] = None
+        turn.is_sending = True
+        self._readers.pop(turn, None)
+        self.set_held_bytes(turn, size_bytes)
+        self._add_to_budget(turn)
         delivery = self._deliveries.setdefault(turn.exchange.connection, _Delivery())
         delivery.turns[turn] = None
         self._aborted_connections.discard(turn.exchange.connection)
@@ -219,13 +238,20 @@ class Lane:
     def release(self, turn: Turn) -> None:
         """Remove a turn, if it is still in this lane."""
         connection, turn.resume = turn.exchange.connection, None
-        if turn in self._waiting.get(connection, ()):
+        is_waiting = turn in self._waiting.get(connection, ())
+        if not (is_waiting or turn in self._started or turn in self._parked):
+            return
+        if turn.ticket is not None:
+            self._shared_lists.remove(turn.ticket)
+        if is_waiting:
             self._stop_waiting(turn)
-        elif turn in self._started or turn in self._parked:
-            if turn.is_sending:
-                self._stop_sending(turn)
-            del (self._started if turn in self._started else self._parked)[turn]
-            self._advance()
+            return
+        if turn.is_sending:
+            self._stop_sending(turn)
+        self._readers.pop(turn, None)
+        self._parked.pop(turn, None)
+        self._remove_from_budget(turn)
+        self._advance()
 
     def _stop_sending(self, turn: Turn) -> None:
         connection = turn.exchange.connection
@@ -239,29 +265,22 @@ class Lane:
             self._stall_timer = None
 
     def _start_waiting(self, turn: Turn) -> None:
-        connection, position = turn.exchange.connection, next(self._positions)
-        overtakes = self.lifo.try_overtake(connection)
-        if connection not in self._waiting:
-            self._waiting[connection] = OrderedDict()
-            finish_tag, _ = self._clock.assign_tags(assign_client_id(connection))
-            self._finish_tags[connection] = -position if overtakes else finish_tag
-        self._waiting[connection][turn] = position
-        self._waiting[connection].move_to_end(turn, last=not overtakes)
+        identical_count = 0
+        if turn.ticket is not None:
+            identical_count = self._shared_lists.counts[turn.ticket.request]
+            self._shared_lists.add(turn.ticket)
+        self._order.add(turn.exchange.connection, turn, identical_count)
         self._waiting_bytes += turn.waiting_bytes
 
     def _stop_waiting(self, turn: Turn) -> None:
-        queue = self._waiting[turn.exchange.connection]
-        del queue[turn]
-        if not queue:
-            del self._waiting[turn.exchange.connection], self._finish_tags[turn.exchange.connection]
-            self.lifo.forget(turn.exchange.connection)
+        self._order.remove(turn.exchange.connection, turn)
         self._waiting_bytes -= turn.waiting_bytes
 
     @property
     def is_full(self) -> bool:
         """Whether the turns other than the largest use the whole budget."""
-        sizes = [turn.held_bytes for turn in self._started]
-        return sum(sizes) - max(sizes, default=0) >= self.budget_bytes
+        excess_bytes = self._started_bytes - self.budget_bytes
+        return excess_bytes >= 0 and all(turn.held_bytes <= excess_bytes for turn in self._started)
 
     def _advance(self) -> None:
         if self._is_advancing:
@@ -271,23 +290,16 @@ class Lane:
             while (turn := self._select_next()) is not None and (resume := turn.resume) is not None:
                 if turn not in self._started:
                     self._stop_waiting(turn)
-                self._started[turn] = turn.resume = None
-                self._charge_page(turn.exchange.connection)
+                    self._add_to_budget(turn)
+                self._readers[turn] = turn.resume = None
+                self._order.charge_page(turn.exchange.connection)
                 resume(None)
         finally:
             self._is_advancing = False
 
-    def _charge_page(self, connection: object) -> None:
-        _, start_tag = self._clock.assign_tags(assign_client_id(connection))
-        self._clock.charge(
-            assign_client_id(connection), start_tag, 1, len(self._waiting) + (connection not in self._waiting)
-        )
-        if connection in self._waiting:
-            self._finish_tags[connection], _ = self._clock.assign_tags(assign_client_id(connection))
-
     def _select_next(self) -> Turn | None:
         """The turn that may read a page now."""
-        readers = [turn for turn in self._started if not turn.is_sending]
+        readers = list(self._readers)
         paused = [turn for turn in readers if turn.resume is not None]
         if self.is_full:
             # Two reads of the same range would otherwise take turns at being the largest, and both grow.
@@ -295,22 +307,21 @@ class Lane:
             return largest if largest in paused and paused == readers else None
         if paused or len(readers) >= MAX_READERS or not self._waiting:
             return paused[0] if paused else None
-        bytes_by_connection: Counter[object] = Counter()
-        for turn in readers:
-            bytes_by_connection[turn.exchange.connection] += turn.held_bytes
-        for connection in self._waiting.keys() & self._deliveries.keys():
-            bytes_by_connection[connection] += self._deliveries[connection].held_bytes
-        heads = [
-            next(iter(queue.items()))
-            for connection, queue in self._waiting.items()
-            if bytes_by_connection[connection] * CONNECTION_SHARE_DIVISOR < self.budget_bytes
-        ]
-        if not heads:
+        if (next_turn := next(filter(self._is_within_share, self._order.iterate_in_order()), None)) is None:
             return None
         self._was_newest_started = self._blocked_s > 0 and not self._was_newest_started
         if self._was_newest_started:
-            return max(heads, key=lambda head: (self._can_displace(head[0].exchange.connection), head[1]))[0]
-        return min(heads, key=lambda head: (self._finish_tags[head[0].exchange.connection], head[1]))[0]
+            heads = filter(self._is_within_share, self._order.iterate_newest_first())
+            return next((turn for turn in heads if self._can_displace(turn.exchange.connection)), next_turn)
+        return next_turn
+
+    def _is_within_share(self, turn: Turn) -> bool:
+        """Whether the turn's connection holds less than its share. Memory limits how many connections do not."""
+        connection = turn.exchange.connection
+        held_bytes = sum([reader.held_bytes for reader in self._readers if reader.exchange.connection is connection])
+        if connection in self._deliveries:
+            held_bytes += self._deliveries[connection].held_bytes
+        return held_bytes * CONNECTION_SHARE_DIVISOR < self.budget_bytes
 
     def _schedule_stall_check(self) -> None:
         self._stall_timer = asyncio.get_running_loop().call_later(STALL_CHECK_INTERVAL_S, self._check_stalls)
@@ -323,8 +334,8 @@ class Lane:
         stalled = {connection for connection, delivery in self._deliveries.items() if delivery.stalled_s > timeout_s}
         self._abort_reads(stalled, "their clients did not read the responses")
         unparked_turns = self._park_slow_turns()
-        paused_connections = [turn.exchange.connection for turn in self._started if turn.resume is not None]
-        if not any(map(self._can_displace, [*paused_connections, *self._waiting])):
+        paused_connections = [turn.exchange.connection for turn in self._readers if turn.resume is not None]
+        if not any(map(self._can_displace, itertools.chain(paused_connections, self._waiting))):
             self._blocked_s = 0.0
         elif unparked_turns and self.is_full:
             self._blocked_s += STALL_CHECK_INTERVAL_S
@@ -346,9 +357,10 @@ class Lane:
         for turn in slow_turns:
             if turn.held_bytes <= spare_bytes:
                 spare_bytes -= turn.held_bytes
-                self._parked[turn] = self._started.pop(turn, None)
+                self._parked[turn] = None
+                self._remove_from_budget(turn)
             else:
-                self._started[turn] = None
+                self._add_to_budget(turn)
         return [turn for turn in slow_turns if turn in self._started]
 
     def _can_displace(self, connection: object) -> bool:
@@ -393,9 +405,15 @@ def send_response(call: Rpc, result: Any, long_lane: Lane) -> None:
 
 def _send_in_parts(call: Rpc, message: ChunkedMessage, turn: Turn) -> None:
     def on_progress(sent_bytes: int) -> None:
-        turn.held_bytes = message.size_bytes - message.freed_bytes
+        turn.lane.set_held_bytes(turn, message.size_bytes - message.freed_bytes)
         record_progress(sent_bytes)
 
-    call.exchange.on_close = turn.release
+    def on_close() -> None:
+        if message.items:
+            # The turn started too late for its client, and so would the next one in the order of arrival.
+            turn.lane.lifo.record_loss(call.exchange.connection)
+        turn.release()
+
+    call.exchange.on_close = on_close
     record_progress = turn.lane.start_sending(turn, message.size_bytes)
     call.finish_with_parts(message, on_progress)
