@@ -49,7 +49,7 @@ async def listen_on_urls(
                 bound_socket = exit_stack.enter_context(bind_tcp_socket(*split_listen_address(setting_name, address)))
             await port.listen(
                 bound_socket,
-                get_tls_context if uses_tls else lambda: None,
+                get_tls_context if uses_tls else None,
                 allows_plaintext={url.uses_tls for url in urls} == {False, True},
                 serve=serve,
                 is_local=urls[0].is_local,

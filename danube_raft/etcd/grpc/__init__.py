@@ -1,6 +1,8 @@
 """An asyncio server for gRPC and plain HTTP on a single port. It is independent of the services that it hosts.
 
-    listener.py     accepts connections and performs their TLS handshakes
+    listener.py     accepts connections
+    tls_handshake.py, handshake_queue.py, tls_transport.py
+                    a TLS handshake, the order in which handshakes start, and the encrypted traffic afterward
     port.py         serves connections, and detects HTTP/2 or HTTP/1.1 from the first bytes
     http2.py        an HTTP/2 connection: frames and limits                         ─┐ both create an `Exchange`
     http1.py        an HTTP/1.1 connection, built on h11                            ─┘ for each request

@@ -65,6 +65,10 @@ class HeaderDecoder:
 
     def decode(self, block: bytes) -> Headers:
         """The headers of a block. Raises ConnectionFault."""
+        if self._has_dynamic_table and block.startswith(ZERO_TABLE_SIZE_UPDATE):
+            # The client drops its table with its first request, so the cache can serve the rest of that block.
+            self._decode_uncached(ZERO_TABLE_SIZE_UPDATE)
+            block = block[1:]
         if self._has_dynamic_table or not block or block[0] & 0xE0 == TABLE_SIZE_UPDATE_PREFIX:
             return self._decode_uncached(block)
         headers = self._cache.get(block)

@@ -56,7 +56,7 @@ class Http2(Streams):
         caller: Caller = UNKNOWN_CALLER,
         write_later: Callable[[bytes], None] | None = None,
     ) -> None:
-        """`write_later` is like `write`, but may briefly delay its bytes to coalesce them with the next write."""
+        """`write_later` is like `write`, but may delay its bytes to coalesce them with the next write."""
         super().__init__(write, caller)
         self._write_later = write_later or write
         self._control_frame_count = 0
@@ -76,14 +76,15 @@ class Http2(Streams):
         self._partial_headers: _PartialHeaders | None = None
         self._is_draining = False
 
-    def refresh_rate_limits(self) -> None:
-        """Advance the time-based limits. Called once per second."""
+    def refresh_rate_limits(self) -> bool:
+        """Advance the time-based limits by one second. Returns whether they have fully recovered."""
         self._control_frame_count = 0
         self._remaining_rst_stream_budget = min(
             self._remaining_rst_stream_budget + limits.MAX_STREAM_RESETS_PER_S, limits.MAX_STREAM_RESET_BURST
         )
         self._is_client_stalled = self.unsent_bytes > 0 and not self.has_sent_queued_data
         self.has_sent_queued_data = False
+        return self._remaining_rst_stream_budget == limits.MAX_STREAM_RESET_BURST and not self._is_client_stalled
 
     def _is_send_queue_full(self) -> bool:
         """Whether too much response data is queued for the client."""

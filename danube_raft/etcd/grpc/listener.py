@@ -12,20 +12,18 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable
-from contextlib import ExitStack
 from typing import Any
 
-from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.handshake_queue import HandshakeQueue
+from danube_raft.etcd.grpc.tls_handshake import HandshakeOptions, TlsHandshake
 from danube_raft.log_rate_limiter import LogRateLimiter
 
-LISTEN_BACKLOG = 1_024
-"""Connections that the kernel queues until they are accepted."""
-MAX_ACCEPTS_PER_ITERATION = 64
-"""A TLS connection takes milliseconds to set up, so a whole backlog at once would stall the other clients."""
+LISTEN_BACKLOG = 65_535
+"""Connections that the kernel queues until they are accepted. `net.core.somaxconn` caps it, as for etcd."""
+MAX_ACCEPTS_PER_ITERATION = 128
+"""Setting up a whole backlog at once would stall the other clients."""
 ACCEPT_RETRY_DELAY_S = 1.0
 """Pause after `accept` has failed, for example without free file descriptors."""
-TLS_HANDSHAKE_RECORD = b"\x16"
-"""The first byte of a TLS connection. No HTTP request starts with it."""
 MAX_LOGGED_FAILURES = 5
 FAILURE_LOG_WINDOW_S = 10
 """At most MAX_LOGGED_FAILURES failed handshakes are logged in this time. One more line counts the rest."""
@@ -36,7 +34,7 @@ log = logging.getLogger("danube_raft.etcd")
 class Listener:
     """Accepts connections from its creation until `close`. Raises OSError.
 
-    `get_tls_context` returns the context for a new connection, or None for no TLS. `has_capacity` returns
+    `get_tls_context` returns the context for a new connection, and is None without TLS. `has_capacity` returns
     whether one more connection may be opened. With `allows_plaintext`, the first byte of each connection determines
     whether it uses TLS.
     """
@@ -45,18 +43,15 @@ class Listener:
         self,
         bound_socket: socket.socket,
         protocol_factory: Callable[[], asyncio.Protocol],
-        get_tls_context: Callable[[], ssl.SSLContext | None],
+        get_tls_context: Callable[[], ssl.SSLContext | None] | None,
         has_capacity: Callable[[], bool],
         allows_plaintext: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._socket, self._protocol_factory, self._get_tls_context, self._has_capacity = (
-            bound_socket,
-            protocol_factory,
-            get_tls_context,
-            has_capacity,
+        self._socket, self._protocol_factory, self._has_capacity = bound_socket, protocol_factory, has_capacity
+        self._handshake_options = (
+            HandshakeOptions(HandshakeQueue(self._loop), get_tls_context, allows_plaintext) if get_tls_context else None
         )
-        self._allows_plaintext = allows_plaintext
         self._handshake_tasks: set[asyncio.Task[None]] = set()
         self.pending_protocols: set[asyncio.Protocol] = set()
         """The protocols of the connections in their handshake. The owner removes each in its `connection_made`."""
@@ -100,38 +95,23 @@ class Listener:
 
     async def _open_connection(self, connection: socket.socket, peer: Any, protocol: asyncio.Protocol) -> None:
         try:
-            is_plaintext = self._allows_plaintext and not await self._has_sent_tls_record(connection)
-            context = None if is_plaintext else self._get_tls_context()
-            await self._loop.connect_accepted_socket(
-                lambda: protocol,
-                connection,
-                ssl=context,
-                ssl_handshake_timeout=limits.PREFACE_TIMEOUT_S if context else None,
-            )
-        except ssl.SSLError as error:
-            self.log_failed_handshake(peer, _describe_tls_error(error))
-        except ConnectionAbortedError:
-            self.log_failed_handshake(peer, f"timed out after {limits.PREFACE_TIMEOUT_S:g} s")
+            if self._handshake_options is None:
+                await self._loop.connect_accepted_socket(lambda: protocol, connection)
+            elif cause := await self._run_handshake(connection, TlsHandshake(self._handshake_options, protocol)):
+                self.log_failed_handshake(peer, cause)
         except OSError as error:
-            # This is normal for the TCP health checks of load balancers.
-            log.debug("%s closed its connection during the TLS handshake: %r", peer, error)
+            log.debug("cannot set up the connection of %s: %r", peer, error)
         finally:
             self.pending_protocols.discard(protocol)
             self._handshake_tasks.discard(asyncio.current_task())
 
-    async def _has_sent_tls_record(self, connection: socket.socket) -> bool:
-        """Wait for the first byte, and leave it unread. Closes the connection if it raises OSError."""
-        is_readable = asyncio.Event()
-        self._loop.add_reader(connection, is_readable.set)
-        with ExitStack() as exit_stack:
-            exit_stack.enter_context(connection)
-            try:
-                await asyncio.wait_for(is_readable.wait(), limits.PREFACE_TIMEOUT_S)
-            finally:
-                self._loop.remove_reader(connection)
-            first_byte = connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-            exit_stack.pop_all()
-        return first_byte == TLS_HANDSHAKE_RECORD
+    async def _run_handshake(self, connection: socket.socket, handshake: TlsHandshake) -> str:
+        transport, _ = await self._loop.connect_accepted_socket(lambda: handshake, connection)
+        try:
+            return await handshake.outcome
+        except asyncio.CancelledError:
+            transport.abort()
+            raise
 
     def log_failed_handshake(self, peer: Any, cause: str) -> None:
         """Log a failure, within the rate limit."""
@@ -153,16 +133,3 @@ def _describe_peer(peer: Any) -> str:
     if not (host := peer_host(peer)):
         return "a client of a Unix socket"
     return f"[{host}]:{peer[1]}" if ":" in host else f"{host}:{peer[1]}"
-
-
-def _describe_tls_error(error: ssl.SSLError) -> str:
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the client certificate was rejected: {error.verify_message}"
-    if error.reason in ("HTTP_REQUEST", "WRONG_VERSION_NUMBER"):
-        return "the client does not use TLS"
-    reason = (error.reason or str(error)).lower().replace("_", " ")
-    if reason == "peer did not return a certificate":
-        return f"{reason}; give the client a certificate of a CA in etcd_client_ca_file"
-    if " alert " in reason and ("certificate" in reason or "unknown ca" in reason):
-        return f"{reason}; the client rejects etcd_cert_file, so check its CA file and the host name that it uses"
-    return reason

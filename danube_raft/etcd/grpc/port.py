@@ -1,4 +1,9 @@
-"""Serves the connections of a port, and detects HTTP/2 or HTTP/1.1 from the first bytes of each."""
+"""Serves the connections of a port, and detects HTTP/2 or HTTP/1.1 from the first bytes of each.
+
+The periodic check of the limits visits only active connections, so an idle connection uses no CPU time. A connection
+becomes active when it opens, receives, sends or queues data. It stays active until a check finds no buffered data, no
+running timeout and no rate limit that has yet to recover.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from typing import NamedTuple
 
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.exchange import Caller, RequestHandler
-from danube_raft.etcd.grpc.frames import PREFACE, ConnectionFault
+from danube_raft.etcd.grpc.frames import ACK, PREFACE, ConnectionFault, FrameType, pack_frame
 from danube_raft.etcd.grpc.http1 import Http1
 from danube_raft.etcd.grpc.http2 import Http2
 from danube_raft.etcd.grpc.listener import Listener, peer_host
@@ -31,6 +36,9 @@ INPUT_CHUNK_BYTES = 16 << 10
 """Input that is processed between two checks of that time."""
 MAX_FLUSH_DELAY_S = 0.1
 """Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
+GO_BANDWIDTH_PING_ACK = pack_frame(FrameType.PING, ACK, 0, bytes((2, 4, 16, 16, 9, 14, 7, 7)))
+"""grpc-go sizes its windows with this ping, which has no timeout. The ack always waits for the next write, because it
+would otherwise double the packets that the port sends to an idle client."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -79,7 +87,7 @@ class HttpConnection(asyncio.Protocol):
             transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002
-        self._port.connections.discard(self)
+        self._port.remove_connection(self)
         if self._protocol is not None:
             self._protocol.connection_lost()
             self._protocol = None
@@ -103,6 +111,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _process_input(self, protocol: Http1 | Http2, data: bytes) -> None:
         """Process input for about `INPUT_BUDGET_S`, and keep the rest as the backlog."""
+        self._mark_active()
         deadline = monotonic() + INPUT_BUDGET_S
         try:
             protocol.receive(data[:INPUT_CHUNK_BYTES])
@@ -140,10 +149,16 @@ class HttpConnection(asyncio.Protocol):
         )
         caller = Caller(self._port.certificate_user(session), host, session is not None, self._is_local)
         if data.startswith(PREFACE[:4]):
-            return Http2(self.write, self._serve, caller, self.write_later)
+            protocol = Http2(self.write, self._serve, caller, self.write_later)
+            protocol.on_blocked = self._mark_active
+            return protocol
         return Http1(self.write, self._serve, caller, self.close)
 
+    def _mark_active(self) -> None:
+        self._port.active_connections.add(self)
+
     def pause_writing(self) -> None:
+        self._mark_active()
         self._is_writing_paused = True
         self._writing_paused_at = self._loop.time()
         if self._protocol is not None:
@@ -168,15 +183,17 @@ class HttpConnection(asyncio.Protocol):
             self.flush()
 
     def write_later(self, data: bytes) -> None:
-        """Send a few bytes with the next write, or within `MAX_FLUSH_DELAY_S`."""
+        """Send a few bytes with the next write, or within `MAX_FLUSH_DELAY_S` if the client waits for them."""
         self._output_chunks.append(data)
-        self._port.flush_after_delay(self)
+        if data != GO_BANDWIDTH_PING_ACK:
+            self._port.flush_after_delay(self)
 
     def flush(self) -> None:
         """Hand the buffered output to the transport."""
         self._transferred_bytes += self._output_bytes
         output, self._output_chunks, self._output_bytes, self._is_flush_scheduled = self._output_chunks, [], 0, False
         if output and not self._transport.is_closing():
+            self._mark_active()
             self._transport.write(b"".join(output))
 
     def close(self) -> None:
@@ -202,16 +219,16 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection and discard buffered output."""
         self._transport.abort()
 
-    def check_timeouts(self, now: float) -> None:
-        """Close the connection if its client is too slow."""
-        if isinstance(self._protocol, Http2):
-            self._protocol.refresh_rate_limits()
+    def check_timeouts(self, now: float) -> bool:
+        """Close the connection if its client is too slow. Follows `check_buffers`. Returns whether it stays active."""
+        has_recovered = not isinstance(self._protocol, Http2) or self._protocol.refresh_rate_limits()
         has_received_opening = self._protocol is not None and self._protocol.has_received_opening
         has_preface_timed_out = not has_received_opening and now - self.opened_at > limits.PREFACE_TIMEOUT_S
         if has_preface_timed_out or (
             self._is_writing_paused and now - self._writing_paused_at > limits.SLOW_READER_TIMEOUT_S
         ):
             self._transport.abort()
+        return self._last_buffered_bytes > 0 or not has_received_opening or not has_recovered
 
     def drain(self) -> bool:
         """Start draining the connection. Returns whether it is idle and can be closed."""
@@ -262,6 +279,7 @@ class GrpcPort:
         self._serve = serve
         self.certificate_user = certificate_user
         self.connections: set[HttpConnection] = set()
+        self.active_connections: set[HttpConnection] = set()
         self.connections_max = connections_max
         self.max_slow_buffer_bytes = limits.MAX_PORT_BUFFER_BYTES
         """The limit on the buffers of all slow connections."""
@@ -274,7 +292,7 @@ class GrpcPort:
     async def listen(
         self,
         bound_socket: socket.socket,
-        tls: Callable[[], ssl.SSLContext | None] = lambda: None,
+        tls: Callable[[], ssl.SSLContext | None] | None = None,
         *,
         allows_plaintext: bool = False,
         serve: RequestHandler | None = None,
@@ -297,8 +315,14 @@ class GrpcPort:
     def add_connection(self, connection: HttpConnection) -> None:
         """Register a connection that has completed its handshake."""
         self.connections.add(connection)
+        self.active_connections.add(connection)
         for listener in self._listeners:
             listener.pending_protocols.discard(connection)
+
+    def remove_connection(self, connection: HttpConnection) -> None:
+        """Unregister a closed connection."""
+        self.connections.discard(connection)
+        self.active_connections.discard(connection)
 
     def check_certificate(self, transport: asyncio.Transport) -> bool:
         """Whether a new connection may be served. Logs the reason if not."""
@@ -313,7 +337,7 @@ class GrpcPort:
         if idle_connections := [connection for connection in self.connections if connection.is_idle]:
             oldest = min(idle_connections, key=lambda connection: connection.opened_at)
             oldest.abort()
-            self.connections.remove(oldest)
+            self.remove_connection(oldest)
 
     def _has_capacity(self) -> bool:
         if self._evicts_idle and self.connection_count >= self.connections_max:
@@ -353,14 +377,16 @@ class GrpcPort:
                 self.connections_max,
             )
             self._rejected_connection_count = 0
+        # Closing a connection's streams can mark it as active once more.
+        self.active_connections &= self.connections
         self._shed_connections()
-        for connection in tuple(self.connections):
-            connection.check_timeouts(loop.time())
+        now = loop.time()
+        self.active_connections = {each for each in self.active_connections if each.check_timeouts(now)}
         self._limit_check_timer = loop.call_later(LIMIT_CHECK_INTERVAL_S, self._enforce_connection_limits)
 
     def _shed_connections(self) -> None:
         """Close connections until the buffers fit both limits: slow clients first, then stalled ones, then by size."""
-        buffer_usages = {connection: connection.check_buffers() for connection in self.connections}
+        buffer_usages = {connection: connection.check_buffers() for connection in self.active_connections}
         total_bytes = sum(usage.size_bytes for usage in buffer_usages.values())
         slow_bytes = sum(usage.size_bytes for usage in buffer_usages.values() if usage.is_slow)
         excess_bytes = max(total_bytes - limits.MAX_PORT_BUFFER_BYTES, slow_bytes - self.max_slow_buffer_bytes)

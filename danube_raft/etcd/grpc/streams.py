@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from functools import lru_cache
 
 from danube_raft.etcd.grpc import limits
-from danube_raft.etcd.grpc.exchange import Caller, Exchange, HeaderFields
+from danube_raft.etcd.grpc.exchange import Caller, Exchange, HeaderFields, ignore
 from danube_raft.etcd.grpc.frames import END_HEADERS, END_STREAM, FRAME_HEADER, UINT32, ErrorCode, FrameType, pack_frame
 from danube_raft.etcd.grpc.headers import ZERO_TABLE_SIZE_UPDATE, Headers, encode_header
 
@@ -229,6 +229,8 @@ class Streams:
         """Whether response data has been sent since the last ping."""
         self.has_sent_queued_data = False
         """Whether queued data has been sent since the last check."""
+        self.on_blocked: Callable[[], None] = ignore
+        """Called when response data stays queued, which can happen without any traffic."""
         self.streams: dict[int, Stream] = {}
         self._blocked_streams: dict[int, Stream] = {}
         self._cancelled_but_running_count = 0
@@ -236,6 +238,7 @@ class Streams:
     def mark_blocked(self, stream: Stream) -> None:
         """Record that a stream is blocked by flow control or by the transport."""
         self._blocked_streams[stream.stream_id] = stream
+        self.on_blocked()
 
     def remove(self, stream: Stream) -> None:
         """Close a stream whose response has been sent."""

@@ -174,3 +174,37 @@ async def test_slow_uploads_are_closed_before_a_larger_new_upload(monkeypatch, i
             writer.close()
         await port.drain(0)
     assert were_closed == [False, True, False]
+
+
+async def test_limit_check_visits_only_active_connections():
+    arrivals, client = asyncio.Queue(), H2Connection()
+    port, bound_socket = GrpcPort(arrivals.put_nowait, 10), socket.create_server(("127.0.0.1", 0))
+
+    def count_active_after_check():
+        connection.flush()
+        port._limit_check_timer.cancel()
+        port._enforce_connection_limits()
+        return len(port.active_connections)
+
+    await port.listen(bound_socket)
+    _, silent_writer = await asyncio.open_connection(*bound_socket.getsockname())
+    _, writer = await asyncio.open_connection(*bound_socket.getsockname())
+    client.initiate_connection()
+    client.send_headers(1, REQUEST, end_stream=True)
+    writer.write(client.data_to_send())
+    exchange = await arrivals.get()
+    (connection,) = (each for each in port.connections if not each.is_idle)
+    exchange.write(bytes(exchange.window))
+    assert count_active_after_check() == 1, "only the silent connection has a running timeout"
+
+    connection.data_received(pack_frame(FrameType.PING, 0, 0, port_module.GO_BANDWIDTH_PING_ACK[-8:]))
+    assert (connection._output_chunks, port._delayed_flush_connections) == ([port_module.GO_BANDWIDTH_PING_ACK], set())
+    assert connection in port.active_connections
+    exchange.connection._remaining_rst_stream_budget -= 2 * limits.MAX_STREAM_RESETS_PER_S
+    assert [count_active_after_check() for _ in range(2)] == [2, 1]
+
+    exchange.write(b"queued without any traffic, because the window is full")
+    assert [count_active_after_check() for _ in range(2)] == [2, 2]
+    silent_writer.close()
+    writer.close()
+    await port.drain(0)

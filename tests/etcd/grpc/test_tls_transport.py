@@ -1,0 +1,127 @@
+"""Handshakes and encrypted traffic on real sockets, against asyncio's TLS client."""
+
+import asyncio
+import gc
+import random
+import socket
+import ssl
+import tracemalloc
+import weakref
+from contextlib import ExitStack, closing, contextmanager, suppress
+from types import SimpleNamespace
+
+import pytest
+
+from danube_raft.config import Config
+from danube_raft.config.tls.certificates import server_context
+from danube_raft.etcd.grpc import handshake_queue, limits
+from danube_raft.etcd.grpc.listener import Listener
+from tests.support.credentials.certificates import client_context, issue, settings
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("certificates")
+    issue(directory, "ca", is_ca=True)
+    issue(directory, "host1", "ca")
+    issue(directory, "broker", "ca")
+    return directory
+
+
+@contextmanager
+def echo_server(files, version="TLS1.3"):
+    context = server_context(Config(**settings(files), tls_max_version=version))
+    bound_socket = socket.create_server(("127.0.0.1", 0))
+    server = SimpleNamespace(address=bound_socket.getsockname(), handshake_count=0, closed=asyncio.Event())
+
+    class Echo(asyncio.Protocol):
+        def connection_made(self, transport):
+            self.data_received = transport.write
+            server.session = weakref.ref(transport.get_extra_info("ssl_object"))
+
+        def connection_lost(self, _error):
+            server.closed.set()
+
+    def get_context():
+        server.handshake_count += 1
+        return context
+
+    with closing(Listener(bound_socket, Echo, get_context, lambda: True, False)):
+        yield server
+
+
+async def echo(server, files, messages, before_close=lambda: None):
+    async with asyncio.timeout(8):
+        context = client_context(files, "broker")
+        reader, writer = await asyncio.open_connection(*server.address, ssl=context, server_hostname="localhost")
+        for message in messages:
+            writer.write(message)
+            assert await reader.readexactly(len(message)) == message
+        result = before_close()
+        writer.close()
+        await writer.wait_closed()
+        await server.closed.wait()
+        return result
+
+
+def client_hello(files):
+    outgoing = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        client_context(files).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost").do_handshake()
+    return outgoing.read()
+
+
+@pytest.mark.parametrize("version", ["TLS1.2", "TLS1.3"])
+async def test_messages_of_random_sizes_arrive_intact(files, version):
+    rng = random.Random(version)
+    sizes = [*range(16_350, 16_390), *(int(2 ** rng.uniform(0, 21)) for _ in range(40))]
+    with echo_server(files, version) as server:
+        await echo(server, files, map(rng.randbytes, sizes))
+
+
+async def test_connection_keeps_no_buffer_and_is_freed_without_collection(files):
+    with echo_server(files) as server, ExitStack() as stack:
+        stack.callback(gc.enable)
+        stack.callback(tracemalloc.stop)
+        gc.disable()
+        tracemalloc.start(5)
+        snapshot = await echo(server, files, [bytes(1 << 20)], tracemalloc.take_snapshot)
+        assert server.session() is None
+    traces = snapshot.filter_traces([tracemalloc.Filter(True, "*/danube_raft/etcd/grpc/*", all_frames=True)]).traces
+    assert 0 < sum(trace.size for trace in traces) < 64 << 10
+
+
+async def test_abandoned_connections_start_no_handshake(files, monkeypatch):
+    # Without the delay, a round starts before the transport has seen the end of the input.
+    loop, hello = asyncio.get_running_loop(), client_hello(files)
+    call_later = loop.call_later
+    monkeypatch.setattr(loop, "call_later", lambda s, *call: call_later(s, *call) if s else loop.call_soon(*call))
+    monkeypatch.setattr(handshake_queue, "MIN_ROUND_S", 60)
+    with echo_server(files) as server:
+        for _ in range(20):
+            with socket.create_connection(server.address) as client:
+                client.sendall(hello)
+        await echo(server, files, [b"a"])
+    assert server.handshake_count == 1
+
+
+async def test_silent_connections_and_partial_hellos_hold_no_slot(files, monkeypatch):
+    monkeypatch.setattr(handshake_queue, "MAX_HANDSHAKES", 1)
+    monkeypatch.setattr(handshake_queue, "SLOT_TIMEOUT_S", 60)
+    hello = client_hello(files)
+    with echo_server(files) as server, ExitStack() as clients:
+        for size in (0, 1, 5, 100):
+            reader, writer = await asyncio.open_connection(*server.address)
+            clients.enter_context(closing(writer)).write(hello[:size])
+        await echo(server, files, [b"a"])
+        writer.write(hello[100:])
+        assert await asyncio.wait_for(reader.read(1), 8) == hello[:1]
+
+
+async def test_silent_connection_times_out(files, monkeypatch, caplog):
+    monkeypatch.setattr(limits, "PREFACE_TIMEOUT_S", 0.01)
+    with echo_server(files) as server:
+        reader, writer = await asyncio.open_connection(*server.address)
+        with closing(writer):
+            assert await asyncio.wait_for(reader.read(), 30) == b""
+    assert "timed out after 0.01 s" in caplog.text
