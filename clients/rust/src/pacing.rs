@@ -19,8 +19,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
 pub(crate) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// An announcement outlasts a failover, because the other clients move too.
 const ANNOUNCEMENT_LIFETIME: Duration = Duration::from_secs(60);
-const TURN_DELAY_MIN: Duration = Duration::from_millis(20);
-const MAX_TURN_DELAY: Duration = Duration::from_secs(4);
+const TURN_DELAY_MIN: Duration = Duration::from_millis(100);
+const MAX_TURN_DELAY: Duration = Duration::from_secs(2);
 /// A waiter notices within this time that the turn of another has ended the outage.
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -89,7 +89,7 @@ impl Pacing {
         if now < turn_at {
             return Err(turn_at.min(now + TURN_POLL_INTERVAL));
         }
-        if now > turn_at + MAX_TURN_DELAY {
+        if now > turn_at + MAX_TURN_DELAY + self.grace(now) {
             // The client was idle, so its failures are outdated.
             self.end_outage();
         } else {
@@ -99,12 +99,11 @@ impl Pacing {
     }
 
     fn start_turn(&mut self, started_at: Instant, now: Instant) {
-        let max_delay = MAX_TURN_DELAY.min(2 * (HEARTBEAT_INTERVAL + self.slack(now)));
-        let half_delay = max_delay.min(TURN_DELAY_MIN + self.grace(now) + (now - started_at)) / 2;
+        let delay = MAX_TURN_DELAY.min(TURN_DELAY_MIN + (now - started_at) / 2) + self.grace(now);
         self.outage = Some(Outage {
             started_at,
             last_turn_at: now,
-            turn_delay: half_delay + jitter(half_delay),
+            turn_delay: delay / 2 + jitter(delay / 2),
         });
     }
 }
@@ -128,7 +127,6 @@ mod tests {
         let (started_at, mut turn_times) = (Instant::now(), Vec::new());
         for _ in 0..300 {
             let (mut pacing, mut now) = (Pacing::default(), started_at);
-            pacing.record_interval(3 * HEARTBEAT_INTERVAL, now);
             for index in 0..3 {
                 assert!(pacing.take_turn(Duration::MAX, now).is_ok(), "a failover does not wait");
                 pacing.record_failure(index, 3, now);
@@ -142,7 +140,7 @@ mod tests {
             pacing.end_outage();
             assert!((0..3).all(|_| pacing.take_turn(Duration::MAX, now).is_ok()));
         }
-        assert!((1_800..3_300).contains(&turn_times.len()));
+        assert!((3_000..4_200).contains(&turn_times.len()));
         assert!(BTreeSet::from_iter(turn_times).len() > 1_500);
     }
 }

@@ -18,8 +18,8 @@ from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, MAX_HEARTBE
 
 ANNOUNCEMENT_LIFETIME_MS = 60_000
 """An announcement outlasts a failover, because the other clients move too."""
-TURN_DELAY_MIN_MS = 20
-MAX_TURN_DELAY_MS = 4_000
+TURN_DELAY_MIN_MS = 100
+MAX_TURN_DELAY_MS = 2_000
 TURN_POLL_INTERVAL_MS = 200
 """A waiter notices within this time that the turn of another has ended the outage."""
 
@@ -72,7 +72,7 @@ class Pacing:
         turn_at = outage.last_turn_at + min(outage.turn_delay_ms, max_delay_ms)
         if now < turn_at:
             return min(turn_at, now + TURN_POLL_INTERVAL_MS)
-        if now > turn_at + MAX_TURN_DELAY_MS:
+        if now > turn_at + MAX_TURN_DELAY_MS + self.grace_ms(now):
             # The client was idle, so its failures are outdated.
             self.end_outage()
         else:
@@ -80,6 +80,5 @@ class Pacing:
         return None
 
     def _start_turn(self, started_at: float, rng: Random, now: float) -> None:
-        max_delay_ms = min(MAX_TURN_DELAY_MS, 2 * (HEARTBEAT_INTERVAL_MS + self.slack_ms(now)))
-        delay_ms = min(max_delay_ms, TURN_DELAY_MIN_MS + self.grace_ms(now) + now - started_at)
+        delay_ms = min(MAX_TURN_DELAY_MS, TURN_DELAY_MIN_MS + (now - started_at) / 2) + self.grace_ms(now)
         self.outage = Outage(started_at, now, delay_ms * rng.uniform(0.5, 1.0))

@@ -321,7 +321,7 @@ def test_watches_share_one_backoff_during_outage(world, seed):
     world.run(1_000)
     world.is_down, world.connect_count = True, 0
     world.run(10_000)
-    assert world.connect_count <= 17
+    assert world.connect_count <= 15 + len(watches)
     world.is_down = False
     world.run(2_700)
     assert all(watch.connected for watch in watches)

@@ -52,6 +52,7 @@ def scarce_permits(short_attempt_timeout, monkeypatch):
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 2)
     monkeypatch.setattr(call, "ATTEMPT_TIMEOUT_MS", TIMEOUT_MS)
     monkeypatch.setattr(endpoints, "RETRY_BACKOFF_MIN_MS", 0)
+    monkeypatch.setattr("danube_raft.client.core.pacing.MAX_TURN_DELAY_MS", 0)
 
 
 @pytest.fixture
