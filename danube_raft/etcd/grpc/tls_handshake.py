@@ -2,6 +2,9 @@
 
 The connection has no TLS state before `HandshakeQueue` starts it, so a client that is silent or has hung up causes no
 cryptographic work. Once the server has responded, further input is processed at once.
+
+The client has `PREFACE_TIMEOUT_S` for its hello, and again after the server's response. A connection does not time out
+while it is queued, because its client would only connect again, and add to the storm.
 """
 
 from __future__ import annotations
@@ -35,15 +38,23 @@ class TlsHandshake(asyncio.Protocol):
         self._options, self._protocol = options, protocol
         self._input = b""
         self._session: TlsSession | None = None
-        self._has_responded = False
+        self._has_responded = self._is_overdue = False
         self.outcome: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """The cause of a failure. It is empty on success, and if the client hangs up, as TCP health checks do."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        timeout_s = limits.PREFACE_TIMEOUT_S
-        self._timer = asyncio.get_running_loop().call_later(timeout_s, self._fail, f"timed out after {timeout_s:g} s")
+        self._start_timer()
+
+    def _start_timer(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(limits.PREFACE_TIMEOUT_S, self._on_timeout)
+
+    def _on_timeout(self) -> None:
+        if self._input:
+            self._is_overdue = True
+        else:
+            self._fail(f"timed out after {limits.PREFACE_TIMEOUT_S:g} s")
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002
         self._finish()
@@ -72,6 +83,13 @@ class TlsHandshake(asyncio.Protocol):
             self._session = TlsSession(context.wrap_bio(incoming, outgoing, server_side=True), incoming, outgoing)
         self._transport.resume_reading()
         self._process_input()
+        if self.outcome.done():
+            return False
+        if self._has_responded:
+            self._timer.cancel()
+            self._start_timer()
+        elif self._is_overdue:
+            self._on_timeout()
         return self._has_responded
 
     def _has_client_hung_up(self) -> bool:

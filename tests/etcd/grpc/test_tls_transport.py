@@ -125,3 +125,18 @@ async def test_silent_connection_times_out(files, monkeypatch, caplog):
         with closing(writer):
             assert await asyncio.wait_for(reader.read(), 30) == b""
     assert "timed out after 0.01 s" in caplog.text
+
+
+@pytest.mark.parametrize("is_hello_complete", [True, False])
+async def test_queued_connection_times_out_only_after_its_turn(files, monkeypatch, caplog, is_hello_complete):
+    monkeypatch.setattr(limits, "PREFACE_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(handshake_queue, "MAX_HANDSHAKES", 1)
+    hello = client_hello(files)
+    with echo_server(files) as server, ExitStack() as stack:
+        # The newer connections hold the slot until they time out.
+        clients = [stack.enter_context(socket.create_connection(server.address, 30)) for _ in range(3)]
+        for client, data in zip(clients, (hello if is_hello_complete else hello[:9], hello, hello), strict=True):
+            client.sendall(data)
+        responses = [await asyncio.to_thread(stack.enter_context(client.makefile("rb")).read) for client in clients]
+    assert list(map(bool, responses)) == [is_hello_complete, True, True]
+    assert caplog.text.count("timed out") == 3
