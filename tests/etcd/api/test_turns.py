@@ -184,7 +184,7 @@ def test_identical_lists_share_an_encoding_beside_writes(port, shared_list, monk
     encoded_records = []
     monkeypatch.setattr(chunks, "fill_key_value", lambda _, record: encoded_records.append(record))
     calls = [port.start(**shared_list) for _ in range(12)]
-    for _ in range(30):
+    for _ in range(7 if shared_list["limit"] < KEY_COUNT else 18):
         port.step()
         port.node.send("put", "k00", bytes(VALUE_BYTES))
     assert {len(call.response.kvs) for call in calls} == {shared_list["limit"]}
@@ -215,7 +215,7 @@ def test_shared_list_needs_the_permission_at_its_turn(port, shared_list, monkeyp
         is_denied = (operation.start, operation.end) == (b"k", b"l")
         return send(user, op, operation, lambda reply: on_reply(denial if is_denied else reply), *options)
 
-    calls, send = [port.start(**shared_list) for _ in range(6)], port.link.request
+    calls, send = [port.start(port.reader, **shared_list) for _ in range(8)], port.link.request
     while not calls[0].is_done:
         assert port.step() or port.step()
     monkeypatch.setattr(port.link, "request", deny_range)
@@ -238,7 +238,7 @@ def test_cancellation_during_a_response_lets_new_reads_go_first(port):
     older_calls = [port.start() for _ in range(6)]
     port.settle()
     unread.connection.h2.reset_stream(unread.stream_id)
-    newest = port.start()
+    newest = port.start(**ALL_KEYS, limit=KEY_COUNT)
     while not newest.is_done:
         assert port.step() or port.step()
     assert not older_calls[-1].is_done

@@ -57,6 +57,8 @@ SHORT_READ_BYTES = 2 * MIB
 """The largest result in `SHORT_LANE`."""
 MAX_READERS = 2
 """With two, the kv-server reads one page while this process encodes another. More would only delay small requests."""
+REUSE_WEIGHT: Final = 1 / 16
+"""A connection's only reader counts this much against `MAX_READERS` if it reuses a response, which costs little."""
 MAX_BUDGET_BYTES: Final = 64 * MIB
 BUDGET_DIVISOR: Final = 16
 """The budget of a lane is at most this fraction of the node's memory limit."""
@@ -163,8 +165,8 @@ class Lane:
         self._started: dict[Turn, None] = {}
         """The turns that are charged to the budget."""
         self._started_bytes = 0
-        self._readers: dict[Turn, None] = {}
-        """The started turns that do not send yet."""
+        self._readers: dict[Turn, float] = {}
+        """The started turns that do not send yet, each with its weight."""
         self._parked: dict[Turn, None] = {}
         self._deliveries: dict[object, _Delivery] = {}
         """By connection, for those with a turn that sends."""
@@ -289,13 +291,22 @@ class Lane:
         try:
             while (turn := self._select_next()) is not None and (resume := turn.resume) is not None:
                 if turn not in self._started:
-                    self._stop_waiting(turn)
-                    self._add_to_budget(turn)
-                self._readers[turn] = turn.resume = None
+                    self._start_reading(turn)
+                turn.resume = None
                 self._order.charge_page(turn.exchange.connection)
                 resume(None)
         finally:
             self._is_advancing = False
+
+    def _start_reading(self, turn: Turn) -> None:
+        self._stop_waiting(turn)
+        weight = 1.0
+        if turn.ticket is not None and (outcome := turn.ticket.find_outcome()) is not None:
+            turn.held_bytes = outcome.size_bytes
+            if all(reader.exchange.connection is not turn.exchange.connection for reader in self._readers):
+                weight = REUSE_WEIGHT
+        self._readers[turn] = weight
+        self._add_to_budget(turn)
 
     def _select_next(self) -> Turn | None:
         """The turn that may read a page now."""
@@ -305,7 +316,7 @@ class Lane:
             # Two reads of the same range would otherwise take turns at being the largest, and both grow.
             largest = max(self._started, key=lambda turn: turn.held_bytes)
             return largest if largest in paused and paused == readers else None
-        if paused or len(readers) >= MAX_READERS or not self._waiting:
+        if paused or sum(self._readers.values()) + 1 > MAX_READERS or not self._waiting:
             return paused[0] if paused else None
         if (next_turn := next(filter(self._is_within_share, self._order.iterate_in_order()), None)) is None:
             return None
