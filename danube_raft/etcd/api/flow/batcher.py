@@ -40,10 +40,10 @@ class Batcher:
         del self.held[request.id]
 
     def close_window(self, now: float) -> list[PendingRequest]:
-        """Open the next window, and return the held requests, which the caller must remove and send."""
+        """Open the next window, and remove and return the held requests."""
         if self.timer is not None:
             self.timer.cancel()
-        requests, self.timer = list(self.held.values()), None
+        requests, self.held, self.timer = list(self.held.values()), {}, None
         self.window.record_in_flight(len(self.pending_ids))
         self.window.record_batch(len(requests), now)
         if requests and self.timed_request is None:

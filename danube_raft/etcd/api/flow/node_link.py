@@ -141,7 +141,7 @@ class NodeLink:
         self._backlog = Backlog(self._resend)
         self._send_queue = SendQueue()
         self._queued_bytes = 0
-        """The size of the requests that are in a queue. Only `_move` changes it."""
+        """The size of the requests that are in a queue."""
         max_wait_s = config.etcd_batch_max_ms / 1_000
         self._writes = Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_WRITE_WAIT_FRACTION, cpu_times))
         self._reads = Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_READ_WAIT_FRACTION, cpu_times))
@@ -331,7 +331,8 @@ class NodeLink:
         for batcher in self._batchers:
             if batcher is due_batcher or (batcher.held and len(batcher.held) >= batcher.window.target_size):
                 for request in batcher.close_window(monotonic()):
-                    self._move(request, self._send_queue)
+                    request.queue = self._send_queue
+                    self._send_queue.add(request)
         if not self._socket.is_blocked or self._socket.is_writable():
             self._send_frames()
         self._socket.receive()
@@ -343,10 +344,7 @@ class NodeLink:
             live_requests = _deduct_queue_time(frame) if self._socket.is_blocked else frame
             if live_requests and not self._socket.send(user, b"".join([request.packed for request in live_requests])):
                 return
-            self._send_queue.end_turn(user)
-            for request in frame:
-                self._move(request, None)
-                request.packed = b""
+            self._queued_bytes -= self._send_queue.remove_frame(user, frame)
         self._socket.is_blocked = False
 
     # ---------------------------------------------------------------- receiving
@@ -401,9 +399,8 @@ class NodeLink:
     def _fail_all(self) -> None:
         """Fail the requests and watches of a lost connection, but not those that their callbacks start."""
         request_ids, watch_ids = list(self._pending_requests), list(self._watches)
-        for requests in list(self._send_queue.requests_by_user.values()):
-            for request in list(requests.values()):
-                self._move(request, None)
+        while self._send_queue.requests_by_user:
+            self._queued_bytes -= self._send_queue.remove_frame(*self._send_queue.select_frame())
         for request_id in request_ids:
             self.abandon(request_id)
         for watch_id in watch_ids:

@@ -44,6 +44,13 @@ class SendQueue:
             frame.append(request)
         return user, frame
 
-    def end_turn(self, user: bytes) -> None:
-        """Put a user behind the others."""
-        self.requests_by_user.move_to_end(user)
+    def remove_frame(self, user: bytes, frame: list[PendingRequest]) -> int:
+        """Remove the requests of `select_frame`, and put their user behind the others. Returns their size."""
+        requests, size_bytes = self.requests_by_user.pop(user), 0
+        for request in frame:
+            del requests[request.id]
+            request.queue, request.packed = None, b""
+            size_bytes += request.size_bytes
+        if requests:
+            self.requests_by_user[user] = requests
+        return size_bytes
