@@ -82,12 +82,13 @@ class Cluster:
 
     def start(self, *hosts: Host) -> None:
         """Start nodes, without waiting for them."""
+        # Where Linux shares the CPUs by session, thousands of client threads then cannot starve a node.
         for host in hosts:
             if isinstance(self._program, Release):
                 variables = self._program.variables | self._build_variables(host)
-                host.spawn([*COMMAND, "node", "start"], build_environment(variables))
+                host.spawn(["setsid", *COMMAND, "node", "start"], build_environment(variables))
             else:
-                host.spawn([self._program, *format_flags(host.flags)], build_environment({}))
+                host.spawn(["setsid", self._program, *format_flags(host.flags)], build_environment({}))
 
     def _build_variables(self, host: Host) -> dict[str, str]:
         settings = self._settings | {

@@ -17,6 +17,7 @@ The exit code is 1 if this checkout loses a lease or leaves a phase unfinished.
 from __future__ import annotations
 
 import argparse
+import compileall
 import itertools
 import shutil
 import subprocess
@@ -146,6 +147,7 @@ def _plan_runs(
     nodes: dict[str, NodeProgram] = {DANUBE: CHECKOUT}
     if RELEASE in options.stores:
         nodes[RELEASE] = extract_release(options.release, release_dir)
+        compileall.compile_dir(release_dir, quiet=1)  # Compiling would add to the memory of the empty nodes.
     if ETCD in options.stores:
         nodes[ETCD] = build.build_go_program("server")
     for case, store in itertools.product(cases, options.stores):
