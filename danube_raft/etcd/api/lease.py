@@ -28,7 +28,7 @@ from danube_raft.etcd.api.records import EtcdError, server_error, to_etcd_lease_
 from danube_raft.etcd.api.service import NODE_REQUEST_TIMEOUT_MS, Client, NodeRequest, Procedure
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.kv.limits import LEASE_PAGE_SIZE
-from danube_raft.node.renewal_delay import choose_renewal_delay_ms
+from danube_raft.node.renewal_delay import HoldBackoff, choose_renewal_delay_ms
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import REPLY_RESULT, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
@@ -151,6 +151,7 @@ class KeepAliveCalls:
         self._ready_streams: dict[Client, dict[KeepAlive, None]] = {}
         """The calls that wait for the start of their next round, as ordered sets."""
         self._activities: WeakKeyDictionary[object, ConnectionActivity] = WeakKeyDictionary()
+        self._backoff = HoldBackoff()
         self._started_at = -math.inf
         self._starts_at = math.inf
         self._timer: asyncio.Handle | None = None
@@ -166,6 +167,8 @@ class KeepAliveCalls:
         self._ready_streams.setdefault(client, {})[stream] = None
         now = monotonic()
         delay_s = max(0.0, min(max_delay_s, self._started_at + ROUND_INTERVAL_S - now))
+        if not self._backoff.try_hold(delay_s, now, joins_hold=now < self._starts_at < math.inf):
+            delay_s = 0.0
         if now + delay_s < self._starts_at:
             if self._timer is not None:
                 self._timer.cancel()

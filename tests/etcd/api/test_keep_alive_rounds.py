@@ -17,13 +17,13 @@ PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 class Fleet:
     """Calls that have each renewed a lease at time 0, and their event loop. The node responds immediately."""
 
-    def __init__(self, monkeypatch, ttl_s=10, shares_connection=False):
+    def __init__(self, monkeypatch, ttl_s=10, shares_connection=False, size=20):
         monkeypatch.setattr(lease_service, "monotonic", lambda: self.now)
         monkeypatch.setattr(lease_service, "asyncio", SimpleNamespace(get_running_loop=lambda: self))
         self.now, self.ttl_s, self.timer, self.renewed_at = 0, ttl_s, [], {}
         first_call = FakeNodeCall(PATH)
         self.requests = first_call.link.requests
-        self.calls = {lease: copy.copy(first_call) for lease in range(1, 21)}
+        self.calls = {lease: copy.copy(first_call) for lease in range(1, size + 1)}
         for lease, call in self.calls.items():
             call.client = call.client if shares_connection else Client(call.router.serve)
             call.stream_id = call.client.request(headers=tuple((dict(REQUEST) | {":path": PATH}).items()), end=False)
@@ -72,3 +72,13 @@ async def test_closed_loop_and_urgent_renewals_do_not_wait(monkeypatch, at, opti
     for lease in fleet.calls:
         fleet.renew(lease, at)
         assert fleet.renewed_at[lease] == at
+
+
+async def test_closed_loop_over_many_connections_recovers_from_a_pause(monkeypatch):
+    fleet = Fleet(monkeypatch, ttl_s=600, size=50)
+    fleet.run_until(5)
+    for lease in [*fleet.calls] * 3:
+        fleet.renew(lease, fleet.now + 0.001)
+        if fleet.timer:
+            fleet.run_until(fleet.timer[0][0])
+    assert 5 < min(fleet.renewed_at.values()) < fleet.now < 5.8

@@ -76,3 +76,26 @@ def test_urgent_renewal_does_not_wait(node, pause_ms, options):
     node.advance(pause_ms)
     renew(node, 1, **options)
     assert len(commit_proposals(node)) == 1
+
+
+def test_closed_loop_over_many_connections_rarely_waits(node):
+    wait_count = 0
+    for client in CLIENTS[:50]:
+        renew(node, client)
+        if not commit_proposals(node):
+            wait_count += 1
+            node.advance(MAX_DELAY_MS)
+            assert commit_proposals(node)
+    assert wait_count == 2
+
+
+@pytest.mark.parametrize("seed", series(1, long=10))
+def test_random_arrivals_share_entries(node, seed):
+    """300 clients with a TTL of 10 s send a renewal every 11 ms on average."""
+    rng, first_index = random.Random(seed), node.machine.applied_index
+    for client in CLIENTS[:150]:
+        renew(node, client)
+        for _ in range(round(rng.expovariate(1 / 11))):
+            node.advance(1)
+            commit_proposals(node)
+    assert node.machine.applied_index - first_index < 100

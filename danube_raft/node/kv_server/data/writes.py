@@ -28,6 +28,7 @@ from danube_raft.node.kv_server.data.batch_queue import Batch, BatchQueue, OnApp
 from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.data.renewals import RenewalPacer
 from danube_raft.node.kv_server.service import Replica, Service, Stage
+from danube_raft.node.renewal_delay import HoldBackoff
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.cluster_operations import RejectOp
@@ -84,6 +85,7 @@ class WriteService(Service):
         self._node_id, self._boot_epoch = replica.identity.node_id, replica.identity.boot_epoch
         self._completed_batches: list[Batch] = []
         self._renewal_pacer = RenewalPacer()
+        self._hold_backoff = HoldBackoff()
         self._last_applied_at = 0
 
     def write(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
@@ -96,6 +98,8 @@ class WriteService(Service):
         machine = self._replica.machine
         cluster_time_ms = machine.cluster_ms + now - self._last_applied_at
         delay_ms = self._renewal_pacer.choose_delay_ms(request, machine, cluster_time_ms, now)
+        if not self._hold_backoff.try_hold(delay_ms, now, joins_hold=self.batches.is_holding(now)):
+            delay_ms = 0
         self.write(request, now)
         self.batches.hold_last_command(now + delay_ms)
 
