@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 
 MAX_RECORD_BYTES = 16_384
 """The most plaintext in one TLS record (RFC 8446, section 5.1)."""
+LINGER_S = 1.0
+"""How long a closing connection waits for the client to close its side."""
 
 
 class TlsSession(NamedTuple):
@@ -30,10 +32,13 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def __init__(self, transport: asyncio.Transport, session: TlsSession, protocol: asyncio.Protocol) -> None:
         self._transport, self._protocol = transport, protocol
         self._ssl_object, self._incoming, self._outgoing = session
+        self._linger_timer: asyncio.TimerHandle | None = None
 
     # ---------------------------------------------------------------- called by the socket's transport
 
     def data_received(self, data: bytes) -> None:
+        if self._linger_timer is not None:
+            return
         records: list[bytes] = []
         try:
             is_open = self._decrypt(data, records)
@@ -46,6 +51,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._protocol.data_received(b"".join(records))
         if not is_open:
             self.close()
+            self._transport.close()
 
     def _decrypt(self, data: bytes, records: list[bytes]) -> bool:
         """Append the complete records. Returns False if the client has closed the session. Raises SSLError."""
@@ -62,6 +68,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return True
 
     def connection_lost(self, error: Exception | None) -> None:
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
         protocol, self._protocol = self._protocol, asyncio.Protocol()
         protocol.connection_lost(error)
 
@@ -74,6 +82,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     # ---------------------------------------------------------------- called by the protocol
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self._linger_timer is not None:
+            return
         records, view = [], memoryview(data)
         try:
             for offset in range(0, len(data), MAX_RECORD_BYTES):
@@ -85,21 +95,35 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._transport.write(b"".join(records))
 
     def close(self) -> None:
-        """Send close_notify after the buffered output, without waiting for the client's (RFC 8446, section 6.1)."""
+        """Send close_notify after the buffered output, and discard input until the client closes its side.
+
+        A closed socket responds to input with a reset, which discards the output that the client has not received.
+        """
         if not self.is_closing():
+            self._linger()
             with suppress(ssl.SSLError):
                 self._ssl_object.unwrap()
             self._transport.write(self._outgoing.read())
-            self._transport.close()
+            self._transport.resume_reading()
+            try:
+                self._transport.write_eof()
+            except OSError:
+                self.abort()
+
+    def _linger(self) -> None:
+        """Close the socket `LINGER_S` after the write buffer is found empty."""
+        callback = self._linger if self.get_write_buffer_size() else self._transport.close
+        self._linger_timer = asyncio.get_running_loop().call_later(LINGER_S, callback)
 
     def abort(self) -> None:
         self._transport.abort()
 
     def is_closing(self) -> bool:
-        return self._transport.is_closing()
+        return self._linger_timer is not None or self._transport.is_closing()
 
     def pause_reading(self) -> None:
-        self._transport.pause_reading()
+        if self._linger_timer is None:
+            self._transport.pause_reading()
 
     def resume_reading(self) -> None:
         self._transport.resume_reading()

@@ -14,7 +14,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.config.tls.certificates import server_context
-from danube_raft.etcd.grpc import handshake_queue, limits
+from danube_raft.etcd.grpc import handshake_queue, limits, tls_transport
 from danube_raft.etcd.grpc.listener import Listener
 from tests.support.credentials.certificates import client_context, issue, settings
 
@@ -29,7 +29,7 @@ def files(tmp_path_factory):
 
 
 @contextmanager
-def echo_server(files, version="TLS1.3"):
+def echo_server(files, version="TLS1.3", on_connection=lambda _: None):
     context = server_context(Config(**settings(files), tls_max_version=version))
     bound_socket = socket.create_server(("127.0.0.1", 0))
     server = SimpleNamespace(address=bound_socket.getsockname(), handshake_count=0, closed=asyncio.Event())
@@ -38,6 +38,7 @@ def echo_server(files, version="TLS1.3"):
         def connection_made(self, transport):
             self.data_received = transport.write
             server.session = weakref.ref(transport.get_extra_info("ssl_object"))
+            on_connection(transport)
 
         def connection_lost(self, _error):
             server.closed.set()
@@ -140,3 +141,29 @@ async def test_queued_connection_times_out_only_after_its_turn(files, monkeypatc
         responses = [await asyncio.to_thread(stack.enter_context(client.makefile("rb")).read) for client in clients]
     assert list(map(bool, responses)) == [is_hello_complete, True, True]
     assert caplog.text.count("timed out") == 3
+
+
+@pytest.mark.parametrize(("size", "linger_s"), [(1 << 20, 60), (0, 0.01)])
+async def test_close_delivers_all_output_and_ends_on_eof_or_timeout(files, monkeypatch, size, linger_s):
+    monkeypatch.setattr(tls_transport, "LINGER_S", linger_s)
+
+    def respond(transport):
+        transport.pause_reading()
+        transport.write(bytes(size))
+        transport.close()
+
+    def read_while_sending():
+        client.settimeout(8)
+        client.connect(server.address)
+        received_bytes = 0
+        while data := client.recv(1 << 16):
+            received_bytes += len(data)
+            client.sendall(b"window update")
+        return received_bytes
+
+    client = client_context(files, "broker").wrap_socket(socket.socket(), server_hostname="localhost")
+    with client, echo_server(files, on_connection=respond) as server:
+        assert await asyncio.to_thread(read_while_sending) == size
+        if size:
+            client.close()
+        await asyncio.wait_for(server.closed.wait(), 8)
