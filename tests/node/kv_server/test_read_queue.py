@@ -1,5 +1,7 @@
 """Under any read load, the kv-server's event-loop iterations stay short and no client starves."""
 
+import random
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -218,3 +220,24 @@ def test_concurrent_admin_queries_share_one_consensus_request():
         node.settle()
         assert [reply[2] for reply in node.replies[ENVELOPE]] == [0] * 1_000
         assert {kind.__name__: count for kind, count in node.sent.items()}[message_name] == 1
+
+
+def test_owners_are_counted_once_while_reads_move_between_queues():
+    node, rng = node_with_keys(0, waiting_max_commands=40, turn_work_max=100), random.Random(0)
+    limit = node.kv._read_queue.limit
+
+    def send_reads(count):
+        for _ in range(count):
+            request = pack_request("get", 1, "/k", consistency=rng.choice(("stale", "linearizable")))
+            send_body(node, (b"%d" % rng.randrange(9), b""), request)
+
+    send_reads(30)
+    usage = limit.usage_by_owner
+    for _ in range(20):
+        node.step(KV)
+        send_reads(5)
+        assert limit.usage_by_owner is usage
+        owners = Counter(request.owner for queue in limit.queues for request in queue.waiters())
+        assert {owner: count for owner, (count, _) in usage.items()} == owners
+    node.settle()
+    assert limit.usage_by_owner is None

@@ -1,14 +1,12 @@
 """A node sends heartbeats only while it is up to date, and confirms that once for all clients."""
 
-from unittest.mock import patch
-
 import pytest
 
 from danube_raft.node.handler import CLIENTS, ClientDisconnected
-from danube_raft.node.kv_server.clients.queues import PendingRequests
 from danube_raft.wire import local
 from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, HEARTBEAT_STREAM_MS
 from tests.support.stepped.stepped_kv import ENVELOPE, SteppedKv, put
+from tests.support.suite.line_counter import count_executed_lines
 
 
 @pytest.fixture
@@ -90,11 +88,17 @@ def test_slow_round_still_serves_long_intervals(node):
     assert not node.replies(1)
 
 
-def test_check_does_not_visit_the_checks_that_wait(node):
-    with patch.object(PendingRequests, "pop_matching", autospec=True, side_effect=PendingRequests.pop_matching) as scan:
-        for request_id in range(2, 50):
-            node.send_and_run("get", request_id, "/k", consistency="linearizable")
-    assert scan.call_count <= 1
+@pytest.mark.parametrize("read_index", [-1, 99], ids=["no leader", "stalled apply"])
+def test_check_does_not_visit_the_checks_that_wait(node, read_index):
+    request_ids = iter(range(2, 200))
+
+    def check():
+        node.send_and_run("get", next(request_ids), "/k", consistency="linearizable")
+        node.receive_from_consensus(local.ReadReady(node.pop_sent(local.ReadIndex)[-1].id, read_index))
+
+    costs = [count_executed_lines(check) for _ in range(100)]
+    assert costs[-1] <= 1.1 * costs[5]
+    node.send_and_run("get", 200, "/k", consistency="linearizable")
     node.receive_from_consensus(local.ReadReady(node.pop_sent(local.ReadIndex)[-1].id, 0))
     assert node.replies(2)
     assert node.replies(49)

@@ -89,17 +89,20 @@ class QueueLimit:
         count, size = usage_by_owner.get(request.owner, (0, 0))
         usage_by_owner[request.owner] = (count + 1, size + request.size)
 
-    def release(self, request: ClientRequest) -> None:
-        """Account for a request that has passed `check` and left its queue.
+    def reserve(self, request: ClientRequest) -> None:
+        """Account for a request that enters a queue without a reservation from `check`."""
+        if self.usage_by_owner is not None:
+            self._add_to_owner_usage(self.usage_by_owner, request)
 
-        With several queues the owners are recounted, because requests move between the queues without a check.
-        """
-        if self.usage_by_owner is None or len(self.queues) > 1:
-            self.usage_by_owner = None
+    def release(self, request: ClientRequest) -> None:
+        """Account for a request that has left its queue."""
+        if self.usage_by_owner is None:
             return
         count, size = self.usage_by_owner.pop(request.owner)
         if count > 1:
             self.usage_by_owner[request.owner] = (count - 1, size - request.size)
+        elif not self.usage_by_owner:
+            self.usage_by_owner = None
 
     def invalidate_owner_usage(self) -> None:
         """Invalidate the per-owner counts after requests have left a queue."""

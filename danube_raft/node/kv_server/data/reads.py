@@ -23,6 +23,7 @@ queue of a heavy one. A connection without a user counts as a user of its own.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Hashable, Mapping
 from typing import Final, NamedTuple
 
@@ -30,13 +31,14 @@ from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv import reads as pages
 from danube_raft.node.fair_queue import FairQueue
-from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
+from danube_raft.node.kv_server.clients.queues import QueueLimit
 from danube_raft.node.kv_server.clients.requests import (
     STAGE_APPLY,
     STAGE_READ_INDEX,
     STAGE_WAITING_FOR_REVISION,
     ClientRequest,
 )
+from danube_raft.node.kv_server.data.read_waiters import ReadBarrier, ReadWaiters
 from danube_raft.node.kv_server.data.watch_heartbeats import WatchHeartbeats
 from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, MIN_REVISION_NUMBER, OP, STALE
@@ -53,13 +55,6 @@ READ_INDEX_RETRY_MS = 200
 MAX_DEADLINE_MARGIN_MS = 100
 """While other reads are queued, a read needs this time or a tenth of its timeout left. An overloaded node would
 otherwise serve every read at the last moment, and no response would arrive in time."""
-
-ReadBarrier = tuple[int, int, bool]
-"""The revision and the round ID that a read waits for, each 0 if it does not apply, and whether the round's commit
-index is sufficient."""
-_BARRIER_REVISION_FIELD: Final = 0
-_BARRIER_READ_INDEX_ID_FIELD: Final = 1
-_BARRIER_SKIPS_OFFERS_FIELD: Final = 2
 
 ReadHandler = Callable[[ClientRequest, int], None]
 """Serves a request at the given time and reports its cost to `spend_budget`.
@@ -138,7 +133,7 @@ class ReadQueue(Service):
     def serve(self, request: ClientRequest, read_handler: ReadHandler, now: int) -> None:
         """Serve or queue a new request. Raises Overloaded, and any error of `read_handler`."""
         if self._requests_by_user or self._is_budget_spent():
-            self.limit.check(request)
+            self.limit.check(request, reserve=False)
             self.add(request, read_handler)
         else:
             read_handler(request, now)
@@ -170,6 +165,7 @@ class ReadQueue(Service):
         self._users.push(user, user, first_cost)
         self.waiting_commands += 1
         self.waiting_bytes += request.size
+        self.limit.reserve(request)
         self.wake()
 
     def tick(self, now: int) -> None:
@@ -191,7 +187,7 @@ class ReadQueue(Service):
         request, read_handler = requests.pop()
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
-        self.limit.invalidate_owner_usage()
+        self.limit.release(request)
         work_units_before, bytes_before = self._work_budget_left, self._response_budget_bytes
         if request.envelope[0] not in self._closed_connections:
             try:
@@ -222,9 +218,9 @@ class ReadService(Service):
         self._replica = replica
         self._read_queue = read_queue
         self._page_limits = pages.PageLimits(config.page_max_records, config.page_max_bytes)
-        self._pending_reads: PendingRequests[ReadBarrier] = PendingRequests(read_queue.limit)
-        self._scanned_revision = 0
-        """No pending read waits only for a revision up to this one."""
+        self._pending_reads = ReadWaiters(read_queue.limit)
+        self._checked_index = self._first_unchecked_round_id = 0
+        """Earlier rounds have no ready reads while `_checked_index` is the applied index."""
         self._next_read_index_id = 1
         """ID of the unsent round, which new reads join."""
         self._is_next_round_needed = False
@@ -293,8 +289,7 @@ class ReadService(Service):
         return bool(self._confirmed_rounds) and round_id <= self._confirmed_rounds[-1].round_id
 
     def _has_unconfirmed_reads(self) -> bool:
-        barriers = self._pending_reads.keys()
-        return any(round_id and not self._is_confirmed(round_id) for _, round_id, _ in barriers)
+        return not all(map(self._is_confirmed, self._pending_reads.outer_round_ids()))
 
     def _send_read_index(self, now: int) -> None:
         self._replica.send(ReadIndex(self._next_read_index_id))
@@ -325,38 +320,32 @@ class ReadService(Service):
 
     def _drop_rounds_without_reads(self) -> None:
         """Bound the confirmed rounds while apply is stalled."""
-        barriers = self._pending_reads.keys()
-        oldest_round_id = min((round_id for _, round_id, _ in barriers if round_id), default=self._next_read_index_id)
+        oldest_round_id = min(self._pending_reads.outer_round_ids(), default=self._next_read_index_id)
         oldest_round_id = min(oldest_round_id, self.heartbeats.round_id or oldest_round_id)
-        self._confirmed_rounds = [each for each in self._confirmed_rounds if each.round_id >= oldest_round_id]
+        del self._confirmed_rounds[: self._count_rounds_before(oldest_round_id)]
+
+    def _count_rounds_before(self, round_id: int) -> int:
+        return bisect_left(self._confirmed_rounds, (round_id,))
 
     def _serve_ready_reads(self, now: int) -> None:
         machine, confirmed_rounds = self._replica.machine, self._confirmed_rounds
         applied_round_id = committed_round_id = 0
-        for confirmed_round in confirmed_rounds:
+        first_round_id = self._first_unchecked_round_id if machine.applied_index == self._checked_index else 0
+        self._checked_index, self._first_unchecked_round_id = machine.applied_index, self._first_open_round_id
+        for confirmed_round in confirmed_rounds[self._count_rounds_before(first_round_id) :]:
             if confirmed_round.read_index <= machine.applied_index:
                 applied_round_id = committed_round_id = confirmed_round.round_id
             elif confirmed_round.commit_index <= machine.applied_index:
                 committed_round_id = confirmed_round.round_id
         revision, slow_log = machine.revision, self._replica.slow_log
-        if not committed_round_id and revision == self._scanned_revision:
-            # Without a leader, each new read would otherwise visit all that wait.
-            return
-        self._scanned_revision = revision
-        for (_, round_id, _), request in self._pending_reads.pop_matching(
-            lambda barrier: (
-                barrier[_BARRIER_REVISION_FIELD] <= revision
-                and barrier[_BARRIER_READ_INDEX_ID_FIELD]
-                <= (committed_round_id if barrier[_BARRIER_SKIPS_OFFERS_FIELD] else applied_round_id)
-            )
-        ):
+        for (_, round_id, _), request in self._pending_reads.pop_ready(revision, applied_round_id, committed_round_id):
             if now - request.arrived_at >= slow_log.threshold_ms:
                 slow_log.record(request.fields[OP], request.arrived_at, now, self._list_stages(round_id, now))
             self._read_queue.resume(request, self._serve_read, now)
         if 0 < self.heartbeats.round_id <= applied_round_id:
             self.heartbeats.complete_rounds(applied_round_id, now)
         if applied_round_id:
-            self._confirmed_rounds = [each for each in confirmed_rounds if each.round_id > applied_round_id]
+            del confirmed_rounds[: self._count_rounds_before(applied_round_id + 1)]
         if committed_round_id > applied_round_id:
             self._drop_rounds_without_reads()
 
@@ -364,7 +353,7 @@ class ReadService(Service):
         """Return the stages of a read that is served now, each with its end time."""
         if not round_id:
             return ((STAGE_WAITING_FOR_REVISION, now),)
-        confirmed_at = next(each.confirmed_at for each in self._confirmed_rounds if each.round_id >= round_id)
+        confirmed_at = self._confirmed_rounds[self._count_rounds_before(round_id)].confirmed_at
         return (STAGE_READ_INDEX, confirmed_at), (STAGE_APPLY, now)
 
     def _fail_timed_out_read(self, barrier: ReadBarrier, request: ClientRequest, now: int) -> None:
