@@ -206,6 +206,7 @@ class TxnDraft:
 
     _handlers: ClassVar[Handlers[TxnDraft]] = {}
     """The handler of each step. Bound methods would put every draft in a reference cycle."""
+    _is_replicated: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -456,19 +457,22 @@ class TxnDraft:
     def _iter_candidates(self, step: RangeStep, span: Span) -> Iterator[Record]:
         """Yield at least the records that decide the result of a range, in the order of a scan.
 
-        etcd's lock recipes read the oldest or newest key of a queue, which the index finds. The skipped keys count
-        towards the read limit, because a replica of another release may scan them and must get the same result.
+        etcd's lock recipes read the oldest or newest key of a queue, which the index finds. In apply, the skipped keys
+        count towards the read limit, because a replica of another release may scan them and must get the same result.
+        Otherwise they count only if this step had to index them.
         """
         if (
             (step.order, step.limit, step.revision) == ("create_revision", 1, None)
             and not (step.min_mod_revision or step.max_mod_revision or step.min_create_revision)
             and not (self._deleted_spans or self._deleted_keys.count(span))
             and self._lock_index is not None
-            and (queue := self._lock_index.find_long_queue(self._history, span)) is not None
         ):
-            keys = queue.find_ends(step.max_create_revision or MAX_INTEGER)
-            self._consume_read_budget(0, len(queue) - len(keys))
-            return filter(None, map(self._current_record, merge(sorted(keys), self._created_keys.keys(span))))
+            sorted_before = self._lock_index.sorted_key_count
+            if (queue := self._lock_index.find_long_queue(self._history, span)) is not None:
+                keys = queue.find_ends(step.max_create_revision or MAX_INTEGER)
+                if self._is_replicated or self._lock_index.sorted_key_count > sorted_before:
+                    self._consume_read_budget(0, len(queue) - len(keys))
+                return filter(None, map(self._current_record, merge(sorted(keys), self._created_keys.keys(span))))
         return self._iter_records(span, step.revision, step.descending and step.order == "key")
 
     def _count(self, span: Span, revision: int | None) -> int:
@@ -547,6 +551,8 @@ class TxnDraft:
 
 class ReadTxnDraft(TxnDraft):
     """A read-only transaction. It is not replicated, so its limits and methods do not depend on the feature level."""
+
+    _is_replicated = False
 
     def __init__(
         self, history: History, max_count_keys: int, max_bytes: int | None, lock_index: LockIndex | None

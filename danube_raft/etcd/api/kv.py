@@ -50,7 +50,7 @@ from danube_raft.wire.declarations import Operation, ResultT
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, CompactOp, DeleteOp, DeletePrefixOp, GetOp, PutOp, RangeOp
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES
 from danube_raft.wire.records import CREATE_REVISION, KEY, MOD_REVISION, RECORD_FIELDS, VALUE, WireRecord
-from danube_raft.wire.transactions import DeleteRangeStep, PutStep, TxnOp
+from danube_raft.wire.transactions import DeleteRangeStep, PutStep, RangeStep, ReadTxnOp, TxnOp
 
 ETCD_SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
 """The field name of each value of etcd's `SortTarget` enum."""
@@ -77,6 +77,8 @@ def read_range(request: Any) -> Procedure:
         if has_result(reply):
             return with_header(_get_response(request, GetOp.read_result(reply[REPLY_RESULT:]).record), reply)
         return (yield from read_in_pages(partial(read_range_at, request), consistency, reply))
+    if _selects_queue_end(request) and (queue_end := (yield from _read_queue_end(request, consistency))) is not None:
+        return queue_end
     range_op = _first_page_op(request, revision, turns.SMALL_READ_BYTES)
     reply = yield NodeRequest(range_op, consistency)
     if has_result(reply):
@@ -84,6 +86,42 @@ def read_range(request: Any) -> Procedure:
     ticket = ListTicket(request.SerializeToString(), range_op, reply)
     response = yield from read_short_list(ticket, consistency, partial(_encode_list, request, range_op))
     return response or (yield from read_in_pages(partial(read_range_at, request), consistency, reply, ticket))
+
+
+def _selects_queue_end(request: Any) -> bool:
+    """Whether a range asks for the oldest or newest key of a prefix, as etcd's lock and election recipes do."""
+    return (
+        (request.limit, ETCD_SORT_TARGETS[request.sort_target], request.revision) == (1, "create_revision", 0)
+        and not (request.min_mod_revision or request.max_mod_revision or request.min_create_revision)
+        and request.max_create_revision >= 0
+        and not request.count_only
+        and _is_prefix_range(request)
+    )
+
+
+def _read_queue_end(request: Any, consistency: str) -> Reading[Any]:
+    """Read through a transaction, which uses the node's lock index. Returns None unless it is a small read."""
+    start, end = key_range(request)
+    step = RangeStep(
+        prefix=b"",
+        start=start,
+        end=end,
+        limit=1,
+        keys_only=request.keys_only,
+        order="create_revision",
+        descending=request.sort_order == SORT_DESCENDING,
+        max_create_revision=positive_or_none(request.max_create_revision),
+        total=True,
+    )
+    reply = yield NodeRequest(ReadTxnOp((), (step.to_step(),), (), turns.SMALL_READ_BYTES), consistency)
+    if not has_result(reply):
+        return None
+    (step_result,) = ReadTxnOp.read_result(reply[REPLY_RESULT:]).step_results or ()
+    result = step.read_result(step_result)
+    response = messages.RangeResponse(count=result.total, more=result.has_more)
+    for record in result.records:
+        _add_record(response, record, request.keys_only)
+    return with_header(response, reply)
 
 
 def _encode_list(request: Any, range_op: RangeOp, reply: WireReply) -> Reading[ChunkedMessage]:
