@@ -17,6 +17,7 @@ import pytest
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
 from danube_raft.client.aio import lease as async_lease
 from danube_raft.client.aio import pool as async_pool
+from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.link import ForkGuard
 from tests.support.nodes.real_node import RealNode, run_command, until
 
@@ -70,7 +71,7 @@ class SlowStore:
 
     def __init__(self):
         self._pool = SimpleNamespace(owner=ForkGuard(), check_loop=lambda: None, revoke_tasks={})
-        self._timeout_ms = 5_000
+        self._timeout_ms, self._endpoints = 5_000, Endpoints.parse("a:1")
         self.renewed = asyncio.Event()
 
     async def _call(self, _grant):

@@ -5,7 +5,8 @@
 //! response that was lost.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::future::Future;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -25,8 +26,8 @@ use crate::wire::zmtp::{perform_handshake, Failure, Reader, Writer};
 use crate::wire::{Response, MAX_FRAME_BYTES, MAX_FRAME_REQUESTS};
 
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Includes the handshake, which may wait behind those of a whole fleet. A new connection would queue up again.
-const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Errors name a DNS lookup that has been running for this long. A lookup has no timeout, and outlives its request.
 const SLOW_LOOKUP_DURATION: Duration = Duration::from_millis(100);
 /// A connection is considered lost when the peer has been unreachable for this long.
@@ -70,6 +71,37 @@ pub(crate) struct Message {
     pub notifier: Sender<Notification>,
 }
 
+/// The handshake timeout of one endpoint. It starts short, because a load balancer may have picked a frozen node. It
+/// doubles after each timeout, because a handshake may wait behind those of a whole fleet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HandshakeTimeout {
+    slack: Duration,
+    /// The number of timeouts since the last successful handshake.
+    count: Arc<AtomicU32>,
+}
+
+impl HandshakeTimeout {
+    pub fn with_slack(&self, slack: Duration) -> HandshakeTimeout {
+        HandshakeTimeout {
+            slack,
+            count: self.count.clone(),
+        }
+    }
+
+    /// Returns `None` if the handshake times out. Concurrent timeouts count once.
+    async fn run<T>(&self, handshake: impl Future<Output = Result<T, Failure>>) -> Option<Result<T, Failure>> {
+        let count = self.count.load(Ordering::Relaxed);
+        let limit = (HANDSHAKE_TIMEOUT_MIN + self.slack).saturating_mul(2_u32.saturating_pow(count));
+        let result = timeout(limit.min(MAX_HANDSHAKE_TIMEOUT), handshake).await.ok();
+        match result {
+            None => self.count.store(count.saturating_add(1), Ordering::Relaxed),
+            Some(Ok(_)) => self.count.store(0, Ordering::Relaxed),
+            Some(Err(_)) => {}
+        }
+        result
+    }
+}
+
 /// A handle to a connection's send queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
@@ -86,7 +118,13 @@ struct ConnectProgress {
 
 impl Connection {
     /// Spawns the connection's task, which keeps `io_thread` running until the last queued message is sent.
-    pub fn open(endpoint: Arc<str>, keyring: Arc<Keyring>, batching: Arc<Batching>, io_thread: IoThread) -> Connection {
+    pub fn open(
+        endpoint: Arc<str>,
+        keyring: Arc<Keyring>,
+        handshake_timeout: HandshakeTimeout,
+        batching: Arc<Batching>,
+        io_thread: IoThread,
+    ) -> Connection {
         let (queue, messages) = unbounded_channel();
         let connection = Connection {
             queue,
@@ -95,7 +133,7 @@ impl Connection {
         };
         let progress = connection.progress.clone();
         tokio::spawn(async move {
-            run_connection(endpoint, keyring, &batching, messages, &progress).await;
+            run_connection(endpoint, keyring, handshake_timeout, &batching, messages, &progress).await;
             drop(io_thread);
         });
         connection
@@ -129,6 +167,7 @@ impl Connection {
 async fn run_connection(
     endpoint: Arc<str>,
     keyring: Arc<Keyring>,
+    handshake_timeout: HandshakeTimeout,
     batching: &Batching,
     mut messages: UnboundedReceiver<Message>,
     progress: &ConnectProgress,
@@ -136,7 +175,7 @@ async fn run_connection(
     let pending_requests = PendingRequests::default();
     // The first message of the next frame.
     let mut deferred_message = None;
-    let failure = match connect(&endpoint, &keyring, progress).await {
+    let failure = match connect(&endpoint, &keyring, &handshake_timeout, progress).await {
         Ok((writer, reader)) => {
             progress.has_connected.store(true, Ordering::Relaxed);
             tokio::select! {
@@ -168,6 +207,7 @@ async fn run_connection(
 async fn connect(
     endpoint: &Arc<str>,
     keyring: &Keyring,
+    handshake_timeout: &HandshakeTimeout,
     progress: &ConnectProgress,
 ) -> Result<(Writer, Reader), Failure> {
     let addresses = lookup_host(&**endpoint).await.map_err(|error| {
@@ -187,17 +227,17 @@ async fn connect(
                     .await
                     .map_err(|_| timeout_failure())??;
                 configure_socket(&stream)?;
-                perform_handshake(stream, key, key_source).await
+                let handshake = perform_handshake(stream, key, key_source);
+                handshake_timeout.run(handshake).await.ok_or_else(timeout_failure)?
             })
         })
         .collect();
     if connect_attempts.is_empty() {
         return Err(Failure::Lost(format!("{endpoint} did not resolve to any address")));
     }
-    let failure = match timeout(MAX_CONNECT_TIMEOUT, select_ok(connect_attempts)).await {
-        Ok(Ok((halves, _))) => return Ok(halves),
-        Ok(Err(failure)) => failure,
-        Err(_) => timeout_failure(),
+    let failure = match select_ok(connect_attempts).await {
+        Ok((halves, _)) => return Ok(halves),
+        Err(failure) => failure,
     };
     match (failure, key) {
         (Failure::AuthFailed(cause), Some(key)) => {
@@ -346,7 +386,13 @@ pub(crate) mod tests {
 
     fn open(endpoint: &str) -> Connection {
         let keyring = Arc::new(Keyring::new(KeySource::Nothing).unwrap());
-        Connection::open(endpoint.into(), keyring, Arc::default(), IoThread::default())
+        Connection::open(
+            endpoint.into(),
+            keyring,
+            HandshakeTimeout::default(),
+            Arc::default(),
+            IoThread::default(),
+        )
     }
 
     fn message(id: u64, size: usize, inbox: &Inbox<Notification>) -> Message {
@@ -371,6 +417,20 @@ pub(crate) mod tests {
             }
         };
         timeout(WAIT_LIMIT, poll).await.expect("no notification arrived")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn handshake_timeout_doubles_until_a_handshake_succeeds() {
+        let shared_timeout = HandshakeTimeout::default();
+        for (slack_s, limits_s) in [(0, [2, 4, 8, 10]), (1, [3, 6, 10, 10])] {
+            for limit_s in limits_s {
+                let handshake_timeout = shared_timeout.with_slack(Duration::from_secs(slack_s));
+                let started_at = Instant::now();
+                assert!(handshake_timeout.run::<()>(std::future::pending()).await.is_none());
+                assert_eq!(started_at.elapsed().as_secs(), limit_s);
+            }
+            assert!(shared_timeout.run(async { Ok(()) }).await.is_some());
+        }
     }
 
     #[tokio::test]

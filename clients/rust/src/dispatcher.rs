@@ -16,7 +16,7 @@ use crate::attempt::Attempt;
 use crate::batching::Batching;
 use crate::call::{Call, Reply, Request, CONNECT_TIMEOUT};
 use crate::check_state::WatchChecks;
-use crate::connection::{Connection, ExpectedResponses, Message, Notification, SendToken};
+use crate::connection::{Connection, ExpectedResponses, HandshakeTimeout, Message, Notification, SendToken};
 use crate::endpoints::{choose_cluster, EndpointStatus, Endpoints};
 use crate::error::{Error, Reason, Result};
 use crate::inbox::Inbox;
@@ -62,6 +62,7 @@ pub(crate) struct Dispatcher {
     keyring: Arc<Keyring>,
     batching: Arc<Batching>,
     connections: Mutex<HashMap<Arc<str>, Vec<Connection>>>,
+    handshake_timeouts: Mutex<HashMap<Arc<str>, HandshakeTimeout>>,
     /// Held during cluster discovery. Contains the time and the result of the last attempt.
     last_discovery: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
     write_order: WriteOrder,
@@ -91,6 +92,7 @@ impl Dispatcher {
             keyring: Arc::new(keyring),
             batching: Arc::default(),
             connections: Mutex::default(),
+            handshake_timeouts: Mutex::default(),
             last_discovery: tokio::sync::Mutex::default(),
             write_order: WriteOrder::default(),
             write_permits: Semaphore::new(MAX_IN_FLIGHT_WRITE_WEIGHT),
@@ -127,9 +129,15 @@ impl Dispatcher {
         {
             return connection.clone();
         }
+        let address: Arc<str> = endpoint.trim_start_matches(PROBE_CONNECTION_PREFIX).into();
+        let handshake_timeout = lock_mutex(&self.handshake_timeouts)
+            .entry(address.clone())
+            .or_default()
+            .with_slack(self.endpoints.slack());
         let connection = Connection::open(
-            endpoint.trim_start_matches(PROBE_CONNECTION_PREFIX).into(),
+            address,
             self.keyring.clone(),
+            handshake_timeout,
             self.batching.clone(),
             self.io_thread.clone(),
         );

@@ -49,6 +49,7 @@ from danube_raft.client.core.operation import (
     lock,
     lock_list,
 )
+from danube_raft.client.core.pacing import LAST_TURN_MS
 from danube_raft.client.state import State, should_report_loss
 from danube_raft.client.transaction import Condition, Key
 from danube_raft.errors import (
@@ -362,7 +363,14 @@ class AsyncLease(AsyncManagedResource):
             self._mark_lost(self._explain_missed_renewals())
             return
         self._notify_listeners(state)
-        self._state_timer_due_at = self._suspended_at if state is State.CONNECTED else self._lost_at
+        if state is State.CONNECTED:
+            self._state_timer_due_at = self._suspended_at
+        elif now_ms() < self._lost_at - LAST_TURN_MS:
+            self._state_timer_due_at = self._lost_at - LAST_TURN_MS
+        else:
+            # The next turn of the renewals may come too late.
+            self._store._endpoints.pacing.end_outage()  # noqa: SLF001 -- internal to the client
+            self._state_timer_due_at = self._lost_at
         remaining_ms = self._state_timer_due_at - now_ms()
         self._state_timer = asyncio.get_running_loop().call_later(max(0.0, remaining_ms) / 1_000, self._update_state)
 

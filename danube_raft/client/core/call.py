@@ -687,7 +687,7 @@ class Call:
     def _take_turn(self, now: float) -> float | None:
         """See `Pacing.take_turn`. Even during an outage, a call has the time to try every endpoint."""
         max_delay_ms = (self._deadline - self._started_at) / max(MIN_TURNS_PER_CALL, len(self._endpoints.addresses))
-        return self._endpoints.pacing.take_turn(self._session.random, now, max_delay_ms)
+        return self._endpoints.pacing.take_turn(self._session.random, now, max_delay_ms, self._deadline)
 
     def _schedule_retry(self, now: float, delay_ms: float) -> None:
         self._current_request_id, self._probe_round = 0, None

@@ -228,7 +228,7 @@ class Endpoints:
     def mark_up(self, index: int) -> None:
         """Record that an endpoint has responded."""
         self.has_responded = True
-        if self.pacing.failed_indexes or self.pacing.outage:
+        if self.pacing.failed_at_by_index or self.pacing.outage:
             self.pacing.end_outage()
         self._retry_state_by_index.pop(index, None)
 

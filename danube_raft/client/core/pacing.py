@@ -4,6 +4,7 @@
   the timers of its watches. A quarter of it is the *grace*, by which a response may be later than usual.
 - An *outage* lasts from when every endpoint has failed until any responds. All requests and watches then take turns to
   connect, after a random delay that grows with the outage. A failover is no outage, and takes no turn.
+- Shortly before its deadline, a request has a *last turn*, which lasts until every endpoint has failed again.
 
 Threads share this state without a lock. A race costs one more connection attempt, or one more delay.
 """
@@ -18,8 +19,10 @@ from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, MAX_HEARTBE
 
 ANNOUNCEMENT_LIFETIME_MS = 60_000
 """An announcement outlasts a failover, because the other clients move too."""
-TURN_DELAY_MIN_MS = 100
+TURN_DELAY_MIN_MS = 200
 MAX_TURN_DELAY_MS = 2_000
+LAST_TURN_MS = 450
+"""The time from a last turn to the deadline, which covers the connect timeouts of two endpoints."""
 TURN_POLL_INTERVAL_MS = 200
 """A waiter notices within this time that the turn of another has ended the outage."""
 
@@ -28,7 +31,7 @@ class Outage(NamedTuple):
     """The schedule of the connection attempts while no endpoint responds."""
 
     started_at: float
-    last_turn_at: float
+    previous_turn_at: float
     turn_delay_ms: float
 
 
@@ -37,7 +40,7 @@ class Pacing:
 
     def __init__(self) -> None:
         self.outage: Outage | None = None
-        self.failed_indexes: set[int] = set()
+        self.failed_at_by_index: dict[int, float] = {}
         self.announced_slack_ms = 0
         self._slack_expires_at = 0.0
 
@@ -47,8 +50,8 @@ class Pacing:
         self._slack_expires_at = now + ANNOUNCEMENT_LIFETIME_MS
 
     def slack_ms(self, now: float) -> int:
-        """Return the slack. It does not expire during an outage, because the whole fleet returns at its end."""
-        return self.announced_slack_ms if now < self._slack_expires_at or self.outage else 0
+        """Return the slack, or 0 if it has expired."""
+        return self.announced_slack_ms if now < self._slack_expires_at else 0
 
     def grace_ms(self, now: float) -> int:
         """Return how much longer than usual a response or a connection may take."""
@@ -56,20 +59,25 @@ class Pacing:
 
     def record_failure(self, index: int, endpoint_count: int, rng: Random, now: float) -> None:
         """Record that a connection to an endpoint was refused or lost."""
-        self.failed_indexes.add(index)
-        if len(self.failed_indexes) >= endpoint_count and self.outage is None:
+        self.failed_at_by_index[index] = now
+        if len(self.failed_at_by_index) >= endpoint_count and self.outage is None:
             self._start_turn(now, rng, now)
 
     def end_outage(self) -> None:
         """Forget all failures."""
         self.outage = None
-        self.failed_indexes.clear()
+        self.failed_at_by_index.clear()
 
-    def take_turn(self, rng: Random, now: float, max_delay_ms: float = math.inf) -> float | None:
+    def take_turn(
+        self, rng: Random, now: float, max_delay_ms: float = math.inf, deadline: float = math.inf
+    ) -> float | None:
         """Return None if the caller may connect, or when to call again. `max_delay_ms` is for a short timeout."""
         if (outage := self.outage) is None:
             return None
-        turn_at = outage.last_turn_at + min(outage.turn_delay_ms, max_delay_ms)
+        turn_at = outage.previous_turn_at + min(outage.turn_delay_ms, max_delay_ms)
+        last_turn_at = deadline - min(LAST_TURN_MS, max_delay_ms)
+        if min(self.failed_at_by_index.copy().values(), default=now) < last_turn_at:
+            turn_at = min(turn_at, last_turn_at)
         if now < turn_at:
             return min(turn_at, now + TURN_POLL_INTERVAL_MS)
         if now > turn_at + MAX_TURN_DELAY_MS + self.grace_ms(now):
@@ -80,5 +88,8 @@ class Pacing:
         return None
 
     def _start_turn(self, started_at: float, rng: Random, now: float) -> None:
+        if now < self._slack_expires_at:
+            # The slack outlasts the outage, because the whole fleet returns at its end.
+            self._slack_expires_at = now + ANNOUNCEMENT_LIFETIME_MS
         delay_ms = min(MAX_TURN_DELAY_MS, TURN_DELAY_MIN_MS + (now - started_at) / 2) + self.grace_ms(now)
         self.outage = Outage(started_at, now, delay_ms * rng.uniform(0.5, 1.0))

@@ -10,6 +10,7 @@ import pytest
 from danube_raft import State, errors
 from danube_raft.client.aio.lease import AsyncLease
 from danube_raft.client.core import link
+from danube_raft.client.core.endpoints import Endpoints
 from tests.simulator.schedule import MS, Schedule
 from tests.simulator.virtual_loop import VirtualLoop, VirtualTimeModule
 from tests.support.suite.seeds import series
@@ -25,7 +26,7 @@ class ModelCluster:
         self._pool = SimpleNamespace(
             owner=link.ForkGuard(), check_loop=lambda: None, revoke_tasks={}, session=SimpleNamespace(cluster_id=9)
         )
-        self._timeout_ms = 5_000
+        self._timeout_ms, self._endpoints = 5_000, Endpoints.parse("a:1")
         self.time_ms, self.deadline_ms = 0, TTL_MS
         self.is_stalled = self.is_paused = self.is_old_release = False
         self.draw_delay_ms = lambda: 1
@@ -83,6 +84,15 @@ def cluster(monkeypatch):
     cluster = ModelCluster(schedule)
     yield cluster
     cluster.close()
+
+
+def test_imminent_loss_ends_the_wait_for_a_turn(cluster):
+    cluster.is_stalled, pacing = True, cluster._endpoints.pacing
+    pacing.record_failure(0, 1, random.Random(0), 0)
+    cluster.run(2 * TTL_MS // 3 - 500)
+    assert pacing.outage is not None
+    cluster.run(100)
+    assert (pacing.outage, cluster.lease.state) == (None, State.SUSPENDED)
 
 
 def test_healthy_lease_sends_only_renewals(cluster):

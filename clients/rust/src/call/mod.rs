@@ -354,7 +354,9 @@ impl<'a> Call<'a> {
         // Even during an outage, a request has the time to try every endpoint.
         let max_delay =
             self.request.timeout / u32::try_from(self.endpoints.count().max(MIN_TURNS_PER_CALL)).unwrap_or(u32::MAX);
-        let turn = self.endpoints.with_pacing(|pacing| pacing.take_turn(max_delay, now));
+        let turn = self
+            .endpoints
+            .with_pacing(|pacing| pacing.take_turn(max_delay, Some(self.deadline), now));
         let endpoint = match turn.and_then(|()| self.endpoints.choose(self.endpoint_index, now)) {
             Ok((endpoint_index, name)) => {
                 self.endpoint_index = endpoint_index;

@@ -347,6 +347,28 @@ fn host_suspend_time_counts_towards_the_write_retry_window() {
 }
 
 #[test]
+fn call_in_an_outage_tries_every_endpoint_shortly_before_its_deadline() {
+    for names in ["a:1", "a:1,b:2,c:3"].repeat(50) {
+        let mut harness = start_call("put", names);
+        let mut untried_names = harness.endpoints.names();
+        while let Ok(attempt) = harness.call.next_attempt(harness.now) {
+            let Some(attempt) = attempt else {
+                harness.wait();
+                continue;
+            };
+            if harness.elapsed() >= ms(4_500) {
+                untried_names.retain(|name| *name != attempt.endpoint);
+            }
+            harness
+                .call
+                .on_connection_failure(attempt.id, Failure::Lost(String::new()), harness.now)
+                .unwrap();
+        }
+        assert!(untried_names.is_empty(), "{untried_names:?}");
+    }
+}
+
+#[test]
 fn lost_connection_fails_over_immediately() {
     let mut harness = start_call("put", "a:1,b:2");
     let first = harness.send();

@@ -33,6 +33,7 @@ use crate::call::Request;
 use crate::client::{check_renewal_reply, milliseconds, Client};
 use crate::error::{Error, Reason, Result};
 use crate::mutex::lock_mutex;
+use crate::pacing::{Pacing, LAST_TURN};
 use crate::state::{deadline_after, uptime, State};
 use crate::wire::Arguments;
 
@@ -320,11 +321,12 @@ impl SharedLease {
     async fn detect_loss(&self) {
         while self.state() != State::Lost {
             let time_until_loss = self.time_until_expiry().saturating_sub(self.ttl / 3);
-            let _ = timeout(
-                time_until_loss.clamp(Duration::from_millis(1), CLOCK_CHECK_INTERVAL),
-                self.lost(),
-            )
-            .await;
+            let delay = time_until_loss.checked_sub(LAST_TURN).unwrap_or_else(|| {
+                // The next turn of the renewals may come too late.
+                self.client.0.endpoints.with_pacing(Pacing::end_outage);
+                time_until_loss
+            });
+            let _ = timeout(delay.clamp(Duration::from_millis(1), CLOCK_CHECK_INTERVAL), self.lost()).await;
         }
         self.loss_signal.notify_waiters();
     }
@@ -544,6 +546,18 @@ pub(crate) mod tests {
         lock_mutex(&shared.renewal).earliest_expiry = started_at + LONG_TTL / 3;
         confirm(LONG_TTL).await;
         assert_eq!(shared.state(), State::Lost, "a lost lease never recovers");
+    }
+
+    #[tokio::test]
+    async fn imminent_loss_ends_the_wait_for_a_turn() {
+        let shared = shared_lease(&FakeNode::start().await);
+        let endpoints = &shared.client.0.endpoints;
+        endpoints.record_failure(0, Instant::now());
+        for (time_until_loss, is_in_outage) in [(LONG_TTL, true), (LAST_TURN.mul_f64(0.99), false)] {
+            lock_mutex(&shared.renewal).earliest_expiry = uptime() + LONG_TTL / 3 + time_until_loss;
+            let _ = timeout(Duration::ZERO, shared.detect_loss()).await;
+            assert_eq!(endpoints.with_pacing(|pacing| pacing.is_in_outage()), is_in_outage);
+        }
     }
 
     #[tokio::test]

@@ -520,7 +520,8 @@ impl WatchTask {
     async fn wait_to_reconnect(&self, backoff: Duration) {
         let endpoints = &self.dispatcher.endpoints;
         tokio::time::sleep(backoff + jitter(endpoints.grace())).await;
-        while let Err(retry_at) = endpoints.with_pacing(|pacing| pacing.take_turn(Duration::MAX, Instant::now())) {
+        while let Err(retry_at) = endpoints.with_pacing(|pacing| pacing.take_turn(Duration::MAX, None, Instant::now()))
+        {
             sleep_until(retry_at).await;
         }
     }

@@ -1,0 +1,78 @@
+"""The connection attempts of a client while every endpoint refuses them, in virtual time."""
+
+import heapq
+from itertools import product
+from random import Random
+
+from danube_raft import errors
+from danube_raft.client.core.call import TIMEOUT_MS, Call
+from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.pacing import ANNOUNCEMENT_LIFETIME_MS, Pacing
+from danube_raft.client.core.session import ClientSession
+
+
+class RefusedClient:
+    """Runs calls and watches as generators, which yield the time of their next step."""
+
+    def __init__(self, seed, addresses="a:1,b:2,c:3"):
+        self.session, self.endpoints, self.attempts = ClientSession(client_id=5), Endpoints.parse(addresses), []
+        self.session.random = Random(seed)
+
+    def call(self, now):
+        yield now
+        call = Call(self.session, self.endpoints, "get", ("/k",), now)
+        while True:
+            try:
+                attempt = call.next_attempt(now)
+            except errors.NoConnection:
+                return
+            if attempt is not None:
+                self.attempts.append((now, attempt.endpoint))
+                call.on_unreachable(attempt.endpoint, now)
+            yield (now := call.wait_until)
+
+    def watch(self):
+        now, index, addresses, pacing = 0, 0, self.endpoints.addresses, self.endpoints.pacing
+        pacing.record_failure(index, len(addresses), self.session.random, now)
+        while True:
+            while (retry_at := pacing.take_turn(self.session.random, now)) is not None:
+                yield (now := retry_at)
+            index = (index + 1) % len(addresses)
+            self.attempts.append((now, addresses[index]))
+            pacing.record_failure(index, len(addresses), self.session.random, now)
+
+
+def run_until(end, *tasks):
+    for now in heapq.merge(*tasks):
+        if now >= end:
+            return
+
+
+def test_call_tries_every_endpoint_shortly_before_its_deadline():
+    for seed, addresses in product(range(50), ["a:1", "a:1,b:2,c:3"]):
+        client, started_at = RefusedClient(seed, addresses), 200 * seed
+        deadline = started_at + TIMEOUT_MS
+        run_until(deadline, client.watch(), client.call(started_at))
+        assert {address for at, address in client.attempts if at >= deadline - 500} == set(addresses.split(","))
+
+
+def test_fleet_with_leases_connects_rarely():
+    attempt_count = 0
+    for seed in range(300):
+        client = RefusedClient(seed)
+        # At a TTL of 30 s: a renewal, its retry, the next renewal and a confirmation.
+        calls = [client.call(20 * seed + delay_ms) for delay_ms in (0, 5_020, 6_000, 6_000)]
+        run_until(10_000, client.watch(), *calls)
+        attempt_count += len(client.attempts)
+    assert attempt_count <= 5_127
+
+
+def test_slack_outlasts_a_long_outage():
+    pacing, rng, now = Pacing(), Random(0), 0
+    pacing.record_interval(1_200, now)
+    pacing.record_failure(0, 1, rng, now)
+    while now < 3 * ANNOUNCEMENT_LIFETIME_MS:
+        now = pacing.take_turn(rng, now) or now
+    pacing.end_outage()
+    assert pacing.slack_ms(now + ANNOUNCEMENT_LIFETIME_MS / 2) == 800
+    assert pacing.slack_ms(now + ANNOUNCEMENT_LIFETIME_MS) == 0
