@@ -41,7 +41,7 @@ def test_three_of_five_voters_serve_despite_any_faults_of_two(seed):
     _assert_passes("five", seed)
 
 
-@pytest.mark.parametrize("seed", series([2], long=50))
+@pytest.mark.parametrize("seed", series([5], long=50))
 def test_healthy_nodes_serve_when_faults_heal_and_hit_the_next_leader(seed):
     _assert_passes("repeated", seed)
 

@@ -28,6 +28,7 @@ from danube_raft.wire.peer import VoterState
 
 MIN_GAIN_MS = 100
 MIN_LATENCY_RATIO = 3
+MAX_USEFUL_LINK_MS = 1_000
 CATCH_UP_MS = 250
 """A voter that is far behind counts as this slow. It must still count, because the leader may be why it lags."""
 
@@ -110,7 +111,8 @@ class LeaderRanking:
         for voter in link_ms.keys() & self._configuration.voters:
             leaders_ms = max(self.leader_commit_ms, self.leader_link_ms.get(voter, 0))
             rivals_ms = max(commit_ms, link_ms[voter])
-            is_better = self._is_slower(leaders_ms, rivals_ms) and (rival_id, voter) not in self._unsteady_links
+            is_useful = link_ms[voter] < MAX_USEFUL_LINK_MS and (rival_id, voter) not in self._unsteady_links
+            is_better = is_useful and self._is_slower(leaders_ms, rivals_ms)
             gains[voter] = is_better - self._is_slower(rivals_ms, leaders_ms)
         healthy_gain = sum([gain for voter, gain in gains.items() if gain and self._is_in_healthy_quorum(voter)])
         # A rival that would gain itself is too hard to reach for a transfer.
