@@ -454,13 +454,13 @@ class Call:
         The last two arguments are the fields of `HandshakeFailure`. Raises Unauthenticated if no endpoint is left to
         try.
         """
+        # A handshake can fail long after its attempt, while the call waits for its turn.
+        self._port_failure = port_failure or self._port_failure
         if not self._current_request_id or self.endpoint != endpoint:
             return
-        if port_failure:
-            self._port_failure = port_failure
-            # During a key rotation, this endpoint may have failed the handshake with the client's other key.
-            if set(self._auth_failed_endpoints) == {self._endpoint_index}:
-                self._auth_failure = ""
+        # During a key rotation, this endpoint may have failed the handshake with the client's other key.
+        if port_failure and set(self._auth_failed_endpoints) == {self._endpoint_index}:
+            self._auth_failure = ""
         if not auth_failure or self._record_auth_failure(auth_failure):
             self._endpoints.mark_down(self._endpoint_index, now)
             endpoint_count = len(self._endpoints.addresses)
