@@ -31,8 +31,12 @@ PYTHON_TESTS = (
 MOVED_INTERNALS = {
     r"client\.(?:core|sync|aio)(?=\.(?:claim|shield|poller|executor|with_block)| import greenlet_)": "client.runtime",
     r"(?<=import call, endpoints), shield": "; from danube_raft.client.runtime import shield",
+    r"admission(?= import FIRST_READ_INDEX_ID)": "catch_up",
+    r"(?<=self\._timeout_ms = 5_000)": (
+        "; from danube_raft.client.core.endpoints import Endpoints; self._endpoints = Endpoints.parse('a:1')"
+    ),
 }
-"""Patterns and replacements for the release's tests, which import some internal modules."""
+"""Patterns and replacements for the release's tests, which import or imitate some internal modules."""
 EXCEPTIONS = {
     ("0.7.0", "python"): dict.fromkeys(
         (
