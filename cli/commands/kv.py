@@ -73,6 +73,14 @@ VALUE_HELP = (
     '{ [ or " must be valid JSON. `-` reads stdin. If a value starts with a dash, put `--` before KEY. '
     "Use --text for a string that may look like JSON, such as 77950e8."
 )
+LeaseOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="ID",
+        min=1,
+        help="Attach the key to this lease. The key is deleted when the lease expires or is revoked.",
+    ),
+]
 TextOption = Annotated[bool, typer.Option("--text", help="Treat each value as a string, even if it looks like JSON.")]
 
 
@@ -255,14 +263,7 @@ def put(
         str | None,
         duration_option("Delete the key after this time, such as 500ms, 32s or 5m. A bare number means seconds."),
     ] = None,
-    lease: Annotated[
-        int | None,
-        typer.Option(
-            metavar="ID",
-            min=1,
-            help="Attach the key to this lease. The key is deleted when the lease expires or is revoked.",
-        ),
-    ] = None,
+    lease: LeaseOption = None,
     prev: Annotated[bool, typer.Option("--prev", help="Also print the previous value.")] = False,
     raw: Annotated[bool, typer.Option("--raw", help="Store the bytes of VALUE unchanged instead of as JSON.")] = False,
     text: TextOption = False,
@@ -355,14 +356,7 @@ def cas(
     absent: Annotated[bool, typer.Option("--absent", help="Store NEW only if the key does not exist.")] = False,
     revision: Annotated[int | None, count_option("Store NEW only if the key was last changed at revision N.")] = None,
     ttl: Annotated[str | None, duration_option("Delete the key after this time.")] = None,
-    lease: Annotated[
-        int | None,
-        typer.Option(
-            metavar="ID",
-            min=1,
-            help="Attach the key to this lease. The key is deleted when the lease expires or is revoked.",
-        ),
-    ] = None,
+    lease: LeaseOption = None,
     raw: Annotated[bool, typer.Option("--raw", help="Treat EXPECTED and NEW as bytes instead of JSON.")] = False,
     text: TextOption = False,
 ) -> None:
