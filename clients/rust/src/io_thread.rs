@@ -17,6 +17,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tokio::runtime::Runtime;
 use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
@@ -89,22 +90,21 @@ impl IoThread {
     }
 }
 
-/// Starts a thread that runs jobs until the returned queue is dropped.
+/// Starts a thread that runs jobs until the returned queue is dropped. Does not wait for the thread to be scheduled.
 fn start_thread() -> std::io::Result<UnboundedSender<Job>> {
     let (job_sender, job_receiver) = unbounded_channel();
-    let (sender, startup_result) = std::sync::mpsc::channel();
-    // The thread creates its own runtime, because dropping a runtime in the caller's async context would panic.
-    let thread_main = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => {
-            let _ = sender.send(Ok(job_sender));
+    let (runtime_sender, runtime_receiver) = std::sync::mpsc::channel::<Runtime>();
+    let thread_main = move || {
+        if let Ok(runtime) = runtime_receiver.recv() {
             let _ = runtime.block_on(runtime.spawn(dispatch_jobs(job_receiver)));
         }
-        Err(error) => drop(sender.send(Err(error))),
     };
     std::thread::Builder::new()
         .name("danube-raft-io".to_owned())
         .spawn(thread_main)?;
-    startup_result.recv().map_err(std::io::Error::other)?
+    // The runtime is built last, because dropping it in the caller's async context would panic.
+    let _ = runtime_sender.send(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+    Ok(job_sender)
 }
 
 /// Spawns the submitted jobs in order.

@@ -38,29 +38,35 @@ pub(crate) struct Handshake {
     client_key: SecretKey,
     /// The ephemeral secret key of this connection.
     ephemeral_key: SecretKey,
+    ephemeral_public_key: PublicKey,
+    /// Encrypts HELLO and decrypts WELCOME. Deriving boxes and public keys is most of the cost of a handshake.
+    hello_box: SalsaBox,
     session_box: Option<SalsaBox>,
 }
 
 impl Handshake {
     pub fn new(key: &UserKey) -> Handshake {
+        let (server_key, ephemeral_key) = (key.server_key.into(), SecretKey::generate(&mut OsRng));
         Handshake {
-            server_key: key.server_key.into(),
+            hello_box: SalsaBox::new(&server_key, &ephemeral_key),
+            ephemeral_public_key: ephemeral_key.public_key(),
+            server_key,
             client_key: key.secret.into(),
-            ephemeral_key: SecretKey::generate(&mut OsRng),
+            ephemeral_key,
             session_box: None,
         }
     }
 
     pub fn hello(&self) -> Vec<u8> {
         let nonce_counter = 1_u64.to_be_bytes();
-        let ciphertext = SalsaBox::new(&self.server_key, &self.ephemeral_key)
+        let ciphertext = self
+            .hello_box
             .encrypt(&nonce(b"CurveZMQHELLO---", &nonce_counter), &[0; 64][..])
             .expect("encrypting 64 bytes cannot fail");
-        let ephemeral_public_key = self.ephemeral_key.public_key();
         [
             b"\x05HELLO\x01\x00",
             &[0; 72][..],
-            ephemeral_public_key.as_bytes(),
+            self.ephemeral_public_key.as_bytes(),
             &nonce_counter,
             &ciphertext,
         ]
@@ -70,8 +76,7 @@ impl Handshake {
     /// Builds the INITIATE command from the node's WELCOME and the client's socket properties.
     pub fn initiate(&mut self, welcome: &[u8], properties: &[u8]) -> Result<Vec<u8>, CurveError> {
         let (nonce_suffix, ciphertext) = welcome.split_at_checked(16).ok_or(CurveError)?;
-        let plaintext = SalsaBox::new(&self.server_key, &self.ephemeral_key)
-            .decrypt(&nonce(b"WELCOME-", nonce_suffix), ciphertext)?;
+        let plaintext = self.hello_box.decrypt(&nonce(b"WELCOME-", nonce_suffix), ciphertext)?;
         let (server_key, cookie) = plaintext.split_at_checked(KEY_BYTES).ok_or(CurveError)?;
         if cookie.len() != COOKIE_BYTES {
             return Err(CurveError);
@@ -81,10 +86,9 @@ impl Handshake {
 
         let mut nonce_suffix = [0; 16];
         OsRng.fill_bytes(&mut nonce_suffix);
-        let ephemeral_key = self.ephemeral_key.public_key();
         let vouch = SalsaBox::new(&server_key, &self.client_key).encrypt(
             &nonce(b"VOUCH---", &nonce_suffix),
-            &*[&ephemeral_key.as_bytes()[..], self.server_key.as_bytes()].concat(),
+            &*[&self.ephemeral_public_key.as_bytes()[..], self.server_key.as_bytes()].concat(),
         )?;
         let client_key = self.client_key.public_key();
         let credentials = [&client_key.as_bytes()[..], &nonce_suffix, &vouch, properties].concat();
