@@ -75,6 +75,7 @@ def test_watch_fails_after_the_grace_period(node, open_store, monkeypatch):
         node.open_port()
         with pytest.raises(errors.Unauthenticated):
             watch.changes(TIMEOUT_MS)
+        assert store._endpoints.pacing.outage is None, "another watch could wait for its turn forever"
 
 
 def test_mirror_resumes(node, greeting):

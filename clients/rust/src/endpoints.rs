@@ -227,7 +227,6 @@ impl Endpoints {
             .down_endpoints
             .entry(index)
             .or_insert((now + PROBE_BACKOFF_MIN, 2 * PROBE_BACKOFF_MIN));
-        self.record_failure(index, now);
         self.deprioritize(index);
     }
 

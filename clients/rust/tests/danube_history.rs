@@ -108,6 +108,8 @@ async fn new_cluster_with_other_access_keys_stops_brokers() {
     let key_file = cluster.directory.path().join("cluster.key");
     cluster.nodes[0].add_option(format!("--cluster-key-file={}", key_file.display()));
     cluster.nodes[0].restart();
+    // The watch's grace period takes half of the wait limit, so the start of the node must not count.
+    cluster.client().revision().await.unwrap_err();
     assert_stopped(&broker, events, "can no longer read the metadata store").await;
 }
 

@@ -456,15 +456,19 @@ class Call:
         """
         # A handshake can fail long after its attempt, while the call waits for its turn.
         self._port_failure = port_failure or self._port_failure
+        addresses, pacing = self._endpoints.addresses, self._endpoints.pacing
+        if auth_failure:
+            self._auth_failure = auth_failure
+            pacing.end_outage()
+        elif port_failure and all(addresses[index] == endpoint for index in self._auth_failed_endpoints):
+            # During a key rotation, this endpoint may have failed the handshake with the client's other key.
+            self._auth_failure = ""
         if not self._current_request_id or self.endpoint != endpoint:
             return
-        # During a key rotation, this endpoint may have failed the handshake with the client's other key.
-        if port_failure and set(self._auth_failed_endpoints) == {self._endpoint_index}:
-            self._auth_failure = ""
+        if not auth_failure:
+            pacing.record_failure(self._endpoint_index, len(addresses), self._session.random, now)
         if not auth_failure or self._record_auth_failure(auth_failure):
             self._endpoints.mark_down(self._endpoint_index, now)
-            endpoint_count = len(self._endpoints.addresses)
-            self._endpoints.pacing.record_failure(self._endpoint_index, endpoint_count, self._session.random, now)
         self._rotate_endpoint()
         self._schedule_retry(now, 0)
 
@@ -473,7 +477,6 @@ class Call:
 
         Raises Unauthenticated if no other endpoint can be expected to accept it.
         """
-        self._auth_failure = auth_failure
         self._auth_failed_endpoints += (self._endpoint_index,)
         if self._auth_failed_endpoints.count(self._endpoint_index) < MAX_AUTH_FAILURES:
             return False

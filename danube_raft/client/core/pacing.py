@@ -4,6 +4,8 @@
   the timers of its watches. A quarter of it is the *grace*, by which a response may be later than usual.
 - An *outage* lasts from when every endpoint has failed until any responds. All requests and watches then take turns to
   connect, after a random delay that grows with the outage. A failover is no outage, and takes no turn.
+- Turns are not fair, so every response must end the outage, even a rejection of the access key. Otherwise the
+  waiters that get no turn would never learn of it.
 - Shortly before its deadline, a request has a *last turn*, which lasts until every endpoint has failed again.
 
 Threads share this state without a lock. A race costs one more connection attempt, or one more delay.

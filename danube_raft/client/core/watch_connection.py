@@ -219,7 +219,10 @@ class WatchConnection:
             diagnose_handshake = link.prepare_diagnosis()
             auth_failure = (yield diagnose_handshake).auth_failure if diagnose_handshake else ""
             self._protocol.on_disconnect(now_ms(), auth_failure)
-            self._record_failure(now_ms())
+            if auth_failure:
+                pacing.end_outage()
+            else:
+                self._record_failure(now_ms())
             self._close_link()
 
     def _record_failure(self, now: float) -> None:

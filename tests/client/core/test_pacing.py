@@ -4,6 +4,8 @@ import heapq
 from itertools import product
 from random import Random
 
+import pytest
+
 from danube_raft import errors
 from danube_raft.client.core.call import TIMEOUT_MS, Call
 from danube_raft.client.core.endpoints import Endpoints
@@ -65,6 +67,37 @@ def test_fleet_with_leases_connects_rarely():
         run_until(10_000, client.watch(), *calls)
         attempt_count += len(client.attempts)
     assert attempt_count <= 5_127
+
+
+def test_rejected_access_key_ends_the_outage():
+    for seed in range(20):
+        client, now = RefusedClient(seed), 10_000
+        client.endpoints.mark_up(0)
+        run_until(now, client.watch())
+        call, rejection_count = Call(client.session, client.endpoints, "get", ("/k",), now), 0
+        while rejection_count < 5:
+            if (attempt := call.next_attempt(now)) is not None:
+                rejection_count += attempt.endpoint == "b:2"
+                call.on_unreachable(attempt.endpoint, now, "no key" if attempt.endpoint == "b:2" else "")
+            assert (client.endpoints.pacing.outage is None) == (rejection_count > 0)
+            now = call.wait_until
+
+
+@pytest.mark.parametrize(
+    ("failures", "error_class", "cause"),
+    [
+        ([("no key", "")], errors.Unauthenticated, "no key"),
+        ([("old key", ""), ("", "hung")], errors.NoConnection, "hung"),
+    ],
+)
+def test_handshake_that_outlasts_its_attempt_explains_the_error(failures, error_class, cause):
+    client = RefusedClient(0, "a:1")
+    call = Call(client.session, client.endpoints, "get", ("/k",), 0)
+    call.on_unreachable(call.next_attempt(0).endpoint, 200)
+    for failure in failures:
+        call.on_unreachable("a:1", 300, *failure)
+    with pytest.raises(error_class, match=cause):
+        call.next_attempt(TIMEOUT_MS)
 
 
 def test_slack_outlasts_a_long_outage():

@@ -30,7 +30,7 @@ use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
 use crate::error::{REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use crate::hedging::{LatencyClass, MAX_HEDGED_REQUEST_BYTES};
-use crate::pacing::jitter;
+use crate::pacing::{jitter, Pacing};
 use crate::probing::{ProbeRound, JUDGE_INTERVAL_FRACTION};
 use crate::retry_budget::{BASE_COST_BYTES, SUCCESSES_PER_RETRY};
 use crate::session::{InFlightWrite, Session};
@@ -628,20 +628,23 @@ impl<'a> Call<'a> {
 
     /// Records that the connection for attempt `id` was refused, lost, or not established in time.
     pub fn on_connection_failure(&mut self, id: u64, failure: Failure, now: Instant) -> Result<()> {
-        if let Failure::Lost(connection_error) = &failure {
-            // Keep the cause even for an old attempt, because a DNS lookup can fail long after the attempt timed out.
-            if !connection_error.is_empty() {
-                self.connection_error.clone_from(connection_error);
+        // Keep the cause even for an old attempt, because a DNS lookup or a handshake can outlast its attempt.
+        let is_rejected = matches!(failure, Failure::AuthFailed(_));
+        match failure {
+            Failure::Lost(cause) if cause.is_empty() => {}
+            Failure::Lost(cause) => self.connection_error = cause,
+            Failure::AuthFailed(cause) => {
+                self.auth_error = cause;
+                self.endpoints.with_pacing(Pacing::end_outage);
             }
         }
         if id != self.current_attempt_id || id == 0 {
             return Ok(());
         }
-        let is_endpoint_down = match failure {
-            Failure::AuthFailed(auth_error) => self.record_auth_failure(auth_error)?,
-            Failure::Lost(_) => true,
-        };
-        if is_endpoint_down {
+        if !is_rejected {
+            self.endpoints.record_failure(self.endpoint_index, now);
+        }
+        if !is_rejected || self.record_auth_failure()? {
             self.endpoints.mark_down(self.endpoint_index, now);
         }
         self.advance_endpoint();
@@ -723,8 +726,7 @@ impl<'a> Call<'a> {
 
     /// Counts an authentication failure and returns whether it is final for this endpoint. Fails if no other endpoint
     /// is worth trying.
-    fn record_auth_failure(&mut self, auth_error: String) -> Result<bool> {
-        self.auth_error = auth_error;
+    fn record_auth_failure(&mut self) -> Result<bool> {
         let failure_count = self.auth_failure_counts.entry(self.endpoint_index).or_default();
         *failure_count += 1;
         if *failure_count < MAX_AUTH_FAILURES {

@@ -713,6 +713,7 @@ fn auth_failure_is_final_unless_an_endpoint_may_recover() {
             if let Err(error) = harness.call.on_connection_failure(attempt.id, failure, harness.now) {
                 break error;
             }
+            assert!(!harness.endpoints.with_pacing(|pacing| pacing.is_in_outage()));
         };
         assert_eq!(
             error,
@@ -720,6 +721,17 @@ fn auth_failure_is_final_unless_an_endpoint_may_recover() {
         );
         assert_eq!(harness.elapsed() >= ms(5_000), has_responded);
     }
+}
+
+#[test]
+fn auth_failure_that_outlasts_its_attempt_ends_the_outage_and_is_reported() {
+    let mut harness = start_call("get", "a:1");
+    let id = harness.call.next_attempt(harness.now).unwrap().unwrap().id;
+    for failure in [Failure::Lost(String::new()), Failure::AuthFailed("no key".to_owned())] {
+        harness.call.on_connection_failure(id, failure, harness.now).unwrap();
+    }
+    assert!(!harness.endpoints.with_pacing(|pacing| pacing.is_in_outage()));
+    assert_eq!(harness.error_at_deadline().reason(), Some(Reason::Unauthenticated));
 }
 
 #[test]

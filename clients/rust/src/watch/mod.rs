@@ -229,6 +229,7 @@ async fn start_watch(
         shared: shared.clone(),
         batch_sender,
         is_connected_to_node: true,
+        has_worked: false,
         failover_count: 0,
         connect_timeout: CONNECT_TIMEOUT,
         transfer_timeout: PROGRESS_TIMEOUT,
@@ -435,6 +436,8 @@ struct WatchTask {
     batch_sender: UnboundedSender<Result<EventBatch>>,
     /// Whether a node is serving the watch, as last reported to the application.
     is_connected_to_node: bool,
+    /// Whether any node has served the watch.
+    has_worked: bool,
     /// The number of failovers since the last response from a node of the watch's cluster.
     failover_count: usize,
     /// The timeout for the next connection attempt.
@@ -465,7 +468,7 @@ impl WatchTask {
         let (mut endpoint_index, mut backoff) = (self.dispatcher.endpoints.preferred_index(), RECONNECT_BACKOFF_MIN);
         // The number of consecutive authentication failures.
         let mut auth_failure_count = 0;
-        let (mut has_been_connected, mut auth_grace_ends_at) = (false, Instant::now());
+        let mut auth_grace_ends_at = Instant::now();
         let mut arrival = None;
         loop {
             let endpoint_names = self.dispatcher.endpoints.names();
@@ -486,7 +489,6 @@ impl WatchTask {
             self.failover_count += 1;
             if self.is_connected_to_node {
                 self.is_connected_to_node = false;
-                has_been_connected = true;
                 let _ = self.deliver_events(Vec::new(), 0);
             }
             let error = match disconnect_reason {
@@ -494,7 +496,8 @@ impl WatchTask {
                 DisconnectReason::Failed(error) => Some(error),
                 DisconnectReason::Lost | DisconnectReason::Unreachable | DisconnectReason::Lagging(_) => None,
                 DisconnectReason::AuthFailed(cause) => {
-                    if auth_failure_count == 0 && has_been_connected {
+                    self.dispatcher.endpoints.with_pacing(Pacing::end_outage);
+                    if auth_failure_count == 0 && self.has_worked {
                         auth_grace_ends_at = Instant::now() + AUTH_GRACE_PERIOD;
                     }
                     auth_failure_count += 1;
@@ -720,6 +723,7 @@ impl WatchTask {
         node_watch: &mut NodeWatch,
         response: Response,
     ) -> std::result::Result<(), DisconnectReason> {
+        self.dispatcher.endpoints.with_pacing(Pacing::end_outage);
         if ![0, response.cluster_id].contains(&self.cluster_id) {
             return Err(DisconnectReason::WrongCluster(response.cluster_id));
         }
@@ -728,8 +732,7 @@ impl WatchTask {
             Err(error_response) => return Err(self.on_error_response(response.id == node_watch.id, error_response)),
         };
         self.cluster_id = response.cluster_id;
-        self.dispatcher.endpoints.with_pacing(Pacing::end_outage);
-        (self.is_connected_to_node, self.failover_count) = (true, 0);
+        (self.is_connected_to_node, self.has_worked, self.failover_count) = (true, true, 0);
         let (events, last_revision, size_bytes) = self
             .decode_frame(&mut frame, response.size as u64)
             .await

@@ -5,7 +5,7 @@ use tokio::time::{advance, timeout};
 
 use super::*;
 use crate::session::random_below;
-use crate::wire::zmtp::tests::{accept, listen};
+use crate::wire::zmtp::tests::{accept, demand_access_key, listen};
 use crate::wire::zmtp::{Reader, Writer};
 
 const WAIT_LIMIT: Duration = Duration::from_secs(10);
@@ -156,6 +156,7 @@ fn watch_task(store: &Client) -> WatchTask {
         shared: Arc::default(),
         batch_sender: unbounded_channel().0,
         is_connected_to_node: true,
+        has_worked: true,
         failover_count: 0,
         connect_timeout: CONNECT_TIMEOUT,
         transfer_timeout: PROGRESS_TIMEOUT,
@@ -186,6 +187,31 @@ async fn revision_split_across_frames_arrives_whole_despite_progress_marks() {
     node.send_events(watch, vec![put("/a6", 8, 1)], 8, true).await;
     node.send_progress(watch, 9).await;
     assert_eq!(next_keys(&mut changes).await, (keys(&["/a6"]), 9));
+}
+
+#[tokio::test]
+async fn rejection_of_a_watch_ends_the_outage() {
+    for demands_access_key in [false, true] {
+        let mut node = FakeNode::start().await;
+        let store = node.client();
+        store.0.endpoints.record_failure(0, Instant::now());
+        let mut changes = store.watch("/a").from(5).in_cluster(CLUSTER_ID + 1).await.unwrap();
+        let reject = async {
+            loop {
+                if demands_access_key {
+                    demand_access_key(&node.listener, u64::MAX).await;
+                } else {
+                    let watch = node.expect_request("watch").await.id;
+                    node.send_progress(watch, 4).await;
+                }
+            }
+        };
+        tokio::select! {
+            () = reject => {}
+            event = timeout(WAIT_LIMIT, changes.next()) => assert!(event.unwrap().unwrap().is_err()),
+        }
+        assert!(!store.0.endpoints.with_pacing(|pacing| pacing.is_in_outage()));
+    }
 }
 
 /// Serves a watch with random frame sizes, interleaved progress marks and random disconnects.

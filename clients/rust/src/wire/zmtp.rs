@@ -5,11 +5,13 @@
 //! connection immediately and report why a handshake failed.
 
 use std::io::ErrorKind;
+use std::time::Duration;
 
 use bytes::Buf;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use super::curve::{CurveError, Decryptor, Encryptor, Handshake};
 use crate::key::UserKey;
@@ -23,6 +25,8 @@ const COMMAND_FLAG: u8 = 4;
 const NOT_A_NODE_MESSAGE: &str = "the peer is not a danube-raft node";
 /// The maximum accepted frame size. An event with two values of the largest size has half as much.
 const MAX_FRAME_BYTES: u64 = 128 << 20;
+/// A later disconnect says nothing about the access key, because a node drops every handshake that takes 3 s.
+const MAX_REJECTION_DELAY: Duration = Duration::from_secs(2);
 
 /// The client's socket properties: the socket type and an empty identity.
 const SOCKET_PROPERTIES: &[u8] = b"\x0bSocket-Type\x00\x00\x00\x06DEALER\x08Identity\x00\x00\x00\x00";
@@ -131,6 +135,7 @@ pub(crate) async fn perform_handshake(
     key: Option<&UserKey>,
     key_source: &str,
 ) -> Result<(Writer, Reader), Failure> {
+    let started_at = Instant::now();
     let (read_half, mut write_half) = stream.into_split();
     let mut read_half = BufReader::with_capacity(1 << 16, read_half);
     let greeting = greeting(if key.is_some() { b"CURVE" } else { b"NULL" });
@@ -191,7 +196,7 @@ pub(crate) async fn perform_handshake(
     let welcome = match expect_command(&mut read_half, b"\x07WELCOME", key_source).await {
         // The node disconnected after its greeting, so it probably could not decrypt HELLO. A node that is shutting
         // down does the same, but not repeatedly.
-        Err(Failure::Lost(_)) => {
+        Err(Failure::Lost(_)) if started_at.elapsed() < MAX_REJECTION_DELAY => {
             return Err(Failure::AuthFailed(format!(
                 "failed the handshake with the access key from {key_source}: check that this is a client port (default \
                  7750), not a Raft port (7650). Otherwise the access key belongs to another cluster, or \
@@ -235,7 +240,6 @@ async fn expect_command(
 #[cfg(test)]
 pub(crate) mod tests {
     use std::future::Future;
-    use std::time::Duration;
 
     use tokio::net::TcpListener;
     use tokio::time::timeout;
@@ -262,6 +266,14 @@ pub(crate) mod tests {
                 decryptor,
             },
         )
+    }
+
+    /// Greets the next client as a node that requires an access key, and reads at most `read_limit` bytes.
+    pub async fn demand_access_key(listener: &TcpListener, read_limit: u64) -> TcpStream {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.write_all(&greeting(b"CURVE")).await.unwrap();
+        let _ = (&mut stream).take(read_limit).read_to_end(&mut Vec::new()).await;
+        stream
     }
 
     pub async fn listen() -> (TcpListener, String) {
@@ -365,6 +377,24 @@ pub(crate) mod tests {
                 ));
             }
         }
+    }
+
+    #[tokio::test]
+    async fn handshake_timeout_of_a_busy_node_is_not_an_auth_failure() {
+        let key = UserKey {
+            server_key: [1; 32],
+            secret: [2; 32],
+        };
+        let (listener, address) = listen().await;
+        let node = async {
+            let _stream = demand_access_key(&listener, HELLO_BYTES).await;
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_secs(3)).await;
+            tokio::time::resume();
+        };
+        let client = perform_handshake(TcpStream::connect(address).await.unwrap(), Some(&key), "");
+        let (result, ()) = with_timeout(futures_util::future::join(client, node)).await;
+        assert!(matches!(result, Err(Failure::Lost(_))));
     }
 
     #[tokio::test]
