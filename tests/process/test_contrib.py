@@ -70,9 +70,9 @@ def reports(tmp_path_factory):
                 page=page, status=store.status(), diagnostics=store.diagnostics(), members=store.members()
             )
         # The processes report independently, so some samples and keys may arrive later.
-        has_samples = all(text in page for text in ("{error=", "{peer=", "danube_raft_etcd_"))
+        has_samples = all(text in page for text in ("{error=", "{peer=", "danube_raft_etcd_", "_spare_voters "))
         has_keys = {"etcd_certificate_expiry_seconds", "backups_future_dated"} <= scraped_reports.diagnostics.keys()
-        return scraped_reports if has_samples and has_keys else None
+        return scraped_reports if has_samples and has_keys and "spare_voters" in scraped_reports.status else None
 
     with cluster:
         return until(scrape, "the error, the follower, the etcd port and the backups in the reports")
