@@ -25,6 +25,9 @@ import psutil
 from tests.benchmarks.sick_node.cluster import build_environment
 
 MAX_SHARD_CLIENTS = 1_000
+COARSE_TIMERS = ("sh", "-c", 'echo 10000000 >/proc/self/timerslack_ns; exec "$@"', "-")
+GO_VARIABLES = {"GOGC": "400", "GOMAXPROCS": "1"}
+"""With these and `COARSE_TIMERS`, the clients leave more of the shared CPUs to the nodes."""
 MEMBERS_PREFIX, SHARED_KEY = "/fleet/members/", "/fleet/shared/generation"
 
 
@@ -55,8 +58,8 @@ class Shard:
         self.counts = Counts()
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
         with log_path.open("a") as log:
-            # Rare garbage collections leave more of the shared CPUs to the nodes.
-            self.process = psutil.Popen(command, env=build_environment({"GOGC": "400"}), stderr=log, **pipes)
+            environment = build_environment(GO_VARIABLES)
+            self.process = psutil.Popen([*COARSE_TIMERS, *command], env=environment, stderr=log, **pipes)
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.process.rlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         self._reader = threading.Thread(target=self._read_reports, daemon=True)

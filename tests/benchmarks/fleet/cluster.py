@@ -30,6 +30,8 @@ from tests.support.nodes.real_node import START_S, is_running, list_process_tree
 
 NODE_COUNT = 3
 COMMAND = (sys.executable, "-m", "danube_raft_cli")
+OWN_SESSION = ("setsid", "sh", "-c", '{ echo 5 >/proc/self/autogroup; } 2>/dev/null; exec "$@"', "-")
+"""Where Linux shares the CPUs by session, three nodes at this nice level get as much as all clients together."""
 
 
 class Cluster:
@@ -82,13 +84,12 @@ class Cluster:
 
     def start(self, *hosts: Host) -> None:
         """Start nodes, without waiting for them."""
-        # Where Linux shares the CPUs by session, thousands of client threads then cannot starve a node.
         for host in hosts:
             if isinstance(self._program, Release):
                 variables = self._program.variables | self._build_variables(host)
-                host.spawn(["setsid", *COMMAND, "node", "start"], build_environment(variables))
+                host.spawn([*OWN_SESSION, *COMMAND, "node", "start"], build_environment(variables))
             else:
-                host.spawn(["setsid", self._program, *format_flags(host.flags)], build_environment({}))
+                host.spawn([*OWN_SESSION, self._program, *format_flags(host.flags)], build_environment({}))
 
     def _build_variables(self, host: Host) -> dict[str, str]:
         settings = self._settings | {
