@@ -210,6 +210,8 @@ class _EtcdProcess:
         reply = await replies.get()
         status: NodeStatus = {} if reply[REPLY_STATUS] else parse_status(reply)
         HEADER_IDS.update(status)
+        node_ids = {member["node_id"] for member in status.get("etcd_members", ()) if member["node_id"]}
+        self._grpc_port.host_shard.update(self._node_link.node_id, node_ids)
         self._router.redirects.status_changed(status)
         return status
 

@@ -62,8 +62,6 @@ class Certificates:
                 with suppress(ConfigInvalid):
                     context = server_context(self._config)
             context.verify_mode = verify_mode
-            # OpenSSL decodes the client's certificate again for each session ticket. One ticket allows resumption.
-            context.num_tickets = min(context.num_tickets, 1)
         return context
 
     def describe_rejection(self, session: Any) -> str:

@@ -3,6 +3,7 @@
     listener.py     accepts connections
     tls_handshake.py, handshake_queue.py, tls_transport.py
                     a TLS handshake, the order in which handshakes start, and the encrypted traffic afterward
+    client_hello.py whether a client can use a session ticket
     port.py         serves connections, and detects HTTP/2 or HTTP/1.1 from the first bytes
     http2.py        an HTTP/2 connection: frames and limits                         ─┐ both create an `Exchange`
     http1.py        an HTTP/1.1 connection, built on h11                            ─┘ for each request

@@ -41,8 +41,11 @@ MAX_STREAM_RESETS_PER_S = 5_000
 
 A client that exhausts it loses the connection (rapid reset, CVE-2023-44487).
 """
-PREFACE_TIMEOUT_S = 10.0
-"""Timeout for the TLS handshake, and again for the HTTP/2 preface or the head of the first HTTP/1.1 request."""
+PREFACE_TIMEOUT_S = 30.0
+"""Timeout for the TLS handshake, and again for the HTTP/2 preface or the head of the first HTTP/1.1 request.
+
+gRPC clients give up after 20 s. A shorter timeout would make slow clients repeat their handshakes during a storm.
+"""
 UNREACHABLE_TIMEOUT_S = 60.0
 """A connection is closed if the client's host is unreachable for this long."""
 SLOW_READER_TIMEOUT_S = 60.0

@@ -14,7 +14,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
-from danube_raft.etcd.grpc.handshake_queue import HandshakeQueue
+from danube_raft.etcd.grpc.handshake_queue import HandshakeQueue, HostShard
 from danube_raft.etcd.grpc.tls_handshake import HandshakeOptions, TlsHandshake
 from danube_raft.log_rate_limiter import LogRateLimiter
 
@@ -46,11 +46,13 @@ class Listener:
         get_tls_context: Callable[[], ssl.SSLContext | None] | None,
         has_capacity: Callable[[], bool],
         allows_plaintext: bool,
+        shard: HostShard | None = None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._socket, self._protocol_factory, self._has_capacity = bound_socket, protocol_factory, has_capacity
+        queue = HandshakeQueue(self._loop, shard or HostShard())
         self._handshake_options = (
-            HandshakeOptions(HandshakeQueue(self._loop), get_tls_context, allows_plaintext) if get_tls_context else None
+            HandshakeOptions(queue, get_tls_context, allows_plaintext) if get_tls_context else None
         )
         self._handshake_tasks: set[asyncio.Task[None]] = set()
         self.pending_protocols: set[asyncio.Protocol] = set()
@@ -95,9 +97,9 @@ class Listener:
 
     async def _open_connection(self, connection: socket.socket, peer: Any, protocol: asyncio.Protocol) -> None:
         try:
-            if self._handshake_options is None:
+            if (options := self._handshake_options) is None:
                 await self._loop.connect_accepted_socket(lambda: protocol, connection)
-            elif cause := await self._run_handshake(connection, TlsHandshake(self._handshake_options, protocol)):
+            elif cause := await self._run_handshake(connection, TlsHandshake(options, protocol, peer_host(peer))):
                 self.log_failed_handshake(peer, cause)
         except OSError as error:
             log.debug("cannot set up the connection of %s: %r", peer, error)

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from danube_raft.etcd.grpc import limits
 from danube_raft.etcd.grpc.exchange import Caller, RequestHandler
 from danube_raft.etcd.grpc.frames import ACK, PREFACE, ConnectionFault, FrameType, pack_frame
+from danube_raft.etcd.grpc.handshake_queue import HostShard
 from danube_raft.etcd.grpc.http1 import Http1
 from danube_raft.etcd.grpc.http2 import Http2
 from danube_raft.etcd.grpc.listener import Listener, peer_host
@@ -281,6 +282,7 @@ class GrpcPort:
         self.connections: set[HttpConnection] = set()
         self.active_connections: set[HttpConnection] = set()
         self.connections_max = connections_max
+        self.host_shard = HostShard()
         self.max_slow_buffer_bytes = limits.MAX_PORT_BUFFER_BYTES
         """The limit on the buffers of all slow connections."""
         self._rejected_connection_count = 0
@@ -303,7 +305,9 @@ class GrpcPort:
         `serve` replaces the port's handler for this socket. `is_local` is passed on in `Caller`.
         """
         protocol_factory = partial(HttpConnection, self, serve or self._serve, is_local)
-        self._listeners.append(Listener(bound_socket, protocol_factory, tls, self._has_capacity, allows_plaintext))
+        self._listeners.append(
+            Listener(bound_socket, protocol_factory, tls, self._has_capacity, allows_plaintext, self.host_shard)
+        )
         if self._limit_check_timer is None:
             self._enforce_connection_limits()
 

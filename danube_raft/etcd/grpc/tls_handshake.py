@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from danube_raft.etcd.grpc import limits
+from danube_raft.etcd.grpc.client_hello import may_resume
 from danube_raft.etcd.grpc.handshake_queue import HandshakeQueue
 from danube_raft.etcd.grpc.tls_transport import MAX_RECORD_BYTES, TlsSession, TlsTransport
 
@@ -34,8 +35,8 @@ class HandshakeOptions(NamedTuple):
 class TlsHandshake(asyncio.Protocol):
     """Performs the handshake, and then passes the connection to `protocol`."""
 
-    def __init__(self, options: HandshakeOptions, protocol: asyncio.Protocol) -> None:
-        self._options, self._protocol = options, protocol
+    def __init__(self, options: HandshakeOptions, protocol: asyncio.Protocol, host: str) -> None:
+        self._options, self._protocol, self.host = options, protocol, host
         self._input = b""
         self._session: TlsSession | None = None
         self._has_responded = self._is_overdue = False
@@ -78,9 +79,7 @@ class TlsHandshake(asyncio.Protocol):
             self._transport.abort()
             return False
         if self._session is None:
-            context, incoming, outgoing = self._options.get_context(), ssl.MemoryBIO(), ssl.MemoryBIO()
-            assert context is not None
-            self._session = TlsSession(context.wrap_bio(incoming, outgoing, server_side=True), incoming, outgoing)
+            self._session = self._create_session()
         self._transport.resume_reading()
         self._process_input()
         if self.outcome.done():
@@ -91,6 +90,17 @@ class TlsHandshake(asyncio.Protocol):
         elif self._is_overdue:
             self._on_timeout()
         return self._has_responded
+
+    def _create_session(self) -> TlsSession:
+        context, incoming, outgoing = self._options.get_context(), ssl.MemoryBIO(), ssl.MemoryBIO()
+        assert context is not None
+        # A session copies this number when it is created. One ticket allows resumption.
+        max_tickets = context.num_tickets
+        context.num_tickets = min(max_tickets, int(may_resume(self._input)))
+        try:
+            return TlsSession(context.wrap_bio(incoming, outgoing, server_side=True), incoming, outgoing)
+        finally:
+            context.num_tickets = max_tickets
 
     def _has_client_hung_up(self) -> bool:
         """The transport reports the end of the input only one iteration after the input."""

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from danube_raft.etcd.grpc.handshake_queue import MAX_HANDSHAKES, SLOT_TIMEOUT_S, HandshakeQueue
+from danube_raft.etcd.grpc.handshake_queue import MAX_HANDSHAKES, SLOT_TIMEOUT_S, HandshakeQueue, HostShard
 
 HANDSHAKE_S = 0.001
 
@@ -35,8 +35,8 @@ class SteppedLoop:
 
 
 class Handshake:
-    def __init__(self, loop, queue):
-        self.loop = loop
+    def __init__(self, loop, queue, host=""):
+        self.loop, self.host = loop, host
         queue.add(self)
 
     def start_handshake(self):
@@ -48,13 +48,13 @@ class Handshake:
 @pytest.mark.parametrize("seed", range(5))
 def test_storm_progresses_newest_first_within_its_share_of_time(seed):
     rng, loop = random.Random(seed), SteppedLoop()
-    queue, waiters = HandshakeQueue(loop), []
+    queue, waiters = HandshakeQueue(loop, HostShard()), []
     for _ in range(100):
         waiters += [Handshake(loop, queue) for _ in range(rng.randint(2, 60))]
         queue.discard(waiters.pop(rng.randrange(len(waiters))))
         other_work_s = rng.choice([0, 0.01, 0.1])
         started = loop.iterate(other_work_s)
-        assert 1 <= len(started) <= 3 + other_work_s / 4 / HANDSHAKE_S
+        assert 1 <= len(started) <= 11 + other_work_s / 4 / HANDSHAKE_S
         for handshake in started:
             assert handshake is waiters.pop()
             queue.discard(handshake)
@@ -63,7 +63,25 @@ def test_storm_progresses_newest_first_within_its_share_of_time(seed):
 
 def test_stalled_handshakes_are_bounded_and_lose_their_slots():
     loop = SteppedLoop()
-    queue = HandshakeQueue(loop)
+    queue = HandshakeQueue(loop, HostShard())
     handshakes = [Handshake(loop, queue) for _ in range(MAX_HANDSHAKES + 1)]
     assert sum(len(loop.iterate(0)) for _ in handshakes) == MAX_HANDSHAKES
     assert loop.iterate(SLOT_TIMEOUT_S) + loop.iterate(0) == handshakes[:1]
+
+
+@pytest.mark.parametrize("node_count", [3, 5])
+def test_every_host_has_a_connection_after_half_of_the_handshakes(node_count):
+    node_ids = random.Random(node_count).sample(range(1 << 50), node_count)
+    hosts, connected_hosts = [f"10.1.{number >> 8}.{number & 255}" for number in range(600)], set()
+    for node_id in node_ids:
+        loop, shard, order = SteppedLoop(), HostShard(), []
+        shard.update(node_id, node_ids)
+        queue = HandshakeQueue(loop, shard)
+        for host in hosts:
+            Handshake(loop, queue, host)
+        while loop.timers:
+            order += [handshake.host for handshake in loop.iterate(SLOT_TIMEOUT_S)]
+        assert sorted(order) == sorted(hosts)
+        assert any(host not in shard for host in order[:10])
+        connected_hosts.update(order[:300])
+    assert connected_hosts == set(hosts)

@@ -15,6 +15,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.config.tls.certificates import server_context
 from danube_raft.etcd.grpc import handshake_queue, limits, tls_transport
+from danube_raft.etcd.grpc.client_hello import may_resume
 from danube_raft.etcd.grpc.listener import Listener
 from tests.support.credentials.certificates import client_context, issue, settings
 
@@ -78,6 +79,34 @@ async def test_messages_of_random_sizes_arrive_intact(files, version):
     sizes = [*range(16_350, 16_390), *(int(2 ** rng.uniform(0, 21)) for _ in range(40))]
     with echo_server(files, version) as server:
         await echo(server, files, map(rng.randbytes, sizes))
+
+
+def test_only_a_complete_hello_without_psk_modes_cannot_resume(files):
+    hello = client_hello(files)
+    hello_without_modes = hello.replace(bytes.fromhex("002d 0002 0101"), bytes.fromhex("fafa 0002 002d"))
+    assert may_resume(hello)
+    assert not may_resume(hello_without_modes)
+    assert all(may_resume(hello_without_modes[:size]) for size in range(len(hello)))
+
+
+@pytest.mark.parametrize("version", ["TLS1.2", "TLS1.3"])
+async def test_client_resumes_its_session(files, version):
+    context = client_context(files, "broker")
+
+    def connect(session):
+        connection = socket.create_connection(server.address, 30)
+        with context.wrap_socket(connection, server_hostname="localhost", session=session) as client:
+            client.sendall(b"a")
+            assert client.recv(1) == b"a"
+            return client.session, client.session_reused
+
+    session = None
+    with echo_server(files, version) as server:
+        for should_resume in (False, True):
+            server.closed.clear()
+            session, has_resumed = await asyncio.to_thread(connect, session)
+            assert has_resumed == should_resume
+            await asyncio.wait_for(server.closed.wait(), 30)
 
 
 async def test_connection_keeps_no_buffer_and_is_freed_without_collection(files):
