@@ -9,7 +9,16 @@ import pytest
 from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.node.handler import CLIENTS, CONSENSUS, KV, LOG, ClientDisconnected, FromClient, FromPeer
+from danube_raft.node.handler import (
+    CLIENTS,
+    CONSENSUS,
+    INTERNAL_IDENTITY_PREFIX,
+    KV,
+    LOG,
+    ClientDisconnected,
+    FromClient,
+    FromPeer,
+)
 from danube_raft.node.kv_server.data.watches import OVERFLOW_ERROR_RETRY_MS
 from danube_raft.wire import local, peer
 from danube_raft.wire.client import pack_request
@@ -301,6 +310,16 @@ def test_watch_without_keep_alive_is_closed_with_timeout():
     replies = node.pop_replies(watch)
     assert replies[-1][2] == errors.Timeout.code
     assert node.call("status")[2]["watchers"] == 0
+
+
+def test_idle_watches_of_the_etcd_process_cost_one_frame_per_interval():
+    """That frame reveals a lost connection."""
+    node, envelope = SteppedNode(), (INTERNAL_IDENTITY_PREFIX + b"1",)
+    watches = [node.send("watch", "/a", envelope=envelope) for _ in range(20)]
+    node.settle()
+    node.advance(node.config.watch_keep_alive_ms + node.config.watch_progress_ms + 1)
+    assert [len(node.pop_replies(watch, envelope)) for watch in watches] == [5] + [1] * 19
+    assert node.call("status")[2]["watchers"] == 20
 
 
 def test_watch_gets_progress_notifications_when_other_keys_change():

@@ -70,6 +70,8 @@ UNBIND_TIMEOUT_S = 3.0
 
 It takes a few milliseconds, unless the machine is overloaded.
 """
+MAX_MERGED_REPLY_BYTES = 32 << 10
+"""The etcd process handles a whole message before it reads from its clients again."""
 LINGER_MS = 200
 """How long a stopping node waits for its last responses to be sent."""
 
@@ -264,8 +266,7 @@ class InternalPort(_RequestRouter):
         self, context: zmq.Context[Any], address: str, counters: Counter[str], keys: NodeKeys | None = None
     ) -> None:
         super().__init__(context, counters, keys)
-        # The etcd process has already applied the limits to its clients' requests, and bounds their number. One
-        # iteration may have a reply message for each of their hosts and users.
+        # The etcd process has already applied the limits to its clients' requests, and bounds their number.
         self.socket.setsockopt(zmq.MAXMSGSIZE, MAX_COMMAND_BYTES)
         self.socket.sndhwm = 0
         self.socket.zap_domain = INTERNAL_ZAP_DOMAIN
@@ -284,6 +285,18 @@ class InternalPort(_RequestRouter):
         if self._path.parent == Path(RUN_DIR):
             with suppress(OSError):
                 self._file_fd = os.open(self._path, os.O_PATH)
+
+    def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
+        """Merge adjacent replies for the hosts and users of one connection. Its process reads no envelope."""
+        merged = messages[:1]
+        for message in messages[1:]:
+            if not isinstance(message, OpenPort) and not isinstance(last := merged[-1], OpenPort):
+                (last_envelope, last_body), (envelope, body) = last, message
+                if last_envelope[0] == envelope[0] and len(last_body) + len(body) <= MAX_MERGED_REPLY_BYTES:
+                    merged[-1] = last_envelope, last_body + body
+                    continue
+            merged.append(message)
+        return super().send(merged)
 
     def _restore_internal_socket(self) -> None:
         """Link to the removed socket, so that a restarted etcd process can connect."""

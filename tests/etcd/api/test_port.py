@@ -8,16 +8,13 @@ import sys
 
 import pytest
 
-from danube_raft.config import Config
 from danube_raft.etcd.api import front, messages
-from danube_raft.etcd.api.flow import node_link
 from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.watch_operations import WatchPollOp
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, call_with_watches, record, reply
 from tests.etcd.api.gateway import post_json
 from tests.support.etcd.http2_client import REQUEST, Client
-from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import until
 
 CHANGE_COUNT = 400
@@ -210,20 +207,3 @@ async def test_completed_request_leaves_no_reference_cycle():
         # Only the variable refers to the stream. Whether the call's argument also counts depends on the Python version.
         unshared = object()
         assert sys.getrefcount(stream) == sys.getrefcount(unshared)
-
-
-async def test_idle_watch_is_kept_alive_by_empty_flow_control_message(monkeypatch):
-    """The node closes them after 30 seconds. By the time they restarted, their revision could be compacted."""
-    link = node_link.NodeLink(Config(), f"tcp://127.0.0.1:{free_ports(1)[0]}", None)
-    try:
-        watch_id = link.watch(b"", "watch", ("a",), print)
-        one_way_requests = []
-        monkeypatch.setattr(link, "send_one_way", lambda *request: one_way_requests.append(request))
-        started_at = node_link.monotonic()
-        for elapsed_s in (1, 11, 12):
-            monkeypatch.setattr(node_link, "monotonic", lambda elapsed_s=elapsed_s: started_at + elapsed_s)
-            link._timeout_sweep_timer.cancel()
-            link._sweep_timeouts()
-        assert one_way_requests == [(b"", "watch_credit", watch_id, 0)]
-    finally:
-        link.close()

@@ -563,6 +563,30 @@ def test_no_reply_to_the_etcd_process_is_dropped(context, tmp_path_factory):
     port.close()
 
 
+def test_replies_for_many_hosts_share_messages_and_keep_their_order(context, tmp_path_factory):
+    rng, address = random.Random(1), f"ipc://{tmp_path_factory.mktemp('etcd')}/s"
+    port = InternalPort(context, address, Counter())
+    port.send([OpenPort()])
+    with context.socket(zmq.DEALER) as first, context.socket(zmq.DEALER) as second:
+        messages, expected = [], {}
+        for link in (first, second):
+            link.linger, link.rcvtimeo = 0, WAIT_MS
+            link.connect(address)
+            link.send(b"body")
+            identity = receive_messages(port, 1)[0].envelope[0]
+            bodies = [rng.randbytes(rng.randint(1, 200)) for _ in range(1_000)]
+            messages += [((identity, b"%d" % host, b""), body) for host, body in enumerate(bodies)]
+            expected[link] = b"".join(bodies)
+        assert port.send(messages) == []
+        for link, data in expected.items():
+            received = []
+            while sum(map(len, received)) < len(data):
+                received.append(link.recv_multipart()[-1])
+            assert b"".join(received) == data
+            assert 1 < len(received) < 6
+    port.close()
+
+
 def test_client_cannot_use_the_identity_of_an_internal_connection(context):
     address = free_address()
     port = ClientPort(context, Config(client_listen=address), Counter())

@@ -15,6 +15,7 @@ from danube_raft.node.consensus.handler import Consensus
 from danube_raft.node.handler import (
     CLIENTS,
     CONSENSUS,
+    INTERNAL_CLIENTS,
     KV,
     LINKS,
     LOG,
@@ -190,7 +191,7 @@ class SteppedNode:
         elif edge == LINKS:
             if isinstance(message, ToPeer):
                 self.to_peers.append(message)
-        elif edge == CLIENTS:
+        elif edge in (CLIENTS, INTERNAL_CLIENTS):
             if isinstance(message, OpenPort):
                 self.open = True
             else:

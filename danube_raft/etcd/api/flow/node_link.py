@@ -23,10 +23,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections import OrderedDict
 from collections.abc import Iterable
 from time import monotonic
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgpack
 
@@ -62,10 +61,8 @@ from danube_raft.wire.limits import (
     GUARANTEED_FRAME_BYTES,
     MAX_COMMAND_BYTES,
     MAX_REQUEST_DURATION_MS,
-    MIN_WATCH_IDLE_TIMEOUT_MS,
 )
 from danube_raft.wire.operations import OPERATIONS
-from danube_raft.wire.watch_operations import WatchCreditOp
 
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)
 _READ_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == READ)
@@ -77,8 +74,6 @@ MAX_QUEUE_BYTES = 128 << 20
 """Requests that were not sent yet, or are in the backlog."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
 """How often new requests get their timers. Most have a response by then, and never need one."""
-WATCH_KEEP_ALIVE_INTERVAL_S = MIN_WATCH_IDLE_TIMEOUT_MS / 3_000
-"""How often keep-alives for the watches are sent to the node."""
 REPLY_GRACE_MS = 1_000
 """The node responds by the deadline. A response that is this much later is considered lost."""
 MAX_RESERVED_TIME_S = 1.5
@@ -115,12 +110,6 @@ def _deduct_queue_time(frame: list[PendingRequest]) -> list[PendingRequest]:
     return live_requests
 
 
-class _Watch(NamedTuple):
-    callback: ReplyCallback
-    user: bytes
-    keep_alive_at: float
-
-
 class NodeLink:
     """Sends requests and delivers the responses to callbacks."""
 
@@ -135,8 +124,7 @@ class NodeLink:
         self._pending_requests: dict[int, PendingRequest] = {}
         """In the order of their IDs."""
         self._last_swept_id = 0
-        self._watches: OrderedDict[int, _Watch] = OrderedDict()
-        """In the order of their next keep-alives."""
+        self._watches: dict[int, ReplyCallback] = {}
         self._reply_queue = ReplyQueue(self._dispatch_deferred_reply)
         self._backlog = Backlog(self._resend)
         self._send_queue = SendQueue()
@@ -281,7 +269,7 @@ class NodeLink:
     def watch(self, user: bytes, op: str, arguments: WireArray, callback: ReplyCallback) -> int:
         """Start a watch and return its ID. `callback` receives its responses until `remove_watch` is called."""
         request_id = next(self._request_ids)
-        self._watches[request_id] = _Watch(callback, user, monotonic() + WATCH_KEEP_ALIVE_INTERVAL_S)
+        self._watches[request_id] = callback
         if self._queued_bytes >= MAX_QUEUE_BYTES:
             self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._fail_watch, request_id)
         else:
@@ -290,7 +278,7 @@ class NodeLink:
 
     def _fail_watch(self, request_id: int) -> None:
         if request_id in self._watches:
-            _invoke_reply_callback(self._watches.pop(request_id).callback, CONNECTION_LOST_REPLY)
+            _invoke_reply_callback(self._watches.pop(request_id), CONNECTION_LOST_REPLY)
 
     def send_one_way(self, user: bytes, op: str, *arguments: Any) -> None:
         """Send a request and ignore its response."""
@@ -305,17 +293,6 @@ class NodeLink:
         fields = (VERSION, op, request_id, None, None, None, None, None, None, *arguments)
         self._move(PendingRequest(user, fields, self._pack(fields)), self._send_queue)
         self._send_soon()
-
-    def _send_due_keep_alives(self) -> None:
-        now = monotonic()
-        while self._watches and self._queued_bytes < MAX_QUEUE_BYTES:
-            watch_id, watch = next(iter(self._watches.items()))
-            if watch.keep_alive_at > now:
-                return
-            self._watches[watch_id] = _Watch(watch.callback, watch.user, now + WATCH_KEEP_ALIVE_INTERVAL_S)
-            self._watches.move_to_end(watch_id)
-            keep_alive_op = WatchCreditOp(watch=watch_id, credit_bytes=0)
-            self.send_one_way(watch.user, keep_alive_op.declaration.name, *keep_alive_op.to_wire())
 
     # ---------------------------------------------------------------- sending
 
@@ -381,8 +358,8 @@ class NodeLink:
             if revision > self.revision:  # noqa: PLR1730 -- without a call
                 self.revision = revision
             if (request := self._pending_requests.get(request_id)) is None:
-                if (watch := self._watches.get(request_id)) is not None:
-                    _invoke_reply_callback(watch.callback, reply)
+                if (callback := self._watches.get(request_id)) is not None:
+                    _invoke_reply_callback(callback, reply)
             elif status == _OVERLOADED:
                 self._add_to_backlog(request)
             elif self._backlog.queues:
@@ -417,7 +394,6 @@ class NodeLink:
             if request.timer is None:
                 self._start_reply_timer(request)
         self._last_swept_id = next(reversed(self._pending_requests), 0)
-        self._send_due_keep_alives()
         self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
 
     def close(self) -> None:

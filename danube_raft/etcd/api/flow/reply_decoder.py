@@ -7,7 +7,7 @@ Those replies differ only in the request ID:
 
 MessagePack is self-delimiting, so the same head, an integer and the same tail are one complete reply with the same
 contents. Such replies share their immutable result, which makes comparing their events cheap. They are adjacent, either
-in one message, or in consecutive messages if the watches belong to different hosts.
+in one message or in consecutive messages.
 """
 
 from __future__ import annotations

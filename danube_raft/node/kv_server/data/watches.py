@@ -3,7 +3,8 @@
 A watch is identified by the connection and request ID that opened it. Its first frame is a progress mark, which
 confirms the watch and identifies its first revision. Event frames follow as the client's credit allows, with periodic
 progress marks. The client grants credit as it consumes events, which also serves as a keep-alive. The node closes a
-watch with an error if it receives no credit for too long. Closing a connection closes its watches.
+watch with an error if it receives no credit for too long. Closing a connection closes its watches. Watches
+of the node's own processes need no keep-alives, because a send on a Unix socket shows whether its peer is gone.
 
 Each event-loop iteration sends a bounded number of bytes and scans a bounded number of past events. The remainder is
 deferred to later iterations.
@@ -33,7 +34,7 @@ from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Tim
 from danube_raft.kv.events import EventOptions, Selection, check_events_retained, compacted_error, event_bytes, poll
 from danube_raft.kv.watches import Watches
 from danube_raft.node.condition import Ability
-from danube_raft.node.handler import Envelope
+from danube_raft.node.handler import INTERNAL_IDENTITY_PREFIX, Envelope
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.queues import QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
@@ -421,8 +422,14 @@ class WatchService(Service):
     def _send_progress_and_close_idle(self, now: int) -> None:
         """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out."""
         idle_cutoff = now - self._config.watch_keep_alive_ms
+        probed_identities = set()
         for key, watch in list(self._open_watches.items()):
-            if watch.last_keep_alive_at < idle_cutoff:
+            identity = _connection_id(key)
+            is_internal = identity.startswith(INTERNAL_IDENTITY_PREFIX)
+            if is_internal and identity not in probed_identities:
+                probed_identities.add(identity)
+                self._send_progress_notification(key, watch)
+            elif not is_internal and watch.last_keep_alive_at < idle_cutoff:
                 error = Timeout(
                     f"the watch was closed because no credit or keep-alive arrived for "
                     f"{self._config.watch_keep_alive_ms} ms"
