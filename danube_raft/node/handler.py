@@ -101,6 +101,8 @@ Envelope = tuple[bytes, ...]
 
 SUPERUSER = b"*"
 """Used in place of a caller's credentials by the node's own processes, which have all permissions."""
+SEVERAL_CALLERS = b"+"
+"""On the internal port, replaces the result of `pack_caller` if the body is an array of [caller, requests]."""
 _CALLER_SEPARATOR = b"\0for "
 
 

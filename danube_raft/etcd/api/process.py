@@ -14,6 +14,7 @@ from typing import Any
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.etcd.api.auto_tls import provide_certificate
+from danube_raft.etcd.api.flow.bounded_selector import BoundedSelector
 from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.flow.response_memory import ResponseMemory
 from danube_raft.etcd.api.front import EtcdRouter, LeaderPoll
@@ -66,7 +67,9 @@ def serve(boot: Boot) -> int:
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     try:
-        asyncio.run(_run(boot, supervisor_edge))
+        selector = BoundedSelector()
+        with asyncio.Runner(loop_factory=partial(asyncio.SelectorEventLoop, selector)) as runner:
+            runner.run(_run(boot, supervisor_edge, selector))
     except DanubeRaftError as error:
         supervisor_edge.send([FailureReport(error.code, error.message)])
         return 1
@@ -94,20 +97,21 @@ def _log_task_failure(task: asyncio.Task[None]) -> None:
         log.critical("a background task was terminated by %s: %s", type(error).__name__, error, exc_info=error)
 
 
-async def _run(boot: Boot, supervisor_edge: LocalEdge) -> None:
+async def _run(boot: Boot, supervisor_edge: LocalEdge, selector: BoundedSelector) -> None:
     asyncio.get_running_loop().set_exception_handler(_handle_callback_error)
-    await _EtcdProcess(boot, supervisor_edge).run()
+    await _EtcdProcess(boot, supervisor_edge, selector).run()
 
 
 class _EtcdProcess:
     """Owns the port, the link to the node, and the background tasks."""
 
-    def __init__(self, boot: Boot, supervisor_edge: LocalEdge) -> None:
+    def __init__(self, boot: Boot, supervisor_edge: LocalEdge, selector: BoundedSelector) -> None:
         self._boot = boot
         self._config = boot.config
         self._supervisor_edge = supervisor_edge
         self._certificates = Certificates(provide_certificate(boot.config))
         self._node_link = NodeLink(boot.config, internal_client_address(boot.socket_dir), boot.keys)
+        selector.on_skipped_poll = self._node_link.poll_soon
         memory = ResponseMemory(self._node_link)
         memory.configure_lanes()
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)

@@ -36,6 +36,7 @@ from danube_raft.net import (
 )
 from danube_raft.node.handler import (
     INTERNAL_IDENTITY_PREFIX,
+    SEVERAL_CALLERS,
     ClientDisconnected,
     ClientQueueFull,
     Envelope,
@@ -47,6 +48,7 @@ from danube_raft.node.transport.authenticator import INTERNAL_ZAP_DOMAIN, requir
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, bind_or_connect
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.storage.files import make_private
+from danube_raft.wire import codec
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.limits import MAX_COMMAND_BYTES
 from danube_raft.wire.status import CLIENT_CONNECTIONS
@@ -251,6 +253,17 @@ class _RequestRouter(ABC):
         return was_missing and self._was_file_missing
 
 
+def split_by_caller(message: FromClient) -> Sequence[FromClient]:
+    """Split a message of the etcd process, as if each caller had sent its own."""
+    identity, *callers = message.envelope
+    if SEVERAL_CALLERS not in callers:
+        return (message,)
+    return [
+        FromClient((identity, caller, b"") if caller else (identity,), body, message.public_key, message.descriptor)
+        for caller, body in codec.unpack(message.body)
+    ]
+
+
 class InternalPort(_RequestRouter):
     """The socket for the supervisor and the etcd process.
 
@@ -285,6 +298,10 @@ class InternalPort(_RequestRouter):
         if self._path.parent == Path(RUN_DIR):
             with suppress(OSError):
                 self._file_fd = os.open(self._path, os.O_PATH)
+
+    def receive(self) -> Sequence[FromClient] | None:
+        messages = super().receive()
+        return split_by_caller(messages[0]) if messages else messages
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
         """Merge adjacent replies for the hosts and users of one connection. Its process reads no envelope."""

@@ -16,6 +16,7 @@ from danube_raft.etcd.api import kv, lease, messages
 from danube_raft.etcd.api.flow import backlog, node_link, node_socket, reply_queue, turns
 from danube_raft.etcd.api.service import Client
 from danube_raft.node.handler import CLIENTS, KV, Credentials, FromClient, pack_caller
+from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec, local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_REQUEST_ID, REPLY_RESULT, REPLY_STATUS
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp
@@ -72,7 +73,8 @@ class Ports:
         for _ in range(step_count):
             while self._socket.poll(0):
                 *envelope, body = self._socket.recv_multipart()
-                self.node.kv.receive(CLIENTS, FromClient(tuple(envelope), body), self.node.now)
+                for message in split_by_caller(FromClient(tuple(envelope), body)):
+                    self.node.kv.receive(CLIENTS, message, self.node.now)
             self.node.step(KV)
             self.node.paused = {KV}
             self.node.settle()

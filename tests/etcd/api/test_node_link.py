@@ -12,6 +12,8 @@ from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
 from danube_raft.etcd.api.flow import backlog, node_link, node_socket, send_queue
 from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder
+from danube_raft.node.handler import FromClient
+from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     ARGS,
@@ -59,7 +61,8 @@ class AbsentNode:
         received = []
         while len(received) < count:
             *self._envelope, body = await asyncio.wait_for(self._socket.recv_multipart(), 20)
-            received += codec.unpack_stream(body)
+            for message in split_by_caller(FromClient(self._envelope, body)):
+                received += codec.unpack_stream(message.body)
         return received
 
     async def respond(self, result):

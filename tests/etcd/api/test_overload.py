@@ -18,6 +18,8 @@ from danube_raft.etcd.api.flow import backlog, node_link, reply_queue
 from danube_raft.etcd.api.flow.shared_lists import ListTicket
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.service import Client, NodeRequest
+from danube_raft.node.handler import FromClient
+from danube_raft.node.transport.client_port import split_by_caller
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STALE, TIMEOUT_MS, VERSION
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ, GetOp, PutOp
@@ -53,7 +55,8 @@ class ModelNode:
         """Do nothing, because `_respond` delivers the replies."""
 
     def send(self, user, body):
-        for request in codec.unpack_stream(body):
+        messages = split_by_caller(FromClient((b"link", user, b""), body))
+        for request in codec.unpack_stream(b"".join(message.body for message in messages)):
             self.timeouts_ms.append(request[TIMEOUT_MS])
             if request[OP] == "get":
                 self._loop.call_soon(self._respond, request, 0, bytes(3_000))

@@ -15,6 +15,7 @@
     large_reads.py, shared_lists.py       how a read finds that it is large; identical lists share one read
     chunks.py, response_memory.py         a large response, and whether the node has the memory for it
     adaptive_lifo.py, client_ids.py       lets new requests go first while clients give up; numbers the connections
+    bounded_selector.py                   gives the replies a turn while thousands of clients have input
 
 No step may scan the waiting requests, the hosts or the watches, because there can be tens of thousands of each.
 """

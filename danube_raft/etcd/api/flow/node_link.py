@@ -42,7 +42,7 @@ from danube_raft.etcd.api.flow.node_socket import NodeSocket, SocketCallbacks
 from danube_raft.etcd.api.flow.pending_request import PendingRequest, ReplyCallback, RequestQueue
 from danube_raft.etcd.api.flow.reply_decoder import ReplyDecoder, read_request_id
 from danube_raft.etcd.api.flow.reply_queue import ReplyQueue
-from danube_raft.etcd.api.flow.send_queue import SendQueue
+from danube_raft.etcd.api.flow.send_queue import SendQueue, pack_frame
 from danube_raft.etcd.api.flow.turns import create_lanes
 from danube_raft.node.system.host import cpu_times
 from danube_raft.wire import codec
@@ -317,14 +317,18 @@ class NodeLink:
     def _send_frames(self) -> None:
         """Send until the queue is empty or the socket blocks."""
         while self._send_queue.requests_by_user:
-            user, frame = self._send_queue.select_frame()
+            frame = self._send_queue.select_frame()
             live_requests = _deduct_queue_time(frame) if self._socket.is_blocked else frame
-            if live_requests and not self._socket.send(user, b"".join([request.packed for request in live_requests])):
+            if live_requests and not self._socket.send(*pack_frame(live_requests)):
                 return
-            self._queued_bytes -= self._send_queue.remove_frame(user, frame)
+            self._queued_bytes -= self._send_queue.remove_frame(frame)
         self._socket.is_blocked = False
 
     # ---------------------------------------------------------------- receiving
+
+    def poll_soon(self) -> None:
+        """Use the socket in this event-loop iteration, without waiting for its descriptor."""
+        self._send_soon()
 
     def _receive(self, body: bytes) -> None:
         for batcher in self._batchers:
@@ -377,7 +381,7 @@ class NodeLink:
         """Fail the requests and watches of a lost connection, but not those that their callbacks start."""
         request_ids, watch_ids = list(self._pending_requests), list(self._watches)
         while self._send_queue.requests_by_user:
-            self._queued_bytes -= self._send_queue.remove_frame(*self._send_queue.select_frame())
+            self._queued_bytes -= self._send_queue.remove_frame(self._send_queue.select_frame())
         for request_id in request_ids:
             self.abandon(request_id)
         for watch_id in watch_ids:

@@ -1,0 +1,36 @@
+"""Bounds the sockets that one event-loop iteration serves.
+
+asyncio serves every ready socket before it returns to any. With thousands of them, the node's replies would get one
+turn per second. The clients would repeat their renewals meanwhile, so their sockets would stay ready.
+"""
+
+from __future__ import annotations
+
+import selectors
+from collections.abc import Callable
+
+MAX_SOCKETS_PER_ITERATION = 256
+
+
+class BoundedSelector(selectors.EpollSelector):
+    """Spreads the result of one poll over several iterations."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.on_skipped_poll: Callable[[], object] = lambda: None
+        """Called at the start of an iteration that reports no new events."""
+        self._events: list[tuple[selectors.SelectorKey, int]] = []
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if self._events:
+            self.on_skipped_poll()
+            # The next poll reports a socket whose registration has changed, if it is still ready.
+            keys = self.get_map()
+            return [(key, mask) for key, mask in self._pop_events() if keys.get(key.fd) is key]
+        self._events = super().select(timeout)
+        return self._pop_events()
+
+    def _pop_events(self) -> list[tuple[selectors.SelectorKey, int]]:
+        events = self._events[:MAX_SOCKETS_PER_ITERATION]
+        del self._events[:MAX_SOCKETS_PER_ITERATION]
+        return events
