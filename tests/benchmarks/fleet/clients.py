@@ -25,9 +25,9 @@ import psutil
 from tests.benchmarks.sick_node.cluster import build_environment
 
 MAX_SHARD_CLIENTS = 1_000
-COARSE_TIMERS = ("sh", "-c", 'echo 10000000 >/proc/self/timerslack_ns; exec "$@"', "-")
+BATCH_SCHEDULING = ("sh", "-c", 'echo 10000000 >/proc/self/timerslack_ns; exec nice -n 19 chrt --batch 0 "$@"', "-")
 GO_VARIABLES = {"GOGC": "400", "GOMAXPROCS": "1"}
-"""With these and `COARSE_TIMERS`, the clients leave more of the shared CPUs to the nodes."""
+"""With these and `BATCH_SCHEDULING`, the clients wake up less often, and cannot starve the benchmark itself."""
 MEMBERS_PREFIX, SHARED_KEY = "/fleet/members/", "/fleet/shared/generation"
 
 
@@ -59,7 +59,7 @@ class Shard:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
         with log_path.open("a") as log:
             environment = build_environment(GO_VARIABLES)
-            self.process = psutil.Popen([*COARSE_TIMERS, *command], env=environment, stderr=log, **pipes)
+            self.process = psutil.Popen([*BATCH_SCHEDULING, *command], env=environment, stderr=log, **pipes)
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.process.rlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         self._reader = threading.Thread(target=self._read_reports, daemon=True)
