@@ -22,12 +22,15 @@ use crate::inbox::Sender;
 use crate::io_thread::IoThread;
 use crate::key::Keyring;
 use crate::mutex::lock_mutex;
+use crate::pacing::jitter;
 use crate::wire::zmtp::{perform_handshake, Failure, Reader, Writer};
 use crate::wire::{Response, MAX_FRAME_BYTES, MAX_FRAME_REQUESTS};
 
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const MAX_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDSHAKE_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const MAX_HANDSHAKE_BACKOFF: Duration = Duration::from_secs(20);
 /// Errors name a DNS lookup that has been running for this long. A lookup has no timeout, and outlives its request.
 const SLOW_LOOKUP_DURATION: Duration = Duration::from_millis(100);
 /// A connection is considered lost when the peer has been unreachable for this long.
@@ -73,18 +76,27 @@ pub(crate) struct Message {
 
 /// The handshake timeout of one endpoint. It starts short, because a load balancer may have picked a frozen node. It
 /// doubles after each timeout, because a handshake may wait behind those of a whole fleet.
+///
+/// A node drops a handshake that takes 3 s. Concurrent handshakes share its CPU, so with too many, none completes. Each
+/// drop therefore doubles a random delay before the next attempt.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HandshakeTimeout {
     slack: Duration,
     /// The number of timeouts since the last successful handshake.
     count: Arc<AtomicU32>,
+    /// The number of consecutive handshakes that the node has dropped.
+    drop_count: Arc<AtomicU32>,
 }
 
 impl HandshakeTimeout {
     pub fn with_slack(&self, slack: Duration) -> HandshakeTimeout {
-        HandshakeTimeout {
-            slack,
-            count: self.count.clone(),
+        HandshakeTimeout { slack, ..self.clone() }
+    }
+
+    async fn back_off(&self) {
+        if let drop_count @ 1.. = self.drop_count.load(Ordering::Relaxed) {
+            let limit = (HANDSHAKE_BACKOFF_MIN + self.slack).saturating_mul(2_u32.saturating_pow(drop_count));
+            tokio::time::sleep(jitter(limit.min(MAX_HANDSHAKE_BACKOFF))).await;
         }
     }
 
@@ -92,7 +104,15 @@ impl HandshakeTimeout {
     async fn run<T>(&self, handshake: impl Future<Output = Result<T, Failure>>) -> Option<Result<T, Failure>> {
         let count = self.count.load(Ordering::Relaxed);
         let limit = (HANDSHAKE_TIMEOUT_MIN + self.slack).saturating_mul(2_u32.saturating_pow(count));
+        let started_at = Instant::now();
         let result = timeout(limit.min(MAX_HANDSHAKE_TIMEOUT), handshake).await.ok();
+        match result {
+            None => {}
+            Some(Err(Failure::Lost(_))) if started_at.elapsed() >= HANDSHAKE_TIMEOUT_MIN => {
+                self.drop_count.fetch_add(1, Ordering::Relaxed);
+            }
+            Some(_) => self.drop_count.store(0, Ordering::Relaxed),
+        }
         match result {
             None => self.count.store(count.saturating_add(1), Ordering::Relaxed),
             Some(Ok(_)) => self.count.store(0, Ordering::Relaxed),
@@ -217,6 +237,7 @@ async fn connect(
         ))
     })?;
     progress.has_resolved.store(true, Ordering::Relaxed);
+    handshake_timeout.back_off().await;
     let (key, key_source) = keyring.key_for_endpoint(endpoint);
     let timeout_failure = || Failure::Lost(format!("timed out connecting to {endpoint}"));
     let connect_attempts: Vec<_> = addresses
@@ -431,6 +452,31 @@ pub(crate) mod tests {
             }
             assert!(shared_timeout.run(async { Ok(()) }).await.is_some());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fleet_connects_although_concurrent_handshakes_exceed_the_time_limit() {
+        let in_flight_count = AtomicU32::new(0);
+        let handshake = || async {
+            in_flight_count.fetch_add(1, Ordering::Relaxed);
+            let mut progress = 0.0;
+            for _ in 0..30 {
+                if progress < 1.0 {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    progress += 1.0 / f64::from(in_flight_count.load(Ordering::Relaxed));
+                }
+            }
+            in_flight_count.fetch_sub(1, Ordering::Relaxed);
+            (progress >= 1.0).then_some(()).ok_or(Failure::Lost(String::new()))
+        };
+        let clients = (0..80).map(|_| async {
+            let handshake_timeout = HandshakeTimeout::default().with_slack(Duration::from_secs(2));
+            while !matches!(handshake_timeout.run(handshake()).await, Some(Ok(()))) {
+                handshake_timeout.back_off().await;
+            }
+        });
+        let fleet = futures_util::future::join_all(clients);
+        assert!(timeout(Duration::from_secs(300), fleet).await.is_ok());
     }
 
     #[tokio::test]

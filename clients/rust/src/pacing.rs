@@ -53,7 +53,10 @@ struct Outage {
 impl Pacing {
     pub fn record_interval(&mut self, interval: Duration, now: Instant) {
         let slack = interval.min(MAX_HEARTBEAT_INTERVAL).saturating_sub(HEARTBEAT_INTERVAL);
-        self.announcement = Some((slack, now + ANNOUNCEMENT_LIFETIME));
+        // The first clients to arrive at a node must not lose their slack, because the others follow.
+        if slack >= self.slack(now) {
+            self.announcement = Some((slack, now + ANNOUNCEMENT_LIFETIME));
+        }
     }
 
     pub fn slack(&self, now: Instant) -> Duration {

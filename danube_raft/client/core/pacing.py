@@ -48,8 +48,10 @@ class Pacing:
 
     def record_interval(self, interval_ms: int, now: float) -> None:
         """Record the heartbeat interval that a node has announced."""
-        self.announced_slack_ms = max(0, min(interval_ms, MAX_HEARTBEAT_INTERVAL_MS) - HEARTBEAT_INTERVAL_MS)
-        self._slack_expires_at = now + ANNOUNCEMENT_LIFETIME_MS
+        slack_ms = max(0, min(interval_ms, MAX_HEARTBEAT_INTERVAL_MS) - HEARTBEAT_INTERVAL_MS)
+        # The first clients to arrive at a node must not lose their slack, because the others follow.
+        if slack_ms >= self.slack_ms(now):
+            self.announced_slack_ms, self._slack_expires_at = slack_ms, now + ANNOUNCEMENT_LIFETIME_MS
 
     def slack_ms(self, now: float) -> int:
         """Return the slack, or 0 if it has expired."""

@@ -229,7 +229,7 @@ class WatchConnection:
         """Count a failed link. The jitter spreads the clients of its node over a time that grows with their number."""
         protocol, pacing, count = self._protocol, self._endpoints.pacing, len(self._endpoints.addresses)
         pacing.record_failure((self._endpoint_index - 1) % count, count, protocol.random, now)
-        protocol.retry_at += protocol.random.uniform(0, pacing.grace_ms(now))
+        protocol.retry_at += protocol.random.uniform(0, pacing.slack_ms(now))
 
     def _close_link(self) -> None:
         """Call this before the backoff, because ZeroMQ releases the link's descriptors asynchronously."""

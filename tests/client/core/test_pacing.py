@@ -109,3 +109,10 @@ def test_slack_outlasts_a_long_outage():
     pacing.end_outage()
     assert pacing.slack_ms(now + ANNOUNCEMENT_LIFETIME_MS / 2) == 800
     assert pacing.slack_ms(now + ANNOUNCEMENT_LIFETIME_MS) == 0
+
+
+def test_shorter_interval_applies_once_the_longer_one_has_expired():
+    pacing = Pacing()
+    for now, interval_ms, slack_ms in [(0, 1_200, 800), (1, 400, 800), (ANNOUNCEMENT_LIFETIME_MS, 800, 400)]:
+        pacing.record_interval(interval_ms, now)
+        assert pacing.slack_ms(now) == slack_ms

@@ -64,7 +64,7 @@ def open_streams(node, count):
         node.send("watch_heartbeat", request_id, envelope=(b"c%d" % request_id,), timeout_ms=10_000)
 
 
-@pytest.mark.parametrize(("count", "interval_ms"), [(100, 400), (101, 800), (300, 1_200)])
+@pytest.mark.parametrize(("count", "interval_ms"), [(100, 400), (101, 800), (200, 1_200)])
 def test_interval_grows_only_for_clients_that_accept_it(node, count, interval_ms):
     open_streams(node, count - 1)
     for _ in range(6):
@@ -79,7 +79,7 @@ def test_interval_grows_only_for_clients_that_accept_it(node, count, interval_ms
 
 
 def test_slow_round_still_serves_long_intervals(node):
-    open_streams(node, 299)
+    open_streams(node, 199)
     node.advance(HEARTBEAT_INTERVAL_MS)
     (slow_round,) = node.pop_sent(local.ReadIndex)
     node.advance(900)

@@ -407,9 +407,10 @@ impl<'a> Call<'a> {
             if now >= self.deadline || self.endpoints.count() == 1 || self.reserve_retry(now) {
                 return None;
             }
-            if self
-                .endpoints
-                .with_verdicts(|verdicts| verdicts.try_reserve_round(timeout, now))
+            if now >= self.started_at + self.endpoints.slack()
+                && self
+                    .endpoints
+                    .with_verdicts(|verdicts| verdicts.try_reserve_round(timeout, now))
             {
                 let (round, reads) = ProbeRound::start(self.session, &self.endpoints.names(), timeout, now);
                 (self.probe_round, probes) = (Some(Box::new(round)), Some(reads));

@@ -522,7 +522,7 @@ impl WatchTask {
     /// The jitter spreads the clients of a failed node over a time that grows with their number.
     async fn wait_to_reconnect(&self, backoff: Duration) {
         let endpoints = &self.dispatcher.endpoints;
-        tokio::time::sleep(backoff + jitter(endpoints.grace())).await;
+        tokio::time::sleep(backoff + jitter(endpoints.slack())).await;
         while let Err(retry_at) = endpoints.with_pacing(|pacing| pacing.take_turn(Duration::MAX, None, Instant::now()))
         {
             sleep_until(retry_at).await;

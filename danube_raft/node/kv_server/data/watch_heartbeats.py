@@ -30,6 +30,8 @@ from danube_raft.wire.watch_operations import (
 )
 
 STREAMS_PER_SLOT = 100
+INTERVAL_EXPONENT = 1.5
+"""Above 1, because the interval also spreads the reconnects of a failover, and those cost more than heartbeats."""
 MAX_INTERVAL_SLOTS = MAX_HEARTBEAT_INTERVAL_MS // HEARTBEAT_INTERVAL_MS
 
 
@@ -108,5 +110,5 @@ class WatchHeartbeats:
 
 def _select_interval_ms(request: ClientRequest, stream_count: int) -> int:
     accepted_slots = (request.fields[TIMEOUT_MS] or 0) // HEARTBEAT_INTERVAL_MS
-    needed_slots = math.ceil(stream_count / STREAMS_PER_SLOT)
+    needed_slots = math.ceil((stream_count / STREAMS_PER_SLOT) ** INTERVAL_EXPONENT)
     return HEARTBEAT_INTERVAL_MS * max(1, min(needed_slots, accepted_slots, MAX_INTERVAL_SLOTS))
