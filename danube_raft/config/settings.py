@@ -343,7 +343,7 @@ class Config:
     watch_progress_ms: int = setting(WATCHES, 10_000, low=100, high=600_000,
         doc="Interval between progress marks, which report the current revision to a watch.")
     watch_keep_alive_ms: int = setting(WATCHES, MIN_WATCH_IDLE_TIMEOUT_MS, low=MIN_WATCH_IDLE_TIMEOUT_MS,
-        high=3_600_000, doc="Time without credit or a keep-alive from the client after which the node closes a watch.")
+        high=3_600_000, doc="Time without credit or a keep-alive after which the node closes a native client's watch.")
     ballast_bytes: int = setting(DISK, 32 * MIB, low=0,
         doc="Size of the ballast file, which reserves disk space and is deleted when the disk is full. 0 disables the "
             "ballast file. The default is at most 1/32 of the volume.")

@@ -111,7 +111,7 @@ class _EtcdProcess:
         self._supervisor_edge = supervisor_edge
         self._certificates = Certificates(provide_certificate(boot.config))
         self._node_link = NodeLink(boot.config, internal_client_address(boot.socket_dir), boot.keys)
-        selector.on_skipped_poll = self._node_link.poll_soon
+        selector.on_backlog = self._node_link.poll_soon
         memory = ResponseMemory(self._node_link)
         memory.configure_lanes()
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
@@ -214,7 +214,7 @@ class _EtcdProcess:
         reply = await replies.get()
         status: NodeStatus = {} if reply[REPLY_STATUS] else parse_status(reply)
         HEADER_IDS.update(status)
-        node_ids = {member["node_id"] for member in status.get("etcd_members", ()) if member["node_id"]}
+        node_ids = {member["node_id"] for member in status.get("etcd_members", ()) if member["client_urls"]}
         self._grpc_port.host_shard.update(self._node_link.node_id, node_ids)
         self._router.redirects.status_changed(status)
         return status

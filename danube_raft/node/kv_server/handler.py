@@ -335,6 +335,9 @@ class KvServer(Handler):
                     )
             except DanubeRaftError as error:
                 self._reject(envelope, raw_request[REQUEST_ID], error)
+                if raw_request[OP] == "watch_cancel" and isinstance(watch_id := raw_request[-1], int):
+                    # A watch can outlive the token in its envelope, and the etcd port's watches never time out.
+                    self.watches.drop_watch((envelope, watch_id))
             else:
                 if usage_collector is not None and (
                     (sample_weight := next(usage_collector.request_weights)) or size >= LARGE_MESSAGE_BYTES

@@ -254,13 +254,16 @@ class _RequestRouter(ABC):
 
 
 def split_by_caller(message: FromClient) -> Sequence[FromClient]:
-    """Split a message of the etcd process, as if each caller had sent its own."""
+    """Split a message of the etcd process, as if each caller had sent its own. Raises ValueError or TypeError."""
     identity, *callers = message.envelope
     if SEVERAL_CALLERS not in callers:
         return (message,)
+    parts = codec.unpack(message.body)
+    if not all(isinstance(caller, bytes) and isinstance(body, bytes) for caller, body in parts):
+        raise TypeError("a caller or its requests are not bytes")
     return [
         FromClient((identity, caller, b"") if caller else (identity,), body, message.public_key, message.descriptor)
-        for caller, body in codec.unpack(message.body)
+        for caller, body in parts
     ]
 
 
@@ -301,7 +304,11 @@ class InternalPort(_RequestRouter):
 
     def receive(self) -> Sequence[FromClient] | None:
         messages = super().receive()
-        return split_by_caller(messages[0]) if messages else messages
+        try:
+            return split_by_caller(messages[0]) if messages else messages
+        except (ValueError, TypeError):
+            self._counters["client_frames_refused"] += 1
+            return ()
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
         """Merge adjacent replies for the hosts and users of one connection. Its process reads no envelope."""

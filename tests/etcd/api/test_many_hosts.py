@@ -42,7 +42,7 @@ def test_hosts_share_frames_and_requests_keep_their_caller_and_order(host_count)
 def test_ready_sockets_take_turns_with_the_link(monkeypatch):
     monkeypatch.setattr(bounded_selector, "MAX_SOCKETS_PER_ITERATION", 4)
     with bounded_selector.BoundedSelector() as selector, ExitStack() as stack:
-        selector.on_skipped_poll = Mock()
+        selector.on_backlog = Mock()
         for _ in range(12):
             stack.callback(os.close, descriptor := os.eventfd(1))
             selector.register(descriptor, selectors.EVENT_READ)
@@ -51,4 +51,4 @@ def test_ready_sockets_take_turns_with_the_link(monkeypatch):
         iterations += [selector.select(0), selector.select(0)]
         assert list(map(len, iterations)) == [4, 4, 3]
         assert {key.fd for events in iterations for key, _ in events} == set(selector.get_map())
-        assert selector.on_skipped_poll.call_count == 2
+        assert selector.on_backlog.call_count == 3

@@ -19,6 +19,7 @@ from danube_raft.errors import DiskFailed, DiskFull, Fatal, PortInUse
 from danube_raft.node.handler import (
     INTERNAL_IDENTITY_PREFIX,
     KV,
+    SEVERAL_CALLERS,
     SUPERVISOR,
     ClientDisconnected,
     ClientQueueFull,
@@ -33,6 +34,7 @@ from danube_raft.node.transport.local_edge import LocalEdge, close_context, open
 from danube_raft.node.transport.loop import Loop, drain
 from danube_raft.node.transport.peers import PeerLinks, PeerPort
 from danube_raft.wire import local, peer
+from danube_raft.wire.codec import pack
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import until
 from tests.support.suite.skip_policy import NO_IPV6
@@ -550,7 +552,7 @@ def test_full_client_queue_drops_all_later_replies_and_is_reported(context):
 
 
 def test_no_reply_to_the_etcd_process_is_dropped(context, tmp_path_factory):
-    """Its clients on a thousand hosts get a thousand messages in one iteration."""
+    """The replies are too large to be merged."""
     etcd_address = f"ipc://{tmp_path_factory.mktemp('etcd')}/s"
     port = InternalPort(context, etcd_address, Counter())
     port.send([OpenPort()])
@@ -559,7 +561,7 @@ def test_no_reply_to_the_etcd_process_is_dropped(context, tmp_path_factory):
         link.connect(etcd_address)
         link.send_multipart([b"", b"body"])
         (message,) = receive_messages(port, 1)
-        assert port.send([(message.envelope, bytes(10_000))] * 1_000) == []
+        assert port.send([(message.envelope, bytes(17_000))] * 2_000) == []
     port.close()
 
 
@@ -585,6 +587,21 @@ def test_replies_for_many_hosts_share_messages_and_keep_their_order(context, tmp
             assert b"".join(received) == data
             assert 1 < len(received) < 6
     port.close()
+
+
+def test_internal_port_splits_callers_and_rejects_malformed_parts(context, tmp_path_factory):
+    address, counters = f"ipc://{tmp_path_factory.mktemp('etcd')}/s", Counter()
+    port = InternalPort(context, address, counters)
+    port.send([OpenPort()])
+    with context.socket(zmq.DEALER) as link:
+        link.linger = 0
+        link.connect(address)
+        for parts in (1, {"a": 1}, [1], [[b"a"]], [["a", b"1"]], [[b"a", b"1"], [b"", b"2"]]):
+            link.send_multipart([SEVERAL_CALLERS, b"", pack(parts)])
+        messages = receive_messages(port, 2)
+    port.close()
+    assert [(message.envelope[1:], message.body) for message in messages] == [((b"a", b""), b"1"), ((), b"2")]
+    assert counters["client_frames_refused"] == 5
 
 
 def test_client_cannot_use_the_identity_of_an_internal_connection(context):

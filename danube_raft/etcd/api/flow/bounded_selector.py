@@ -17,17 +17,19 @@ class BoundedSelector(selectors.EpollSelector):
 
     def __init__(self) -> None:
         super().__init__()
-        self.on_skipped_poll: Callable[[], object] = lambda: None
-        """Called at the start of an iteration that reports no new events."""
+        self.on_backlog: Callable[[], object] = lambda: None
+        """Called at the start of an iteration that may omit a ready socket."""
         self._events: list[tuple[selectors.SelectorKey, int]] = []
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if self._events:
-            self.on_skipped_poll()
+            self.on_backlog()
             # The next poll reports a socket whose registration has changed, if it is still ready.
             keys = self.get_map()
             return [(key, mask) for key, mask in self._pop_events() if keys.get(key.fd) is key]
         self._events = super().select(timeout)
+        if len(self._events) > MAX_SOCKETS_PER_ITERATION:
+            self.on_backlog()
         return self._pop_events()
 
     def _pop_events(self) -> list[tuple[selectors.SelectorKey, int]]:

@@ -14,8 +14,8 @@ which requests fail with Overloaded, and ensures that a request that has timed o
 `client_id` names the connection that a request is charged to wherever it waits: in the backlog, in the node's read
 queue, and with a large reply in `reply_queue.py`. Replies to requests without it are delivered in the node's order.
 
-`user` is a frame that names the user on whose behalf a request is sent (`pack_caller` in `node/handler.py`). With a
-cluster key, the kv-server trusts that frame because the connection is authenticated with the node's own key.
+`user` names the user on whose behalf a request is sent (`pack_caller` in `node/handler.py`). With a
+cluster key, the kv-server trusts it because the connection is authenticated with the node's own key.
 """
 
 from __future__ import annotations

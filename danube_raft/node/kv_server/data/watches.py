@@ -225,7 +225,7 @@ class WatchService(Service):
             self.wake()
 
     def cancel(self, op: WatchCancelOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        self._drop_watch((request.envelope, op.watch))
+        self.drop_watch((request.envelope, op.watch))
         self._replica.respond(request, EmptyResult())
 
     def serve_progress_request(self, op: WatchProgressOp, request: ClientRequest, now: int) -> None:
@@ -249,7 +249,8 @@ class WatchService(Service):
             ]
             self._replica.respond(request, WatchPositionsResult(progress_revisions))
 
-    def _drop_watch(self, key: WatchKey) -> None:
+    def drop_watch(self, key: WatchKey) -> None:
+        """Close a watch, if it is open, without notifying its client."""
         if self._open_watches.pop(key, None) is not None:
             self._watches.remove(key)
             self._replaying_watches.pop(key, None)
@@ -263,7 +264,7 @@ class WatchService(Service):
     def connection_closed(self, identity: bytes) -> None:
         """Close the watches of a closed connection."""
         for key in list(self._watch_keys_by_connection.get(identity, ())):
-            self._drop_watch(key)
+            self.drop_watch(key)
         for key in [key for key in self._overflowed_watches if _connection_id(key) == identity]:
             del self._overflowed_watches[key]
         if not self._overflowed_watches:
@@ -274,7 +275,7 @@ class WatchService(Service):
         watch_keys = list(self._watch_keys_by_connection.get(identity, ()))
         watch_keys += [key for key in self._watches_notified_of_overflow if _connection_id(key) == identity]
         for key in watch_keys:
-            self._drop_watch(key)
+            self.drop_watch(key)
             self._overflowed_watches[key] = None
         if self._overflowed_watches:
             self._notify_overflow_at = min(self._notify_overflow_at, now + OVERFLOW_ERROR_RETRY_MS)
@@ -387,7 +388,7 @@ class WatchService(Service):
                 self._replica.authorize(watch.request)
             except DanubeRaftError as error:
                 self._replica.reject(watch.request, error)
-                self._drop_watch(key)
+                self.drop_watch(key)
         # This checks the permissions before a poll waits again.
         self._retry_all_polls()
 
@@ -408,7 +409,7 @@ class WatchService(Service):
                 self._replies.add_frame(*_as_watch_key(key), revision, frame)
         for key in collected_frames.compacted:
             self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
-            self._drop_watch(_as_watch_key(key))
+            self.drop_watch(_as_watch_key(key))
         for watch_key in map(_as_watch_key, self._watches.progressed_watch_ids):
             revision_at_watch_open = self._replaying_watches.get(watch_key)
             if (
@@ -435,7 +436,7 @@ class WatchService(Service):
                     f"{self._config.watch_keep_alive_ms} ms"
                 )
                 self._replies.add_error(*key, self._revision, error)
-                self._drop_watch(key)
+                self.drop_watch(key)
             elif (self._watches.progress_revision(key) or 0) > watch.last_progress_revision:
                 self._send_progress_notification(key, watch)
         self._next_progress_check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
@@ -450,7 +451,7 @@ class WatchService(Service):
             self._replies.add(*key, STATUS_OK, self._revision, frame if watch.is_from_etcd_port else frame[:-1])
         elif not self._replica.condition.can_read:
             self._replies.add_error(*key, self._revision, self._replica.condition.error(Ability.READ))
-            self._drop_watch(key)
+            self.drop_watch(key)
 
     def report(self) -> KvStatus:
         return {
