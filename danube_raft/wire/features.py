@@ -83,3 +83,7 @@ LATENCY_REPORTS: Final = 6
 EXPIRED_SESSIONS: Final = 7
 """A duplicate is recognized after its session has expired, and commands carry the revision that their client has seen
 (`kv/expired_sessions.py`)."""
+
+# Release 0.8.0.
+AUDIT: Final = 8
+"""Each revision keeps its time, cause, user and client host (`kv/audit.py`), and batches name their senders."""
