@@ -72,6 +72,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._linger_timer.cancel()
         protocol, self._protocol = self._protocol, asyncio.Protocol()
         protocol.connection_lost(error)
+        # Finished calls may refer to this transport until they are pruned or collected.
+        del self._ssl_object, self._incoming, self._outgoing
 
     def pause_writing(self) -> None:
         self._protocol.pause_writing()
@@ -82,7 +84,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     # ---------------------------------------------------------------- called by the protocol
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if self._linger_timer is not None:
+        if self.is_closing():
             return
         records, view = [], memoryview(data)
         try:

@@ -23,7 +23,7 @@ RENEWALS_PER_TTL = 3
 STORM_CHECKPOINT_S = 45
 MIN_IDLE_S = 6
 OUTAGE_S = 10
-CLOSE_S = 3
+CLOSE_S = 8
 WRITE_PAUSE_S = 0.02
 
 PhaseFigures = Iterator[tuple[str, float]]
@@ -141,7 +141,7 @@ class Fleet:
         yield "lost_leases", self.count_lost_leases(leases)
 
     def close(self) -> PhaseFigures:
-        """kill the clients, and measure the nodes' memory 3 s later"""
+        """kill the clients, and measure the nodes' memory 8 s later"""
         self._clients.close()
         hold_for(CLOSE_S)
         yield from self._measure_memory()

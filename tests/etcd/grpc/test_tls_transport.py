@@ -110,7 +110,8 @@ async def test_client_resumes_its_session(files, version):
 
 
 async def test_connection_keeps_no_buffer_and_is_freed_without_collection(files):
-    with echo_server(files) as server, ExitStack() as stack:
+    kept_transports = []
+    with echo_server(files, on_connection=kept_transports.append) as server, ExitStack() as stack:
         stack.callback(gc.enable)
         stack.callback(tracemalloc.stop)
         gc.disable()
