@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from danube_raft.client.aio.watch import AsyncWatch
     from danube_raft.client.core.leader_view import Leadership
     from danube_raft.client.record import (
+        AuditRecord,
         Event,
         LeaseInfo,
         Listing,
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
         QueuePosition,
         Record,
         Revision,
+        RevisionsBefore,
         SwapResult,
         VersionedValue,
     )
@@ -53,11 +55,11 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
-    "AsyncMirror", "AsyncWatch", "Condition", "Connection", "Counter", "DanubeRaftError", "Election", "Event", "Fatal",
-    "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock", "LockInfo", "MetaOptions",
-    "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult", "QueuePosition", "Record", "Rejected",
-    "Revision", "State", "Step", "SwapResult", "Swapped", "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch",
-    "Written", "__version__", "errors", "when",
+    "AsyncMirror", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Counter", "DanubeRaftError", "Election",
+    "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock",
+    "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult",
+    "QueuePosition", "Record", "Rejected", "Revision", "RevisionsBefore", "State", "Step", "SwapResult", "Swapped",
+    "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written", "__version__", "errors", "when",
 ]  # fmt: skip
 
 _MODULES = (

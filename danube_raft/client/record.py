@@ -183,6 +183,30 @@ class Revision(NamedTuple):
     """The expected `mod_revision`."""
 
 
+class AuditRecord(NamedTuple):
+    """When, why and by whom a revision was written, returned by `audit`."""
+
+    revision: int
+    """The revision that this record describes."""
+    time_ms: int
+    """The Unix time on the leader's clock. A later revision can have an earlier time."""
+    cause: str
+    """`request`, or the `expiry` or `revocation` of a lease."""
+    user: str | None
+    """The user, and the key owner in parentheses if it differs. Empty if there is none, and None for non-admins."""
+    host: str | None
+    """The client's IP address, or `local` for a Unix socket. Empty if there is none, and None for non-admins."""
+
+
+class RevisionsBefore(NamedTuple):
+    """The result of `revisions_before`. The revisions differ only if the leader's clock went back past that time."""
+
+    earliest: int | None
+    """The last revision before the clock first reached that time, or None if it has no audit record."""
+    latest: int | None
+    """The last revision with an earlier time, or None if no audit record is that old."""
+
+
 class LeaseInfo(NamedTuple):
     """The status of a lease, returned by `lease_time_to_live` and `lease_list`."""
 

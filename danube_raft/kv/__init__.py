@@ -4,6 +4,7 @@
 |---|---|
 | the parts of the state, and its quota | `state.py` |
 | keys and their version history | `record.py`, `history.py`, `chains.py` |
+| the time, cause and sender of each revision | `audit.py` |
 | transactions | `transaction.py` |
 | leases and TTLs | `leases.py` |
 | locks, and the index of their queues | `locks.py`, `lock_index.py` |

@@ -65,6 +65,9 @@ MAX_KEYS_PER_LOCK = 1_000
 LEASE_PAGE_SIZE = 250
 """Maximum number of leases in one `lease_list` response."""
 
+AUDIT_BLOCK_RUNS = 256
+"""Maximum number of runs in a block of audit records (`audit.py`). One byte numbers the senders of a block."""
+
 MAX_ALARMS = 100
 
 MAX_USERS = 1_000

@@ -15,7 +15,7 @@
   the others have applied is worse than a replica that is down.
 
 Cluster time is the highest timestamp (`stamp_ms`) of all applied entries. The wall-clock time of an entry is only
-recorded, as in `created_at_ms`, and never affects a decision.
+recorded, in `created_at_ms` and the audit records, and never affects a decision.
 """
 
 from __future__ import annotations
@@ -64,15 +64,18 @@ from danube_raft.wire import cluster_operations as cluster_ops
 from danube_raft.wire import key_operations as key_ops
 from danube_raft.wire import lease_operations as lease_ops
 from danube_raft.wire import user_operations as user_ops
+from danube_raft.wire.audit_operations import EXPIRY, REQUEST, REVOCATION
 from danube_raft.wire.byte_key import AnyKey, key_bytes, key_size, prefix_range, to_key
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.codec import new_tuple
 from danube_raft.wire.commands import (
     ARGUMENTS,
+    NO_SENDER,
     NO_SESSION,
     SERIAL,
     SESSION,
     SESSION_PUBLIC_KEY,
+    BatchItem,
     Command,
     SessionId,
     find_seen_revision,
@@ -104,14 +107,17 @@ class Machine(ReplicatedState):
         super().__init__()
         self._origin_node_id = 0
         self._current_session_id: SessionId = NO_SESSION
-        """The sender of the current command."""
+        self._current_sender = NO_SENDER
+        """The session and the sender of the current command."""
+        self._audited_revision = 0
+        """The later revisions of the current entry have yet to get their audit records."""
         self._is_store_full = False
         """Whether the state was at its quota before the current entry. Computed once per entry, not per put."""
 
-    def apply(self, entry: Entry, commands: Sequence[Command | None] | None = None) -> list[Result] | None:
+    def apply(self, entry: Entry, items: Sequence[BatchItem | None] | None = None) -> list[Result] | None:
         """Apply one committed entry and return one result per command, in order.
 
-        If this node created the batch, it may pass the payload's `commands` to avoid decoding them. Returns None if the
+        If this node created the batch, it may pass the payload's `items` to avoid decoding them. Returns None if the
         batch is skipped because it, or a later batch from its node, was already applied.
         """
         assert entry.index == self.applied_index + 1, (entry.index, self.applied_index)
@@ -130,10 +136,10 @@ class Machine(ReplicatedState):
                 self.origins[node] = (boot_epoch, batch_sequence_number)
             # This is `is_full`, inlined to save two calls per entry.
             self._is_store_full = self.quota_used_bytes >= (self.stored_quota_bytes or limits.DEFAULT_QUOTA_BYTES)
-            if not commands and len(entry.payload) >= MIN_LARGE_TXN_BYTES:
+            if not items and len(entry.payload) >= MIN_LARGE_TXN_BYTES:
                 with reporting_validation_progress(self.history.report_progress):
-                    commands = unpack_batch(entry.payload)
-            return [self._apply_command(command) for command in commands or unpack_batch(entry.payload)]
+                    items = unpack_batch(entry.payload)
+            return self._apply_batch(items or unpack_batch(entry.payload))
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
             # The leader rejects batches from non-members, so no batch from a removed node can follow.
@@ -143,6 +149,26 @@ class Machine(ReplicatedState):
             self.users.accounts.exposed_members &= members
             self.unconfirmed_members &= members
         return []
+
+    def _apply_batch(self, items: Sequence[BatchItem | None]) -> list[Result]:
+        self._current_sender, self._audited_revision = NO_SENDER, self.history.revision
+        results: list[Result] = []
+        for item in items:
+            if isinstance(item, bytes):
+                if results:
+                    self._audit_new_revisions(REQUEST)
+                self._current_sender = item
+            else:
+                results.append(self._apply_command(item))
+        self._audit_new_revisions(REQUEST)
+        return results
+
+    def _audit_new_revisions(self, cause: int) -> None:
+        """Record the revisions since the last call. Call this before the sender or the cause changes."""
+        revision = self.history.revision
+        if revision > self._audited_revision and self.feature_level >= features.AUDIT:
+            self.audit.append((self._audited_revision + 1, revision, self.wall_ms, cause, self._current_sender))
+        self._audited_revision = revision
 
     def _apply_command(self, command: Command | None) -> Result:
         if command is None:
@@ -359,6 +385,8 @@ class Machine(ReplicatedState):
         if op.strict and op.revision == self.history.compaction_revision:
             raise Compacted(details=op.revision)
         self.history.compact(op.revision)
+        self._audit_new_revisions(REQUEST)
+        self.audit.compact(op.revision)
         return key_ops.CompactResult(op.revision)
 
     @cluster_ops.AlarmOp.handler(_handlers)
@@ -427,7 +455,7 @@ class Machine(ReplicatedState):
             # the leader's estimate of cluster time was ahead.
             if lease is None or lease.generation != generation or lease.deadline_ms > self.cluster_ms:
                 continue
-            self._delete_lease(lease)
+            self._delete_lease(lease, EXPIRY)
             expired_count += 1
         return lease_ops.ExpireResult(expired_count)
 
@@ -452,7 +480,7 @@ class Machine(ReplicatedState):
     def _lease_revoke(self, op: lease_ops.LeaseRevokeOp) -> RemovedResult:
         lease = self._lease_access().get(op.lease)
         key_count = len(lease.keys)
-        self._delete_lease(lease)
+        self._delete_lease(lease, REVOCATION)
         return RemovedResult(key_count)
 
     @lease_ops.LeaseTimeToLiveOp.handler(_handlers)
@@ -481,9 +509,11 @@ class Machine(ReplicatedState):
             self.leases, self.users, self._current_session_id, self.feature_level, self.history.report_progress
         )
 
-    def _delete_lease(self, lease: LeaseState) -> None:
+    def _delete_lease(self, lease: LeaseState, cause: int) -> None:
         """Delete a lease, and all of its keys in one revision."""
+        self._audit_new_revisions(REQUEST)
         self.history.delete(sorted(lease.keys), self.history.revision + 1)
+        self._audit_new_revisions(cause)
         self.leases.drop(lease)
 
     # ---------------------------------------------------------------- internal commands of the nodes
@@ -523,6 +553,7 @@ class Machine(ReplicatedState):
 
         Later entries may use features of the new level, so a node whose release does not support it stops here.
         """
+        self._audit_new_revisions(REQUEST)
         self.upgrade_feature_level(op.level)
         return EmptyResult()
 

@@ -49,6 +49,7 @@ def relocate(machine: Machine, configuration: bytes, jump: RecoveryJump) -> None
     for counter in _list_counters(machine):
         records[counter[KEY]] = _advance_counter(counter, revision, jump)
     machine.history = History.restore(revision, revision, records, {}, [])
+    machine.audit.compact(revision)
     backup_lease = machine.leases.get(BACKUP_LEASE_ID)
     # A lease with this ID that has keys or an owner is in use by a client.
     if backup_lease is not None and not backup_lease.keys and not backup_lease.owner:

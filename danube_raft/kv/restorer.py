@@ -23,6 +23,7 @@ from typing import Any
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.kv.accounts import Account, Accounts, Permission
 from danube_raft.kv.alarms import Alarms
+from danube_raft.kv.audit import Audit
 from danube_raft.kv.chains import ChainTable, find_chain, share_chains
 from danube_raft.kv.expired_sessions import ExpiredSessions
 from danube_raft.kv.history import History
@@ -35,6 +36,7 @@ from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.snapshot import (
     ACCOUNTS_SECTION,
     ALARMS_SECTION,
+    AUDIT_SECTION,
     CLUSTER_SECTION,
     CURRENT_RECORDS_SECTION,
     EVENTS_SECTION,
@@ -176,6 +178,8 @@ def _restore_machine(sections: _Sections) -> Machine:
     machine.sessions = _restore_sessions(sections)
     if header.feature_level >= features.CLUSTER_SECTION:
         _restore_cluster_sections(machine, sections)
+    if header.feature_level >= features.AUDIT:
+        machine.audit = Audit(sections.read_items(AUDIT_SECTION))
     sections.check_end()
     restored_sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.cached_bytes)
     expected_sizes = (header.state_bytes, header.event_bytes, header.cached_result_bytes)

@@ -29,6 +29,10 @@ From feature level 7 on:
     expired sessions   [client id or [public key, client id], low water, next serial, revision of the expiry],
                        oldest first
 
+From feature level 8 on:
+
+    audit        the fields of `audit.Block`, oldest first
+
 No fields may be added to the header, because an older release must be able to read the feature level from it and reject
 the snapshot for that reason.
 
@@ -78,6 +82,7 @@ ACCOUNTS_SECTION: Final = 9
 ROLES_SECTION: Final = 10
 CLUSTER_SECTION: Final = 11
 EXPIRED_SESSIONS_SECTION: Final = 12
+AUDIT_SECTION: Final = 13
 SECTION_NAMES = (
     "present",
     "past",
@@ -92,6 +97,7 @@ SECTION_NAMES = (
     "roles",
     "cluster",
     "expired sessions",
+    "audit",
 )
 
 MAX_BLOCK_ITEMS = 4096
@@ -185,6 +191,7 @@ class FrozenState(Iterator[bytes]):
         self._sections: list[_Section] = [deque() for _ in SECTION_NAMES]
         for section, items in _copy_small_sections(machine).items():
             self._sections[section].append(items)
+        self._sections[AUDIT_SECTION].extend(self._slice(machine.audit.export()))
         self._unencoded_bytes = machine.history.state_bytes
         """An upper bound of the size of the versions that this object still refers to."""
         self._steps = self._run()
@@ -355,7 +362,9 @@ def section_count(feature_level: int) -> int:
     """The number of sections in a snapshot of this feature level."""
     if feature_level < features.CLUSTER_SECTION:
         return ALARMS_SECTION
-    return EXPIRED_SESSIONS_SECTION if feature_level < features.EXPIRED_SESSIONS else len(SECTION_NAMES)
+    if feature_level < features.EXPIRED_SESSIONS:
+        return EXPIRED_SESSIONS_SECTION
+    return AUDIT_SECTION if feature_level < features.AUDIT else len(SECTION_NAMES)
 
 
 def _collect_event(event: Record, records: Capture[Record]) -> AnyKey | Record:

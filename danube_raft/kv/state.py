@@ -13,6 +13,7 @@ from functools import lru_cache
 
 from danube_raft.kv import limits
 from danube_raft.kv.alarms import Alarms
+from danube_raft.kv.audit import Audit
 from danube_raft.kv.digests import Digests
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
@@ -49,6 +50,7 @@ class ReplicatedState:
 
     def __init__(self) -> None:
         self.history = History()
+        self.audit = Audit()
         self.reserved = reserved_keys_for_level(features.BASE)
         self.users = Users()
         """An index derived from the user records. It also owns the accounts."""
@@ -107,6 +109,7 @@ class ReplicatedState:
             self.state_bytes
             + self.delete_reserve_bytes
             + self.history.wide_key_bytes
+            + self.audit.memory_bytes
             + _EXTRA_BYTES_PER_LEASE * len(self.leases)
             + _BYTES_PER_LEASED_KEY * self.leases.key_count
             + _BYTES_PER_SESSION * len(self.sessions)
@@ -149,7 +152,7 @@ class ReplicatedState:
         """Free the parts that can be large, even if others still refer to this state. It is unusable afterwards."""
         self.history.release_memory()
         self.lock_index.clear()
-        self.leases, self.sessions = Leases(), Sessions()
+        self.leases, self.sessions, self.audit = Leases(), Sessions(), Audit()
 
     def upgrade_feature_level(self, level: int) -> None:
         """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""

@@ -163,6 +163,8 @@ class FromClient(NamedTuple):
     descriptor: int = -1
     """The connection's file descriptor, used to look up the client's address; -1 if unknown."""
     is_req_socket: bool = False
+    host: str = ""
+    """The IP address of the connection, `local` for a Unix socket, or empty if unknown."""
 
 
 class ClientDisconnected(NamedTuple):

@@ -19,6 +19,7 @@ from danube_raft.wire.codec import WireArray
 from danube_raft.wire.entry import MAX_ETCD_MEMBER_BYTES
 from danube_raft.wire.limits import (
     MAX_ADVANCED_ID,
+    MAX_AUDIT_REVISIONS,
     MAX_IDS_PER_ALLOCATION,
     MAX_INTEGER,
     MAX_KEY_BYTES,
@@ -189,6 +190,14 @@ def check_watch_ids(arg_name: str, value: Any) -> None:
         raise InvalidArgument(f"{arg_name} must be an array of at most {MAX_WATCH_POSITIONS} IDs")
     for watch_id in value:
         check_non_negative(arg_name, watch_id)
+
+
+def check_revisions(arg_name: str, value: Any) -> None:
+    """An array of revisions."""
+    if type(value) is not tuple or len(value) > MAX_AUDIT_REVISIONS:
+        raise InvalidArgument(f"{arg_name} must be an array of at most {MAX_AUDIT_REVISIONS} revisions")
+    for revision in value:
+        check_non_negative(arg_name, revision)
 
 
 def check_positive(arg_name: str, value: Any) -> None:

@@ -1,6 +1,7 @@
 """Commands: the form in which writes are stored in log entries.
 
-    payload   the commands of a batch, as one MessagePack array
+    payload   the commands of a batch, as one MessagePack array. From feature level 8 on, it also contains senders
+    sender    the bytes "HOST USER" for the audit records. They apply to the commands up to the next sender
     command   [operation, session, serial, low water, arguments…]; without a serial, serial and low water are 0.
               Arguments added after feature level 1 are omitted if they have their default values
     session   the client ID, or 0. If the sender used a user's access key: [public key, client ID or 0]
@@ -43,12 +44,19 @@ LowWater: TypeAlias = int | tuple[int | None, int]
 Command: TypeAlias = tuple[str, SessionId, int, LowWater, *tuple[object, ...]]
 """A validated command. Its declaration's `parse` gives names to `command[ARGUMENTS:]`."""
 
+BatchItem: TypeAlias = Command | bytes
+"""A command, or the sender of the following commands."""
+
 NAME: Final = 0
 SESSION: Final = 1
 SERIAL: Final = 2
 LOW_WATER: Final = 3
 ARGUMENTS: Final = 4
 NO_SESSION: Final = 0
+NO_SENDER: Final = b""
+"""The sender of a node's own commands. Every batch starts with it."""
+MAX_SENDER_BYTES: Final = 1_024
+"""More than any address and user name. It keeps a block of audit records within the size of a snapshot item."""
 PUBLIC_KEY_CHARS: Final = 40
 """Length of a Z85-encoded public key."""
 ANONYMOUS: Final = "~"
@@ -105,26 +113,37 @@ def build_command(
     return operation.declaration.name, session, serial, low_water, *operation.to_wire(min_count)
 
 
-def pack_batch(commands: Sequence[Command]) -> bytes:
+def pack_sender(user: str, host: str) -> bytes:
+    """Encode a sender. `host` contains no space."""
+    return (f"{host} {user}" if user else host).encode()[:MAX_SENDER_BYTES]
+
+
+def unpack_sender(sender: bytes) -> tuple[str, str]:
+    """Return the user and the host of a sender. Each is empty if it is unknown."""
+    host, _, user = sender.decode(errors="replace").partition(" ")
+    return user, host
+
+
+def pack_batch(items: Sequence[BatchItem]) -> bytes:
     """The payload of an entry."""
-    return codec.pack(commands)
+    return codec.pack(items)
 
 
-def unpack_batch(payload: bytes) -> list[Command | None]:
-    """Decode an entry's commands. None represents an invalid command, or a payload that cannot be decoded."""
+def unpack_batch(payload: bytes) -> list[BatchItem | None]:
+    """Decode an entry's items. None represents an invalid command, or a payload that cannot be decoded."""
     try:
         commands = codec.unpack(payload)
     except codec.Malformed:
         return [None]
     if type(commands) is not tuple:
         return [None]
-    return list(map(_validate_command, commands))
+    return list(map(_validate_item, commands))
 
 
-def _validate_command(command: Any) -> Command | None:
-    """Return the command with its keys in the state machine's representation, or None if it is invalid."""
+def _validate_item(command: Any) -> BatchItem | None:
+    """Return a sender, a command with its keys in the state machine's representation, or None if it is invalid."""
     if type(command) is not tuple or len(command) < ARGUMENTS:
-        return None
+        return command if type(command) is bytes and len(command) <= MAX_SENDER_BYTES else None
     name, session, serial, low_water = command[:ARGUMENTS]
     declaration = _WRITE_DECLARATIONS.get(name) if type(name) is str else None
     if declaration is None:

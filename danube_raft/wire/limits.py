@@ -32,6 +32,8 @@ MAX_WATCH_PREFIXES = 64
 """Prefixes of one watch."""
 MAX_WATCH_POSITIONS = 1_000
 """Watches in one `watch_positions`."""
+MAX_AUDIT_REVISIONS = 1_000
+"""Revisions in one `audit`."""
 MAX_PERMISSION_PATHS = 64
 """Paths in a user's read or write permission."""
 MAX_ADVANCED_ID = MAX_INTEGER // 2

@@ -6,6 +6,7 @@ New arguments come last and have defaults, so that older clients can omit them.
 from __future__ import annotations
 
 from danube_raft.wire import (
+    audit_operations,
     cluster_operations,
     key_operations,
     lease_operations,
@@ -22,6 +23,7 @@ OPERATIONS: dict[str, Declaration] = {
         transactions,
         lease_operations,
         watch_operations,
+        audit_operations,
         user_operations,
         cluster_operations,
     )

@@ -38,7 +38,7 @@ SECTIONS = {
     "Client": ("MetadataStore", "Codec"),
     "Results": (
         "Record", "Event", "PutResult", "SwapResult", "Listing", "VersionedValue", "Revision", "LeaseInfo",
-        "LockInfo", "QueuePosition", "MetaOptions", "SnapshotInfo", "NodeDigest",
+        "LockInfo", "QueuePosition", "AuditRecord", "RevisionsBefore", "MetaOptions", "SnapshotInfo", "NodeDigest",
     ),
     "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Condition", "Step", "Outcome", "RangeResult"),
     "Watches and mirrors": ("Watch", "Mirror", "Connection", "State"),

@@ -9,11 +9,11 @@ from tests.support.nodes.real_node import run_command
 
 PUBLIC_NAMES = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock", "AsyncMetadataStore",
-    "AsyncMirror", "AsyncWatch", "Condition", "Connection", "Counter", "DanubeRaftError", "Election", "Event", "Fatal",
-    "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock", "LockInfo", "MetaOptions",
-    "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult", "QueuePosition", "Record", "Rejected",
-    "Revision", "State", "Step", "SwapResult", "Swapped", "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch",
-    "Written", "__version__", "errors", "when",
+    "AsyncMirror", "AsyncWatch", "AuditRecord", "Condition", "Connection", "Counter", "DanubeRaftError", "Election",
+    "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock",
+    "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "PutResult",
+    "QueuePosition", "Record", "Rejected", "Revision", "RevisionsBefore", "State", "Step", "SwapResult", "Swapped",
+    "Txn", "Uncertain", "Versioned", "VersionedValue", "Watch", "Written", "__version__", "errors", "when",
 ]  # fmt: skip
 
 STORE_METHODS = [

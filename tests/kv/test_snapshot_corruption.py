@@ -11,6 +11,7 @@ import pytest
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.kv import snapshot
 from danube_raft.kv.alarms import Alarms
+from danube_raft.kv.audit import Audit, Block
 from danube_raft.kv.expired_sessions import ExpiredSessions
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.restorer import restore
@@ -25,6 +26,7 @@ def full_snapshot():
     machine = populated_machine()
     machine.set_feature_level(FEATURE_LEVEL)
     machine.sessions.expired = ExpiredSessions((client_id, 1, 2, 1) for client_id in range(100, 103))
+    machine.audit = Audit(Block.pack([(revision, revision, 5, 0, b"local app")]) for revision in range(2, 5))
     machine.alarms = Alarms((member, "nospace") for member in range(3))
     for name in "abc":
         machine.users.change_accounts(UserCreateOp(name, b"hash", b"s" * 32))

@@ -182,6 +182,8 @@ def test_operations_have_expected_read_write_or_internal_kind():
         "get_bulk",
         "lease_confirm",
         "lock_waiter",
+        "audit",
+        "revisions_before",
         "user_list",
         "role_list",
         "user_login",

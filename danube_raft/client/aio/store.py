@@ -11,7 +11,7 @@ All durations are in milliseconds.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from types import CoroutineType
@@ -42,6 +42,7 @@ from danube_raft.client.core.operation import (
 )
 from danube_raft.client.core.pipeline import Job, Pipeline
 from danube_raft.client.record import (
+    AuditRecord,
     Event,
     LeaseInfo,
     LockInfo,
@@ -49,6 +50,7 @@ from danube_raft.client.record import (
     PutResult,
     QueuePosition,
     Record,
+    RevisionsBefore,
     SwapResult,
     VersionedValue,
     lease_id,
@@ -63,9 +65,11 @@ from danube_raft.errors import (
     InvalidArgument,
     NoConnection,
     PermissionDenied,
+    ProtocolVersion,
     Rejected,
     Uncertain,
 )
+from danube_raft.wire.audit_operations import AuditOp, RevisionsBeforeOp
 from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE
 from danube_raft.wire.cluster_operations import (
     ChangeMembersOp,
@@ -76,8 +80,10 @@ from danube_raft.wire.cluster_operations import (
     StatusOp,
     UsageOp,
 )
+from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import AdvanceCounterOp, AllocateIdOp, CompactOp, DeleteOp, DeletePrefixOp, RangeOp
+from danube_raft.wire.limits import MAX_AUDIT_REVISIONS
 from danube_raft.wire.status import (
     MemberChangeProgress,
     MemberStatus,
@@ -308,6 +314,29 @@ class AsyncMetadataStore(AsyncStoreBase):
         """
         call = await self._call(operation.empty_read(), consistency)
         return call.revision
+
+    async def audit(self, revisions: Iterable[int], *, consistency: Consistency = None) -> dict[int, AuditRecord]:
+        """Return the time, cause, user and client host of each revision. Only admins get users and hosts.
+
+        The result omits a revision that is below the compaction revision, does not exist yet, or was written below
+        feature level 8.
+        """
+        unique_revisions = tuple(dict.fromkeys(revisions))
+        records: list[AuditRecord] = []
+        with suppress(ProtocolVersion):
+            for start in range(0, len(unique_revisions), MAX_AUDIT_REVISIONS):
+                op = AuditOp(revisions=unique_revisions[start : start + MAX_AUDIT_REVISIONS])
+                rows = await self._send(build_request(op, lambda result: result.rows), consistency)
+                records += [as_named_tuple(AuditRecord, row) for row in rows]
+        return {record.revision: record for record in records}
+
+    async def revisions_before(self, time_ms: int, *, consistency: Consistency = None) -> RevisionsBefore:
+        """Find the revision that was current just before the Unix time `time_ms`, among those that `audit` returns."""
+        request = build_request(RevisionsBeforeOp(time_ms=time_ms), lambda result: RevisionsBefore(*result))
+        try:
+            return await self._send(request, consistency)
+        except ProtocolVersion:
+            return RevisionsBefore(None, None)
 
     # ---------------------------------------------------------------- writes
 

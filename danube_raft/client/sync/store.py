@@ -5,7 +5,7 @@ The synchronous client, `MetadataStore`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from functools import partial
 from types import CoroutineType
@@ -28,6 +28,7 @@ from danube_raft.client.core.operation import (
 )
 from danube_raft.client.core.pipeline import Job, Pipeline
 from danube_raft.client.record import (
+    AuditRecord,
     Event,
     LeaseInfo,
     LockInfo,
@@ -35,6 +36,7 @@ from danube_raft.client.record import (
     PutResult,
     QueuePosition,
     Record,
+    RevisionsBefore,
     SwapResult,
     VersionedValue,
     lease_id,
@@ -57,9 +59,11 @@ from danube_raft.errors import (
     InvalidArgument,
     NoConnection,
     PermissionDenied,
+    ProtocolVersion,
     Rejected,
     Uncertain,
 )
+from danube_raft.wire.audit_operations import AuditOp, RevisionsBeforeOp
 from danube_raft.wire.client import LINEARIZABLE, SESSION, STALE
 from danube_raft.wire.cluster_operations import (
     ChangeMembersOp,
@@ -70,8 +74,10 @@ from danube_raft.wire.cluster_operations import (
     StatusOp,
     UsageOp,
 )
+from danube_raft.wire.codec import as_named_tuple
 from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.key_operations import AdvanceCounterOp, AllocateIdOp, CompactOp, DeleteOp, DeletePrefixOp, RangeOp
+from danube_raft.wire.limits import MAX_AUDIT_REVISIONS
 from danube_raft.wire.status import (
     MemberChangeProgress,
     MemberStatus,
@@ -300,6 +306,29 @@ class MetadataStore(StoreBase):
         """
         call = self._call(operation.empty_read(), consistency)
         return call.revision
+
+    def audit(self, revisions: Iterable[int], *, consistency: Consistency = None) -> dict[int, AuditRecord]:
+        """Return the time, cause, user and client host of each revision. Only admins get users and hosts.
+
+        The result omits a revision that is below the compaction revision, does not exist yet, or was written below
+        feature level 8.
+        """
+        unique_revisions = tuple(dict.fromkeys(revisions))
+        records: list[AuditRecord] = []
+        with suppress(ProtocolVersion):
+            for start in range(0, len(unique_revisions), MAX_AUDIT_REVISIONS):
+                op = AuditOp(revisions=unique_revisions[start : start + MAX_AUDIT_REVISIONS])
+                rows = self._send(build_request(op, lambda result: result.rows), consistency)
+                records += [as_named_tuple(AuditRecord, row) for row in rows]
+        return {record.revision: record for record in records}
+
+    def revisions_before(self, time_ms: int, *, consistency: Consistency = None) -> RevisionsBefore:
+        """Find the revision that was current just before the Unix time `time_ms`, among those that `audit` returns."""
+        request = build_request(RevisionsBeforeOp(time_ms=time_ms), lambda result: RevisionsBefore(*result))
+        try:
+            return self._send(request, consistency)
+        except ProtocolVersion:
+            return RevisionsBefore(None, None)
 
     # ---------------------------------------------------------------- writes
 

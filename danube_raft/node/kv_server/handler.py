@@ -311,9 +311,10 @@ class KvServer(Handler):
         )
 
     def _on_client_message(self, message: FromClient, now: int) -> None:
-        envelope, body, key, socket_fd, is_req_socket = message
+        envelope, body, key, socket_fd, is_req_socket, _ = message
         if len(envelope) > 2:
             key = self.access.resolve_sender(envelope, key)
+        sender = self.access.identify_for_audit(message, key)
         needs_authentication = self.access.has_cluster_key or key != ""
         requests, undecodable = self._body_splitter.split(body)
         replica = self.replica
@@ -349,7 +350,9 @@ class KvServer(Handler):
                 elif timeout_ms > MAX_REQUEST_DURATION_MS:
                     timeout_ms = MAX_REQUEST_DURATION_MS
                 deadline = now + timeout_ms
-                request = new_tuple(ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None))
+                request = new_tuple(
+                    ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None, sender)
+                )
                 self._serve(request, now)
         if undecodable:
             replica.counters["client_bodies_malformed"] += 1

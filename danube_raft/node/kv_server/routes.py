@@ -25,6 +25,7 @@ from danube_raft.node.kv_server.cluster.leadership import LeadershipService
 from danube_raft.node.kv_server.cluster.level_confirmation import LevelConfirmation
 from danube_raft.node.kv_server.cluster.members import MemberService
 from danube_raft.node.kv_server.cluster.quota import QuotaService
+from danube_raft.node.kv_server.data.audit_queries import AuditQueries
 from danube_raft.node.kv_server.data.lease_confirmation import LeaseConfirmation
 from danube_raft.node.kv_server.data.locks import LockService
 from danube_raft.node.kv_server.data.reads import QueryHandler, ReadQueue, ReadService
@@ -81,6 +82,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
     usage = find(UsageService)
     watches = find(WatchService)
     writes = find(WriteService)
+    audit = AuditQueries(replica, access)
     users = UserQueries(replica, access)
     lease_confirmation = LeaseConfirmation(replica, access, lambda: reads.leader_time_ms)
 
@@ -104,6 +106,8 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("txn", pace_deletes(writes.propose_read_heavy_write)),
         Route("delete_prefix", pace_deletes(writes.write)),
         Route("compact", housekeeping.compact),
+        Route("audit", reads.read, query=audit.find_records),
+        Route("revisions_before", reads.read, query=audit.find_revisions_before),
         # Leases and locks
         Route("lease_grant", writes.write),
         Route("lease_keep_alive", writes.renew),

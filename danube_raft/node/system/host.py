@@ -19,7 +19,8 @@ from danube_raft.node.system.descriptors import read_descriptor_limit
 from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_process_memory_bytes
 from danube_raft.wire.status import HostDiagnostics
 
-UNIX_PEER = ("local", 0)
+UNIX_PEER_HOST = "local"
+UNIX_PEER = (UNIX_PEER_HOST, 0)
 """The `peer_address` of a connection to a Unix socket."""
 
 

@@ -44,6 +44,7 @@ from danube_raft.node.handler import (
     OpenPort,
 )
 from danube_raft.node.system.descriptors import max_client_port_connections, read_descriptor_limit
+from danube_raft.node.system.host import UNIX_PEER_HOST
 from danube_raft.node.transport.authenticator import INTERNAL_ZAP_DOMAIN, require_authentication
 from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, bind_or_connect
 from danube_raft.node.transport.loop import monotonic_ms
@@ -112,6 +113,19 @@ def _is_from_req_socket(frame: zmq.Frame) -> bool:
     except zmq.ZMQError:
         # The handshakes before ZMTP 3 leave no metadata.
         return False
+
+
+def _read_peer_host(frame: zmq.Frame) -> str:
+    """Read the IP address that libzmq saved when it accepted the connection. A handshake cannot replace it.
+
+    The descriptor would not do, because the client may have disconnected, and another one may have its number.
+    """
+    try:
+        address = str(frame.get("Peer-Address"))
+    except (zmq.ZMQError, UnicodeError):
+        return ""
+    # If the connection was reset before it was accepted, the property can only come from the handshake.
+    return "" if " " in address else address.removeprefix("::ffff:")
 
 
 def resolve_listen_address(address: str) -> str:
@@ -192,6 +206,8 @@ class _RequestRouter(ABC):
         self.socket.rcvhwm = MAX_RECEIVE_QUEUE
         self._local_client_key = ""
         """The public key for a connection without CURVE, which only `client_listen = local` accepts."""
+        self._tcp_endpoint = ""
+        """Empty until the port listens, and for a Unix socket."""
         self._counters = counters
         self._has_cluster_key = keys is not None
         self._queue_drained_at = 0
@@ -215,7 +231,11 @@ class _RequestRouter(ABC):
         envelope[0] = self._identity_prefix + envelope[0]
         key = public_key or self._local_client_key
         is_req_socket = len(envelope) > 1 and _is_from_req_socket(last_frame)
-        return (FromClient(tuple(envelope), last_frame.buffer, key, last_frame.get(_SOURCE_FD_OPTION), is_req_socket),)
+        host = _read_peer_host(last_frame) if self._tcp_endpoint else UNIX_PEER_HOST
+        descriptor = last_frame.get(_SOURCE_FD_OPTION)
+        return (
+            codec.new_tuple(FromClient, (tuple(envelope), last_frame.buffer, key, descriptor, is_req_socket, host)),
+        )
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
         """Send replies. If a client's queue is full, drop that reply and its later ones in this iteration.
@@ -356,8 +376,6 @@ class ClientPort(_RequestRouter):
         self.socket.sndhwm = config.client_queue_max_messages
         self._config = config
         self.max_connections = max_client_port_connections(read_descriptor_limit(), config.connections_max)
-        self._tcp_endpoint = ""
-        """Empty until the port listens, and with `client_listen = local`."""
         self._local_client_key = "" if keys is None or config.has_client_port else min(keys.admin_keys)
         self._internal_port = internal_port
 

@@ -57,7 +57,7 @@ REQUIRED_LEVEL = {
     ),
     **dict.fromkeys(
         ("watch_credit", "watch_cancel", "watch_progress", "watch_positions", "watch_heartbeat",
-         "leadership_poll", "members",
+         "leadership_poll", "members", "audit", "revisions_before",
          "member_history", "status", "whoami"),
         NO_PERMISSIONS,
     ),

@@ -6,9 +6,9 @@ from danube_raft.errors import Compacted, FutureRevision, NoLeader, Timeout, Unc
 from danube_raft.kv import history
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.wire import local
-from danube_raft.wire.commands import ANONYMOUS, SESSION, unpack_batch
+from danube_raft.wire.commands import ANONYMOUS, SESSION
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
-from tests.support.kv.payloads import payload
+from tests.support.kv.payloads import payload, unpack_commands
 from tests.support.stepped.stepped_kv import CLUSTER_ID, FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch
 
 STEP_EVENTS = 5
@@ -39,7 +39,7 @@ class Follower(SteppedKv):
     def commit_proposals(self):
         self.advance(LATENCY_MS)
         for proposal in self.pop_sent(local.Propose):
-            self.commands += unpack_batch(proposal.payload)
+            self.commands += unpack_commands(proposal.payload)
             self.commit(batch(self.machine.applied_index + 1, proposal.payload, (1, 1, proposal.seq)))
 
     def finish(self):

@@ -13,7 +13,8 @@ from danube_raft.node.kv_server.cleanup.deletes import CHUNK_SIZE_DIVISOR, MAX_Q
 from danube_raft.node.kv_server.cleanup.proposal_pacer import ProposalPacer
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
-from danube_raft.wire.commands import NAME, unpack_batch
+from danube_raft.wire.commands import NAME
+from tests.support.kv.payloads import unpack_commands
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
 from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
 from tests.support.stepped.stepped_kv import batch
@@ -132,7 +133,7 @@ def record_batches(node):
 
     def record_and_route(sender, edge, message):
         if isinstance(message, local.Propose):
-            batches.append([str(command[NAME]) for command in unpack_batch(message.payload) if command])
+            batches.append([str(command[NAME]) for command in unpack_commands(message.payload) if command])
         route(sender, edge, message)
 
     node._route = record_and_route

@@ -19,10 +19,10 @@ from danube_raft.node.kv_server.cluster.level_raiser import MAX_NEW_CLUSTER_AGE_
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
 from danube_raft.wire.client import STATUS_OK
-from danube_raft.wire.commands import ARGUMENTS, NAME, pack_batch, unpack_batch
+from danube_raft.wire.commands import ARGUMENTS, NAME, pack_batch
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from tests.support.kv.kv_snapshots import encode_snapshot
-from tests.support.kv.payloads import command, payload
+from tests.support.kv.payloads import command, payload, unpack_commands
 from tests.support.stepped.stepped_kv import FOLLOWER, SteppedKv, batch, machine_after, members, plant_snapshot, puts
 
 CONFIG = replace(Config(), digest_ms=0, snapshot_log_bytes=1 << 30)
@@ -49,7 +49,7 @@ def take_proposed_commands(node):
     commands = [
         command_fields
         for proposal in node.pop_sent(local.Propose)
-        for command_fields in unpack_batch(proposal.payload)
+        for command_fields in unpack_commands(proposal.payload)
         if command_fields
     ]
     return [(command_fields[NAME], *command_fields[ARGUMENTS:]) for command_fields in commands]

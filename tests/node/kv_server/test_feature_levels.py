@@ -16,8 +16,8 @@ from danube_raft.node.kv_server.cluster.level_raiser import (
 )
 from danube_raft.wire import local
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
-from danube_raft.wire.commands import NAME, unpack_batch
-from tests.support.kv.payloads import payload
+from danube_raft.wire.commands import NAME
+from tests.support.kv.payloads import payload, unpack_commands
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
 from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
 from tests.support.stepped.stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
@@ -54,7 +54,7 @@ class Follower(SteppedKv):
         operations = []
         while proposals := self.pop_sent(local.Propose):
             for proposal in proposals:
-                operations += [command[NAME] for command in unpack_batch(proposal.payload)]
+                operations += [command[NAME] for command in unpack_commands(proposal.payload)]
                 self.commit_proposal(proposal)
         return operations
 
@@ -96,7 +96,7 @@ def test_leader_retries_digest_that_was_skipped_while_catching_up(tmp_path):
     node.commit(batch(2, skipped_proposal.payload, (1, 1, skipped_proposal.seq)))
     node.tick()
     (repeated_proposal,) = node.pop_sent(local.Propose)
-    assert [command[NAME] for command in unpack_batch(repeated_proposal.payload)] == ["digest"]
+    assert [command[NAME] for command in unpack_commands(repeated_proposal.payload)] == ["digest"]
 
 
 def test_follower_requests_a_digest_if_the_leader_does_not(tmp_path):

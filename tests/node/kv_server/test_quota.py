@@ -8,9 +8,9 @@ from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid, ProtocolVersion
 from danube_raft.node.kv_server.cluster.quota import CHECK_INTERVAL_MS, FEATURE_LEVEL_WAIT_MS
 from danube_raft.wire import local
-from danube_raft.wire.commands import NAME, unpack_batch
+from danube_raft.wire.commands import NAME
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
-from tests.support.kv.payloads import payload
+from tests.support.kv.payloads import payload, unpack_commands
 from tests.support.stepped.stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
 from tests.support.stepped.stepped_node import SteppedNode
 
@@ -36,7 +36,7 @@ class Member(SteppedKv):
         operations = []
         while proposals := self.pop_sent(local.Propose):
             for proposal in proposals:
-                operations += [command[NAME] for command in unpack_batch(proposal.payload)]
+                operations += [command[NAME] for command in unpack_commands(proposal.payload)]
                 self.commit(batch(self.machine.applied_index + 1, proposal.payload, (1, 1, proposal.seq)))
         return operations
 

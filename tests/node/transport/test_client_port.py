@@ -37,6 +37,20 @@ def client_port(listen_address):
         yield port
 
 
+def test_host_of_a_request_outlasts_its_connection_and_ignores_the_handshake():
+    (port_number,) = free_ports(1)
+    greeting = b"\xff" + bytes(8) + b"\x7f\3\0NULL".ljust(55, b"\0")
+    ready = b"\5READY\x0bSocket-Type\0\0\0\6DEALER\x0cPeer-Address\0\0\0\5other"
+    with client_port(f"127.0.0.1:{port_number}") as port:
+        with socket.create_connection(("127.0.0.1", port_number), WAIT_S, ("127.0.0.5", 0)) as client:
+            client.sendall(greeting)
+            with client.makefile("rb") as responses:
+                assert responses.read(len(greeting) + 8).endswith(b"READY")
+            client.sendall(bytes((4, len(ready))) + ready + b"\0\4body")
+            assert port.socket.poll(WAIT_MS)
+        assert next_request(port).host == "127.0.0.5"
+
+
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0", "*", "[::1]", "[::]"])
 def test_port_serves_any_listen_address(host):
     if host.startswith("[") and not has_ipv6():

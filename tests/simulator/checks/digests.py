@@ -10,7 +10,7 @@ import hashlib
 
 from danube_raft.kv.digests import Report
 from danube_raft.kv.snapshot import FORMAT, encode
-from danube_raft.wire.commands import ARGUMENTS, NAME, unpack_batch
+from danube_raft.wire.commands import ARGUMENTS, NAME
 from danube_raft.wire.entry import KIND_BATCH
 from tests.simulator.checks.facts import (
     EntriesApplied,
@@ -21,6 +21,7 @@ from tests.simulator.checks.facts import (
     Violation,
 )
 from tests.simulator.checks.reference import ReferenceState
+from tests.support.kv.payloads import unpack_commands
 
 DIGEST_REPORT_COMMAND = "digest_report"
 _ENCODED_REPORT_COMMAND = DIGEST_REPORT_COMMAND.encode()
@@ -39,7 +40,7 @@ def extract_digest_reports(entry):
     # Few entries contain a report, so search the bytes before decoding.
     if entry.kind != KIND_BATCH or _ENCODED_REPORT_COMMAND not in entry.payload:
         return
-    for command in unpack_batch(entry.payload):
+    for command in unpack_commands(entry.payload):
         if command is not None and command[NAME] == DIGEST_REPORT_COMMAND:
             index, version, sha256, _ = command[ARGUMENTS:]
             yield index, Report(version, sha256)

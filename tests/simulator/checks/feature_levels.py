@@ -14,9 +14,10 @@ from collections import defaultdict
 from pathlib import Path
 
 from danube_raft.wire.byte_key import has_prefix
-from danube_raft.wire.commands import ARGUMENTS, NAME, unpack_batch
+from danube_raft.wire.commands import ARGUMENTS, NAME
 from danube_raft.wire.entry import KIND_BATCH
 from tests.simulator.checks.facts import Violation
+from tests.support.kv.payloads import unpack_commands
 
 RAISE_LEVEL_COMMAND = "raise_feature_level"
 FIXTURES_DIR = Path(__file__).parent.parent.parent / "data"
@@ -29,7 +30,7 @@ def check_level_1_compatibility(committed_entries):
     """Returns the index at which the level rises, or 0 if it never does."""
     command_arities, step_arities = _load_release_arities("request"), _load_release_arities("step")
     for entry in committed_entries:
-        for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
+        for command in unpack_commands(entry.payload) if entry.kind == KIND_BATCH else ():
             if command is None or not _is_level_1_command(command, command_arities, step_arities):
                 raise Violation(f"a node of 0.1.0 cannot apply entry {entry.index}: {command}")
             if command[NAME] == RAISE_LEVEL_COMMAND:
@@ -41,7 +42,7 @@ def check_level_2_compatibility(committed_entries):
     """Below level 3, the log has only operations, arguments and lease IDs that release 0.2.0 accepts."""
     command_arities = _load_release_arities("request", "0.2.0")
     for entry in committed_entries:
-        for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
+        for command in unpack_commands(entry.payload) if entry.kind == KIND_BATCH else ():
             name, arguments = command[NAME], command[ARGUMENTS:]
             has_large_lease_id = name == "lease_grant" and max(arguments) >= 1 << 63
             if len(arguments) > command_arities.get(name, -1) or has_large_lease_id:
@@ -54,7 +55,7 @@ def check_level_3_compatibility(committed_entries):
     """Below level 4, the log has only operations and arguments that release 0.3.0 accepts."""
     command_arities = _load_release_arities("request", "0.3.0")
     for entry in committed_entries:
-        for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
+        for command in unpack_commands(entry.payload) if entry.kind == KIND_BATCH else ():
             name, arguments = command[NAME], command[ARGUMENTS:]
             if len(arguments) > command_arities.get(name, -1):
                 raise Violation(f"a node of 0.3.0 cannot apply entry {entry.index}: {command}")

@@ -19,11 +19,12 @@ from typing import NamedTuple
 from danube_raft import errors
 from danube_raft.kv.machine import Machine
 from danube_raft.wire.client import STATUS_OK
-from danube_raft.wire.commands import ANONYMOUS, ARGUMENTS, NAME, SESSION, unpack_batch
+from danube_raft.wire.commands import ANONYMOUS, ARGUMENTS, NAME, SESSION
 from danube_raft.wire.entry import KIND_BATCH
 from danube_raft.wire.records import MOD_REVISION
 from tests.simulator.checks.facts import Violation
 from tests.simulator.login_workload import ACCESS_DENIED_ERROR_CODES, KEYS
+from tests.support.kv.payloads import unpack_commands
 
 RANGE_SAMPLE_KEYS = tuple(key + suffix for key in KEYS for suffix in ("", "\0"))
 """One key from each interval between the bounds of permissions and watches."""
@@ -194,7 +195,7 @@ def _check_writes(exchanges, committed_entries, coverage_counts):
         results = machine.apply(entry)
         lease_contexts = machine.lease_uses.copy()
         machine.lease_uses.clear()
-        commands = unpack_batch(entry.payload) if results and entry.kind == KIND_BATCH else ()
+        commands = unpack_commands(entry.payload) if results and entry.kind == KIND_BATCH else ()
         for command, (status, revision, _), lease_context in zip(commands, results or (), lease_contexts, strict=True):
             name, arguments = command[NAME], command[ARGUMENTS:]
             # One `expire` command takes a revision for each lease.

@@ -13,9 +13,10 @@ from collections import Counter
 from danube_raft.errors import NoSpace
 from danube_raft.kv.machine import Machine
 from danube_raft.wire.client import STATUS_OK
-from danube_raft.wire.commands import ARGUMENTS, NAME, SERIAL, SESSION, unpack_batch
+from danube_raft.wire.commands import ARGUMENTS, NAME, SERIAL, SESSION
 from danube_raft.wire.entry import KIND_BATCH
 from tests.simulator.checks.facts import Violation
+from tests.support.kv.payloads import unpack_commands
 
 DEFAULT_QUOTA_BYTES = 2 << 30
 QUOTA_COMMANDS = ("quota_set", "quota_init")
@@ -30,7 +31,7 @@ def check_quota(committed_entries):
         results = machine.apply(entry)
         if entry.kind != KIND_BATCH or results is None:
             continue
-        commands = unpack_batch(entry.payload)
+        commands = unpack_commands(entry.payload)
         for command, (status, _, fields) in zip(commands, results, strict=True):
             name, request = command[NAME], (command[SESSION], command[SERIAL])
             if command[SERIAL] and request in applied_requests:

@@ -9,11 +9,12 @@ import json
 
 from danube_raft.wire.arguments import LEGACY_USERS_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import has_prefix
-from danube_raft.wire.commands import ARGUMENTS, NAME, SESSION, unpack_batch
+from danube_raft.wire.commands import ARGUMENTS, NAME, SESSION
 from danube_raft.wire.entry import KIND_BATCH
 from danube_raft.wire.records import KEY, VALUE
 from tests.simulator.checks.facts import Violation
 from tests.simulator.revocation_workload import REVOKED_USER, REVOKED_USER_KEY_PREFIX
+from tests.support.kv.payloads import unpack_commands
 
 USER_RECORD_KEYS = (USERS_PREFIX + REVOKED_USER, LEGACY_USERS_PREFIX + REVOKED_USER)
 """The user's record and its copy. At feature level 1, only the copy exists."""
@@ -49,7 +50,7 @@ def _map_values_to_writer_keys(committed_entries):
     """By written value: the access key that its command names, or "" if it names none."""
     access_keys = {}
     for entry in committed_entries:
-        for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
+        for command in unpack_commands(entry.payload) if entry.kind == KIND_BATCH else ():
             if (
                 command is not None
                 and command[NAME] == "put"

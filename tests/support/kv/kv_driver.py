@@ -74,6 +74,7 @@ def dump(machine):
             for client_id, used_ms, floor, results in sessions.export()
         ],
         "expired_sessions": (sessions.expired.export(), sessions.expired.horizon),
+        "audit": (machine.audit.export(), machine.audit.memory_bytes),
         "kept_bytes": sessions.cached_bytes,
     }
 

@@ -2,7 +2,7 @@
 
 from danube_raft.storage.entry_format import chain_hash, encode
 from danube_raft.wire import client, codec
-from danube_raft.wire.commands import pack_batch, to_command
+from danube_raft.wire.commands import pack_batch, to_command, unpack_batch
 
 
 def command(op, *args, **session):
@@ -16,3 +16,8 @@ def payload(op, *args, **session):
 def chain_after(entry, previous_chain):
     """The chain up to and including `entry`, without a log."""
     return chain_hash(encode(entry, previous_chain))
+
+
+def unpack_commands(data):
+    """The commands of a payload, without its senders."""
+    return [item for item in unpack_batch(data) if not isinstance(item, bytes)]

@@ -126,10 +126,10 @@ class SteppedKv(SteppedHandler):
 
     # ---------------------------------------------------------------- clients
 
-    def send(self, op, request_id, *args, key="", envelope=ENVELOPE, **header):
+    def send(self, op, request_id, *args, key="", envelope=ENVELOPE, host="", **header):
         """Queue a client request for the next iteration. `key` is the public key of its connection."""
         body = pack_request(op, request_id, *args, **header)
-        self.kv.receive(CLIENTS, FromClient(envelope, body, key), self.now)
+        self.kv.receive(CLIENTS, FromClient(envelope, body, key, host=host), self.now)
 
     def send_and_run(self, op, request_id, *args, **header):
         self.send(op, request_id, *args, **header)

@@ -209,11 +209,12 @@ class SteppedNode:
 
     # ---------------------------------------------------------------- a client
 
-    def send(self, op, *args, envelope=ENVELOPE, **header):
+    def send(self, op, *args, envelope=ENVELOPE, host="", **header):
         """Queue a request for the kv-server, and return its request ID."""
         request_id = self._next_request
         self._next_request += 1
-        self._queues[KV].append((CLIENTS, FromClient(envelope, pack_request(op, request_id, *args, **header))))
+        body = pack_request(op, request_id, *args, **header)
+        self._queues[KV].append((CLIENTS, FromClient(envelope, body, host=host)))
         return request_id
 
     def queue_peer_message(self, item):

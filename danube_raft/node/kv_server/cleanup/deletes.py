@@ -39,7 +39,7 @@ from danube_raft.node.kv_server.service import Replica, RequestHandler, Service
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.commands import SERIAL, SESSION, Command, SessionId, build_command
+from danube_raft.wire.commands import NO_SENDER, SERIAL, SESSION, Command, SessionId, build_command
 from danube_raft.wire.declarations import RemovedResult
 from danube_raft.wire.key_operations import DeletePrefixOp
 from danube_raft.wire.lease_operations import ExpireOp, LeaseRevokeOp
@@ -234,7 +234,7 @@ class DeletePacer(Service):
                 except DanubeRaftError as error:
                     self._replica.reject(queued_delete.request, error)
         # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
-        self._propose(build_command(ExpireOp(leases=())), now)
+        self._propose(build_command(ExpireOp(leases=())), NO_SENDER, now)
 
     def _advance_chunked_delete(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         """Perform the next step of a chunked delete."""
@@ -272,7 +272,7 @@ class DeletePacer(Service):
             # Propose the request itself. Its result is final, even if the sender's permissions have changed.
             delete.is_final_command_proposed = True
             self._delete_queue.appendleft(delete)
-            self._propose(chunks.command, now)
+            self._propose(chunks.command, delete.request.sender, now)
 
     def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         history, config = self._replica.machine.history, self._replica.config
@@ -294,10 +294,11 @@ class DeletePacer(Service):
         )
         chunks.proposed_serial = chunks.next_serial
         txn = TxnOp(compare=(condition,), then=steps)
-        self._propose(build_command(txn, session=chunks.owner, serial=chunks.next_serial, low_water=1), now)
+        command = build_command(txn, session=chunks.owner, serial=chunks.next_serial, low_water=1)
+        self._propose(command, delete.request.sender, now)
 
-    def _propose(self, command: Command, now: int) -> None:
-        self._write_service.propose_command(command, self._on_applied)
+    def _propose(self, command: Command, sender: bytes, now: int) -> None:
+        self._write_service.propose_command(command, self._on_applied, sender)
         self._proposal_pacer.record_proposal(now)
 
     def _on_applied(self) -> None:

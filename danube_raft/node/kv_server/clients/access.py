@@ -36,14 +36,23 @@ from danube_raft.kv.users import (
     unauthenticated_details,
 )
 from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, LogRateLimiter
-from danube_raft.node.handler import NEW_WATCH, SUPERUSER, Credentials, Envelope, unpack_caller
+from danube_raft.node.handler import (
+    INTERNAL_IDENTITY_PREFIX,
+    NEW_WATCH,
+    SUPERUSER,
+    Credentials,
+    Envelope,
+    FromClient,
+    unpack_caller,
+)
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.tokens import Tokens
 from danube_raft.node.kv_server.service import Replica, Service, Stage
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
+from danube_raft.node.system.host import UNIX_PEER_HOST
 from danube_raft.wire import features, permissions
 from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_deduplication_serial, parse_operation
-from danube_raft.wire.commands import ANONYMOUS, Command, to_authenticated_command, to_command
+from danube_raft.wire.commands import ANONYMOUS, NO_SENDER, Command, pack_sender, to_authenticated_command, to_command
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import unpack_configuration
@@ -117,6 +126,20 @@ class Access(Service):
         if certificate_name:
             return key_of_user(certificate_name.decode(errors="replace"))
         return NO_CREDENTIALS_PLACEHOLDER_KEY
+
+    def identify_for_audit(self, message: FromClient, key: str) -> bytes:
+        """Return the sender that the audit records name. `key` is the result of `resolve_sender`.
+
+        An envelope counts only on the internal port, so that not even an admin can write under another name or host.
+        """
+        if self._replica.machine.feature_level < features.AUDIT:
+            return NO_SENDER
+        envelope, host = message.envelope, message.host
+        if len(envelope) > 2 and envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
+            host = unpack_caller(envelope)[1].decode(errors="replace") or UNIX_PEER_HOST
+        else:
+            key = message.public_key
+        return pack_sender(self.display_name(key) if key and key != ANONYMOUS else "", host)
 
     def check_token_of_new_watch(self, request: ClientRequest) -> None:
         """Raise Unauthenticated if the token has expired, which `resolve_sender` ignores for watches."""

@@ -34,6 +34,7 @@ from danube_raft.wire.client import (
     parse_operation,
 )
 from danube_raft.wire.codec import WireArray
+from danube_raft.wire.commands import NO_SENDER
 from danube_raft.wire.declarations import OperationT
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
@@ -55,6 +56,8 @@ class ClientRequest(NamedTuple):
     """In monotonic ms."""
     on_success: Callable[[ClientRequest, int, WireArray], None] | None = None
     """Callback that receives the revision and result of a successful write. If None, they are sent to the client."""
+    sender: bytes = NO_SENDER
+    """The user and host for the audit records."""
 
     def parse(self, operation_type: type[OperationT]) -> OperationT:
         """Return the named arguments of a request whose operation is known."""

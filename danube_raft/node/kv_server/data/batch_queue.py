@@ -44,7 +44,7 @@ from danube_raft.node.kv_server.clients.requests import (
     SlowRequestLog,
 )
 from danube_raft.node.kv_server.data.proposal_window import ProposalWindow
-from danube_raft.wire.commands import EMPTY_BATCH, NAME, SERIAL, SESSION, Command, pack_batch
+from danube_raft.wire.commands import EMPTY_BATCH, NAME, NO_SENDER, SERIAL, SESSION, BatchItem, Command, pack_batch
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.local import Propose
@@ -77,11 +77,13 @@ class Batch:
         "expiry",
         "held_count",
         "held_until",
+        "items",
         "load_bytes",
         "may_be_duplicate",
         "number",
         "proposed_at",
         "request_sizes",
+        "senders",
         "size",
         "timeout_ms",
         "waiters",
@@ -91,6 +93,9 @@ class Batch:
         self.number = number
         """The position in the order of arrival."""
         self.commands: list[Command] = []
+        self.senders: list[bytes] = []
+        self.items: list[BatchItem] = []
+        """What the payload contains: the commands, and each sender that differs from its predecessor."""
         self.request_sizes: list[int] = []
         self.waiters: list[ClientRequest | OnApplied | ResultWaiter | None] = []
         self.size = 0
@@ -107,6 +112,18 @@ class Batch:
         self.timeout_ms = self.load_bytes = 0
         """The shortest timeout of its requests, and the bytes in flight, when it was proposed."""
         self.may_be_duplicate = True
+
+    def pack(self) -> bytes:
+        """Build `items`, and return the payload."""
+        items: list[BatchItem] = []
+        previous_sender = NO_SENDER
+        for position, sender in enumerate(self.senders):
+            if sender != previous_sender:
+                items.append(sender)
+                previous_sender = sender
+            items.append(self.commands[position])
+        self.items = items
+        return pack_batch(items)
 
     def list_requests(self) -> list[tuple[int, ClientRequest]]:
         """Return the client requests that have no response yet, with their positions."""
@@ -187,12 +204,17 @@ class BatchQueue:
         for batch in self.unapplied():
             yield from (waiter for waiter in batch.waiters if isinstance(waiter, ClientRequest))
 
-    def add(self, command: Command, size: int, waiter: ClientRequest | OnApplied | ResultWaiter) -> None:
-        """Add a command to the open batch. `size` is the size of its request in bytes. Raises Overloaded."""
+    def add(
+        self, command: Command, size: int, waiter: ClientRequest | OnApplied | ResultWaiter, sender: bytes = NO_SENDER
+    ) -> None:
+        """Add a command to the open batch. Raises Overloaded.
+
+        `size` is the size of its request in bytes. `sender` applies if the waiter is no request.
+        """
         config, batch = self._config, self._open_batch
         deadline = NEVER
         if isinstance(waiter, ClientRequest):
-            deadline = waiter.deadline
+            deadline, sender = waiter.deadline, waiter.sender
             # Fast path: most puts need only these comparisons.
             limit = self._limit
             if (
@@ -207,7 +229,10 @@ class BatchQueue:
         elif batch.size and batch.size + size > self.window.max_batch_bytes:
             self._close_batch()
             batch = self._open_batch
+        if sender and (not batch.senders or sender != batch.senders[-1]):
+            size += len(sender)
         batch.commands.append(command)
+        batch.senders.append(sender)
         batch.request_sizes.append(size)
         batch.waiters.append(waiter)
         batch.size += size
@@ -273,7 +298,7 @@ class BatchQueue:
         self.window.used_bytes += batch.size
         batch.proposed_at, batch.load_bytes = now, self.window.used_bytes
         batch.timeout_ms = batch.deadline - batch.arrived_at
-        payload = pack_batch(batch.commands)
+        payload = batch.pack()
         has_large_writes = len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
         return Propose(self.last_seq, payload, batch.list_write_ids() if has_large_writes else ())
 
@@ -475,5 +500,6 @@ class BatchQueue:
         remaining_bytes = sum(batch.request_sizes)
         self._release_queue_space(len(batch.commands) - len(positions), batch.size - remaining_bytes)
         batch.commands = [batch.commands[position] for position in positions]
+        batch.senders = [batch.senders[position] for position in positions]
         batch.waiters = [batch.waiters[position] for position in positions]
         batch.size = remaining_bytes

@@ -33,7 +33,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.cluster_operations import RejectOp
 from danube_raft.wire.codec import WireArray, as_named_tuple
-from danube_raft.wire.commands import ARGUMENTS, EMPTY_BATCH, Command, build_command, to_command
+from danube_raft.wire.commands import ARGUMENTS, EMPTY_BATCH, NO_SENDER, Command, build_command, to_command
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.lease_operations import LeaseListOp, LeaseListResult, LeaseRow
@@ -159,9 +159,11 @@ class WriteService(Service):
         """
         self.propose_command(build_command(op), on_applied)
 
-    def propose_command(self, command: Command, on_applied: OnApplied | ResultWaiter = lambda: None) -> None:
-        """Like `propose`, for a complete command of any session."""
-        self.batches.add(command, len(codec.pack(command)), on_applied)
+    def propose_command(
+        self, command: Command, on_applied: OnApplied | ResultWaiter = lambda: None, sender: bytes = NO_SENDER
+    ) -> None:
+        """Like `propose`, for a complete command of any session and sender."""
+        self.batches.add(command, len(codec.pack(command)), on_applied, sender)
         self.wake()
 
     def tick(self, now: int) -> None:
@@ -205,7 +207,7 @@ class WriteService(Service):
             machine.apply(entry)
             self._respond_to_duplicates(batch)
         else:
-            results = machine.apply(entry, batch.commands)
+            results = machine.apply(entry, batch.items)
             assert results is not None, "a batch in flight has not been applied before"
             self._respond_to_batch(batch, results)
             self._completed_batches.append(batch)
