@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -42,6 +43,7 @@ INVALID_TOKEN = "invalid token"  # noqa: S105 -- the details of an error
 
 LOGIN_CREDENTIAL_PREFIX = "~t"
 """The prefix of `password_credential_id`."""
+MAX_FORMER_OWNERS = 10_000
 
 
 def key_of_user(name: str) -> str:
@@ -128,6 +130,8 @@ class Users:
         self.accounts = Accounts(self.by_name)
         self.by_key: dict[str, UserCredential] = {}
         """Credentials by public key, `key_of_user`, `password_credential_id` or ANONYMOUS."""
+        self.former_owners: OrderedDict[str, tuple[str, str]] = OrderedDict()
+        """User and key owner of the credentials that were last replaced. Only for the log, and not replicated state."""
         self.change_count = 0
         """Number of changes that were applied here. While it stays the same, no user has lost a permission."""
         self._supports_roles = False
@@ -175,11 +179,19 @@ class Users:
             self.by_key[ANONYMOUS] = UserCredential("", "", EffectivePermissions(admin=True))
         for name in names:
             for key in self._public_keys_by_user.pop(name, ()):
+                self._remember_owner(key)
                 del self.by_key[key]
             if name in self.by_name or name in self.accounts.by_name:
                 credentials = self._build_credentials(name)
                 self.by_key.update(credentials)
                 self._public_keys_by_user[name] = list(credentials)
+
+    def _remember_owner(self, key: str) -> None:
+        credential = self.by_key[key]
+        self.former_owners[key] = credential.user, credential.key_owner
+        self.former_owners.move_to_end(key)
+        if len(self.former_owners) > MAX_FORMER_OWNERS:
+            self.former_owners.popitem(last=False)
 
     def _build_credentials(self, name: str) -> dict[str, UserCredential]:
         user, account = self.by_name.get(name, User()), self.accounts.by_name.get(name, Account())

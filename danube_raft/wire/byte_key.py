@@ -102,6 +102,17 @@ def prefix_range(prefix: AnyKey) -> tuple[AnyKey, AnyKey | None]:
     return prefix, prefix_end(prefix)
 
 
+def leading_segments(key: str, *, include_second_segment: bool) -> str:
+    """Return the first path segment of a key, or the first two if `include_second_segment`, with the trailing slash.
+
+    A key without such a slash is returned whole.
+    """
+    end = key.find("/", 1) + 1
+    if not end:
+        return key
+    return key[: (include_second_segment and key.find("/", end) + 1) or end]
+
+
 def quote_name(name: bytes) -> str:
     """A key or name, quoted and shortened for a message."""
     return repr(name[:MAX_QUOTED_BYTES])[1:] + ("…" if len(name) > MAX_QUOTED_BYTES else "")

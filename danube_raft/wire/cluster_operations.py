@@ -7,9 +7,11 @@ from danube_raft.wire import arguments, features, permissions
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import (
     ADMIN,
+    EMPTY_PREFIX,
     READ,
     AdminWrite,
     BoolArg,
+    BoundArg,
     EmptyResult,
     InternalWrite,
     NonNegativeArg,
@@ -135,6 +137,25 @@ class QuotaResult(NamedTuple):
 
 class QuotaOp(Operation[QuotaResult], name="quota", kind=READ, requires=permissions.ADMIN_ONLY):
     """Read the store's quota. Result: quota and size of the store, in bytes."""
+
+
+class KeySizesResult(NamedTuple):
+    """Rows of key, live bytes and history bytes, and the arguments for the next page if there is one."""
+
+    rows: Sequence[tuple[str | bytes, int, int]]
+    next_start: str | bytes | None
+    next_start_revision: int
+
+
+class KeySizesOp(Operation[KeySizesResult], name="key_sizes", kind=READ, requires=permissions.ADMIN_ONLY):
+    """Read what live and deleted keys count towards the quota.
+
+    Result: list of [key, live bytes, history bytes] in key order, `start` of the next page or nil, its
+    `start_revision`. A key with many versions can have a row in several pages.
+    """
+
+    start: BoundArg = EMPTY_PREFIX
+    start_revision: NonNegativeArg = 0
 
 
 class QuotaSetResult(NamedTuple):

@@ -230,6 +230,8 @@ class KvStatus(_SharedStatus, total=False):
     """The revision up to which the history has been compacted."""
     state_bytes: int
     """Size of the store as counted against its quota, in bytes."""
+    history_bytes: int
+    """The part of `state_bytes` that is past versions, which a compaction frees. Absent from nodes up to 0.7.0."""
     state_memory_bytes: int
     """Size of the store in memory, as the sizing rule counts it, in bytes. Up to 0.4.0, `state_bytes` is this size."""
     quota_bytes: int
@@ -372,6 +374,21 @@ class NodeStatus(CoreStatus, total=False):
     """The node's version of danube-raft. Absent from 0.1.0 nodes."""
     python: str
     """The node's Python version, with a note if the interpreter was built without optimisation."""
+
+
+class PrefixSize(TypedDict):
+    """What the keys under one prefix count towards the quota. Invalid UTF-8 in a key is escaped."""
+
+    prefix: str
+    """Up to two leading path segments. Each key counts under one prefix only."""
+    live_bytes: int
+    """Size of the current versions, in bytes."""
+    history_bytes: int
+    """Size of the past versions and deleted keys, in bytes."""
+    largest_key: str
+    """The key that counts most, including its history."""
+    largest_key_bytes: int
+    """Size of that key and its history, in bytes."""
 
 
 class QuotaStatus(TypedDict):

@@ -30,6 +30,7 @@ from danube_raft.wire.status import (
     NodeDiagnostics,
     NodeStatus,
     NodeUsage,
+    PrefixSize,
     QuotaStatus,
 )
 from scripts.reference.markdown import escape, render_code, render_table
@@ -45,7 +46,7 @@ SECTIONS = {
     "Leases, locks and elections": ("Lease", "Lock", "Election", "LeadershipHandle", "Leadership"),
     "Status reports": (
         "NodeStatus", "MemberStatus", "MemberChangeProgress", "MemberChangeRecord", "NodeDiagnostics", "NodeUsage",
-        "QuotaStatus",
+        "QuotaStatus", "PrefixSize",
     ),
     "asyncio": tuple(name for name in danube_raft.__all__ if name.startswith("Async")),
     "Embedded node": ("Node",),
@@ -59,6 +60,7 @@ UNEXPORTED_TYPES = (
     NodeDigest,
     NodeStatus,
     NodeUsage,
+    PrefixSize,
     QuotaStatus,
     RangeResult,
     SnapshotInfo,

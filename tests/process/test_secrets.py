@@ -22,6 +22,7 @@ pytestmark = pytest.mark.process
 
 PASSWORDS = {"root": "set-natively-4711", "app": "set-by-etcd-0815"}
 WRONG_PASSWORD = "mistyped-1234"
+APP_SENDER = 'user="app" host="127.0.0.1" api="etcd"'
 COMMANDS = (
     "export",
     "user list -o json",
@@ -131,8 +132,21 @@ def test_no_output_contains_a_secret(tmp_path):
             result = node.run(*command.split(), **client)
             assert result.stdout, result.stderr
             outputs.append(result.stdout + result.stderr)
+        store.set_password("app", WRONG_PASSWORD)
+
+        def is_stale_token_logged():
+            fetch(f"http://{etcd}/v3/kv/range", tokens[1], key="AA==")
+            return f'password has changed" {APP_SENDER}' in node.log_path.read_text()
+
+        until(is_stale_token_logged, "the denial in the log")
         node.stop()
     outputs.append(node.log_path.read_bytes())
+    for line in (
+        'admin change: op="auth_enable" outcome="done" user="" host="127.0.0.1" api="native"',
+        'admin change: op="user_create" name="app" outcome="done" user="" host="127.0.0.1" api="etcd"',
+        f'may not change users or roles: admin permission is required" {APP_SENDER}',
+    ):
+        assert line.encode() in outputs[-1]
 
     stored_secrets = [item for account in accounts.values() for item in (account.password_hash[7:], account.secret)]
     texts = [*PASSWORDS.values(), WRONG_PASSWORD, *(part for token in tokens for part in token.split("."))]

@@ -188,6 +188,7 @@ def test_operations_have_expected_read_write_or_internal_kind():
         "role_list",
         "user_login",
         "quota",
+        "key_sizes",
     }
     assert set(kinds.values()) == {WRITE, INTERNAL, READ, WATCH, ADMIN}
     assert client.operation_kind("nonsense") is client.operation_kind(5) is client.operation_kind(("put",)) is None

@@ -36,6 +36,8 @@ from danube_raft.wire.cluster_operations import (
     DigestReportsOp,
     DigestReportsResult,
     DigestRow,
+    KeySizesOp,
+    KeySizesResult,
     MemberHistoryOp,
     QuotaOp,
     QuotaSetOp,
@@ -502,6 +504,11 @@ def quota() -> Request[QuotaStatus]:
         QuotaOp(),
         lambda result: QuotaStatus(quota_bytes=result.quota_bytes, state_bytes=result.state_bytes),
     )
+
+
+def key_sizes(start: str | bytes, start_revision: int) -> Request[KeySizesResult]:
+    """Read a page of the keys' sizes."""
+    return build_request(KeySizesOp(start=start, start_revision=start_revision), lambda result: result)
 
 
 def set_quota(quota_bytes: int) -> Request[QuotaStatus]:

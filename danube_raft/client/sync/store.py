@@ -27,6 +27,7 @@ from danube_raft.client.core.operation import (
     build_request_without_result,
 )
 from danube_raft.client.core.pipeline import Job, Pipeline
+from danube_raft.client.core.prefix_ranking import PrefixRanking
 from danube_raft.client.record import (
     AuditRecord,
     Event,
@@ -84,6 +85,7 @@ from danube_raft.wire.status import (
     NodeDiagnostics,
     NodeStatus,
     NodeUsage,
+    PrefixSize,
     QuotaStatus,
 )
 from danube_raft.wire.user_operations import (
@@ -1194,6 +1196,22 @@ class MetadataStore(StoreBase):
     def quota(self, *, consistency: Consistency = None) -> QuotaStatus:
         """Return the store's quota and its current size. `consistency` defaults to the client's level."""
         return self._send(operation.quota(), consistency)
+
+    def largest_prefixes(self, limit: int = 10, *, consistency: Consistency = None) -> list[PrefixSize]:
+        """Return the `limit` prefixes that use most of the quota, largest first.
+
+        This reads the size of every key in small pages, so the result is approximate while keys change.
+
+        Raises:
+            ProtocolVersion: The node runs release 0.7.0 or older.
+        """
+        ranking, request = PrefixRanking(limit), operation.key_sizes("", 0)
+        while True:
+            page = self._send(request, consistency)
+            ranking.add(page.rows)
+            if page.next_start is None:
+                return ranking.result()
+            request = operation.key_sizes(page.next_start, page.next_start_revision)
 
     def set_quota(self, quota_bytes: int) -> QuotaStatus:
         """Change the quota on all nodes. Needs feature level 4.

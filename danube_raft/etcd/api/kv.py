@@ -426,7 +426,7 @@ def compact(request: Any) -> Procedure:
     # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client
     # has seen.
     yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
-    yield from require_admin()
+    yield from require_admin("use compact")
     reply = yield NodeRequest(StatusOp())
     status = parse_status(reply)
     if any(alarm_kind == CORRUPT_ALARM for _, alarm_kind in status["alarms"]):

@@ -45,7 +45,7 @@ def _require_root() -> Generator[NodeRequest, WireReply, None]:
     """Raise EtcdError if authentication is enabled and the client is not an admin. While it is disabled, any user
     passes, as in release 0.2.0."""
     if parse_status((yield NodeRequest(StatusOp())))["auth_enabled"]:
-        yield from require_admin()
+        yield from require_admin("use the Maintenance service")
 
 
 def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty

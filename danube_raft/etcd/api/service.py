@@ -31,14 +31,15 @@ from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn, Turn, TurnResul
 from danube_raft.etcd.api.records import (
     ACCESS_DENIED_CODES,
     EtcdError,
-    server_error,
     translate_error,
 )
 from danube_raft.etcd.api.request_limits import find_write_size_error
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange, ignore
 from danube_raft.kv.users import NO_CREDENTIALS
+from danube_raft.log_rate_limiter import LogRateLimiter
 from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
+from danube_raft.node.sender import DENIAL_SUMMARY_FORMAT, THIS_NODE, Sender
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
 from danube_raft.wire.declarations import WRITE, Operation
@@ -68,6 +69,20 @@ _CANCELLABLE_READ_OP_NAMES = tuple(op.declaration.name for op in (RangeOp, LockW
 """The reads whose result is dropped once the client is gone."""
 
 log = logging.getLogger("danube_raft.etcd")
+_denial_limiter = LogRateLimiter(log, DENIAL_SUMMARY_FORMAT)
+
+
+class _AdminRequiredError(EtcdError):
+    """A denial by the port itself. The kv-server logs all other denials."""
+
+    def __init__(self, user: str, action: str) -> None:
+        super().__init__(Status.PERMISSION_DENIED, "etcdserver: permission denied")
+        self._user = user
+        self._reason = f"user {user} may not {action}: admin permission is required"
+
+    def log_denial(self, host: str) -> None:
+        if _denial_limiter.should_log(int(monotonic() * 1_000), f"{host} {self._reason}"):
+            Sender(host, 0, self._user, True).log_denial(log, self._reason)
 
 
 class NodeRequest(NamedTuple):
@@ -281,6 +296,8 @@ class Execution:
                 self._send(node_request, self.step)
 
     def _fail(self, error: EtcdError) -> None:
+        if isinstance(error, _AdminRequiredError):
+            error.log_denial(self._client.host or THIS_NODE.host)
         self._last_op_name = ""
         if self._turn is not None:
             self._turn.release()
@@ -346,17 +363,18 @@ def _single_request_procedure(node_request: NodeRequest) -> Procedure:
     return (yield node_request)
 
 
-def _is_admin() -> Generator[NodeRequest, WireReply, bool]:
+def _read_identity() -> Generator[NodeRequest, WireReply, dict[str, Any]]:
     reply = yield NodeRequest(WhoamiOp())
-    return bool(WhoamiOp.read_result(reply[REPLY_RESULT:]).identity["admin"])
+    return WhoamiOp.read_result(reply[REPLY_RESULT:]).identity
 
 
-def require_admin() -> Generator[NodeRequest, WireReply, None]:
-    """Raise EtcdError unless the client is an admin or has the role root."""
-    if not (yield from _is_admin()):
+def require_admin(action: str) -> Generator[NodeRequest, WireReply, None]:
+    """Raise EtcdError unless the client is an admin or has the role root. The log names the denied `action`."""
+    if not (yield from _read_identity())["admin"]:
         yield READ_BARRIER
-        if not (yield from _is_admin()):
-            raise server_error(Status.PERMISSION_DENIED, "permission denied")
+        identity = yield from _read_identity()
+        if not identity["admin"]:
+            raise _AdminRequiredError(identity["user"], action)
 
 
 def serve_unary(service: Service, call: Rpc, client: Client) -> None:

@@ -20,8 +20,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from danube_raft.config import NEVER, Config
-from danube_raft.errors import DanubeRaftError, InvalidArgument, ProtocolVersion
+from danube_raft.errors import DanubeRaftError, InvalidArgument, ProtocolVersion, Unauthenticated
 from danube_raft.kv.gc_tuning import gc_paused
+from danube_raft.kv.key_sizes import total_history_bytes
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Boot
 from danube_raft.node.condition import BLOCKED_BY_DISK, FULL_STORE, Condition
@@ -50,6 +51,7 @@ from danube_raft.node.kv_server.cleanup.memory_monitor import MemoryMonitor
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.body_splitter import BodySplitter
 from danube_raft.node.kv_server.clients.dropped_replies import DroppedReplies
+from danube_raft.node.kv_server.clients.request_log import RequestLog
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES
 from danube_raft.node.kv_server.cluster.digests import DigestService
@@ -150,11 +152,12 @@ class KvServer(Handler):
             replica, read_queue, files, jobs, memory_snapshot, self._discard_state, self._replace_state
         )
         self.access = Access(replica, boot.keys)
+        self._request_log = RequestLog(replica, self.access)
         self.watches = WatchService(replica, read_queue, self.access, self._memory.spare_bytes, host)
         self.writes = WriteService(replica, self.access, read_queue)
         catch_up, self._shutdown = CatchUp(replica), Shutdown(replica)
         self.admission = Admission(replica, self.access, self._memory, self.writes.batches, catch_up, self._shutdown)
-        self.deletes = DeletePacer(replica, self.writes)
+        self.deletes = DeletePacer(replica, self.writes, self._request_log)
         self._housekeeping = Housekeeping(replica, self.writes, self._memory)
         self.reads = ReadService(replica, read_queue)
         self._dropped_replies = DroppedReplies(replica, self._is_stream)
@@ -188,6 +191,7 @@ class KvServer(Handler):
             MemberService(replica),
             EtcdUrlAnnouncer(replica, self.writes),
             self.access,
+            self._request_log,
         )
 
     def _collect_message_handlers(self) -> dict[type, list[Callable[[Any, int], None]]]:
@@ -311,7 +315,7 @@ class KvServer(Handler):
         )
 
     def _on_client_message(self, message: FromClient, now: int) -> None:
-        envelope, body, key, socket_fd, is_req_socket, _ = message
+        envelope, body, key, socket_fd, is_req_socket, host = message
         if len(envelope) > 2:
             key = self.access.resolve_sender(envelope, key)
         sender = self.access.identify_for_audit(message, key)
@@ -335,6 +339,7 @@ class KvServer(Handler):
                         "request; use watch_poll instead"
                     )
             except DanubeRaftError as error:
+                self._record_unparsed_request(message, key, size, error)
                 self._reject(envelope, raw_request[REQUEST_ID], error)
                 if raw_request[OP] == "watch_cancel" and isinstance(watch_id := raw_request[-1], int):
                     # A watch can outlive the token in its envelope, and the etcd port's watches never time out.
@@ -351,7 +356,7 @@ class KvServer(Handler):
                     timeout_ms = MAX_REQUEST_DURATION_MS
                 deadline = now + timeout_ms
                 request = new_tuple(
-                    ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None, sender)
+                    ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None, sender, host, None)
                 )
                 self._serve(request, now)
         if undecodable:
@@ -359,6 +364,12 @@ class KvServer(Handler):
             for request_id, reason in undecodable:
                 malformed_request_error = InvalidArgument(f"the request {reason}; see docs/reference/protocol.md")
                 replica.replies.add_error(envelope, request_id, replica.machine.revision, malformed_request_error)
+
+    def _record_unparsed_request(self, message: FromClient, key: str, size: int, error: DanubeRaftError) -> None:
+        if (usage := self.replica.replies.usage) is not None:
+            usage.count_unparsed_request(message.envelope, key, message.descriptor, size)
+        if isinstance(error, Unauthenticated):
+            self._request_log.record_denial(message.envelope, key, message.host, error.message)
 
     def _check_large(self, raw_request: Any) -> Request:
         """Validate a request that may be a transaction of many steps."""
@@ -490,6 +501,7 @@ class KvServer(Handler):
             "history_events": len(machine.history.events),
             "compaction_revision": machine.history.compaction_revision,
             "state_bytes": machine.quota_used_bytes,
+            "history_bytes": total_history_bytes(machine),
             "state_memory_bytes": machine.memory_bytes,
             "feature_level": machine.feature_level,
             "quota_bytes": machine.quota_bytes,

@@ -6,6 +6,7 @@ A *stage* around that method may delay, split or reject a request on its way to 
 - `pace_deletes` queues a write that deletes many keys, and splits a very large `delete_prefix`.
 - `pace_reads` defers a request once the read budget of the event-loop iteration is spent.
 - `require_confirmed_level` rejects a request until all members have confirmed the feature level.
+- `log_outcome` surrounds every administrative change, so that no row can omit it.
 
 The table is built once, at startup. The checks that apply to all requests belong in `handler.py`.
 """
@@ -19,6 +20,7 @@ from danube_raft.node.kv_server.background.snapshot_scheduler import SnapshotSer
 from danube_raft.node.kv_server.cleanup.deletes import DeletePacer
 from danube_raft.node.kv_server.cleanup.housekeeping import Housekeeping
 from danube_raft.node.kv_server.clients.access import Access
+from danube_raft.node.kv_server.clients.request_log import ADMIN_CHANGES, RequestLog
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.cluster.digests import DigestService
 from danube_raft.node.kv_server.cluster.leadership import LeadershipService
@@ -90,7 +92,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
     pace_reads = find(ReadQueue).pace
     require_confirmed_level = find(LevelConfirmation).guard
 
-    return (
+    routes = (
         # Keys
         Route("get", reads.read),
         Route("range", reads.read),
@@ -155,6 +157,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("change_etcd_members", members.queue_request),
         Route("leadership_poll", _parse(LeadershipPollOp, leadership.serve_poll)),
         Route("quota", reads.read, query=quota.read_quota),
+        Route("key_sizes", reads.read, query=quota.read_key_sizes),
         Route("quota_set", writes.write),
         Route("alarm", writes.write),
         Route("digest", digests.request_digest),
@@ -166,6 +169,11 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("diagnostics", status.queue_request),
         Route("usage", pace_reads(usage.serve_usage)),
         Route("member_report", _parse(MemberReportOp, member_reports.request_report)),
+    )
+    log_outcome = find(RequestLog).track_all
+    return tuple(
+        route._replace(handler=log_outcome(route.handler)) if route.operation in ADMIN_CHANGES else route
+        for route in routes
     )
 
 

@@ -67,7 +67,7 @@ REQUIRED_LEVEL = {
          "user_set", "user_remove", "user_key_add", "user_key_remove", "user_copies",
          "user_create", "user_password", "user_grant_role", "user_revoke_role", "role_add", "role_remove",
          "role_grant", "role_revoke", "auth_enable", "auth_disable", "user_list", "role_list", "quota",
-         "quota_set"),
+         "quota_set", "key_sizes"),
         ADMIN_LEVEL,
     ),
     "user_login": ADMIN_LEVEL + 2,
@@ -342,7 +342,7 @@ def test_denials_are_counted_and_logged_at_limited_rate(node, caplog):
     key = node.add_user("viewer")
     with caplog.at_level(logging.WARNING):
         for request_id in range(100):
-            node.send("put", request_id, "/a\nforged", b"canary", key=key)
+            node.send("put", request_id, f"/{request_id}\nforged", b"canary", key=key)
         node.tick()
         node.advance(RATE_LIMIT_WINDOW_MS)
         node.send_and_run("put", 100, "/a", b"canary", key="s" * 40)
@@ -352,7 +352,8 @@ def test_denials_are_counted_and_logged_at_limited_rate(node, caplog):
     lines = [record.getMessage() for record in caplog.records]
     assert len(lines) == MAX_LINES_PER_WINDOW + 2
     assert (
-        lines[0] == "access denied: user viewer may not write /a\\nforged; it may not access any key (key owner host)"
+        lines[0] == 'access denied: reason="user viewer may not write /0\\nforged; it may not access any key" '
+        'user="viewer (host)" host="" api="native"'
     )
     assert lines[MAX_LINES_PER_WINDOW] == f"denied access for {100 - MAX_LINES_PER_WINDOW} more requests"
     assert "canary" not in caplog.text

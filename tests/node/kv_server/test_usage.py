@@ -7,7 +7,7 @@ import pytest
 
 from danube_raft.errors import LeaseExists, PermissionDenied
 from danube_raft.kv import limits
-from danube_raft.node.handler import CLIENTS, SUPERUSER, Credentials, FromClient, pack_caller
+from danube_raft.node.handler import CLIENTS, INTERNAL_IDENTITY_PREFIX, SUPERUSER, Credentials, FromClient, pack_caller
 from danube_raft.node.kv_server.clients import usage
 from danube_raft.node.kv_server.reports.usage_service import USAGE_IDLE_TIMEOUT_MS
 from danube_raft.wire.client import pack_request
@@ -19,7 +19,7 @@ from tests.support.suite.paused_collector import paused_collector
 
 def etcd_envelope(name):
     """The envelope of a client of the etcd port."""
-    return b"etcd", pack_caller(b"", name.encode()), b""
+    return INTERNAL_IDENTITY_PREFIX, pack_caller(b"", name.encode()), b""
 
 
 def read_usage(node):
@@ -133,9 +133,13 @@ def test_usage_needs_admin_and_users_cannot_spoof_host(tmp_path):
         assert node.replies(number)[0][0] == PermissionDenied.code
     assert node.kv.replica.replies.usage is None
     node.send_and_run("usage", 3, key=ADMIN)
-    node.receive(CLIENTS, FromClient(etcd_envelope("innocent"), pack_request("get", 4, "/a"), key))
+    node.receive(CLIENTS, FromClient((b"user", *etcd_envelope("innocent")[1:]), pack_request("get", 4, "/a"), key))
     node_key = node.kv.replica.identity.key
-    certificate_envelope = b"etcd", pack_caller(Credentials(False, name=b"billing").pack(), b"host7"), b""
+    certificate_envelope = (
+        INTERNAL_IDENTITY_PREFIX,
+        pack_caller(Credentials(False, name=b"billing").pack(), b"host7"),
+        b"",
+    )
     node.receive(CLIENTS, FromClient(certificate_envelope, pack_request("get", 5, "/a"), node_key))
     node.send_and_run("usage", 6, key=ADMIN)
     report = node.replies(6)[0][2]

@@ -80,6 +80,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "user_remove": (("u",), ("u",)),
     "user_key_add": (("u", "h", "k" * 40), ("u", "h", "k" * 40)),
     "quota": ((), ()),
+    "key_sizes": ((), ("", 0)),
     "quota_set": ((1 << 30,), (1 << 30,)),
     "quota_init": ((1 << 29,), (1 << 29,)),
     "user_copies": ((False,), (False,)),

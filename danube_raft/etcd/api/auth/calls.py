@@ -97,7 +97,7 @@ async def _submit_auth_change(client: Client, operation: Operation[Any]) -> Wire
 
 async def _require_valid_argument(client: Client, condition: object, error: tuple[Status, str]) -> None:
     if not condition:
-        await client.result(require_admin())
+        await client.result(require_admin("change users or roles"))
         raise server_error(*error)
 
 
@@ -145,7 +145,7 @@ async def _require_user_and_role_names(
     """Reject an empty user or role name. As in etcd, an unknown user is reported before the role."""
     await _require_valid_argument(client, user, _USER_NOT_FOUND_ERROR)
     if not role:
-        await client.result(require_admin())
+        await client.result(require_admin("change users or roles"))
         listing, _ = await _read_users(client, user)
         raise server_error(*(empty_role_error if user in listing.users else _USER_NOT_FOUND_ERROR))
 
@@ -326,7 +326,7 @@ class AuthService:
         password = request.password.encode()
         if len(password) > MAX_PASSWORD_BYTES:
             raise EtcdError(Status.UNKNOWN, f"bcrypt: password length exceeds {MAX_PASSWORD_BYTES} bytes")
-        await client.result(require_admin())
+        await client.result(require_admin("change users or roles"))
         if password or not request.hashedPassword:
             return await self._password_verifier.hash(client.host, password)
         try:

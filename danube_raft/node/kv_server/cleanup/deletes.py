@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections import deque
 from functools import partial
 from hashlib import blake2b
+from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout, Uncertain
 from danube_raft.kv.deletion import max_deleted_keys, next_delete_chunk
@@ -33,6 +34,7 @@ from danube_raft.kv.results import BEHIND_HORIZON, RESULT_STATUS_INDEX, Result, 
 from danube_raft.node.kv_server.cleanup.proposal_pacer import ProposalPacer
 from danube_raft.node.kv_server.cleanup.retention import effective_max_events
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
+from danube_raft.node.kv_server.clients.request_log import RequestLog
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica, RequestHandler, Service
@@ -40,7 +42,7 @@ from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import OP, REQUEST_ID, STATUS_OK, parse_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import NO_SENDER, SERIAL, SESSION, Command, SessionId, build_command
-from danube_raft.wire.declarations import RemovedResult
+from danube_raft.wire.declarations import Operation, RemovedResult
 from danube_raft.wire.key_operations import DeletePrefixOp
 from danube_raft.wire.lease_operations import ExpireOp, LeaseRevokeOp
 from danube_raft.wire.limits import SESSION_SERIAL_WINDOW
@@ -131,7 +133,8 @@ class LargeDelete:
 class DeletePacer(Service):
     """A stage of the write path that queues requests that may delete many keys, and proposes them in order."""
 
-    def __init__(self, replica: Replica, write_service: WriteService) -> None:
+    def __init__(self, replica: Replica, write_service: WriteService, request_log: RequestLog) -> None:
+        self._request_log = request_log
         self._replica = replica
         self._write_service = write_service
         self._max_unchunked_keys = replica.config.delete_max_keys
@@ -151,7 +154,9 @@ class DeletePacer(Service):
         return partial(self._write_or_queue, write)
 
     def _write_or_queue(self, write: RequestHandler, request: ClientRequest, now: int) -> None:
-        key_count, chunks = self._count_affected_keys(request), None
+        op = parse_operation(request.fields)
+        key_count, chunks = self._count_affected_keys(op), None
+        request = self._request_log.track_if_large_delete(request, op, key_count)
         if request.fields[OP] == DELETE_PREFIX_OP:
             chunks = self._create_chunk_tracker(request)
             # This node may lag, and not have seen yet that other nodes are running the same delete in chunks.
@@ -166,8 +171,8 @@ class DeletePacer(Service):
         self._delete_queue.append(delete)
         self.wake()
 
-    def _count_affected_keys(self, request: ClientRequest) -> int:
-        machine, op = self._replica.machine, parse_operation(request.fields)
+    def _count_affected_keys(self, op: Operation[Any]) -> int:
+        machine = self._replica.machine
         if isinstance(op, TxnOp):
             mvcc_history, reserved_keys = machine.history, machine.reserved
             return max(
@@ -176,7 +181,8 @@ class DeletePacer(Service):
             )
         if isinstance(op, DeletePrefixOp):
             return machine.reserved.count_unreserved(machine.history, *prefix_range(op.prefix))
-        lease = machine.leases.get(request.parse(LeaseRevokeOp).lease)
+        assert isinstance(op, LeaseRevokeOp)
+        lease = machine.leases.get(op.lease)
         return 0 if lease is None else len(lease.keys)
 
     def _create_chunk_tracker(self, request: ClientRequest) -> DeleteChunks:

@@ -19,7 +19,6 @@ returns NoLeader in place of an authentication or permission error, so that the 
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
@@ -35,7 +34,6 @@ from danube_raft.kv.users import (
     key_of_user,
     unauthenticated_details,
 )
-from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, LogRateLimiter
 from danube_raft.node.handler import (
     INTERNAL_IDENTITY_PREFIX,
     NEW_WATCH,
@@ -46,9 +44,10 @@ from danube_raft.node.handler import (
     unpack_caller,
 )
 from danube_raft.node.kv_server.clients.requests import ClientRequest
-from danube_raft.node.kv_server.clients.tokens import Tokens
-from danube_raft.node.kv_server.service import Replica, Service, Stage
+from danube_raft.node.kv_server.clients.tokens import Tokens, parse_login_key
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.readiness import NOT_CAUGHT_UP_MESSAGE
+from danube_raft.node.sender import MAX_TEXT_CHARS, THIS_NODE, Sender
 from danube_raft.node.system.host import UNIX_PEER_HOST
 from danube_raft.wire import features, permissions
 from danube_raft.wire.client import CLIENT_ID, OP, SERIAL, needs_deduplication_serial, parse_operation
@@ -79,24 +78,15 @@ _UNAUTHENTICATED_MESSAGES = {
     INVALID_TOKEN: "invalid token: it has expired, the user was removed or the password has changed",
 }
 
-log = logging.getLogger("danube_raft.kv_server")
-
 
 class Access(Service):
     """Identifies the sender of a request and enforces its permissions."""
-
-    stage = Stage.LOG
 
     def __init__(self, replica: Replica, keys: NodeKeys | None) -> None:
         self._replica = replica
         self.has_cluster_key = keys is not None
         self._admin_keys = frozenset[str]() if keys is None else keys.admin_keys
         self._client_port_keys = () if keys is None else keys.client_port_keys
-        self._denial_messages: list[str] = []
-        """Rejections to log in this event-loop iteration."""
-        self._unlogged_denial_count = 0
-        """Number of further rejections, which are only counted."""
-        self._log_rate_limiter = LogRateLimiter(log, "denied access for %d more requests")
         config = replica.config
         self.tokens = Tokens(
             replica.identity.cluster_id, keys, config.etcd_token_ttl_ms, renews_on_use=config.etcd_token_renewal
@@ -148,18 +138,32 @@ class Access(Service):
             if credentials.watch_kind == NEW_WATCH:
                 self.authenticate(self.tokens.verify(credentials.token, self._replica.machine.users))
 
+    def identify_sender(self, envelope: Envelope, key: str, peer_host: str, peer_port: int = 0) -> Sender:
+        """Name the sender of a message, even if it failed to authenticate. `key` is the result of `resolve_sender`."""
+        if not envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
+            return Sender(peer_host, peer_port, self.display_name(key), False)
+        packed_caller, host = unpack_caller(envelope)
+        if not host and packed_caller in (b"", SUPERUSER):
+            return THIS_NODE
+        credentials = Credentials.unpack(packed_caller)
+        if key == LOGIN_CREDENTIAL_PREFIX:
+            user = self.display_name(parse_login_key(credentials.token))
+        else:
+            user = self.display_name(key) or credentials.name[:MAX_TEXT_CHARS].decode(errors="replace")
+        return Sender(host[:MAX_TEXT_CHARS].decode(errors="replace") or UNIX_PEER_HOST, 0, user, True)
+
     def display_name(self, key: str) -> str:
-        """Return the display name of the owner of `key`, or "" if it is unknown or needs no credentials."""
-        key_owner = self.find_key_owner(key) if self.has_cluster_key or key not in ("", ANONYMOUS) else None
-        if key_owner is None:
+        """Return the name of the current or former owner of `key`, or "" if it is unknown or needs no credentials."""
+        if key == ANONYMOUS or not key:
             return ""
-        if key_owner.user:
-            return (
-                key_owner.user
-                if key_owner.key_owner in ("", key_owner.user)
-                else f"{key_owner.user} ({key_owner.key_owner})"
-            )
-        return "admin" if key_owner.permissions.admin else "node"
+        credential = self.find_key_owner(key)
+        if credential is None:
+            user, key_owner = self._replica.machine.users.former_owners.get(key, ("", ""))
+        elif credential.user:
+            user, key_owner = credential.user, credential.key_owner
+        else:
+            return "admin" if credential.permissions.admin else "node"
+        return user if key_owner in ("", user) else f"{user} ({key_owner})"
 
     def can_forward_client_host(self, key: str) -> bool:
         """Whether to trust the client host in an envelope. `key` is the result of `resolve_sender`.
@@ -250,7 +254,6 @@ class Access(Service):
         raise self._record_denial(
             "permission_denied",
             PermissionDenied(_format_denial(key_owner, self._user_record(key_owner), op_name, missing_permission)),
-            key_owner,
         )
 
     def _check_lease_keys(self, op: Operation[Any], request: ClientRequest, key_owner: UserCredential) -> None:
@@ -268,7 +271,7 @@ class Access(Service):
         try:
             lease_access_checker.check_request(op)
         except PermissionDenied as error:
-            raise self._record_denial("permission_denied", error, key_owner) from None
+            raise self._record_denial("permission_denied", error) from None
 
     def find_lease(self, request: ClientRequest, lease_id: int) -> LeaseState | None:
         """Return a lease of the current state, if it is visible to the sender."""
@@ -295,30 +298,12 @@ class Access(Service):
 
     # ---------------------------------------------------------------- rejections
 
-    def _record_denial(
-        self, reason: str, error: DanubeRaftError, key_owner: UserCredential = ADMIN_CREDENTIAL
-    ) -> DanubeRaftError:
+    def _record_denial(self, reason: str, error: DanubeRaftError) -> DanubeRaftError:
+        """Count a denial, and return the error for the client. `request_log.py` logs the response."""
         if not self._replica.caught_up:
             return NoLeader(NOT_CAUGHT_UP_MESSAGE)
         self._replica.counters[reason] += 1
-        if len(self._denial_messages) < MAX_LINES_PER_WINDOW:
-            # Escape the message, because a key may contain line breaks that would forge log lines.
-            owner_suffix = f" (key owner {key_owner.key_owner})" if key_owner.key_owner else ""
-            self._denial_messages.append(ascii(error.message)[1:-1] + owner_suffix)
-        else:
-            self._unlogged_denial_count += 1
-        self.wake()
         return error
-
-    def tick(self, now: int) -> None:
-        """Log the rejections of this iteration."""
-        for denial in self._denial_messages:
-            if self._log_rate_limiter.should_log(now):
-                log.warning("access denied: %s", denial)
-        self._log_rate_limiter.add_suppressed(self._unlogged_denial_count, now)
-        self._denial_messages.clear()
-        self._unlogged_denial_count = 0
-        self.wake(self._log_rate_limiter.due_at)
 
 
 def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permission: RequiredPermission) -> str:

@@ -22,6 +22,7 @@ from danube_raft.node.handler import (
     unpack_caller,
 )
 from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
+from danube_raft.node.sender import Sender
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     CLIENT_ID,
@@ -58,6 +59,10 @@ class ClientRequest(NamedTuple):
     """Callback that receives the revision and result of a successful write. If None, they are sent to the client."""
     sender: bytes = NO_SENDER
     """The user and host for the audit records."""
+    host: str = ""
+    """The host of the connection, as in `FromClient`."""
+    logged_sender: Sender | None = None
+    """Set only if the outcome is to be logged (`request_log.py`)."""
 
     def parse(self, operation_type: type[OperationT]) -> OperationT:
         """Return the named arguments of a request whose operation is known."""
@@ -121,6 +126,8 @@ class Replies:
         """Error responses by error name."""
         self.usage: Usage | None = None
         """Set while usage statistics are being collected."""
+        self.observe: Callable[[ClientRequest, int, int, WireArray], None] = lambda *_: None
+        """Receives the request, status, revision and result, if the request has failed or has a `logged_sender`."""
         self._unsent_replies_by_envelope: dict[Envelope, list[bytes]] = {}
         self._pack = codec.packer()
 
@@ -141,6 +148,8 @@ class Replies:
         is_error = status != STATUS_OK and not _is_backup_lease_conflict(envelope, status)
         if is_error:
             self.errors[code_name(BY_CODE.get(status, DanubeRaftError))] += 1
+        if request is not None and (is_error or request.logged_sender is not None):
+            self.observe(request, status, revision, result)
         usage = self.usage
         if usage is not None and (
             (sample_weight := next(usage.response_weights)) or is_error or len(reply) >= LARGE_MESSAGE_BYTES

@@ -33,6 +33,11 @@ MAX_RENEWED_TOKENS = 100_000
 """Beyond it, the least recently used token returns to its signed expiry."""
 
 
+def parse_login_key(token: bytes) -> str:
+    """Return the login key that a token claims, without verifying the token."""
+    return LOGIN_CREDENTIAL_PREFIX + token.partition(b".")[0].decode(errors="replace")
+
+
 class Tokens:
     """Issues and verifies the tokens of one cluster."""
 
@@ -91,9 +96,9 @@ class Tokens:
             expiries_ns.popitem(last=False)
 
     def _verify_signature(self, token: bytes, users: Users) -> tuple[str, int]:
-        login_id, _, remainder = token.partition(b".")
+        _, _, remainder = token.partition(b".")
         _, separator, expiry = remainder.partition(b".")
-        login_key = LOGIN_CREDENTIAL_PREFIX + login_id.decode(errors="replace")
+        login_key = parse_login_key(token)
         key_owner = users.by_key.get(login_key)
         if key_owner is None:
             return LOGIN_CREDENTIAL_PREFIX, 0

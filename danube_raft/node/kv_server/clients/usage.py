@@ -7,6 +7,7 @@
   random sample (`sample_weights`). Requests and responses are sampled independently, so nothing is stored for a request
   in flight.
 - Errors and large messages are always counted, because a sample would miss them when they are rare.
+- The node's own reads are not counted. They read no key, and follow a probe or a denial, which is counted itself.
 - The slowest requests are chosen from the responses that were counted.
 """
 
@@ -16,9 +17,11 @@ import heapq
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from danube_raft.node.handler import Envelope, unpack_caller
+from danube_raft.node.handler import Envelope
+from danube_raft.node.sender import THIS_NODE, Sender
+from danube_raft.wire.byte_key import leading_segments
 from danube_raft.wire.client import OP, Request, parse_operation
 from danube_raft.wire.declarations import WATCH, WRITE, Operation
 from danube_raft.wire.key_operations import AdvanceCounterOp, AllocateIdOp, RangeOp
@@ -68,16 +71,6 @@ RequestOrigin = tuple[Envelope, str, int, Request]
 """A request with its source: the envelope, the sender's public key, the file descriptor, and the request's fields."""
 
 
-class Sender(NamedTuple):
-    """The client at the other end of a connection."""
-
-    host: str
-    port: int
-    """0 if unknown."""
-    user: str
-    is_etcd: bool
-
-
 def sample_weights(random: Random) -> Iterator[int]:
     """Yield a weight for each message of a period: how many messages it represents, or 0 if it is not sampled.
 
@@ -115,7 +108,7 @@ def request_key(request: Request) -> str:
     key: str | bytes | None
     match op:
         case RangeOp():
-            key = op.prefix or op.start or ALL_KEYS_ROW
+            key = op.prefix or op.start or ("" if op.end == "" else ALL_KEYS_ROW)
         case WatchOp() | WatchPollOp():
             key = (next(iter(op.prefixes), "") if isinstance(op.prefixes, tuple) else op.prefixes) or ALL_KEYS_ROW
         case LockOp():
@@ -129,17 +122,6 @@ def request_key(request: Request) -> str:
             key = _first_key(op)
             key = "" if key is None else key or ALL_KEYS_ROW
     return key[:MAX_KEY_CHARS] if isinstance(key, str) else bytes(key)[:MAX_KEY_CHARS].decode(errors="backslashreplace")
-
-
-def _key_prefix(key: str, *, include_second_segment: bool) -> str:
-    """Return the first path segment of a key, or the first two if `include_second_segment`, with the trailing slash.
-
-    A key without such a slash is returned whole.
-    """
-    end = key.find("/", 1) + 1
-    if not end:
-        return key
-    return key[: (include_second_segment and key.find("/", end) + 1) or end]
 
 
 class _Window:
@@ -163,11 +145,11 @@ class _Window:
         return row
 
     def prefix_row(self, key: str) -> Row:
-        prefix = _key_prefix(key, include_second_segment=True) or NO_KEY_ROW
+        prefix = leading_segments(key, include_second_segment=True) or NO_KEY_ROW
         row = self.prefixes.get(prefix)
         if row is None:
             if len(self.prefixes) >= MAX_TABLE_ROWS:
-                prefix = _key_prefix(key, include_second_segment=False) or NO_KEY_ROW
+                prefix = leading_segments(key, include_second_segment=False) or NO_KEY_ROW
                 if len(self.prefixes) >= 2 * MAX_TABLE_ROWS and prefix not in self.prefixes:
                     prefix = OTHERS_ROW
             row = self.prefixes.setdefault(prefix, [0] * COLUMN_COUNT)
@@ -177,9 +159,8 @@ class _Window:
 class Usage:
     """Collects load statistics, starting at `now`.
 
-    `peer_address` returns the remote host and port of a file descriptor, and `user_name` the user of a public key.
-    `can_forward_client_host` returns whether a key's owner may send requests on behalf of another host. `find_watch`
-    returns the request that opened a watch.
+    `peer_address` returns the remote host and port of a file descriptor. `identify_sender` takes an envelope, a public
+    key and that address. `find_watch` returns the request that opened a watch.
 
     The caller draws a weight for each message from `request_weights` or `response_weights`. It reports only the
     messages that have a weight, are large or are errors, because a method call for every message would cost too much.
@@ -190,14 +171,12 @@ class Usage:
     def __init__(
         self,
         peer_address: Callable[[int], tuple[str, int]],
-        user_name: Callable[[str], str],
-        can_forward_client_host: Callable[[str], bool],
+        identify_sender: Callable[[Envelope, str, str, int], Sender],
         find_watch: Callable[[Envelope, int], RequestOrigin | None],
         now: int,
     ) -> None:
         self._peer_address = peer_address
-        self._user_name = user_name
-        self._can_forward_client_host = can_forward_client_host
+        self._identify_new_sender = identify_sender
         self._find_watch = find_watch
         self._window, self._previous_window = _Window(now), _Window(now)
         self._senders: dict[int, Sender] = {}
@@ -221,10 +200,21 @@ class Usage:
         if size >= LARGE_MESSAGE_BYTES:
             sample_weight = 1
         sender = self._identify_sender(envelope, key, socket_fd)
+        if sender is THIS_NODE and op == RangeOp.declaration.name:
+            return
         for row in (self._window.client_row(sender), self._window.prefix_row(request_key(request))):
             row[REQUESTS_COLUMN] += sample_weight
             row[WRITES_COLUMN] += sample_weight * (op in _WRITE_OPERATIONS)
             row[RECEIVED_BYTES_COLUMN] += sample_weight * size
+
+    def count_unparsed_request(self, envelope: Envelope, key: str, socket_fd: int, size: int) -> None:
+        """Count a request that is unauthenticated or invalid. `count_frame` counts its error for the client."""
+        for row in (
+            self._window.client_row(self._identify_sender(envelope, key, socket_fd)),
+            self._window.prefix_row(""),
+        ):
+            row[REQUESTS_COLUMN] += 1
+            row[RECEIVED_BYTES_COLUMN] += size
 
     def _identify_sender(self, envelope: Envelope, key: str, socket_fd: int) -> Sender:
         cached_sender = self._senders.get(hash(envelope))
@@ -232,13 +222,9 @@ class Usage:
             return cached_sender
         if len(self._senders) >= MAX_CACHED_SENDERS:
             self._senders.clear()
-        host, port = self._peer_address(socket_fd)
-        _, forwarded_host = unpack_caller(envelope)
-        if forwarded_host and not self._can_forward_client_host(key):
-            forwarded_host = b""
-        if forwarded_host:
-            host, port = forwarded_host[:MAX_KEY_CHARS].decode(errors="replace"), 0
-        sender = self._senders[hash(envelope)] = Sender(host, port, self._user_name(key), bool(forwarded_host))
+        sender = self._senders[hash(envelope)] = self._identify_new_sender(
+            envelope, key, *self._peer_address(socket_fd)
+        )
         return sender
 
     def count_response(
@@ -252,6 +238,8 @@ class Usage:
         if is_error or size >= LARGE_MESSAGE_BYTES:
             sample_weight = 1
         sender, target_key = self._identify_sender(envelope, key, socket_fd), request_key(request)
+        if sender is THIS_NODE and op == RangeOp.declaration.name:
+            return
         for row in (self._window.client_row(sender), self._window.prefix_row(target_key)):
             row[SENT_BYTES_COLUMN] += sample_weight * size
             row[ERRORS_COLUMN] += is_error

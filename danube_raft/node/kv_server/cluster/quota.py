@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from danube_raft.kv.key_sizes import read_key_sizes
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.quota import clamp_quota
 from danube_raft.node.kv_server.cleanup.memory_monitor import FEATURE_LEVEL_WAIT_MS
@@ -25,7 +26,7 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire import features
-from danube_raft.wire.cluster_operations import QuotaInitOp, QuotaResult, QuotaSetOp
+from danube_raft.wire.cluster_operations import KeySizesOp, KeySizesResult, QuotaInitOp, QuotaResult, QuotaSetOp
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
@@ -60,6 +61,10 @@ class QuotaService(Service):
         """Return the result of `quota`, and its cost in work units."""
         machine = self._replica.machine
         return QuotaResult(machine.quota_bytes, machine.quota_used_bytes), 1
+
+    def read_key_sizes(self, request: ClientRequest) -> tuple[KeySizesResult, int]:
+        """Return the result of `key_sizes`, and its cost in work units."""
+        return read_key_sizes(self._replica.machine, request.parse(KeySizesOp))
 
     def start(self, now: int) -> None:  # noqa: ARG002
         if self._configured_quota_bytes:

@@ -33,7 +33,7 @@ class UsageService(Service):
         self._read_queue = read_queue
         self._watch_service = watch_service
         self._create_usage_collector = partial(
-            Usage, host.peer_address, access.display_name, access.can_forward_client_host, watch_service.find_origin
+            Usage, host.peer_address, access.identify_sender, watch_service.find_origin
         )
         self._collection_ends_at = 0
 
