@@ -9,7 +9,7 @@ import typer
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..options import Settings, command_group, with_settings
-from ..output import format_bytes, show_result, warn
+from ..output import Format, format_bytes, format_table, print_line, show_json, show_result, warn
 
 app = command_group(
     "quota",
@@ -28,12 +28,39 @@ app = command_group(
 @app.command()
 @with_settings()
 def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistency.LINEARIZABLE) -> None:
-    """Show the quota and the size of the store."""
+    """Show the quota, the size of the store, and the ten largest prefixes.
+
+    LIVE is the size of the current values. HISTORY is the size of past versions and deleted keys, which `danube-raft
+    compact` frees.
+    """
+    from danube_raft.errors import DanubeRaftError, ProtocolVersion
+
     from ..diagnostics.space import describe_usage
 
+    output_format, prefixes = settings.format(), None
     with settings.store() as store, explain_consistency(consistency, "result"):
         quota = store.quota(consistency=consistency.value)
-    show_result(settings.format(), dict(quota), describe_usage(quota))
+        try:
+            prefixes = store.largest_prefixes(consistency=consistency.value)
+        except ProtocolVersion:
+            warn("cannot list the largest prefixes, because the node runs release 0.7.0 or older")
+        except DanubeRaftError as error:
+            warn(f"cannot list the largest prefixes: {error}")
+    if output_format is Format.JSON:
+        show_json({**quota, "prefixes": prefixes})
+        return
+    show_result(output_format, dict(quota), describe_usage(quota))
+    if prefixes:
+        rows = [
+            (
+                size["prefix"],
+                format_bytes(size["live_bytes"]),
+                format_bytes(size["history_bytes"]),
+                f"{size['largest_key']} ({format_bytes(size['largest_key_bytes'])})",
+            )
+            for size in prefixes
+        ]
+        print_line("\n".join(["", *format_table(("PREFIX", "LIVE", "HISTORY", "LARGEST KEY"), rows)]))
 
 
 @app.command("set")

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from danube_raft.config.thresholds import FSYNC_STUCK_MS
-from danube_raft.node.condition import FULL_DISK, LOST_FILE
+from danube_raft.node.condition import FULL_DISK, FULL_STORE, LOST_FILE, LOW_MEMORY
 from danube_raft.node.readiness import (
     NOT_CAUGHT_UP_FINDING,
     OUT_OF_MEMORY_REMEDY,
@@ -28,6 +28,7 @@ from .connections import CONNECTION_LIMIT_ADVICE
 from .data_loss import find_log_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
 from .latency import has_slow_disk, has_slow_round_trips
+from .space import blame_history
 from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, NO_ROUTE_PROBES, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
 
 _READINESS_HINT = "its log shows what it is waiting for"
@@ -270,7 +271,9 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
             f"{node.name} responds to the leader's heartbeats, but not to large messages",
             "check the network between the two hosts for packet loss, and its MTU with `ping -M do -s 1472`",
         )
-    yield from (_reason_to_finding(node, condition.reason(fault)) for fault in condition.faults)
+    for fault in condition.faults:
+        finding = _reason_to_finding(node, condition.reason(fault))
+        yield blame_history(finding, status) if fault in (FULL_STORE, LOW_MEMORY) else finding
     if etcd_unready_reason := node.diagnostics.get("etcd_unready"):
         remedy = node.diagnostics.get("etcd_unready_remedy") or "check its log; the node retries automatically"
         yield _reason_to_finding(node, separate_remedy(etcd_unready_reason, remedy))

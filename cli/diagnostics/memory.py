@@ -10,6 +10,7 @@ from danube_raft.wire.status import NodeStatus
 
 from ..output import format_bytes
 from .finding import PROBLEM, WARNING, Finding, findings_or_ok
+from .space import blame_history
 from .survey import Survey
 
 MIN_FREE_MEMORY_BYTES = 32 * MIB
@@ -69,7 +70,7 @@ def _check_capacity(survey: Survey) -> list[Finding]:
         f"the store uses {format_bytes(state_bytes)} of the {format_bytes(capacity_bytes)} that fit in the memory of "
         f"{survey.node_name(status['memory_node_id'])}"
     )
-    return [Finding(WARNING, text, "delete unused keys, or give that node more memory")]
+    return [blame_history(Finding(WARNING, text, "delete unused keys, or give that node more memory"), status)]
 
 
 def check_memory(survey: Survey) -> list[Finding]:

@@ -38,6 +38,18 @@ def describe_usage(usage: QuotaStatus) -> str:
     return f"the store uses {format_bytes(usage['state_bytes'])} of {format_bytes(usage['quota_bytes'])}"
 
 
+def blame_history(finding: Finding, status: NodeStatus) -> Finding:
+    """Rewrite a finding about the size of the store if most of it is history, which deleting keys would not free."""
+    history_bytes = status.get("history_bytes", 0)
+    if 2 * history_bytes <= status.get("state_bytes", 0):
+        return finding
+    return finding._replace(
+        text=f"{finding.text}; {100 * history_bytes // status['state_bytes']} % of the store is history",
+        advice="find its keys with `danube-raft quota show`, save a backup, then discard the history with `danube-raft "
+        "compact`. To keep less history, lower history_max_bytes on every node",
+    )
+
+
 def check_storage_quota(survey: Survey) -> list[Finding]:
     """Warn before the store reaches its quota, and about settings that conflict with the quota."""
     usage = find_usage(survey)
@@ -57,7 +69,8 @@ def _check_usage(all_statuses: Iterable[NodeStatus], usage: QuotaStatus) -> list
     if not statuses or any(Condition.from_status(status).has(LOW_SPACE, FULL_DISK, FULL_STORE) for status in statuses):
         return []
     if usage["state_bytes"] > 0.8 * usage["quota_bytes"]:
-        return [Finding(WARNING, describe_usage(usage), f"save a backup, then {FULL_STORE_REMEDY}")]
+        finding = Finding(WARNING, describe_usage(usage), f"save a backup, then {FULL_STORE_REMEDY}")
+        return [blame_history(finding, max(statuses, key=lambda status: status.get("applied_index", 0)))]
     free_bytes = min(status["disk_free_bytes"] or 0 for status in statuses)
     return [Finding(OK, f"{describe_usage(usage)}; the fullest disk has {format_bytes(free_bytes)} free")]
 

@@ -6,6 +6,7 @@ from danube_raft import MetadataStore
 from danube_raft.errors import NoSpace
 from danube_raft.kv import limits
 from danube_raft.offline.recover import read_snapshot
+from danube_raft_cli.diagnostics.availability import check_nodes
 from danube_raft_cli.diagnostics.space import check_storage_quota
 from danube_raft_cli.diagnostics.survey import Surveyor
 from danube_raft_cli.diagnostics.top import collect_load, format_load
@@ -35,7 +36,17 @@ def test_lowered_quota_rejects_growth_and_survives_recovery(tmp_path, run):
         assert check_storage_quota(survey)[0].advice.startswith(f"set `quota_bytes: {MIB}` in the node's")
         assert "the store uses 1.9 MiB of 1.0 MiB" in format_load(collect_load(store, survey), 1)
         assert run("snapshot", "save", backup, *endpoint).code == 0
+        assert "of the store is history" not in str(check_nodes(survey))
         store.delete_prefix("/k")
+        (finding,) = check_nodes(Surveyor(store, node.endpoint).collect())
+        assert "100 % of the store is history" in finding.text
+        assert "delete keys" not in finding.advice
+        assert run("quota", "show", *endpoint).out.splitlines()[:4] == [
+            "the store uses 1.9 MiB of 1.0 MiB",
+            "",
+            "PREFIX  LIVE  HISTORY  LARGEST KEY",
+            "/k0     0 B   488 KiB  /k0 (488 KiB)",
+        ]
         assert run("compact", *endpoint).code == 0
         store.put("/more", 1)
     assert run("snapshot", "status", backup, "-o", "json").json["quota_bytes"] == MIB

@@ -69,6 +69,15 @@ def test_oversized_quota_is_reported_once_with_safe_advice(healthy_survey, store
     assert ("quota set 142MiB" in str(finding)) == advises_quota
 
 
+@pytest.mark.parametrize("history_percent", [10, 97])
+def test_nearly_full_store_names_history_only_if_it_dominates(healthy_survey, history_percent):
+    for node in healthy_survey.nodes:
+        node.status |= {"state_bytes": 1_900_000_000, "history_bytes": 19_000_000 * history_percent}
+    (finding,) = (finding for finding in problems_and_warnings(healthy_survey) if finding.check == "space")
+    assert ("% of the store is history" in finding.text) == (history_percent == 97)
+    assert ("delete keys" in str(finding)) == (history_percent == 10)
+
+
 def test_data_on_a_container_layer_is_a_warning(healthy_survey):
     healthy_survey.nodes[1].status["on_container_layer"] = True
     # An earlier release does not report it.
