@@ -24,6 +24,14 @@ groups:
             Save the data of that node with `danube-raft snapshot save FILE --consistency stale`, then see
             "Files were removed" in docs/operate/troubleshoot.md.
 
+      - alert: DanubeRaftTwoClusters
+        expr: danube_raft_fault_active{fault=~"other_cluster|replaced_cluster"} == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "A seed node of {{ $labels.instance }} belongs to a second cluster that accepts writes"
+          description: Run `danube-raft doctor` with all hosts in --endpoints.
+
       - alert: DanubeRaftVoterUnavailable
         # The right side is the number of spare voters in a healthy cluster, which is 0 for one or two voters. The
         # window keeps the alert active for a voter that fails intermittently.

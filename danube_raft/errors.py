@@ -14,7 +14,9 @@
     └── Fatal               the node or its data is unusable
         ├── Corrupt
         │   └── HistoryConflict
-        ├── StateLost, RaftStateLost, RemovedFromCluster, OutOfMemory
+        ├── StateLost, RaftStateLost, OutOfMemory
+        ├── RemovedFromCluster
+        │   └── ClusterReplaced
         ├── DiskFailed
         │   └── DiskFull
         ├── ConfigInvalid
@@ -268,6 +270,12 @@ class RemovedFromCluster(Fatal):
 
     code = 161
     exit_code = 17
+
+
+class ClusterReplaced(RemovedFromCluster):
+    """`danube-raft node recover` has replaced the node's cluster with a new cluster."""
+
+    code = 166
 
 
 class OutOfMemory(Fatal):

@@ -1,26 +1,43 @@
-"""The checks of `seed_nodes` that keep `danube-raft node recover` from leading to two clusters.
+"""The checks of the seed nodes and old members that keep `danube-raft node recover` from leading to two clusters.
 
 - A seed node that has a leader belongs to a cluster that needs no recovery.
 - Empty nodes bootstrap a cluster only if all their seed nodes are empty (`node/bootstrap/handler.py`). With the
   recovered node in their lists, they wait for it, in any start order. Without it, they bootstrap an empty cluster.
 
-The settings of a stopped host are unknown, so this node's list stands for them. A node without seed nodes, as in a
-trial restore, passes all checks.
+The settings of a stopped host are unknown, so this node's list stands for them.
+
+A recovery *replaces* the old cluster if the node has the address of one of its members, or has one among its seed
+nodes. No member may have a leader then, because the old nodes exit when they find the new cluster
+(`node/consensus/peers/replacement_check.py`). Any other recovery, such as a trial restore, contacts no member.
 """
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
-from danube_raft.config import WILDCARD_HOSTS, Config, is_same_address, normalize_address
+from danube_raft.config import (
+    WILDCARD_HOSTS,
+    Config,
+    is_address,
+    is_same_address,
+    normalize_address,
+    normalize_addresses,
+)
 from danube_raft.config.addresses import is_on_this_host
+from danube_raft.config.peer_urls import peer_url_addresses
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import lookup
 from danube_raft.node.boot import read_cluster_keys
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
 from danube_raft.node.transport import peer_probe
+from danube_raft.storage.cluster_key_file import read_delivered_keys
 from danube_raft.wire.address import split_host_port
+from danube_raft.wire.entry import MAX_REPLACED_CLUSTERS, Configuration, unpack_configuration
 from danube_raft.wire.peer import NodeInfo
 
 SEED_PROBE_TIMEOUT_MS = 1_000
@@ -34,11 +51,11 @@ def check_seeds(config: Config) -> None:
             raise ConfigInvalid(
                 f"{address} belongs to cluster {seed_info.cluster_id}, which has a leader. To add this node to that "
                 "cluster, move its data directory away and start the node, which logs the command that adds it. To "
-                "create a separate cluster, remove the members of that cluster from seed_nodes. To replace that "
-                "cluster with this state, stop all its nodes first"
+                "create a separate cluster, remove the members of that cluster from seed_nodes, and use none of their "
+                "addresses. To replace that cluster with this state, stop all its nodes first"
             )
-    if is_on_this_host(config.raft_address) and not all(map(is_on_this_host, config.seed_nodes)):
-        return  # This is a trial with the cluster's settings, because no other host can join a node on loopback.
+    if _is_trial_on_loopback(config):
+        return
     seeds_by_owner = {"this host": config.seed_nodes} | {
         f"the running node {address}": info.seed_nodes for address, info in replies.items() if not info.initialised
     }
@@ -52,6 +69,64 @@ def check_seeds(config: Config) -> None:
             )
 
 
+def find_replaced_clusters(config: Config, cluster_id: int, configuration: Configuration) -> tuple[int, ...]:
+    """Return the clusters that a recovery from a state of `cluster_id`, with this configuration, replaces.
+
+    Raises ConfigInvalid if that cluster, or an earlier replacement for it, may have a leader.
+    """
+    own_address, member_addresses = normalize_address(config.raft_address), _list_member_addresses(configuration)
+    if _is_trial_on_loopback(config) or not member_addresses & {own_address, *normalize_addresses(config.seed_nodes)}:
+        return ()
+    is_separate = False
+    for address, info in _probe_members(config, sorted(member_addresses - {own_address})).items():
+        if not (info.initialised and info.leader_id):
+            continue
+        live_configuration = unpack_configuration(info.configuration) if info.configuration_index else configuration
+        if info.cluster_id == cluster_id and own_address not in _list_member_addresses(live_configuration):
+            is_separate = True  # The cluster has removed this address since the time of the state.
+        elif cluster_id in (info.cluster_id, *live_configuration.replaced_cluster_ids):
+            raise ConfigInvalid(
+                f"{address} belongs to cluster {info.cluster_id}, which has a leader and needs no recovery; nothing "
+                "was changed. To replace that cluster with this state, stop all its nodes first. To create a separate "
+                f"cluster, advertise another address than {config.raft_address}"
+            )
+    return () if is_separate else (cluster_id, *configuration.replaced_cluster_ids)[:MAX_REPLACED_CLUSTERS]
+
+
+def _is_trial_on_loopback(config: Config) -> bool:
+    """Whether this is a trial with the cluster's seed nodes, none of which can join a node on loopback."""
+    return is_on_this_host(config.raft_address) and not all(map(is_on_this_host, config.seed_nodes))
+
+
+def _list_member_addresses(configuration: Configuration) -> set[str]:
+    urls = [url for member in configuration.members for url in configuration.peer_urls(member.node_id)]
+    addresses = (*(member.raft_addr for member in configuration.members), *peer_url_addresses(urls))
+    return {normalize_address(address) for address in addresses if is_address(address)}
+
+
+def _probe_members(config: Config, addresses: list[str]) -> dict[str, NodeInfo]:
+    """Return the replies by address. Raises ConfigInvalid if a member runs but does not reply."""
+    if not addresses:
+        return {}
+    # Under etcd's flags, the command's settings lack the peer certificates, but the directory has the key.
+    cluster_keys = read_cluster_keys(config) or read_delivered_keys(Path(config.data_dir))
+    replies = peer_probe.probe_seeds(replace(config, seed_nodes=tuple(addresses)), cluster_keys, SEED_PROBE_TIMEOUT_MS)
+    silent_addresses = [address for address in addresses if address not in replies]
+    with ThreadPoolExecutor(len(addresses)) as threads:
+        listeners = threads.map(partial(identify_listener, config), silent_addresses)
+    for address, listener in zip(silent_addresses, listeners, strict=True):
+        if listener in (ListenerKind.NODE_WITH_KEY, ListenerKind.NODE_WITHOUT_KEY):
+            raise _running_node_error(address)
+    return replies
+
+
+def _running_node_error(address: str) -> ConfigInvalid:
+    return ConfigInvalid(
+        f"{address} is running, and its cluster may have a leader. To replace that cluster with this state, "
+        "stop all its nodes first"
+    )
+
+
 def _probe_seeds(config: Config) -> dict[str, NodeInfo]:
     """Return the replies by address. Raises ConfigInvalid if a seed runs, but this host lacks the key to query it."""
     cluster_keys = read_cluster_keys(config)
@@ -62,10 +137,7 @@ def _probe_seeds(config: Config) -> dict[str, NodeInfo]:
             not is_same_address(address, config.raft_address)
             and identify_listener(config, address) is ListenerKind.NODE_WITH_KEY
         ):
-            raise ConfigInvalid(
-                f"{address} is running, and its cluster may have a leader. To replace that cluster with this state, "
-                "stop all its nodes first"
-            )
+            raise _running_node_error(address)
     return {}
 
 

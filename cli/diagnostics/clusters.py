@@ -1,11 +1,13 @@
 """The `doctor` check that the endpoints and the members' addresses all lead to one cluster.
 
-The cluster with more nodes may be the one that was bootstrapped by mistake, so the finding favors neither. Each node
-probes its own `seed_nodes`, and reports another cluster there as a fault (`node/condition.py`).
+The cluster with more nodes may be the one that was bootstrapped by mistake, so the finding favors neither, unless a
+recovery has replaced one of them. Each node probes its own `seed_nodes`, and reports another cluster there as a fault
+(`node/condition.py`).
 """
 
 from __future__ import annotations
 
+from danube_raft.node.condition import REPLACED_CLUSTER
 from danube_raft.wire.status import NodeStatus
 
 from .finding import PROBLEM, WARNING, Finding
@@ -29,6 +31,10 @@ def check_clusters(survey: Survey) -> list[Finding]:
         Finding(WARNING, f"{node.name} may belong to another cluster: {node.error}", "check --endpoints")
         for node in survey.rejecting_endpoints
     ]
+    replaced_ids = {each for node in survey.nodes for each in node.status.get("replaced_cluster_ids", ())}
+    for cluster_id in sorted(replaced_ids & clusters.keys()):
+        text = f"a recovery has replaced {_describe_cluster(cluster_id, clusters.pop(cluster_id))}, which still runs"
+        findings.append(Finding(PROBLEM, text, REPLACED_CLUSTER.remedy))
     if len(clusters) > 1:
         descriptions = "; ".join(_describe_cluster(*cluster) for cluster in clusters.items())
         advice = (

@@ -21,8 +21,9 @@ _ADVICE_WITH_QUORUM = (
     "stop all nodes and run `danube-raft node recover` on it. "
 )
 _ADVICE_WITHOUT_QUORUM = (
-    "To keep the history of the exited nodes, stop the other nodes and start the exited nodes. To keep the other "
-    "history, stop all nodes and run `danube-raft node recover` on a node that has it. "
+    "To keep the history of the exited nodes, stop the other nodes and start the exited nodes, after deleting their "
+    "conflict.json. To keep the other history, stop all nodes and run `danube-raft node recover` on a node that has "
+    "it. "
 )
 _GUIDE_REFERENCE = 'See "Conflicting histories" in docs/operate/recover.md'
 _LOST_ACK_ADVICE = (

@@ -210,11 +210,14 @@ def _probe_raft_or_advertised_port(node: SurveyedNode) -> None:
 
 
 def _choose_cluster_id(nodes: list[SurveyedNode]) -> int:
-    """Return the most common cluster ID, or 0 if no node reports one."""
+    """Return the most common ID of a cluster that no recovery has replaced, or 0 if no node reports one."""
     # A node counts once, however many of its addresses were queried. Empty nodes cannot outvote a node with data.
     survey = Survey(nodes)
     statuses = {node.status["node_id"]: node.status for node in survey.nodes_with_state or survey.responding_nodes}
     cluster_id_counts = Counter(status["cluster_id"] for status in statuses.values() if status.get("cluster_id"))
+    for status in statuses.values():
+        for replaced_id in status.get("replaced_cluster_ids", ()):
+            del cluster_id_counts[replaced_id]
     return cluster_id_counts.most_common(1)[0][0] if cluster_id_counts else 0
 
 

@@ -56,7 +56,7 @@ class Fault:
     explains: tuple[str, ...] = ()
     """The codes of faults that are not reported together with this one."""
     is_masked: bool = False
-    """Whether the other nodes make up for the fault, so that this node keeps its clients and stays ready."""
+    """Whether this node keeps its clients and stays ready, because other nodes make up for the fault or cause it."""
 
     def describe(self, *details: object) -> Reason:
         return Reason(self.finding.format(*details), self.remedy)
@@ -76,6 +76,14 @@ FAULTS: Final = (
         "{}",
         "check seed_nodes, which must list the nodes of one cluster only",
         details=lambda status: (first_sentence(str(status["other_cluster"])),),
+    ),
+    REPLACED_CLUSTER := Fault(
+        "replaced_cluster",
+        Ability(0),
+        "the seed node {} still runs the cluster that a recovery has replaced, which accepts writes",
+        'stop the nodes of that cluster, and see "Nodes of the old cluster" in docs/operate/recover.md',
+        details=lambda status: (status["replaced_cluster"],),
+        is_masked=True,
     ),
     LOST_FILE := Fault(
         "lost_file",

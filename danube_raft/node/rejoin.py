@@ -9,8 +9,8 @@ cannot contradict itself. The leader adds it as a member in place of the old ID.
 - The intact part of the log is kept if the identity or the durable mark establishes which node and cluster it belongs
   to. Otherwise all files are set aside and the node starts empty.
 - A node that has neither other members nor other seed nodes cannot rejoin. It changes nothing and exits.
-- A directory that was found to be a copy stays unusable. Otherwise a launcher would keep restarting its node, which
-  would take the member's place as soon as the original stops.
+- A directory stays unusable once it was found to be a copy, to hold a conflicting log, or to belong to a replaced
+  cluster. Otherwise a launcher would keep restarting its node, which would take over as soon as the other nodes stop.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from contextlib import closing, suppress
 
 from danube_raft.config import Config
 from danube_raft.config.native_ports import has_other_seeds
-from danube_raft.errors import Corrupt, DataDirCopied
-from danube_raft.storage.data_dir import COPY_MARKER, DataDir
+from danube_raft.errors import Corrupt
+from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.files import is_directory
 from danube_raft.wire.entry import Configuration, unpack_configuration
 
@@ -31,12 +31,8 @@ log = logging.getLogger("danube_raft.bootstrap")
 
 
 def ensure_identity(config: Config, data_dir: DataDir) -> None:
-    """Ensure that the node has a usable identity. Raises Corrupt, NewerFormat, DiskFailed or DataDirCopied."""
-    if copy_reason := data_dir.read_copy_reason():
-        raise DataDirCopied(
-            f"an earlier start found that {copy_reason}. If this host can no longer reach that cluster, you can delete "
-            f"{data_dir.path / COPY_MARKER} instead"
-        )
+    """Ensure that the node has a usable identity. Raises Fatal."""
+    data_dir.check_exit_markers()
     try:
         data_dir.load_or_create_identity(secrets.randbelow)
         data_dir.read_boot_epoch()

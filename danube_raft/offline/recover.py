@@ -61,6 +61,7 @@ def read_snapshot(
         warnings=snapshot.list_warnings(max_request_bytes),
         continues_revisions=snapshot.is_from_etcd and not bump_revision,
         has_native_origin=snapshot.has_native_origin,
+        cluster_id=snapshot.meta.cluster_id,
     )
 
 
@@ -94,7 +95,8 @@ def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
     if not position.index:
         skipped_data_text = "; ".join(["", *omissions])
         raise Corrupt(f"{path} contains no recoverable state{skipped_data_text}. {_TRY_OTHER_BACKUP_HINT}")
-    return SurvivingState(machine, position, time, tuple(omissions), _divergence_warnings(path, identity.cluster_id))
+    warnings = _divergence_warnings(path, identity.cluster_id)
+    return SurvivingState(machine, position, time, tuple(omissions), warnings, cluster_id=identity.cluster_id)
 
 
 def _divergence_warnings(path: Path, cluster_id: int) -> tuple[str, ...]:
@@ -123,6 +125,7 @@ def create_cluster(
     client_address: str,
     random_below: Callable[[int], int],
     wall_ms: int,
+    replaced_cluster_ids: tuple[int, ...] = (),
 ) -> None:
     """Replace the files in the locked `data_dir` with the files of a new single-node cluster. Durable on return.
 
@@ -136,9 +139,8 @@ def create_cluster(
             identity = new_dir.load_or_create_identity(random_below)
             node_id, public_key = identity.node_id, identity.key
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
-            packed_configuration = pack_configuration(
-                Configuration((Member(node_id, VOTER, raft_address, client_address, public_key),))
-            )
+            members = (Member(node_id, VOTER, raft_address, client_address, public_key),)
+            packed_configuration = pack_configuration(Configuration(members, replaced_cluster_ids=replaced_cluster_ids))
             new_dir.save_bootstrap_record(
                 BootstrapRecord(cluster_id, node_id, packed_configuration, state.time.wall_ms)
             )

@@ -8,6 +8,8 @@
     cluster.key     the cluster key, if peer certificates have delivered it (`cluster_key_file.py`)
     founding.json   the bootstrap record: the cluster that this node agreed to bootstrap, if it was started with seeds
     copy.json       exists if this directory is a copy of a running member's; prevents a node from starting
+    conflict.json   exists if the log has conflicted with a leader's; prevents a node from starting
+    replaced.json   exists if a recovery has replaced the node's cluster; prevents a node from starting
     log/            the RocksDB database of the log (`log_store.py`)
     mark            what the log is known to have contained (`durable_mark.py`); created before the identity
     auth            whether authentication is enabled (`auth_marker.py`)
@@ -38,7 +40,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed
+from danube_raft.errors import (
+    ClusterReplaced,
+    ConfigInvalid,
+    Corrupt,
+    DataDirCopied,
+    DiskFailed,
+    Fatal,
+    HistoryConflict,
+)
 from danube_raft.storage import auth_marker, cluster_key_file, durable_mark
 from danube_raft.storage.durable_mark import DurableMark, MarkFile
 from danube_raft.storage.entry_format import newer_format_error
@@ -70,7 +80,12 @@ MEMBER_DIR, MEMBER_STORE_DIR = "member", "danube-raft"
 """etcd's directory for the data of a member, and its subdirectory for the store."""
 FENCED_MARKER, COLLECTED_DIR = "fenced", "converted"
 """Both exist while a store is being moved into `member` (`store_migration.py`)."""
-COPY_MARKER = "copy.json"
+_EXIT_MARKERS: tuple[tuple[type[Fatal], str, str], ...] = (
+    (DataDirCopied, "copy.json", "If this host can no longer reach that cluster"),
+    (HistoryConflict, "conflict.json", "If you keep this history and have stopped the nodes with the other history"),
+    (ClusterReplaced, "replaced.json", "If the recovery was a mistake and you have stopped the new cluster"),
+)
+"""The errors after which a node must stay down, the file that records each, and when an operator may delete it."""
 STATE_FILES = frozenset(
     name + suffix
     for name in (
@@ -78,7 +93,7 @@ STATE_FILES = frozenset(
         "boot_epoch.json",
         "node.key",
         "founding.json",
-        COPY_MARKER,
+        *(file_name for _, file_name, _ in _EXIT_MARKERS),
         "log",
         durable_mark.FILE_NAME,
         auth_marker.FILE_NAME,
@@ -426,14 +441,21 @@ class DataDir(LockedDir):
         configuration_base64 = base64.b64encode(bootstrap_record.configuration).decode()
         self._write_json("founding.json", {**bootstrap_record._asdict(), "configuration": configuration_base64})
 
-    def mark_as_copy(self, reason: str) -> None:
-        """Record that this directory is a copy of a running member's. Durable on return."""
-        self._write_json(COPY_MARKER, {"cluster_id": self._last_known_cluster_id(), "reason": reason})
+    def write_exit_marker(self, error: BaseException | None) -> None:
+        """Record `error` if another start of this node would endanger a running cluster. Durable on return."""
+        for error_class, file_name, _ in _EXIT_MARKERS:
+            if isinstance(error, error_class):
+                self._write_json(file_name, {"cluster_id": self._last_known_cluster_id(), "reason": error.message})
 
-    def read_copy_reason(self) -> str:
-        """Return the argument of `mark_as_copy`; empty without a mark, or after `node recover`. Raises Corrupt."""
-        fields = self._read_json(COPY_MARKER)
-        return "" if fields is None or fields["cluster_id"] != self._last_known_cluster_id() else str(fields["reason"])
+    def check_exit_markers(self) -> None:
+        """Raise the error that `write_exit_marker` has recorded, unless `node recover` has run since, or Corrupt."""
+        for error_class, file_name, condition in _EXIT_MARKERS:
+            fields = self._read_json(file_name)
+            if fields is not None and fields["cluster_id"] == self._last_known_cluster_id():
+                raise error_class(
+                    f"{fields['reason']}. The node stays down because an earlier start found this. {condition}, you "
+                    f"can delete {self.path / file_name}"
+                )
 
     def _last_known_cluster_id(self) -> int:
         identity = self.last_known_identity()

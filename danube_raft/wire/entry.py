@@ -94,6 +94,7 @@ Change = MemberChangeRecord
 """The name that releases up to 0.3.0 used. Pickles of the results of `member_history` refer to it."""
 
 MAX_MEMBER_HISTORY = 32
+MAX_REPLACED_CLUSTERS = 16
 
 MAX_ETCD_MEMBER_BYTES = 4_096
 """The limit of `EtcdMember.size_bytes`."""
@@ -133,6 +134,7 @@ class Configuration(NamedTuple):
     `outgoing` holds the voters of the old configuration during joint consensus, and is empty otherwise. `history` lists
     the most recent changes, newest last. `etcd_members` and `etcd_cluster_id` are what etcd's clients see, and Raft
     ignores them. A member without a row is listed under its node ID, and 0 stands for the native cluster ID.
+    `replaced_cluster_ids` are the clusters that recoveries have replaced with this one, newest first.
     """
 
     members: tuple[Member, ...] = ()
@@ -140,6 +142,7 @@ class Configuration(NamedTuple):
     history: tuple[MemberChangeRecord, ...] = ()
     etcd_members: tuple[EtcdMember, ...] = ()
     etcd_cluster_id: int = 0
+    replaced_cluster_ids: tuple[int, ...] = ()
 
     def etcd_member(self, node_id: int) -> EtcdMember | None:
         """The row of the member with this node ID, or None."""
@@ -181,9 +184,11 @@ class BootstrapRecord(NamedTuple):
 
 
 def pack_configuration(configuration: Configuration) -> bytes:
-    """Pack the payload of a configuration entry. Without etcd's fields, it has the format of release 0.3.0."""
+    """Pack the payload of a configuration entry. Unused later fields are omitted, as in older releases."""
+    if configuration.replaced_cluster_ids:
+        return codec.pack(configuration)
     has_etcd_fields = configuration.etcd_members or configuration.etcd_cluster_id
-    return codec.pack(configuration if has_etcd_fields else configuration[:3])
+    return codec.pack(configuration[:5] if has_etcd_fields else configuration[:3])
 
 
 def unpack_configuration(payload: bytes) -> Configuration:
@@ -211,12 +216,15 @@ def unpack_configuration(payload: bytes) -> Configuration:
         and etcd_cluster_id >= 0,
         "a configuration must list etcd's members and cluster ID, or neither",
     )
+    replaced_cluster_ids = fields[5] if len(fields) >= 6 else ()
+    codec.expect(_is_id_list(replaced_cluster_ids), "a configuration must list replaced clusters by their IDs")
     return Configuration(
         tuple([Member(*member[:5]) for member in members]),
         outgoing,
         tuple([MemberChangeRecord(*change[:5]) for change in history]),
         tuple([EtcdMember(*row[: len(EtcdMember._fields)]) for row in etcd_members]),
         etcd_cluster_id,
+        replaced_cluster_ids,
     )
 
 

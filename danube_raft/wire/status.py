@@ -190,6 +190,10 @@ class ConsensusStatus(_SharedStatus, total=False):
     """Whether `etcd_members` has yet to list this node with its current name and URLs."""
     other_cluster: str
     """Human-readable text about a seed node that belongs to another cluster."""
+    replaced_cluster: str
+    """The address of a seed node at which a replaced cluster still has a leader. Absent if there is none."""
+    replaced_cluster_ids: Sequence[int]
+    """The clusters that `node recover` has replaced with this cluster, newest first. Absent if there are none."""
     pids: dict[str, int]
     """The process ID of each of the node's processes, by process name."""
     peer_sent_bytes: int

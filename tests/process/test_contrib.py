@@ -100,7 +100,8 @@ def test_node_exports_exactly_the_declared_metrics(reports):
 def test_status_and_diagnostics_have_exactly_the_declared_fields(reports):
     """mypy cannot tell that no producer sets an optional key."""
     disk_fault_keys = {"memory_snapshot_path", "lost_file", "blocked_by_disk", "writes_stalled", "disk_stalled"}
-    assert reports.status.keys() == NodeStatus.__annotations__.keys() - disk_fault_keys
+    recovery_keys = {"replaced_cluster", "replaced_cluster_ids"}
+    assert reports.status.keys() == NodeStatus.__annotations__.keys() - disk_fault_keys - recovery_keys
     assert reports.members[0].keys() == MemberStatus.__annotations__.keys()
     failure_only_keys = {*JobFailures.__annotations__, *KeyDeliveryStatus.__annotations__, "etcd_reload_error"}
     assert reports.diagnostics.keys() == NodeDiagnostics.__annotations__.keys() - failure_only_keys
@@ -157,6 +158,7 @@ def test_promtool_accepts_all_queries(tmp_path):
         ),
         ({'danube_raft_process_up{process="etcd"}': (0,), "danube_raft_feature_level": (1,)}, []),
         ({"danube_raft_alarm_active": (0, 1)}, ["AlarmActive"]),
+        ({'danube_raft_fault_active{fault="replaced_cluster"}': (0, 1)}, ["TwoClusters"]),
         (
             {
                 "danube_raft_etcd_certificate_expiry_seconds": (13 * 86_400,),

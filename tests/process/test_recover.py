@@ -5,11 +5,13 @@ from contextlib import closing
 
 import pytest
 
-from danube_raft.errors import Compacted
+from danube_raft.errors import ClusterReplaced, Compacted
 from danube_raft.kv.recovery_jump import FALLBACK_INCREMENT
+from danube_raft.storage.data_dir import DataDir, locate_store
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
-from tests.support.nodes.real_node import RealNode
+from tests.support.nodes.real_node import START_S, RealNode
 from tests.support.storage.data_dirs import NODE, build_data_dir
 
 pytestmark = pytest.mark.process
@@ -88,6 +90,58 @@ def test_recover_from_backup_requires_old_cluster_down(tmp_path):
         assert not new_node.data_dir.exists()
     assert "now holds node" in run_command(new_node, *recover, *seeds)
     assert_recovered(new_node, old_state)
+
+
+@pytest.mark.parametrize("node_count", [2, pytest.param(3, marks=pytest.mark.nightly)])
+def test_old_nodes_stay_down_until_the_recovery_is_undone(tmp_path, node_count):
+    with RealCluster(tmp_path, node_count) as cluster:
+        survivor, *old_nodes = cluster.nodes
+        with cluster.store(timeout_ms=20_000) as store:
+            record = store.put("/key", "old")
+        cluster.kill_everything()
+        output = run_command(survivor, "node", "recover", *address_options(survivor), "--yes", str(survivor.node_id))
+        assert "replaces: cluster " in output
+        survivor.start()
+        for node in old_nodes:
+            node.spawn()
+        for node in old_nodes:
+            assert node.process.wait(START_S) == ClusterReplaced.exit_code
+        survivor.kill_all()
+        assert old_nodes[0].spawn().wait(START_S) == ClusterReplaced.exit_code
+
+        (survivor.data_dir.rename(tmp_path / "mistake") / "set-aside").rename(survivor.data_dir)
+        for node in old_nodes:
+            (node.data_dir / "replaced.json").unlink()
+        cluster.restart(*cluster.nodes)
+        with cluster.store(timeout_ms=20_000) as store:
+            assert store.put("/key", "again").revision == record.revision + 1
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_recovery_under_etcd_flags_leaves_one_cluster(tmp_path, scheme):
+    with Hosts(tmp_path, 3, scheme, {"peer-auto-tls": "true"} if scheme == "https" else {}) as hosts:
+        survivor, *old_hosts = hosts
+        hosts.run(*DANUBE_RAFT)
+        survivor.put("key", "old")
+        survivor.stop()
+        old_hosts[0].put("key", "later")
+        cli, node_id = RealNode(tmp_path / "cli"), DataDir(locate_store(survivor.data_dir)).read_identity().node_id
+        recover = ("node", "recover", "--data-dir", str(survivor.data_dir), "--yes", str(node_id))
+        recover += ("--raft-advertise", survivor.peer_address, "--client-listen", "local")
+        assert "stop all its nodes first" in run_command(cli, *recover, code=2)
+
+        hosts.stop()
+        run_command(cli, *recover)
+        for host in old_hosts:
+            host.start(*DANUBE_RAFT)
+        old_hosts[0].await_serving()
+        survivor.start(*DANUBE_RAFT)
+        for host in old_hosts:
+            host.process.wait(START_S)
+            host.start(*DANUBE_RAFT)
+            host.await_rejection("replaced.json", ClusterReplaced.exit_code)
+        survivor.put("key", "new")
 
 
 def test_backup_restores_into_three_new_nodes(tmp_path):

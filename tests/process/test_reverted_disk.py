@@ -58,6 +58,8 @@ def test_node_with_conflicting_log_exits_and_its_keys_are_restorable(tmp_path):
             lambda: finding in (result := second.run("doctor", *endpoints)).stdout and result, "doctor to report it"
         )
         assert doctor.returncode == 1
+        expect_conflict(first)
+        assert first.count_in_log("an earlier start found this.*conflict.json")
 
         trial, snapshot = RealNode(tmp_path / "trial"), str(tmp_path / "other.snap")
         first.data_dir.rename(trial.data_dir)

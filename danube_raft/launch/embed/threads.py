@@ -24,7 +24,7 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.eintr import SignalSafeContext
-from danube_raft.errors import DanubeRaftError, DataDirCopied, Fatal, RaftStateLost, Timeout
+from danube_raft.errors import DanubeRaftError, Fatal, RaftStateLost, Timeout
 from danube_raft.greenlets import is_patched
 from danube_raft.launch.embed.log_queue import LogQueue
 from danube_raft.launch.start import ensure_cluster, locked_data_dir, provide_cluster_keys
@@ -109,8 +109,7 @@ class ThreadedNode:
                     for error in self._errors:
                         if isinstance(error, RaftStateLost) and not data_dir.is_gone():
                             assign_new_id(self._config, data_dir, error.message)
-                        elif isinstance(error, DataDirCopied):
-                            data_dir.mark_as_copy(error.message)
+                        data_dir.write_exit_marker(error)
         except (DanubeRaftError, OSError) as error:
             self._errors.append(error)
         finally:

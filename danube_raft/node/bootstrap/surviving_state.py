@@ -55,6 +55,8 @@ class SurvivingState(NamedTuple):
     """False: the state has only ever been in etcd, so no cluster has issued IDs from it."""
     omitted_keys: frozenset[bytes] = frozenset()
     """The keys among `omissions`."""
+    cluster_id: int = 0
+    """The cluster that had this state; 0 if it was etcd."""
 
     def describe(self) -> list[str]:
         """Describe the state for an operator who has to decide whether it is good enough."""

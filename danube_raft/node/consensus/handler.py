@@ -55,6 +55,7 @@ from danube_raft.node.consensus.peers.copy_check import CopyCheck
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, LeaderlessLogger
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
 from danube_raft.node.consensus.peers.prober import NodeProber
+from danube_raft.node.consensus.peers.replacement_check import ReplacementCheck
 from danube_raft.node.consensus.pings.pinger import Pinger
 from danube_raft.node.consensus.report_relay import ReportRelay
 from danube_raft.node.consensus.snapshots.snapshot_coordinator import SnapshotCoordinator
@@ -146,6 +147,7 @@ class Consensus(Handler):
         boots = self._peer_boots = PeerBoots(state, nodes, prober, self._on_peer_message)
         self._admit_boot = boots.admit_boot
         copy_check = CopyCheck(state, nodes, prober)
+        replacement_check = ReplacementCheck(state, nodes, prober)
         elections = self._leader_changes = LeaderChanges(state.config, state.identity.node_id, nodes)
         snapshots = self._snapshot_coordinator = SnapshotCoordinator(state, nodes.describe_node)
         member_changes = MemberChanges(state, nodes, prober, boots)
@@ -153,7 +155,7 @@ class Consensus(Handler):
             state, nodes, prober, member_changes, snapshots, elections.record_leader_transfer
         )
         self._forwarding = Forwarding(state, member_requests.serve)
-        self._discovery = Discovery(state, nodes, prober, member_changes, boots, copy_check)
+        self._discovery = Discovery(state, nodes, prober, member_changes, boots, copy_check, replacement_check)
         self._commit_index_sender = CommitIndexSender(state)
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._boot_nonce, self._on_member_message, snapshots.on_leader_change)
@@ -176,6 +178,7 @@ class Consensus(Handler):
             self._commit_index_sender,
             self._discovery,
             copy_check,
+            replacement_check,
             nodes,
             boots,
             self._history_check,

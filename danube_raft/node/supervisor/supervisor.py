@@ -164,8 +164,7 @@ class Supervisor:
                     )
                 if isinstance(outcome.error, errors.RaftStateLost):
                     self._data_loss_reason = outcome.error.message
-                elif isinstance(outcome.error, errors.DataDirCopied):
-                    self._data_dir.mark_as_copy(outcome.error.message)
+                self._data_dir.write_exit_marker(outcome.error)
                 delay_ms = self._restart_policy.next_delay_ms(outcome)
                 log_fields = {"reason": outcome.reason, "pause_ms": delay_ms, "failures": self._restart_policy.failures}
                 log.warning(

@@ -175,3 +175,15 @@ def test_new_leader_gets_time_to_count_the_voters(cluster, monkeypatch):
     cluster.statuses[3] = settled_status | {"spare_voters": -1, "healthy_voter_ids": [3]}
     monkeypatch.setattr(survey.time, "sleep", lambda _: cluster.statuses.update({3: settled_status}))
     assert levels(cluster.doctor(SERVICE), "majority") == [OK]
+
+
+def test_doctor_blames_the_replaced_majority(cluster):
+    recovered = cluster.statuses[1]
+    old_id = recovered["cluster_id"]
+    recovered |= {"cluster_id": old_id + 1, "replaced_cluster_ids": [old_id], "members": cluster.rows[:1]}
+    recovered |= {"role": "leader", "leader_id": 1, "healthy_voter_ids": [1], "spare_voters": 0}
+    problems = "\n".join(finding.text for finding in cluster.doctor(SERVICE) if finding.level == PROBLEM)
+    assert f"a recovery has replaced cluster {old_id}" in problems
+    assert ENDPOINTS[2] in problems
+    assert ENDPOINTS[1] not in problems
+    assert "pod1" not in problems

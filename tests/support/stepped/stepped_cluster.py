@@ -115,6 +115,9 @@ class SteppedCluster:
     def _listen_address(self, node):
         return self.listen_addresses.get(node.node_id, node.config.raft_address)
 
+    def can_reach(self, sender_id, receiver_id):
+        return not self.partitioned & {sender_id, receiver_id}
+
     def running_nodes(self):
         return [node for node_id, node in sorted(self.nodes.items()) if node_id not in self.down]
 
@@ -185,7 +188,7 @@ class SteppedCluster:
         replies, node.peer_replies = node.peer_replies, []
         for address, header, message in queries:
             for other in self.running_nodes():
-                if self._listen_address(other) == address and not self.partitioned & {node.node_id, other.node_id}:
+                if self._listen_address(other) == address and self.can_reach(node.node_id, other.node_id):
                     other.queue_peer_message(FromPeer((b"%d" % node.node_id,), header, message))
         for (sender_id,), frame in replies:
             self.nodes[int(sender_id)].queue_query_reply(
@@ -195,11 +198,7 @@ class SteppedCluster:
 
     def _deliver(self, sender, item):
         receiver_id = item.header.receiver
-        if (
-            receiver_id in self.down
-            or receiver_id not in self.nodes
-            or self.partitioned & {receiver_id, sender.node_id}
-        ):
+        if receiver_id in self.down or receiver_id not in self.nodes or not self.can_reach(sender.node_id, receiver_id):
             self.dropped[receiver_id] += 1
             sender.queue_peer_message(SendFailed(item.header, item.message))
         else:

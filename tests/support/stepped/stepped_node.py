@@ -57,6 +57,8 @@ class MemoryDisk(NamedTuple):
 class SteppedNode:
     """A single-voter node or, with `bootstrap_record`, one of the initial members. `left` is an earlier node's disk."""
 
+    cluster_id = CLUSTER_ID
+
     def __init__(self, config=None, seed=1, *, node_id=NODE_ID, bootstrap_record=None, now=1_000, memory_disk=None):
         self.config = config or Config()
         self.node_id = node_id
@@ -86,7 +88,7 @@ class SteppedNode:
         """Start all three handlers under the next boot epoch."""
         self.boot_epoch = self._next_boot()
         self._open_disks()
-        identity = Identity(self.node_id, CLUSTER_ID, self.boot_epoch)
+        identity = Identity(self.node_id, self.cluster_id, self.boot_epoch)
         self.open = False
         boot = Boot(self.config, identity, self.bootstrap_record, 1, self.read_only, self.replaces)
         self.kv = KvServer(
@@ -97,7 +99,7 @@ class SteppedNode:
         )
         self.consensus = Consensus(boot, self._random, lambda: self.wall_ms, Counter())
         self.log = LogWriter(
-            boot, self.disk, self.mark, SnapshotIo(self.snapshots, CLUSTER_ID), find_lost_file=self._watch_files()
+            boot, self.disk, self.mark, SnapshotIo(self.snapshots, self.cluster_id), find_lost_file=self._watch_files()
         )
         self.handlers = {LOG: self.log, CONSENSUS: self.consensus, KV: self.kv}
         self._queues = {name: [] for name in self.handlers}
@@ -114,7 +116,7 @@ class SteppedNode:
     def _open_disks(self):
         self.disk = self._memory_disk.log
         self.mark = self._memory_disk.mark
-        self.snapshots = MemorySnapshots(self._memory_disk.directory, CLUSTER_ID)
+        self.snapshots = MemorySnapshots(self._memory_disk.directory, self.cluster_id)
 
     def _watch_files(self):
         """The log-writer's check for lost files. There is none unless a subclass overrides this."""

@@ -14,14 +14,15 @@
 - If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily
   replaced this one, for example because a volume was mounted late. The node then restarts under a new ID.
 - Seeds that are not members are probed for as long as the node runs, because they may belong to another cluster. A
-  node never guesses which of two clusters is correct: it reports the conflict and is not ready. The exception is a
-  node that this cluster has removed, which may belong to another cluster.
+  node never guesses which of two clusters is correct: it reports the conflict and is not ready while it lasts.
+  It stays ready if this cluster has removed the seed, or has replaced the seed's cluster (`replacement_check.py`).
 - With peer certificates, a node that does not respond may lack the cluster key, so the supervisor learns its address.
 """
 
 from __future__ import annotations
 
 import logging
+from typing import NamedTuple
 
 from danube_raft.config import NEVER, is_address, is_same_address, normalize_address, normalize_addresses
 from danube_raft.config.peer_urls import (
@@ -34,7 +35,7 @@ from danube_raft.config.peer_urls import (
 from danube_raft.errors import ConfigInvalid, RaftStateLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.boot import reply_to_prepare_init
-from danube_raft.node.condition import OTHER_CLUSTER
+from danube_raft.node.condition import OTHER_CLUSTER, REPLACED_CLUSTER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
 from danube_raft.node.consensus.membership.member_changes import MemberChanges
@@ -42,6 +43,7 @@ from danube_raft.node.consensus.peers.copy_check import CopyCheck
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
 from danube_raft.node.consensus.peers.prober import NodeProber
+from danube_raft.node.consensus.peers.replacement_check import REPLACEMENT_PROBE_NONCE, ReplacementCheck
 from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, peer
@@ -59,6 +61,7 @@ from danube_raft.wire.status import ConsensusStatus
 
 PROBE_INTERVAL_MS = 1_000
 SEED_PROBE_INTERVAL_MS = 5_000
+MAX_SEED_REPLY_AGE_MS = 2 * SEED_PROBE_INTERVAL_MS + PROBE_INTERVAL_MS
 JOIN_INTERVAL_MS = 100
 REMOVAL_EXIT_DELAY_MS = 1_000
 REJOIN_HINT = (
@@ -69,6 +72,15 @@ REJOIN_HINT = (
 _Request = peer.GetNodeInfo | peer.PrepareInit | peer.Invite
 
 log = logging.getLogger("danube_raft.members")
+
+
+class _ForeignSeed(NamedTuple):
+    """The last reply of a seed that belongs to another cluster."""
+
+    cluster_id: int
+    is_rival: bool
+    """Whether its cluster has a leader, and this cluster has not removed the seed."""
+    expires_at: int
 
 
 def _has_joined_by_reservation(bootstrap_record: BootstrapRecord, node_id: int) -> bool:
@@ -87,6 +99,7 @@ class Discovery(Collaborator):
         member_changes: MemberChanges,
         boots: PeerBoots,
         copy_check: CopyCheck,
+        replacement_check: ReplacementCheck,
     ) -> None:
         self.non_member_messages = dict.fromkeys((peer.GetNodeInfo, peer.PrepareInit, peer.Invite), self._on_request)
         self._state = state
@@ -97,6 +110,7 @@ class Discovery(Collaborator):
         self._prober = prober
         self._boots = boots
         self._copy_check = copy_check
+        self._replacement_check = replacement_check
         self._member_changes = member_changes
         self._outbox = state.outbox
         member_kind = LEARNER if boot.bootstrap_record is not None and boot.bootstrap_record.learner else VOTER
@@ -122,19 +136,23 @@ class Discovery(Collaborator):
         self._next_probe_at = self._next_join_due_at = 0
         self._exit_at = NEVER
         self._key_recipients: set[str] | None = None
-        self._other_cluster_seeds: dict[str, tuple[int, bool]] = {}
-        """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
-        and this cluster has not removed the seed."""
+        self._foreign_seeds: dict[str, _ForeignSeed] = {}
+        """By address."""
 
-    def _describe_other_cluster(self) -> str:
-        """Describe a seed that belongs to a rival cluster; empty if there is none."""
-        for address, (cluster_id, is_competing_cluster) in self._other_cluster_seeds.items():
-            if is_competing_cluster:
-                return (
-                    f"the seed node {address} belongs to another cluster ({cluster_id}), which has a leader; "
+    def _report_rival_clusters(self, core: Core, now: int) -> None:
+        other_cluster = replaced_address = ""
+        for address, seed in list(self._foreign_seeds.items()):
+            if now >= seed.expires_at:
+                del self._foreign_seeds[address]
+            elif seed.is_rival and seed.cluster_id in core.configuration.replaced_cluster_ids:
+                replaced_address = address
+            elif seed.is_rival:
+                other_cluster = other_cluster or (
+                    f"the seed node {address} belongs to another cluster ({seed.cluster_id}), which has a leader; "
                     f"this node belongs to cluster {self._identity.cluster_id}"
                 )
-        return ""
+        self._state.condition.set_fault(OTHER_CLUSTER, other_cluster, is_active=bool(other_cluster))
+        self._state.condition.set_fault(REPLACED_CLUSTER, replaced_address, is_active=bool(replaced_address))
 
     @property
     def _address(self) -> str:
@@ -174,11 +192,11 @@ class Discovery(Collaborator):
         return any(member.node_id != self._identity.node_id for member in self._nodes.configuration.members)
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
-        return min(self._next_probe_at, self._next_join_due_at, self._exit_at)
+        expiry_times = [seed.expires_at for seed in self._foreign_seeds.values()]
+        return min(self._next_probe_at, self._next_join_due_at, self._exit_at, *expiry_times)
 
     def run_housekeeping(self, core: Core, now: int) -> None:
-        other_cluster = self._describe_other_cluster()
-        self._state.condition.set_fault(OTHER_CLUSTER, other_cluster, is_active=bool(other_cluster))
+        self._report_rival_clusters(core, now)
         for receiver, join in self._probe_and_collect_joins(core, now):
             if receiver == self._identity.node_id:
                 self._member_changes.on_join(core, receiver, join, now)
@@ -293,11 +311,14 @@ class Discovery(Collaborator):
             self._prober.record_reply(reply.address, reply, now)
         elif isinstance(reply.message, peer.NodeInfo):
             dialed_address, header, info = reply.envelope[0].decode(), reply.header, reply.message
+            self._replacement_check.on_node_info(dialed_address, info)
             address = self._nodes.record_route(dialed_address, info, now)
             is_boot_probe = info.nonce == self._state.boot_nonce
             if is_boot_probe:
                 self._copy_check.on_boot_identified(core, dialed_address, header, info)
             self._boots.on_node_info(core, dialed_address, header, now)
+            if info.nonce == REPLACEMENT_PROBE_NONCE:
+                return
             if self._boots.is_responder(header):
                 self._copy_check.on_member_info(core, info)
             if not is_boot_probe:
@@ -313,7 +334,7 @@ class Discovery(Collaborator):
         if info.node_id == self._identity.node_id or not info.cluster_id:
             return
         if info.cluster_id == self._identity.cluster_id:
-            self._other_cluster_seeds.pop(address, None)
+            self._foreign_seeds.pop(address, None)
             if not self._boots.request_address(header, info.raft_addr, now):
                 return  # it may be a copy, whose configuration belongs to another history
             if info.configuration_index:
@@ -331,12 +352,10 @@ class Discovery(Collaborator):
                 info.cluster_id,
             )
         elif info.initialised and not self._is_alternative_address(address):
-            seed_cluster_status = (
-                info.cluster_id,
-                info.leader_id != 0 and not self._was_address_removed(core, address),
-            )
-            if self._other_cluster_seeds.get(address) != seed_cluster_status:
-                self._other_cluster_seeds[address] = seed_cluster_status
+            is_rival = info.leader_id != 0 and not self._was_address_removed(core, address)
+            previous = self._foreign_seeds.get(address)
+            self._foreign_seeds[address] = _ForeignSeed(info.cluster_id, is_rival, now + MAX_SEED_REPLY_AGE_MS)
+            if previous is None or (previous.cluster_id, previous.is_rival) != (info.cluster_id, is_rival):
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
 
     def _is_alternative_address(self, address: str) -> bool:
