@@ -76,11 +76,12 @@ def save(
     recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
     recipients += read_recipients(recipients_file) if recipients_file else ()
     stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(Path(file)) else contextlib.nullcontext()
+    is_stale = consistency is CopyConsistency.STALE
     with explain_consistency(consistency, "snapshot"):
         address, endpoint, meta, file_sha256 = save_to_target(
-            file, recipients, lambda path: _save_with_failover(settings, path, wait_ms, consistency)
+            file, recipients, lambda path: _save_with_failover(settings, path, wait_ms, consistency), is_stale=is_stale
         )
-    if consistency is CopyConsistency.STALE and is_backup_name(Path(address).name):
+    if is_stale and is_backup_name(Path(file).name):
         warn(
             "this file counts as the latest backup in its location, although an earlier backup may contain more "
             "writes: compare them with `danube-raft snapshot status` before you recover"

@@ -21,6 +21,8 @@ from danube_raft.backup.encryption import encrypt, read_recipients
 from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError
 from danube_raft.node.supervisor import backup_worker
+from danube_raft.storage.snapshot_file import verify
+from danube_raft_cli.commands.snapshot_target import save_to_target
 from danube_raft_cli.main import main
 from danube_raft_cli.snapshot_source import staged_input
 from tests.support.backup.s3_server import ACCESS_KEY_ID, BUCKET, LIMITED_ACCESS_KEY_ID, SECRET
@@ -137,8 +139,34 @@ def test_identity_for_unencrypted_backup_prints_warning(key_files, tmp_path, cap
         assert "is not encrypted, so --identity was not used" in capfd.readouterr().err
 
 
-def test_stale_save_warns_when_it_becomes_latest_backup(endpoints, tmp_path, capfd):
-    for target, is_latest in ((tmp_path / "survivor.snap", False), (tmp_path, True)):
+@pytest.mark.parametrize("latest", ["missing", "older", "equal", "newer", "encrypted", "corrupt"])
+def test_stale_snapshot_is_the_latest_backup_only_if_newer(run, tmp_path, capfd, latest):
+    snapshot, directory = save_snapshot(tmp_path), tmp_path / "backups"
+    directory.mkdir()
+    meta, backup = verify(snapshot), directory / backup_name(OLD_CLUSTER, 0, latest == "encrypted")
+    if latest != "missing":
+        backup.write_bytes(snapshot.read_bytes()[: -1 if latest == "corrupt" else None])
+
+    def download(path):
+        path.write_bytes(snapshot.read_bytes())
+        return "", meta._replace(index=meta.index + {"equal": 0, "newer": -1}.get(latest, 1))
+
+    saved, is_latest = save_to_target(str(directory), [], download, is_stale=True), latest in ("missing", "older")
+    assert ("does not become the latest backup" not in capfd.readouterr().err) == is_latest
+    assert verify(Path(saved.address)) == meta
+    assert run("snapshot", "list", directory, "--latest") == f"{saved.address if is_latest else backup}\n"
+    with staged_input(str(directory)):
+        assert ("saved later with --consistency stale" not in capfd.readouterr().err) == is_latest
+
+
+def test_stale_save_does_not_hide_an_encrypted_backup(run, endpoints, key_files, tmp_path):
+    run("snapshot", "save", tmp_path, "--recipients-file", key_files[0], *endpoints)
+    assert "-stale-" in run("snapshot", "save", tmp_path, "--consistency", "stale", *endpoints)
+    assert run("snapshot", "list", tmp_path, "--latest").endswith(".age\n")
+
+
+def test_stale_save_warns_if_it_is_given_a_backup_name(endpoints, tmp_path, capfd):
+    for target, is_latest in ((tmp_path / "survivor.snap", False), (tmp_path / backup_name(1, 0), True)):
         with pytest.raises(SystemExit, match=r"^0$"):
             main(["snapshot", "save", str(target), "--consistency", "stale", *endpoints])
         assert ("counts as the latest backup" in capfd.readouterr().err) == is_latest
