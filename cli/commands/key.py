@@ -3,7 +3,7 @@
 The commands write key files themselves, so that a new file is readable only by its owner and never overwrites another.
 An updated file keeps its owner and mode, because a node may rely on group permissions to read it.
 
-`key switch` must recognize the new cluster key in either position. The secret from `key next` therefore ends with a tag
+The commands must recognize the new cluster key in either position. The secret from `key next` therefore ends with a tag
 that is derived from the old secret. Unlike a comment, the tag survives key delivery and adds no line to a file that
 scripts edit. Only for keys without a tag, as releases up to 0.6.0 generate them, a comment names the old key.
 """
@@ -14,13 +14,12 @@ import os
 import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..options import Settings, command_group, file_argument, with_settings
+from ..options import Settings, command_group, file_argument, option_without_env, with_settings
 from ..output import print_line, show_fields, warn
 
 if TYPE_CHECKING:
@@ -34,10 +33,7 @@ RESTART_ADVICE = (
     "Copy it to every host and restart the nodes one at a time, each after a yes from "
     "`danube-raft node status --can-stop any --wait 5m`"
 )
-FINISH_ROTATION_ADVICE = (
-    f"{RESTART_ADVICE}. Then delete the second key in the file (the old cluster key), restart the nodes again, and "
-    "rerun `danube-raft key refresh`"
-)
+FINISH_ROTATION_ADVICE = f"{RESTART_ADVICE}. Then check `danube-raft doctor`, and run `danube-raft key retire`"
 SUCCESSOR_RANDOM_BYTES = 24
 """The rest of the secret is the tag. A thief of the old key must guess 192 bits, more than Curve25519's strength."""
 OLD_KEY_COMMENT_PREFIX = "# fingerprint of the old cluster key: "
@@ -162,7 +158,7 @@ def add_next(file: ClusterKeyFileArgument) -> None:
 def switch(file: ClusterKeyFileArgument) -> None:
     """Switch to the new cluster key.
 
-    The old cluster key is still accepted until you delete it from the file. Repeating the command changes nothing.
+    The old cluster key is still accepted until you run `key retire`. Repeating the command changes nothing.
     """
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
@@ -182,6 +178,34 @@ def switch(file: ClusterKeyFileArgument) -> None:
             "release had already switched this file, the old key is now first: swap the two key lines back"
         )
     print_line(f"{file} now lists the new cluster key first. {FINISH_ROTATION_ADVICE}")
+
+
+@app.command()
+def retire(file: ClusterKeyFileArgument) -> None:
+    """Finish a rotation by deleting the old cluster key.
+
+    Fails unless `key switch` has put the new cluster key first. Repeating the command changes nothing.
+    """
+    from danube_raft.errors import ConfigInvalid
+    from danube_raft.wire.credentials import ClusterKey, read_file
+
+    keys = read_file(file, ClusterKey)
+    advice = f"{RESTART_ADVICE}. Then run `danube-raft key refresh` on every access key file"
+    if len(keys) == 1:
+        print_line(f"{file} is unchanged because it contains only one cluster key")
+    elif _is_switched(file, keys):
+        rewrite_key_file(file, keys[:1])
+        print_line(f"deleted the old cluster key from {file}. {advice}")
+    elif _is_successor(keys[1], keys[0]):
+        raise ConfigInvalid(
+            f"cannot retire the old cluster key, because {file} still lists it first: run `danube-raft key switch`, "
+            "and restart the nodes with that file"
+        )
+    else:
+        raise ConfigInvalid(
+            f"cannot retire the old cluster key, because {file} does not record which key is old: run `danube-raft key "
+            "switch` first. If a release up to 0.6.0 has already switched the file, delete its second key instead"
+        )
 
 
 def _make_successor_secret(old_key: ClusterKey, random_bytes: bytes) -> bytes:
@@ -212,22 +236,27 @@ def _is_switched(file: Path, keys: Sequence[ClusterKey]) -> bool:
 
 @app.command()
 @with_settings("endpoints", "timeout")
-def refresh(settings: Settings, file: Annotated[Path, file_argument("An access key file.")]) -> None:
+def refresh(
+    settings: Settings,
+    file: Annotated[Path, file_argument("An access key file.")],
+    cluster_key_file: Annotated[
+        Path | None,
+        option_without_env("FILE", "The current cluster.key, for an access key that has missed a rotation."),
+    ] = None,
+) -> None:
     """Update an access key file during a rotation.
 
     The file gets one line for each cluster key that the nodes accept. Running clients reload the file when needed.
+    If the members have different cluster keys, the command names them, changes nothing, and exits with code 2.
     """
-    from zmq.utils import z85
+    from danube_raft.wire.credentials import ClusterKey, UserKey, read_file
 
-    from danube_raft.errors import ConfigInvalid
-    from danube_raft.wire.credentials import UserKey, read_file
+    from .key_refresh import fetch_current_keys
 
     keys = read_file(file, UserKey)
-    with replace(settings, key_file=str(file)).store() as store:
-        port_public_keys = store.whoami()["client_port"]
-    if not port_public_keys:
-        raise ConfigInvalid(f"cannot refresh {file}: the node at {settings.endpoints} has no cluster key")
-    current_keys = tuple(UserKey(z85.decode(port_public_key), keys[0].secret) for port_public_key in port_public_keys)
+    cluster_keys = read_file(cluster_key_file, ClusterKey) if cluster_key_file else ()
+    expected_keys = [_make_access_key(cluster_key, keys[0].secret) for cluster_key in cluster_keys]
+    current_keys = fetch_current_keys(settings, file, keys, expected_keys)
     if current_keys != keys:
         rewrite_key_file(file, current_keys)
     elif len(current_keys) == 1:
@@ -254,8 +283,9 @@ def admin(file: ClusterKeyFileArgument) -> None:
         if list(read_file(file, ClusterKey)) != keys:
             Path(ADMIN_KEY_FILE).unlink()
     print_line(
-        f"{file} now authorizes the new {ADMIN_KEY_FILE}. {RESTART_ADVICE}. The new {ADMIN_KEY_FILE} is then "
-        "accepted, and the old one is rejected"
+        f"{file} now authorizes the new {ADMIN_KEY_FILE}. Copy it to every host and restart the nodes one at a time, "
+        "each after /can-stop on its health port succeeds, which needs no access key: `curl -f "
+        f"http://127.0.0.1:7850/can-stop`. The new {ADMIN_KEY_FILE} is then accepted, and the old one is rejected"
     )
     _print_admin_key_advice()
 

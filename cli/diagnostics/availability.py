@@ -24,6 +24,7 @@ from danube_raft.node.readiness import (
     separate_remedy,
 )
 
+from .cluster_keys import ROLL_OUT_ADVICE, has_key_mismatch
 from .connections import CONNECTION_LIMIT_ADVICE
 from .data_loss import find_log_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
@@ -142,9 +143,10 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     if node.is_replaced_by_empty_node and not is_reachable_by_leader:
         return Finding(PROBLEM, f"{node.name} is not serving: {node.error}, and that node is empty", _VOLUME_ADVICE)
     if not node.client_port_probe:
-        return Finding(
-            PROBLEM, f"{node.name} is not serving: {node.error}", _ADVERTISE_ADVICE if is_reachable_by_leader else ""
-        )
+        advice = _ADVERTISE_ADVICE if is_reachable_by_leader else ""
+        if node.has_rejected_key and node.member:
+            advice = f"its cluster key file may differ: {ROLL_OUT_ADVICE}. Otherwise, {_ADVERTISE_ADVICE}"
+        return Finding(PROBLEM, f"{node.name} is not serving: {node.error}", advice)
     if is_reachable_by_leader:
         return _diagnose_member_that_only_peers_reach(node)
     return _diagnose_by_ports(node)
@@ -238,6 +240,8 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     condition = node.condition
     if condition.has(LOST_FILE):
         pass  # this explains the other symptoms, whose advice to restart the node would discard its data
+    elif has_key_mismatch(node, survey.leader):
+        yield Finding(PROBLEM, f"{node.name} and the leader have different cluster keys", ROLL_OUT_ADVICE)
     elif node.is_empty and not node.member and not status.get("leader_id"):
         yield Finding(
             PROBLEM,

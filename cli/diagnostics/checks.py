@@ -15,6 +15,7 @@ from .availability import check_nodes, check_quorum
 from .backups import check_backups
 from .certificates import check_certificates
 from .clocks import check_clocks
+from .cluster_keys import check_cluster_keys
 from .clusters import check_clusters
 from .connections import check_etcd_connections, check_file_descriptors
 from .data_loss import check_data_loss
@@ -59,6 +60,7 @@ def check_permissions(survey: Survey) -> list[Finding]:
 CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {
     "majority": check_quorum,
     "data loss": check_data_loss,
+    "cluster key": check_cluster_keys,
     "nodes": check_nodes,
     "clusters": check_clusters,
     "network": check_network,

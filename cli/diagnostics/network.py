@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from ..output import format_duration
+from .cluster_keys import has_key_mismatch
 from .finding import WARNING, Finding
 from .survey import Survey
 
 
 def check_network(survey: Survey) -> list[Finding]:
     """Report the links and the name lookups that failed during the survey."""
+    nodes_by_name = {node.name: node for node in survey.nodes}
     link_findings = [
         Finding(
             WARNING,
@@ -17,6 +19,7 @@ def check_network(survey: Survey) -> list[Finding]:
             "its MTU, and whether either host pauses",
         )
         for first, second in survey.failed_links
+        if not has_key_mismatch(nodes_by_name[first], nodes_by_name[second])
     ]
     return link_findings + [
         Finding(

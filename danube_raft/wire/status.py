@@ -130,6 +130,8 @@ class ConsensusStatus(_SharedStatus, total=False):
     """The leader's node ID; 0 if no leader is known."""
     leader_changes: int
     """Number of leader changes that this node has seen since it started."""
+    unplanned_leader_changes: int
+    """The `leader_changes` other than planned transfers and the first leader that this node has seen."""
     peer_round_trip_seconds: HistogramCounts
     """Heartbeat round-trip times to peers, in seconds. Measured only on the leader."""
     term: int
@@ -527,6 +529,10 @@ class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnosti
     """Rows of age in ms, requests, errors, and the count, sum and maximum in ms of the write latencies."""
     connections_max: int
     """The setting `connections_max`; with 0, the maximum follows from `descriptors_max`."""
+    client_port_keys: Sequence[str]
+    """For each cluster key of the node, the public key of the client port, in Z85. The active key comes first."""
+    admin_keys: Sequence[str]
+    """The public keys that the node's cluster key file authorizes as admin, in Z85."""
     user_copies: int
     """Number of keys under `/users/` that are copies of user records."""
     other_users_keys: int

@@ -122,8 +122,8 @@ class Keyring:
             return (
                 f"failed to authenticate as a node of the cluster that {self._key_source} is for: check that this is a "
                 "client port (default 7750), not a Raft port (7650). Otherwise the access key belongs to another "
-                "cluster, or the cluster key was rotated; an admin can generate a new one: danube-raft user key add "
-                "USER HOLDER"
+                "cluster, or the cluster key was rotated; an admin can update it (danube-raft key refresh FILE "
+                "--cluster-key-file cluster.key) or generate a new one: danube-raft user key add USER HOLDER"
             )
         if port_state is PortState.UNENCRYPTED:
             return (

@@ -88,6 +88,21 @@ def test_key_next_then_key_switch_commands_rotate_the_cluster_key(run, key_dir):
     assert path.stat().st_mode & 0o777 == 0o640, "a node may read it through its group"
 
 
+@pytest.mark.parametrize("has_tag", [True, False])
+def test_key_retire_deletes_the_old_key_only_after_the_switch(run, key_dir, has_tag):
+    run("key", "next", "cluster.key")
+    old, new = read_cluster_keys(key_dir)
+    if not has_tag:
+        new = new._replace(secret=bytes(32))
+        key_commands.rewrite_key_file(key_dir / "cluster.key", [old, new])
+    result = run("key", "retire", "cluster.key")
+    assert (result.code, read_cluster_keys(key_dir)) == (2, (old, new))
+    assert "danube-raft key switch" in result.err
+    run("key", "switch", "cluster.key")
+    assert run("key", "retire", "cluster.key").code == 0
+    assert (key_dir / "cluster.key").read_text() == credentials.encode_key_file([new])
+
+
 def test_key_refresh_updates_access_key_file_at_each_rotation_step(run, key_dir):
     """The nodes accept the old key, both keys, both in reverse order, and finally only the new key."""
     (user,) = read_admin_keys(key_dir)
@@ -110,7 +125,9 @@ def test_key_admin_replaces_a_lost_admin_key(run, key_dir):
     (old_admin_key,) = read_admin_keys(key_dir)
     (key_dir / "admin.key").unlink()
     run("key", "next", "cluster.key")
-    assert run("key", "admin", "cluster.key").code == 0
+    result = run("key", "admin", "cluster.key")
+    assert result.code == 0
+    assert "--can-stop" not in result.out, "that option needs the lost key"
     users, nodes = read_admin_keys(key_dir), read_cluster_keys(key_dir)
     assert all(map(is_admin_key_for, users, nodes))
     assert len(users) == len(nodes) == 2

@@ -94,6 +94,33 @@ def test_voter_that_gets_only_small_packets_is_not_healthy(healthy_survey):
     assert node == "host3:7750 responds to the leader's heartbeats, but not to large messages"
 
 
+@pytest.mark.parametrize(
+    ("keys", "third_keys", "third_admin", "level", "text"),
+    [
+        ("n", "n", "a", "ok", "the same cluster key"),
+        ("no", "no", "a", "note", "the same two cluster keys"),
+        ("n", "", "", "note", "host3:7750 were not checked"),
+        ("on", "o", "a", "warning", "; 'o' on host3"),
+        ("no", "on", "a", "warning", "; 'o' and 'n' on host3"),
+        ("n", "no", "a", "warning", "; 'n' and 'o' on host3"),
+        ("n", "n", "b", "warning", "admin.key"),
+        ("no", "o", "a", "problem", "cannot connect"),
+        ("n", "on", "a", "problem", "cannot connect"),
+    ],
+)
+def test_member_with_other_cluster_keys_is_named(healthy_survey, keys, third_keys, third_admin, level, text):
+    for node in healthy_survey.nodes:
+        node.diagnostics |= {"client_port_keys": list(keys), "admin_keys": ["a"]}
+    healthy_survey.nodes[2].diagnostics |= {"client_port_keys": list(third_keys), "admin_keys": list(third_admin)}
+    healthy_survey.nodes[0].diagnostics["unresponsive_voters"] = [3]
+    healthy_survey.failed_links = [("host2:7750", "host3:7750")]
+    results = checks.run_checks(healthy_survey)
+    (finding,) = (result for result in results if result.check == "cluster key")
+    assert finding.level == level
+    assert text in finding.text
+    assert ("MTU" in str(results)) == (level != "problem")
+
+
 def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
     assert not problems_and_warnings(healthy_survey)
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [

@@ -1,8 +1,6 @@
 """The procedures that change `cluster.key` and access key files."""
 
-import re
 import secrets
-import subprocess
 from functools import partial
 from pathlib import Path
 
@@ -13,9 +11,8 @@ from tests.cli.procedures.procedure import Procedure, Trial
 from tests.support.client.fake_node import FakeNode
 from tests.support.credentials.cluster_keys import ClusterKeys
 
-GUIDE = Path(__file__).parents[3] / "docs/operate/secure.md"
 CLUSTER_FILE, ADMIN_FILE = Path("cluster.key"), Path("admin.key")
-NEXT, SWITCH = "key next cluster.key", "key switch cluster.key"
+NEXT, SWITCH, RETIRE = "key next cluster.key", "key switch cluster.key", "key retire cluster.key"
 
 
 def read_key_files():
@@ -33,11 +30,6 @@ def is_admin_key_current():
         (public_key(derive_secret(key.secret, CLIENT_PORT_LABEL)), z85.encode(key.admin).decode())
         for key in read_file(CLUSTER_FILE, ClusterKey)
     ]
-
-
-def delete_old_key():
-    (command,) = re.findall(r"sed -i .*", GUIDE.read_text())
-    return subprocess.run(["sh", "-c", command], check=False, timeout=60).returncode
 
 
 def prepare_new():
@@ -69,13 +61,13 @@ def prepare_untagged_switch():
     yield Trial([SWITCH, "key admin cluster.key"], read_key_files, is_intended, remedy=())
 
 
-def prepare_deletion(run):
+def prepare_retire(run):
     ClusterKeys(CLUSTER_FILE)
     CLUSTER_FILE.write_text(f"# production\n{CLUSTER_FILE.read_text()}")
     run(*NEXT.split())
     _, new = read_secrets()
     run(*SWITCH.split())
-    yield Trial([delete_old_key], read_key_files, lambda: read_secrets() == [new], remedy=())
+    yield Trial([RETIRE], read_key_files, lambda: read_secrets() == [new], ["key retire typo.key"], remedy=())
 
 
 def prepare_admin():
@@ -117,7 +109,7 @@ def prepare_rotation():
     with create_node() as node:
         (stolen,) = node.secrets
         restart, refresh = partial(roll_out, node), f"key refresh admin.key --endpoints {node.endpoint}"
-        steps = [NEXT, restart, refresh, SWITCH, restart, delete_old_key, restart, refresh]
+        steps = [NEXT, restart, refresh, SWITCH, restart, RETIRE, restart, refresh]
         yield Trial(steps, read_key_files, lambda: stolen not in node.secrets and is_admin_key_current(), remedy=steps)
 
 
@@ -128,7 +120,7 @@ PROCEDURES = [
     Procedure("key switch in a file from 0.6.0", prepare_untagged_switch, has_target=False),
     Procedure("key refresh", prepare_refresh),
     Procedure("key admin", prepare_admin),
-    Procedure("guide: delete the old cluster key", prepare_deletion, has_target=False),
+    Procedure("key retire", prepare_retire),
     Procedure("guide: replace admin.key", prepare_admin_replacement, has_target=False),
     Procedure("guide: rotate the cluster key", prepare_rotation, has_target=False, max_interruptions=8),
 ]

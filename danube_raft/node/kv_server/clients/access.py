@@ -56,6 +56,7 @@ from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.permissions import RequiredPermission
+from danube_raft.wire.status import NodeDiagnostics
 from danube_raft.wire.user_operations import WhoamiResult
 
 MAX_LISTED_PATHS = 5
@@ -225,6 +226,10 @@ class Access(Service):
         optional_fields = {"roles": key_owner.permissions.roles, "snapshot": user.snapshot}
         identity |= {name: value for name, value in optional_fields.items() if value}
         self._replica.respond(request, WhoamiResult(identity))
+
+    def report_public_keys(self) -> NodeDiagnostics:
+        """Return the public keys by which `doctor` compares the members' cluster key files."""
+        return {"client_port_keys": self._client_port_keys, "admin_keys": sorted(self._admin_keys)}
 
     def _user_record(self, key_owner: UserCredential) -> User:
         if key_owner.user:

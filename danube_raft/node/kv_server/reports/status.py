@@ -140,6 +140,7 @@ class StatusService(Service):
             **consensus_diagnostics,
             **self.supervisor_diagnostics,
             **self._host.facts(),
+            **self._access.report_public_keys(),
             **self._count_keys_under_users_prefix(),
             "connections_max": self._replica.config.connections_max,
             "requests": self._activity_samples.report(now),

@@ -1,0 +1,91 @@
+"""`danube-raft key refresh`: chooses the cluster keys that an access key file must be valid for.
+
+A cluster key appears here only as the public key that the client ports derive from it. No single node is trusted to
+have the right keys, because its host may have missed a step of the rotation:
+
+- If two members accept different keys, the refresh fails. The order may differ, as it does during the switch.
+- While a member cannot be queried, the file loses a key only to make room for another, or if the operator's cluster key
+  file confirms that the key is retired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from zmq.utils import z85
+
+from danube_raft.client.sync.store import MetadataStore
+from danube_raft.errors import ConfigInvalid, DanubeRaftError, Unauthenticated
+from danube_raft.wire.credentials import MAX_KEYS_PER_FILE, UserKey, encode_key_file
+from danube_raft.wire.status import MemberStatus
+
+from ..diagnostics.cluster_keys import ROLL_OUT_ADVICE, describe_keys
+from ..diagnostics.survey import map_concurrently
+from ..options import Settings
+from ..output import escape_controls, warn
+
+
+def fetch_current_keys(
+    settings: Settings, file: Path, file_keys: Sequence[UserKey], expected_keys: Sequence[UserKey]
+) -> tuple[UserKey, ...]:
+    """Return the new content of `file`. `expected_keys` are derived from a cluster key file, or empty.
+
+    Raises ConfigInvalid if the members disagree, and the client's errors if no endpoint accepts the access key.
+    """
+    with (
+        _connect(settings, settings.endpoints, _merge_keys(expected_keys, file_keys))
+        if expected_keys
+        else MetadataStore(settings.endpoints, timeout_ms=settings.timeout_ms, key_file=file)
+    ) as store:
+        port_keys = store.whoami()["client_port"]
+        if not port_keys:
+            raise ConfigInvalid(f"cannot refresh {file}: the node at {settings.endpoints} has no cluster key")
+        node_keys = tuple(UserKey(z85.decode(port_key), file_keys[0].secret) for port_key in port_keys)
+        merged_keys = _merge_keys(node_keys, file_keys)
+        members = store.members()
+        if len(members) == 1:
+            return node_keys
+        results = map_concurrently(lambda member: _fetch_port_keys(settings, store, member, merged_keys), members)
+    names = [escape_controls(member["client_addr"] or member["raft_addr"]) for member in members]
+    keys_by_name = {name: keys for name, keys in zip(names, results, strict=True) if keys is not None}
+    if any(set(keys) != set(port_keys) for keys in keys_by_name.values()):
+        raise ConfigInvalid(
+            f"cannot refresh {file}: the members have different cluster keys ({describe_keys(keys_by_name)}); "
+            f"{ROLL_OUT_ADVICE}, then repeat this command"
+        )
+    if unchecked_names := [name for name in names if name not in keys_by_name]:
+        warn(f"cannot check the cluster keys of {', '.join(unchecked_names)}: no response")
+        if merged_keys != node_keys and set(expected_keys) != set(node_keys):
+            warn(
+                f"{file} still trusts a cluster key that the responding members do not have. To remove it, repeat this "
+                "command when all members respond, or with --cluster-key-file"
+            )
+            return merged_keys
+    return node_keys
+
+
+def _merge_keys(preferred_keys: Sequence[UserKey], other_keys: Sequence[UserKey]) -> tuple[UserKey, ...]:
+    return tuple(dict.fromkeys((*preferred_keys, *other_keys)))[:MAX_KEYS_PER_FILE]
+
+
+def _connect(settings: Settings, endpoints: str, keys: Sequence[UserKey]) -> MetadataStore:
+    return MetadataStore(endpoints, timeout_ms=settings.timeout_ms, key=encode_key_file(keys))
+
+
+def _fetch_port_keys(
+    settings: Settings, relay: MetadataStore, member: MemberStatus, keys: Sequence[UserKey]
+) -> Sequence[str] | None:
+    """Return the keys of a member's client port: none if it rejects `keys`, and None if it does not respond."""
+    if member["client_addr"]:
+        with suppress(DanubeRaftError), _connect(settings, member["client_addr"], keys) as store:
+            try:
+                return tuple(store.whoami()["client_port"])
+            except Unauthenticated:
+                return ()
+    if member["reachable"] is not False:
+        # Only an admin may use the peer links, and nodes up to 0.7.0 do not report their keys there.
+        with suppress(DanubeRaftError, KeyError):
+            return tuple(relay.member_report(member["node_id"], "diagnostics")["client_port_keys"])
+    return None
