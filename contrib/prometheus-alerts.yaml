@@ -187,20 +187,25 @@ groups:
           description: Check that the node is running, then check its disk and its network.
 
       - alert: DanubeRaftManyElections
-        expr: max by (job) (increase(danube_raft_leader_changes_total[15m])) > 4
+        # Nodes up to 0.7.0 export only the total.
+        expr: >-
+          max by (job) (increase(danube_raft_unplanned_leader_changes_total[15m])
+          or increase(danube_raft_leader_changes_total[15m])) > 4
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} had more than four leader changes in 15 minutes"
+          summary: "{{ $labels.job }} had more than four unplanned leader changes in 15 minutes"
           description: "`danube-raft doctor` shows the cause of the last leader change."
 
       - alert: DanubeRaftRestarts
         # Nodes before 0.3.0 do not export the cause. A restart of the whole node resets the counter, but changes the
-        # label boot_epoch.
+        # label boot_epoch. A start after a requested shutdown does not count.
         expr: >-
           (increase(danube_raft_restarts_total[15m]) > 2)
           * on (job, instance) group_left (process, cause) danube_raft_last_restart_info
           or on (job, instance) increase(danube_raft_restarts_total[15m]) > 2
           or on (job, instance) count by (job, instance) (last_over_time(danube_raft_node_info[15m])) - 1 > 2
+          and count by (job, instance) (last_over_time(danube_raft_node_info{boot_epoch!="0"}[15m])
+          unless on (job, instance, boot_epoch) last_over_time(danube_raft_planned_start_info[15m])) > 2
         labels: {severity: warning}
         annotations:
           summary: >-

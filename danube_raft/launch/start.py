@@ -390,6 +390,7 @@ def _supervise(
             return stop_request.exit_code
 
         data_dir = running.enter_context(locked_data_dir(config, inheritable=True))
+        view.stopped_boot_epoch = data_dir.read_stopped_boot_epoch()
         _log_start(config, data_dir)
         check_ports_are_free(config)
         os.chdir(config.data_dir)
@@ -409,6 +410,9 @@ def _supervise(
         running.enter_context(schedule_backups(config, view))
         is_embedded = application_pipe is not None
         Supervisor(config, data_dir, stop_descriptors, view, keys, is_embedded, systemd, fork_server).run()
+        # A launcher also stops a node that never becomes ready, and such a loop must raise an alert.
+        if view.has_served:
+            data_dir.record_planned_stop(view.identity.node_id, view.identity.boot_epoch)
         return stop_request.exit_code
 
 

@@ -1,6 +1,6 @@
 """A node's data directory: its format version, identity, node key, bootstrap record and boot epoch.
 
-    lock            locked with flock(2) while the node runs; its content describes the lock holder
+    lock            locked with flock(2) while the node runs; describes the lock holder and the last planned stop
     format.json     format version of the directory as a whole
     boot_epoch.json number of the current start; increases monotonically
     identity.json   node ID, cluster ID, and the previous node IDs of this directory

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 from zlib import crc32
 
-from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFull
+from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFull, Fatal
 from danube_raft.process_stat import read_process_stat
 from danube_raft.storage.files import DISK, DISK_ERROR_REMEDY, OWNER_REMEDY, PERMISSION_ERRNOS, disk_error, exists
 from danube_raft.storage.ownership import (
@@ -113,8 +113,20 @@ class LockedDir:
             else:
                 return
 
-    def _write_lock_holder(self, node_id: int) -> None:
-        """Record this process as the holder in the lock file."""
+    def read_stopped_boot_epoch(self) -> int:
+        """Return the boot epoch of the last `record_planned_stop`, or 0 if it is unknown."""
+        with suppress(OSError):
+            if type(boot_epoch := _read_lock_holder(self.lock_fd).get("stopped_boot_epoch")) is int:
+                return boot_epoch
+        return 0
+
+    def record_planned_stop(self, node_id: int, boot_epoch: int) -> None:
+        """Record that this boot epoch ended on request. Only a metric depends on it, so it is not made durable."""
+        with suppress(Fatal):
+            self._write_lock_holder(node_id, boot_epoch)
+
+    def _write_lock_holder(self, node_id: int, stopped_boot_epoch: int = 0) -> None:
+        """Record this process as the holder in the lock file, and keep the record of the last planned stop."""
         raft_address, client_address = self._node_addresses
         pid = os.getpid()
         holder = {
@@ -124,6 +136,8 @@ class LockedDir:
             "raft_address": raft_address,
             "client_address": client_address,
         }
+        if stopped_boot_epoch := stopped_boot_epoch or self.read_stopped_boot_epoch():
+            holder["stopped_boot_epoch"] = stopped_boot_epoch
         text = json.dumps(holder).encode() + b"\n"
         # The lock works without the description. Writing it needs free space on a copy-on-write file system.
         with suppress(DiskFull), self._convert_errors("write its lock"):

@@ -240,6 +240,27 @@ def test_restart_alert_has_cause_label_only_if_node_exports_cause(tmp_path):
     assert_promtool_passes(tmp_path, series, query)
 
 
+@needs_promtool
+@pytest.mark.parametrize("cause", ["planned", "crash", "unknown"])
+def test_four_restarts_fire_alerts_unless_they_are_planned(tmp_path, cause):
+    values = {"leader_changes_total": "1 2 3 " * 5}
+    for epoch in range(1, 6):
+        values[f'node_info{{boot_epoch="{epoch}"}}'] = lifetime = "_ _ _ " * (epoch - 1) + "1 1 1 stale"
+        if cause == "planned":
+            values[f'planned_start_info{{boot_epoch="{epoch}"}}'] = lifetime
+    if cause == "planned":
+        values["unplanned_leader_changes_total"] = "0+0x14"
+    elif cause == "crash":
+        values |= {"unplanned_leader_changes_total": "0 1 2 " * 5, 'planned_start_info{boot_epoch="1"}': "1+0x14"}
+    series = [{"series": series_name(f"danube_raft_{name}", 0), "values": row.strip()} for name, row in values.items()]
+    query = {
+        "expr": 'count(ALERTS{alertname=~"DanubeRaft(Restarts|ManyElections)"})',
+        "eval_time": "14m",
+        "exp_samples": [] if cause == "planned" else [{"labels": "{}", "value": 2}],
+    }
+    assert_promtool_passes(tmp_path, series, query)
+
+
 def series_name(metric, host):
     name, _, labels = metric.removesuffix("}").partition("{")
     return f'{name}{{job="danube-raft",instance="host{host}",{labels}}}'

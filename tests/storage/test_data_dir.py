@@ -538,3 +538,13 @@ def test_permission_error_includes_remedy(tmp_path, has_data, remedy):
         (tmp_path / "identity.json").touch()
     with pytest.raises(ConfigInvalid, match=remedy), DataDir(tmp_path)._convert_errors("read it"):
         raise PermissionError(errno.EACCES, "Permission denied")
+
+
+def test_planned_stop_is_remembered_by_later_lock_holders(tmp_path):
+    for expected_epoch in (0, 7, 7):
+        data_dir = DataDir(tmp_path / "data")
+        data_dir.acquire()
+        assert data_dir.read_stopped_boot_epoch() == expected_epoch
+        if not expected_epoch:
+            data_dir.record_planned_stop(1, 7)
+        data_dir.release()

@@ -97,6 +97,9 @@ GAUGES = {
 COUNTERS = {
     CONSENSUS: {
         "leader_changes": "Number of leader changes seen by this node.",
+        "unplanned_leader_changes": (
+            "Number of leader changes seen by this node, excluding planned transfers and the first leader it saw."
+        ),
         "proposals_committed": (
             "Number of log entries that this node has seen committed since it started, including replayed entries."
         ),
@@ -239,6 +242,11 @@ class NodeCollector(Collector):
     def _process_metrics(self) -> Iterator[Metric]:
         restarts_help = "Number of restarts of the node's core processes (counted together) or of its etcd process."
         yield CounterMetricFamily(METRIC_PREFIX + "restarts", restarts_help, value=self._view.restarts)
+        yield InfoMetricFamily(
+            METRIC_PREFIX + "planned_start",
+            "Boot epoch that followed the last requested shutdown of this node, or else 1, as a label.",
+            {"boot_epoch": str(self._view.stopped_boot_epoch + 1)},
+        )
         last_restart = self._view.last_restart
         yield InfoMetricFamily(
             METRIC_PREFIX + "last_restart",

@@ -128,6 +128,8 @@ class NodeView:
         self.restarts = 0
         """The number of restarts of the core processes and of the etcd process."""
         self.last_restart = Restart()
+        self.stopped_boot_epoch = 0
+        """The last boot epoch that ended with a requested shutdown; 0 if none is known."""
         self.exit_reason = ""
         """Why the core processes last exited."""
         self._last_job_failure_times: JobFailures = {}

@@ -121,6 +121,16 @@ def test_election_log_ignores_late_leadership_transfer_message(follower):
     assert logged_cause(follower, "elected").startswith("N3 was silent")
 
 
+def test_first_leader_and_transfer_are_not_unplanned_changes(follower):
+    follower.receive_from_peer(3, peer.RequestVote(1, 1, transfer=True), term=3)
+    follower.follow(3, term=3)
+    assert follower.handler.report(follower.now)["unplanned_leader_changes"] == 0
+    follower.advance(2_100)
+    follower.follow(1, term=4)
+    report = follower.handler.report(follower.now)
+    assert (report["leader_changes"], report["unplanned_leader_changes"]) == (3, 1)
+
+
 def test_successor_logs_why_the_leader_was_slow(follower):
     follower.receive_from_peer(1, peer.TimeoutNow(peer.SLOW_NETWORK))
     follower.receive_from_peer(3, peer.VoteReply(True), term=3)

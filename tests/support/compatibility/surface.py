@@ -348,6 +348,7 @@ def _metrics():
     view = SimpleNamespace(
         identity=Identity(1, 2, 3),
         restarts=0,
+        stopped_boot_epoch=0,
         processes=processes[:3],
         etcd=processes[3:],
         backup=backup,

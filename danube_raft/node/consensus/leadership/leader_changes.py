@@ -73,7 +73,7 @@ class LeaderChanges(Collaborator):
             peer.TimeoutNow: self._on_election_message,
             peer.HeartbeatReply: self._on_heartbeat_reply,
         }
-        self._leader_change_count = 0
+        self._leader_change_count = self._unplanned_change_count = 0
         self._config = config
         self._node_id = node_id
         self._nodes = nodes
@@ -170,6 +170,7 @@ class LeaderChanges(Collaborator):
             )
         self._log_event(_LoggedEvent(now, role.term, event, text, code, role.leader_id))
         self._leader_change_count += role.leader_id != self._leader_id
+        self._unplanned_change_count += self._leader_id not in (0, role.leader_id) and code != PLANNED_TRANSFER
         self._leader_id, self._term = role.leader_id, role.term
         self._last_leader_transfer = self._last_process_pause = _NO_LEADER_CHANGE_CAUSE
 
@@ -239,7 +240,7 @@ class LeaderChanges(Collaborator):
         log.info("%s", line.text, extra={"fields": {"election": line.event, "term": line.term}})
 
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
-        return {"leader_changes": self._leader_change_count}
+        return {"leader_changes": self._leader_change_count, "unplanned_leader_changes": self._unplanned_change_count}
 
     def diagnostics(self, now: int) -> ConsensusDiagnostics:
         """Return the recent lines and their codes, oldest first. The events are found, lost, elected and kept."""
