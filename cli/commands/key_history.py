@@ -6,7 +6,7 @@ current when the read started. A watch is the only read that returns deletes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -24,10 +24,11 @@ def compaction_revision(store: MetadataStore) -> int:
 
 def retained_changes(
     store: MetadataStore,
-    key: str | bytes,
+    key: str | bytes | Sequence[str | bytes],
     *,
     prefix: bool = False,
     from_revision: int = 0,
+    to_revision: int = 0,
     keys_only: bool = False,
     include_puts: bool = True,
     consistency: str = "linearizable",
@@ -35,13 +36,13 @@ def retained_changes(
 ) -> Iterator[Event]:
     """Yield the retained changes of `key` from `from_revision` on, oldest first, including deletes.
 
-    With `prefix`, yields the changes of every key that starts with `key`. Raises Compacted if a compaction overtakes
-    the read after the first event, and Timeout if no node serves the watch. If compacted changes are missing from the
-    result, `on_compacted` finally receives their newest revision.
+    The read stops after `to_revision`, by default the current revision. With `prefix`, `key` is one prefix or several.
+    Raises Compacted if a compaction overtakes the read after the first event, and Timeout if no node serves the watch.
+    If compacted changes are missing from the result, `on_compacted` finally receives their newest revision.
     """
     from danube_raft.errors import Compacted, Timeout
 
-    last_revision = store.revision(consistency=consistency)
+    last_revision = to_revision or store.revision(consistency=consistency)
     first_revision, has_yielded_event = max(from_revision, compaction_revision(store) + 1), False
     while first_revision <= last_revision:
         try:

@@ -105,7 +105,7 @@ class WatchEvents:
             if events:
                 yield from self._catch_up(watch, events) if self._query.latest and self._query.has_command else events
             # A command may do its work without stdout.
-            elif not self._query.has_command and _is_stdout_closed():
+            elif not self._query.has_command and is_stdout_closed():
                 return
             else:
                 self._check_connect_deadline()
@@ -137,7 +137,7 @@ class WatchEvents:
             raise Timeout(f"stopped watching {format_key(self._query.key)}, because the time of --wait has passed")
 
 
-def _is_stdout_closed() -> bool:
+def is_stdout_closed() -> bool:
     """Whether stdout is a pipe, socket or terminal that has lost its reader."""
     if not hasattr(select, "poll"):
         return False  # on Windows, only the next write detects it
