@@ -1,11 +1,12 @@
 """`danube-raft restore`: returns the keys below a prefix to an earlier state, in a running cluster.
 
-command.py      the options
-procedure.py    the steps, in order
-past_state.py   reads the earlier state from a revision or a backup
-plan.py         compares the earlier state with the current state; no I/O
-undo.py         predicts what a second restore could not undo; no I/O
-cluster.py      reads the cluster's keys, and writes the plan with a guard on each key
-checkpoint.py   keeps the earlier state in a file until the restore is complete
-preview.py      formats the plan and the result
+command.py        the options
+procedure.py      the steps, in order
+past_state.py     reads the earlier state from a revision or a backup
+point_in_time.py  selects the revision for a time; no I/O
+plan.py           compares the earlier state with the current state; no I/O
+undo.py           predicts what a second restore could not undo; no I/O
+cluster.py        reads the cluster's keys, and writes the plan with a guard on each key
+checkpoint.py     keeps the earlier state in a file until the restore is complete
+preview.py        formats the plan and the result
 """

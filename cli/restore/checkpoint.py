@@ -2,7 +2,8 @@
 
 The writes of a restore push old revisions out of the history, possibly including the revision that it restores. The
 keys are therefore saved before the first write, and the file is deleted when the restore is complete. The file is read
-only if the revision is compacted.
+only if the revision is compacted. The times of revisions are compacted too, so for `--before`, the name of the file
+records which revision the time has selected.
 
 Format: a MessagePack stream of `KeyVersion` tuples, then the SHA-256 of `_CHECKSUM_PREFIX` and that stream. Only the
 owner can read the file. A legacy checkpoint, which release 0.3.0 wrote, has the SHA-256 of the stream alone. Its values
@@ -27,14 +28,31 @@ _CHECKSUM_BYTES = 32
 _CHECKSUM_PREFIX = b"complete"
 
 
+def _path_stem(cluster_id: int, prefix: bytes, exact: bool, before_ms: int | None) -> Path:
+    # `Path.home` raises for a user without a home directory.
+    state_dir = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111
+    scope_hash = sha256(msgpack.packb((_FORMAT_VERSION, cluster_id, prefix, exact))).hexdigest()[:16]
+    time_suffix = "" if before_ms is None else f"-before-{before_ms}"
+    return Path(state_dir, "danube-raft", f"restore-{scope_hash}{time_suffix}")
+
+
+def find_checkpoint_revision(cluster_id: int, prefix: bytes, exact: bool, before_ms: int) -> int | None:
+    """The revision that an interrupted restore has selected for this time, if any."""
+    stem = _path_stem(cluster_id, prefix, exact, before_ms)
+    with suppress(OSError):
+        for path in stem.parent.glob(f"{stem.name}-*"):
+            if (revision := path.name.removeprefix(f"{stem.name}-")).isdecimal():
+                return int(revision)
+    return None
+
+
 class Checkpoint:
     """The file for one restore, in `$XDG_STATE_HOME/danube-raft`."""
 
-    def __init__(self, cluster_id: int, prefix: bytes, exact: bool, revision: int) -> None:
-        # `Path.home` raises for a user without a home directory.
-        state_dir = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111
-        scope_hash = sha256(msgpack.packb((_FORMAT_VERSION, cluster_id, prefix, exact))).hexdigest()[:16]
-        self.path = Path(state_dir, "danube-raft", f"restore-{scope_hash}-{revision}")
+    def __init__(
+        self, cluster_id: int, prefix: bytes, exact: bool, revision: int, before_ms: int | None = None
+    ) -> None:
+        self.path = Path(f"{_path_stem(cluster_id, prefix, exact, before_ms)}-{revision}")
 
     def load(self) -> tuple[list[KeyVersion], bool] | None:
         """Return the saved keys and whether the file has the legacy format, or None if it is missing or corrupt."""

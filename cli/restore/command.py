@@ -12,6 +12,7 @@ import typer
 from ..confirmation import YesOption
 from ..options import Settings, option_without_env, parse_key_argument, with_settings
 from ..snapshot_source import IdentityOption
+from ..timestamps import parse_time_ms
 from .past_state import BackupOption, RevisionOption
 
 
@@ -22,6 +23,14 @@ def restore(
         str, typer.Argument(metavar="PREFIX", help="Restore the keys with this prefix.", parser=parse_key_argument)
     ],
     revision: RevisionOption = None,
+    before: Annotated[
+        str | None,
+        option_without_env(
+            "TIME",
+            "Read the keys as they were just before this date and time, which is local unless it has a UTC offset.",
+            "--before",
+        ),
+    ] = None,
     backup: BackupOption = None,
     identity: IdentityOption = None,
     exact: Annotated[bool, option_without_env(None, "Treat PREFIX as a single key.", "--exact")] = False,
@@ -42,6 +51,7 @@ def restore(
     \b
       danube-raft history /topics/ --prefix --summary
       danube-raft restore /topics/ --revision 4711
+      danube-raft restore /topics/ --before "2026-03-14 09:30"
       danube-raft restore /topics/ --from backup.snap --only-missing
 
     Works on a running cluster. Shows a preview and asks for confirmation. Keys created since that revision are deleted,
@@ -54,12 +64,17 @@ def restore(
 
     To replace a whole cluster with a backup, use `danube-raft node recover`.
     """
-    if revision is None and backup is None:
+    if revision is not None and before is not None:
+        raise typer.BadParameter("use --revision or --before, not both")
+    before_ms = None if before is None else parse_time_ms("--before", before)
+    if revision is None and before is None and backup is None:
         raise typer.BadParameter(
-            "specify the state to restore: --revision N (see `danube-raft history`) or --from BACKUP. To replace a "
-            "whole cluster, use `danube-raft node recover --from SNAPSHOT`"
+            "specify the state to restore: --revision N (see `danube-raft history`), --before TIME or --from BACKUP. "
+            "To replace a whole cluster, use `danube-raft node recover --from SNAPSHOT`"
         )
     from .procedure import RestoreOptions, run_restore
 
-    options = RestoreOptions(prefix, revision, backup, exact, only_missing, include_leased, dry_run, yes, identity)
+    options = RestoreOptions(
+        prefix, revision, backup, exact, only_missing, include_leased, dry_run, yes, identity, before_ms
+    )
     run_restore(settings, options)

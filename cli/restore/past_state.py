@@ -16,6 +16,7 @@ from ..options import option_without_env
 from ..output import fail, warn
 from ..progress import ProgressBar
 from ..snapshot_source import SOURCE_HELP, staged_input
+from .point_in_time import PointInTime, select_point_in_time
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
@@ -82,6 +83,19 @@ class Backup:
                 f"--revision {revision} {cause}: the backup retains revisions "
                 f"{max(1, history.oldest_revision)} to {history.revision}"
             )
+
+    def rewind_to(self, time_ms: int) -> PointInTime:
+        """Read the backup at the revision before this time from now on. Raises Rejected if it has none."""
+        from danube_raft.client.record import AuditRecord
+
+        audit = self._state_machine.audit
+        point_in_time = select_point_in_time(
+            time_ms,
+            audit.find_revisions_before(time_ms),
+            lambda revisions: {revision: AuditRecord(*row) for revision in revisions if (row := audit.find(revision))},
+        )
+        self.revision = point_in_time.revision
+        return point_in_time
 
     def records(self, prefix: str | bytes) -> Iterator[Record]:
         """Yield the records whose key starts with `prefix`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Container, Iterable, Iterator
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import NamedTuple
 
 from danube_raft.errors import Compacted, DanubeRaftError
@@ -18,10 +18,11 @@ from ..options import Settings
 from ..output import Format, fail, format_key, print_line, show_json, warn, warn_if_incomplete
 from ..progress import ProgressBar
 from . import preview
-from .checkpoint import Checkpoint
+from .checkpoint import Checkpoint, find_checkpoint_revision
 from .cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
 from .past_state import Backup, explain_revision_errors
 from .plan import KeyVersion, LeaseRule, RestorePlan, SkipReason, build_plan
+from .point_in_time import PointInTime, select_point_in_time
 from .undo import find_undo_obstacles
 
 
@@ -37,12 +38,15 @@ class RestoreOptions(NamedTuple):
     dry_run: bool
     yes: bool
     identity_file: str | None = None
+    before_ms: int | None = None
 
 
 class RestoreSource(NamedTuple):
     """The state to restore. A backup needs no checkpoint."""
 
     versions: list[KeyVersion]
+    revision: int
+    point_in_time: PointInTime | None
     is_same_cluster: bool = True
     checkpoint: Checkpoint | None = None
     unsupported_keys: Container[bytes] = ()
@@ -59,14 +63,23 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
             source = _read_source(scope, options)
             plan = _plan_restore(scope, source, options)
         undo_obstacles = find_undo_obstacles(plan, scope.history_limits(), scope.max_request_bytes)
+        point = source.point_in_time
+        time_fields = {"revision": point.revision, "latest_revision": point.latest_revision} if point else {}
         if options.dry_run and is_json:
-            show_json(preview.plan_to_json(plan, undo_obstacles))
+            show_json(preview.plan_to_json(plan, undo_obstacles) | time_fields)
         else:
-            for text in preview.format_plan_lines(plan, undo_obstacles, list_all_keys=options.dry_run):
+            plan_lines = preview.format_plan_lines(plan, undo_obstacles, list_all_keys=options.dry_run)
+            for text in chain(point.format_lines() if point else (), plan_lines):
                 print(text, file=sys.stderr if is_json else sys.stdout)
             sys.stdout.flush()
         if options.dry_run:
             return
+        if options.yes and point and point.is_ambiguous:
+            fail(
+                "nothing was restored, because a clock jump makes --before ambiguous: confirm the preview without "
+                f"--yes, or use --revision {point.revision} or --revision {point.latest_revision}",
+                FAILED,
+            )
         tally = RestoreTally()
         if plan.changes or plan.counters:
             if not options.yes:
@@ -75,7 +88,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
     if source.checkpoint is not None and not tally.failure_count:
         source.checkpoint.delete()
     if is_json:
-        show_json(preview.restore_result_to_json(plan, tally))
+        show_json(preview.restore_result_to_json(plan, tally) | time_fields)
     else:
         for text in preview.format_result_lines(plan, tally):
             print_line(text)
@@ -92,25 +105,34 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
         backup = Backup(options.backup, options.revision, options.identity_file)
         if backup.cluster_id != cluster_id:
             warn("the backup is from another cluster, or from this cluster before a recovery or migration")
+        point = None if options.before_ms is None else backup.rewind_to(options.before_ms)
         return RestoreSource(
             list(_read_key_versions_from_backup(backup, scope)),
+            backup.revision,
+            point,
             backup.cluster_id == cluster_id,
             unsupported_keys=backup.unsupported_keys,
         )
-    assert options.revision is not None
-    checkpoint = Checkpoint(cluster_id, key_bytes(scope.prefix), scope.exact, options.revision)
-    with explain_revision_errors(options.revision):
+    point = None if options.before_ms is None else _find_point_in_time(scope, options.before_ms)
+    revision = point.revision if point else options.revision
+    assert revision is not None
+    checkpoint = Checkpoint(cluster_id, key_bytes(scope.prefix), scope.exact, revision, options.before_ms)
+    with explain_revision_errors(revision):
         try:
-            with ProgressBar(f"reading revision {options.revision}", unit="keys") as progress:
-                versions, is_legacy_checkpoint = (
-                    list(_with_progress(scope.versions_at(options.revision), progress)),
-                    False,
-                )
+            with ProgressBar(f"reading revision {revision}", unit="keys") as progress:
+                versions, is_legacy_checkpoint = list(_with_progress(scope.versions_at(revision), progress)), False
         except Compacted:
             if (saved_checkpoint := checkpoint.load()) is None:
                 raise
             versions, is_legacy_checkpoint = saved_checkpoint
-    return RestoreSource(versions, checkpoint=checkpoint, is_legacy_checkpoint=is_legacy_checkpoint)
+    return RestoreSource(versions, revision, point, checkpoint=checkpoint, is_legacy_checkpoint=is_legacy_checkpoint)
+
+
+def _find_point_in_time(scope: RestoreScope, time_ms: int) -> PointInTime:
+    if revision := find_checkpoint_revision(scope.status["cluster_id"], key_bytes(scope.prefix), scope.exact, time_ms):
+        return PointInTime(time_ms, revision, revision, {})
+    crossings = scope.store.revisions_before(time_ms, consistency="linearizable")
+    return select_point_in_time(time_ms, crossings, scope.store.audit)
 
 
 def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Iterator[KeyVersion]:
@@ -121,7 +143,7 @@ def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Itera
 
 def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOptions) -> RestorePlan:
     if not source.versions and not scope.exact:
-        source_text = "in the backup" if options.backup else f"at revision {options.revision}"
+        source_text = "in the backup" if options.backup else f"at revision {source.revision}"
         warn(f"no key starts with {format_key(scope.prefix)} {source_text}")
     has_leases = any(version.lease for version in source.versions)
     alive_leases = scope.alive_leases() if has_leases else ()

@@ -9,6 +9,7 @@ import shlex
 import stat
 import sys
 from itertools import count, islice
+from unittest.mock import ANY
 
 import msgpack
 import pytest
@@ -403,6 +404,10 @@ def test_exported_revision_can_be_imported(run_live, store, prefix, tmp_path):
             ("export", "--from", str(etcd_files.FILES.parents[2] / "data/0.2.0/surface.json")),
             "danube-raft import",
         ),
+        (("restore", "/a", "--before", "20260314"), "expected a date and time"),
+        (("restore", "/a", "--before", "2001-01-01 00:00"), "no retained revision"),
+        (("restore", "/a", "--before", "2001-01-01 00:00", "--revision", "1"), "not both"),
+        (("history", "/a", "--follow", "--limit", "1"), "cannot be combined"),
         (("history", "/a", "--from-revision", "999999999"), "is at revision"),
     ],
 )
@@ -423,9 +428,10 @@ def test_history_lists_puts_and_deletes(run_live, store, prefix):
         run_live("history", prefix, "--prefix", "--deletes", "--limit", "1").out == f"delete\t{first + 2}\t{prefix}ab\n"
     )
     lines = run_live("history", prefix, "--prefix", "--summary", "--from-revision", str(first + 1), "-o", "json").out
+    audit_fields = {"time_ms": ANY, "user": ANY, "host": "127.0.0.1", "cause": "request"}
     assert list(map(json.loads, lines.splitlines())) == [
-        {"revision": first + 1, "puts": 2, "deletes": 0, "first_key": prefix + "a"},
-        {"revision": first + 2, "puts": 0, "deletes": 2, "first_key": prefix + "a"},
+        {"revision": first + 1, "puts": 2, "deletes": 0, "first_key": prefix + "a"} | audit_fields,
+        {"revision": first + 2, "puts": 0, "deletes": 2, "first_key": prefix + "a"} | audit_fields,
     ]
     result = run_live("history", prefix)
     assert (result.code, result.out, "use --prefix" in result.err) == (0, "", True)

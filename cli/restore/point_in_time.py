@@ -1,0 +1,72 @@
+"""Selects the revision for `restore --before TIME`. No I/O.
+
+Revisions carry the leader's wall clock, which can jump, also at a failover. Their times may then cross TIME repeatedly:
+
+    revision    5      6      7      8
+    time      09:58  10:01  09:59  10:02        TIME = 10:00
+                ^ earliest    ^ latest
+
+The earliest crossing is selected, because it alone undoes every change that is dated TIME or later. It may undo more
+than the user intends, so the preview names both, and `--yes` cannot confirm the choice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from ..timestamps import format_time
+
+if TYPE_CHECKING:
+    from danube_raft.client.record import AuditRecord
+
+
+class PointInTime(NamedTuple):
+    """The revision that a time selects."""
+
+    time_ms: int
+    revision: int
+    latest_revision: int
+    """The last revision that is dated before the time. It exceeds `revision` only after a clock jump."""
+    audit_records: Mapping[int, AuditRecord]
+    """The records of `revision` and its successor, as far as they are known."""
+
+    @property
+    def is_ambiguous(self) -> bool:
+        """Whether the clock has jumped across the time."""
+        return self.latest_revision > self.revision
+
+    def format_lines(self) -> Iterator[str]:
+        """The first lines of the preview."""
+        time_text = format_time(self.time_ms)
+        yield f"the state before {time_text} is revision {self.revision}"
+        for revision, record in sorted(self.audit_records.items()):
+            yield f"  revision {revision} was written at {format_time(record.time_ms)}"
+        if self.is_ambiguous:
+            yield (
+                f"warning: the cluster's clock has jumped, and revision {self.latest_revision} is also dated before "
+                f"{time_text}. To keep the changes up to that revision, use --revision {self.latest_revision}"
+            )
+
+
+def select_point_in_time(
+    time_ms: int,
+    crossings: tuple[int | None, int | None],
+    read_records: Callable[[list[int]], Mapping[int, AuditRecord]],
+) -> PointInTime:
+    """Select from the earliest and the latest crossing. Raises Rejected if the earliest is not retained."""
+    from danube_raft.errors import Rejected
+
+    earliest, latest = crossings
+    problem = f"cannot find the state before {format_time(time_ms)}"
+    if latest is None:
+        raise Rejected(
+            f"{problem}: no retained revision is known to be that old. Use --revision N, or read the keys from an "
+            "earlier backup with --from BACKUP"
+        )
+    if earliest is None:
+        raise Rejected(
+            f"{problem}: the cluster's clock has jumped, and the oldest known time is later. To restore the last "
+            f"revision that is dated earlier, use --revision {latest}"
+        )
+    return PointInTime(time_ms, earliest, latest, read_records([earliest, earliest + 1]))
