@@ -9,6 +9,7 @@ import {
   formatTimestamp,
   plural,
   preview,
+  renderAuthor,
   renderInlineCode,
 } from "./format.js";
 import {hex, keyLink, keysHref, leaseLink, parentFolder} from "./route.js";
@@ -121,20 +122,22 @@ export const stopWatching = () => stream?.close();
 
 export function watchChanges(id) {
   const events = [];
-  let total = 0;
+  let total = 0,
+    isSampled = false;
   const setStatus = (kind, text) => setChildren($("following"), span(kind, renderInlineCode(text)));
   // Build only the new rows, because rebuilding all rows several times a second is too slow on a phone.
   const renderEvents = () => {
     const newTable = table(
       [
-        ["Received", "short bare", event => event.receivedAt],
+        ["Time", "short bare", event => (event.time_ms ? formatTimestamp(event.time_ms) : span("faint", "unknown"))],
         ["Revision", "short", event => String(event.mod_revision)],
         ["Change", "bare", event => span(event.kind === "put" ? "ok" : "problem", event.kind)],
+        ["By", "bare", renderAuthor],
         ["Key", "wide", event => keyLink(event.key)],
         ["Value", "wide", event => event.kind === "put" && preview(event.value)],
       ],
       events.splice(0),
-      "No changes yet.",
+      "No retained changes.",
     );
     const rows = $("events").querySelector("tbody");
     if (!rows) return setChildren($("events"), newTable);
@@ -143,29 +146,23 @@ export function watchChanges(id) {
   };
   setChildren($("events"));
   setStatus("", "Connecting…");
-  renderEvents();
   stream = new EventSource(`changes?prefix_id=${id}`);
   stream.onerror = () => setStatus("problem", "`danube-raft ui` is not responding.");
   stream.onmessage = message => {
-    const batch = JSON.parse(message.data),
-      receivedAt = new Date().toLocaleTimeString("sv");
+    const batch = JSON.parse(message.data);
     if (batch.error != null) {
       stream.close();
       return setStatus("problem", batch.error);
     }
     total += batch.count;
-    events.unshift(...batch.events.map(event => ({...event, receivedAt})).reverse());
+    isSampled ||= total > MAX_EVENTS || batch.count > batch.events.length;
+    events.unshift(...batch.events.reverse());
     events.length = Math.min(events.length, MAX_EVENTS);
     if (!batch.is_connected)
       setStatus("warning", "Disconnected from the cluster. The watch resumes when a node is available.");
-    else
-      setStatus(
-        "",
-        `${plural(total, "change")} so far` + (total > MAX_EVENTS ? "; only some of the latest are listed." : "."),
-      );
+    else setStatus("", `${plural(total, "new change")} so far` + (isSampled ? "; only some are listed." : "."));
     // Do not update the table while it has focus, so that a keyboard user can reach a link.
-    if (events.length && $("pause").ariaPressed !== "true" && !$("events").contains(document.activeElement))
-      renderEvents();
+    if ($("pause").ariaPressed !== "true" && !$("events").contains(document.activeElement)) renderEvents();
   };
   $("pause").onclick = () => {
     const isPaused = $("pause").ariaPressed !== "true";

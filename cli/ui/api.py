@@ -9,7 +9,6 @@ from __future__ import annotations
 import base64
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -40,6 +39,7 @@ from ..migrate.dump_format import Dump
 from ..options import parse_duration_ms
 from ..output import format_key
 from . import dump_file, folder_delete
+from .changes import stream_changes
 from .fields import Query, key_field, key_json, parse_number, record_json
 from .leases import list_leases
 from .search import search_page
@@ -59,11 +59,6 @@ MAX_LISTED_WAITERS = 10
 """The most waiters that are named for one lock."""
 MAX_PREVIEW_BYTES = 2_000
 """The length at which a value in a list is truncated."""
-BATCH_INTERVAL_S = 0.5
-MAX_BATCH_EVENTS = 25
-"""The most events sent per BATCH_INTERVAL_S. A larger batch is reduced to its latest events and a total count."""
-KEEP_ALIVE_INTERVAL_S = 5.0
-"""A stream sends a message at least this often, so that the server notices a closed browser tab."""
 _KEY_EXISTS_MESSAGE = "this key already exists"
 
 
@@ -450,27 +445,10 @@ class UiApi:
             )
 
     def changes(self, query: Query, last_event_id: str) -> Iterator[tuple[int, dict[str, Any]]]:
-        """Yield (revision, batch) for the changes below `prefix` after `last_event_id`, or from now if it is empty."""
+        """Yield (revision, batch) for the changes below `prefix`. A browser that reconnects sends `last_event_id`."""
         prefix = key_field(query, "prefix")
-        from_revision = parse_number(last_event_id) + 1 if parse_number(last_event_id) else None
-        with self._store.watch(
-            self._readable_prefixes(prefix) or [to_key(prefix)], from_revision=from_revision
-        ) as watch:
-            sent_at = 0.0
-            while not watch.closed:
-                newest_events: deque[Any] = deque(maxlen=MAX_BATCH_EVENTS)
-                event_count, deadline = 0, time.monotonic() + BATCH_INTERVAL_S
-                while (remaining_s := deadline - time.monotonic()) > 0 and not watch.closed:
-                    events = watch.changes(max(1, round(1_000 * remaining_s)))
-                    newest_events += events
-                    event_count += len(events)
-                if event_count or time.monotonic() - sent_at > KEEP_ALIVE_INTERVAL_S:
-                    sent_at = time.monotonic()
-                    events_json = [
-                        {"kind": event.kind, **record_json(event.record, MAX_PREVIEW_BYTES // 10)}
-                        for event in newest_events
-                    ]
-                    yield watch.revision, {"events": events_json, "count": event_count, "is_connected": watch.connected}
+        prefixes = self._readable_prefixes(prefix) or [to_key(prefix)]
+        return stream_changes(self._store, prefixes, parse_number(last_event_id))
 
 
 def _entries_json(entries: Mapping[bytes, int | None]) -> list[dict[str, Any]]:

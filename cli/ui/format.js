@@ -24,6 +24,15 @@ export function formatDuration(ms) {
   return `${formatCount(ms / unitMs)} ${unit}`;
 }
 export const formatTimestamp = ms => (ms ? new Date(ms).toLocaleString("sv") : "at an unknown time");
+// The user, host and cause of a change, as far as they are known and visible. A plain request needs no label.
+export const renderAuthor = ({user, host, cause}) =>
+  [
+    cause && cause !== "request" && span("warning", `lease ${cause}`),
+    user && span("data", user),
+    host && span("data faint", host),
+  ]
+    .filter(Boolean)
+    .flatMap((part, index) => (index ? [" ", part] : part));
 // Renders text between backticks as code.
 export const renderInlineCode = text => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
 export const errorMessage = error => paragraph("problem", renderInlineCode(error.message));

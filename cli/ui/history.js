@@ -3,13 +3,14 @@
 import {decodeBase64, hexRow} from "./binary.js";
 import {align} from "./diff.js";
 import {button, callApi, h, paragraph, setChildren, span} from "./dom.js";
-import {errorMessage, formatBytes, formatCount, plural} from "./format.js";
+import {errorMessage, formatBytes, formatCount, formatTimestamp, plural, renderAuthor} from "./format.js";
 import {formatJson, isJson} from "./layout.js";
 
 const CONTEXT_LINES = 3,
   CONTEXT_CHARACTERS = 120,
   ROWS_PER_STEP = 500;
 const TRUNCATION_NOTES = {limit: "Older versions are not listed.", compacted: "Older versions were compacted."};
+const DELETE_LABELS = {expiry: "lease expired", revocation: "lease revoked"};
 const EMPTY_VALUE = {text: "", encoding: "text"};
 
 // Both values as lines: hex rows if one is binary, and formatted JSON unless the formatting would hide the only
@@ -131,6 +132,7 @@ export async function historyView(key, restore) {
   let latestChoice = null;
   const show = async (index, baseIndex = index + 1) => {
     const version = versions[index],
+      author = renderAuthor(version),
       choice = (latestChoice = {});
     buttons.forEach((each, position) => (each.ariaCurrent = position === index ? "true" : null));
     const diff = await Promise.all([versions[baseIndex], version].map(fetchValue)).then(
@@ -161,6 +163,11 @@ export async function historyView(key, restore) {
             class: "first end",
           }),
       ),
+      paragraph(
+        "author",
+        `${version.kind === "put" ? "Written" : "Deleted"} ${formatTimestamp(version.time_ms)}`,
+        author.length > 0 && [" by ", author],
+      ),
       diff.element,
     );
     if (hadFocus) base.focus();
@@ -175,7 +182,8 @@ export async function historyView(key, restore) {
               (position ? `version ${formatCount(version.version)}` : "current") +
                 ` · ${formatBytes(version.value.bytes)}`,
             )
-          : span("problem", "deleted"),
+          : span("problem", DELETE_LABELS[version.cause] ?? "deleted"),
+        version.time_ms > 0 && span("faint", formatTimestamp(version.time_ms)),
         version.kind === "put" && span("data faint", version.value.encoding === "text" ? version.value.text : "binary"),
       ],
       () => show(position),

@@ -20,6 +20,7 @@ from danube_raft.client.record import DELETE, PUT, Record
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import Compacted, InvalidArgument
 
+from ..commands.audit_records import audit_to_json, read_audit_records
 from ..commands.key_history import retained_changes
 from .fields import key_json, record_json
 from .search import key_contains_text
@@ -55,8 +56,9 @@ def list_versions(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
     if oldest_record is not None:
         versions.append(_version_json(PUT, oldest_record, revision))
     is_history_complete = not versions or (versions[-1]["kind"] == PUT and versions[-1]["version"] == 1)
+    records = read_audit_records(store, [version["mod_revision"] for version in versions])
     return {
-        "versions": versions,
+        "versions": [version | audit_to_json(records.get(version["mod_revision"])) for version in versions],
         "ends": "limit" if change_count > MAX_VERSIONS else "" if is_history_complete else "compacted",
     }
 

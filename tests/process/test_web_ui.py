@@ -1,6 +1,7 @@
 """The web UI in a real browser, against a real cluster with authentication enabled."""
 
 import os
+import re
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
@@ -76,9 +77,14 @@ def check_as_admin(page, cluster, store):
     assert store.get("/topics/orders", consistency="linearizable").value == 3
     page.get_by_role("button", name="History").press("Enter")
     expect(page.locator(".versions .data")).to_have_text(["3", "2", f'"{MARKUP}"'])
+    expect(page.locator(".author")).to_contain_text("by admin 127.0.0.1")
 
     follow_links(page, "Changes")
-    expect(page.locator("#following")).to_contain_text("0 changes so far")
+    expect(page.locator("#following")).to_contain_text("0 new changes so far")
+    expect(page.locator("#events tbody tr").first).to_contain_text(re.compile(r":\d+putadmin 127.0.0.1/topics/orders3"))
+    page.get_by_label("Watch prefix").fill("/news/")
+    page.keyboard.press("Enter")
+    expect(page.locator("#events")).to_have_text("No retained changes.")
     store.put(f"/news/{MARKUP}", MARKUP)
     expect(page.locator("#events")).to_contain_text(f"/news/{MARKUP}")
     store.delete(f"/news/{MARKUP}")
@@ -110,6 +116,10 @@ def check_as_viewer(page):
     assert page.evaluate("() => getComputedStyle(document.body).backgroundColor") == "rgb(17, 22, 28)"
     follow_links(page, "Load")
     expect(page.locator("#usage")).to_contain_text("Only admins")
+    follow_links(page, "Changes")
+    expect(page.locator("#events")).to_contain_text("/topics/deleted")
+    expect(page.locator("#events")).not_to_contain_text(re.compile(r"secret|admin|127\.0|unknown"))
+    assert fits_viewport(page)
     follow_links(page, "Leases")
     expect(page.locator("#leases")).to_have_text("You have no permission to list leases.")
     follow_links(page, "Keys", "/topics/")

@@ -195,6 +195,22 @@ def test_change_stream_resumes_after_last_event_id(api, store):
     ]
 
 
+@pytest.mark.parametrize("limit", [1, 3, 100])
+def test_change_stream_opens_with_newest_retained_changes(api, store, monkeypatch, limit):
+    monkeypatch.setattr("danube_raft_cli.ui.changes.MAX_PAST_EVENTS", limit)
+    prefix, revisions = f"/ui/past{limit}/", []
+    for other_count in range(5):
+        revisions.append(store.put(prefix + "a", b"1").revision)
+        for _ in range(other_count):
+            store.put("/ui/other", b"1")
+    with closing(api.changes({"prefix": prefix}, "")) as stream:
+        events = next(stream)[1]["events"]
+        revisions = [*revisions[-limit:], store.put(prefix + "b", b"2").revision]
+        events += next(batch["events"] for _, batch in stream if batch["count"])
+    assert [event["mod_revision"] for event in events] == revisions
+    assert {(event["host"], event["cause"]) for event in events} == {("127.0.0.1", "request")}
+
+
 def search_all(api, **query):
     """The keys that a search finds, and its pages."""
     pages = [api.search(query)]
