@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from playwright.sync_api import expect
 
+from danube_raft.wire import features
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.host.browser import launch_browser
 from tests.support.nodes.real_cluster import RealCluster
@@ -159,6 +160,7 @@ def test_web_ui_works_for_mobile_viewer_and_keyboard_admin(tmp_path, monkeypatch
         cluster.store(1) as store,
         launch_browser() as browser,
     ):
+        until(lambda: store.status()["feature_level"] >= features.AUDIT, "the feature level")
         for key, value in (
             (f"/topics/{MARKUP}", MARKUP),
             ("/topics/orders", MARKUP),

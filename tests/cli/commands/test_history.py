@@ -10,6 +10,7 @@ import pytest
 from danube_raft import Key, MetadataStore, when
 from danube_raft.client.record import AuditRecord
 from danube_raft.errors import NoConnection, NoLeader, Timeout
+from danube_raft.wire import features
 from danube_raft_cli.commands import history_stream
 from danube_raft_cli.commands.audit_records import format_audit_cells, read_audit_records
 from danube_raft_cli.timestamps import format_time
@@ -45,7 +46,7 @@ def follow(run_live, monkeypatch):
 def test_only_tables_and_json_show_time_host_and_cause(run_live, store):
     store.put("/cause", 1, lease=(lease := store.lease_grant(600_000)))
     store.lease_revoke(lease)
-    store.put("/cause", 2, ttl_ms=1)
+    store.put_with_ttl("/cause", 2, ttl_ms=1)
     until(lambda: store.get("/cause") is None, "the expiry")
     lines = [json.loads(line) for line in run_live("history", "/cause", "-o", "json").out.splitlines()]
     assert [line["cause"] for line in lines] == ["request", "revocation", "request", "expiry"]
@@ -125,6 +126,7 @@ def test_follow_never_prints_a_compacted_record_as_unknown(follow, store, monkey
 @pytest.mark.nightly
 def test_follow_continues_across_failovers(spawn_cli, tmp_path):
     with RealCluster(tmp_path) as cluster, cluster.store(timeout_ms=60_000) as store:
+        until(lambda: store.status()["feature_level"] >= features.AUDIT, "the feature level")
         endpoints = ",".join(cluster.endpoints)
         process = spawn_cli("history", "", "--prefix", "--follow", "-o", "json", "--endpoints", endpoints)
         for node in cluster.nodes:
