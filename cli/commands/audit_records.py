@@ -21,13 +21,17 @@ MAX_LOOKUP_EVENTS = 500
 """A reader collects up to this many events for one lookup."""
 
 
-def read_audit_records(store: MetadataStore, revisions: Collection[int]) -> dict[int, AuditRecord]:
-    """The records of those revisions that have one. Needs a quorum only if the node lags behind the revisions."""
-    if not revisions:
-        return {}
+def read_audit_records(
+    store: MetadataStore, revisions: Collection[int], is_stale: bool = False
+) -> dict[int, AuditRecord]:
+    """The records of those revisions that have one. With `is_stale`, a lagging node may omit the newest records."""
+    # A record never changes, so only its absence can be outdated.
+    records = store.audit(revisions, consistency="stale")
+    if is_stale or records.keys() >= set(revisions):
+        return records
     # The revisions may come from a watch on another node, and a node reports future revisions as unknown.
     has_applied_all = store.revision(consistency="session") >= max(revisions)
-    return store.audit(revisions, consistency="session" if has_applied_all else "linearizable")
+    return records | store.audit(revisions, consistency="session" if has_applied_all else "linearizable")
 
 
 def audit_to_json(record: AuditRecord | None) -> dict[str, Any]:

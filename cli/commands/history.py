@@ -128,12 +128,17 @@ def history(
             consistency=consistency,
             on_compacted=compaction_revisions.append,
         )
+        is_stale = consistency is CopyConsistency.STALE
         if summary:
             summaries = deque(_summarize_revisions(events), limit)
-            printed_count = _show_summaries(list(_add_audit_records(store, summaries, output_format)), output_format)
+            printed_count = _show_summaries(
+                list(_add_audit_records(store, summaries, output_format, is_stale)), output_format
+            )
         else:
             listed_events = deque(events, limit) if limit else events
-            printed_count = _show_events(_add_audit_records(store, listed_events, output_format), output_format)
+            printed_count = _show_events(
+                _add_audit_records(store, listed_events, output_format, is_stale), output_format
+            )
         should_suggest_prefix = not printed_count and not prefix and store.get(key, consistency=consistency) is None
     if not printed_count:
         hint = "; for all keys that start with it, use --prefix" if should_suggest_prefix else ""
@@ -150,14 +155,14 @@ def _summarize_revisions(events: Iterable[Event]) -> Iterator[RevisionSummary]:
 
 
 def _add_audit_records(
-    store: MetadataStore, changes: Iterable[_Change], output_format: Format
+    store: MetadataStore, changes: Iterable[_Change], output_format: Format, is_stale: bool
 ) -> Iterator[tuple[_Change, AuditRecord | None]]:
     if output_format is Format.SIMPLE:
         yield from ((change, None) for change in changes)
         return
     unread_changes = iter(changes)
     while batch := list(islice(unread_changes, MAX_LOOKUP_EVENTS)):
-        records = read_audit_records(store, {change.revision for change in batch})
+        records = read_audit_records(store, {change.revision for change in batch}, is_stale)
         yield from ((change, records.get(change.revision)) for change in batch)
 
 

@@ -68,9 +68,9 @@ def test_cells_escape_names_and_mark_missing_fields():
 
 @pytest.mark.parametrize(("node_revision", "consistency"), [(6, "linearizable"), (7, "session")])
 def test_lookup_needs_a_quorum_only_if_the_node_lags(node_revision, consistency):
-    store = Mock(revision=Mock(return_value=node_revision))
-    read_audit_records(store, [5, 7])
-    store.audit.assert_called_once_with([5, 7], consistency=consistency)
+    store = Mock(revision=Mock(return_value=node_revision), audit=Mock(side_effect=[{5: "old"}, {7: "new"}]))
+    assert read_audit_records(store, [5, 7]) == {5: "old", 7: "new"}
+    store.audit.assert_called_with([5, 7], consistency=consistency)
 
 
 @pytest.mark.parametrize("seed", series(1, long=20))
