@@ -46,8 +46,10 @@ def read_state(store):
 def write_random_history(store, clock, rng):
     """Returns the retained revisions."""
     revisions, state = [], {}
-    for value in range(24):
-        clock.now_ms += rng.randint(-30, 10) if rng.random() < 0.2 else rng.choice((0, 1, 5, 9))
+    steps_ms = [rng.randint(-30, 10) if rng.random() < 0.2 else rng.choice((0, 1, 5, 9)) for _ in range(20)]
+    # The last steps give every seed an ambiguous time.
+    for value, step_ms in enumerate((*steps_ms, 1_000, -1, 5)):
+        clock.now_ms += step_ms
         key = f"/k/{rng.randrange(4)}"
         if key in state and rng.random() < 0.3:
             store.delete(key)
