@@ -4,8 +4,8 @@ A cluster key appears here only as the public key that the client ports derive f
 have the right keys, because its host may have missed a step of the rotation:
 
 - If two members accept different keys, the refresh fails. The order may differ, as it does during the switch.
-- While a member cannot be queried, the file loses a key only to make room for another, or if the operator's cluster key
-  file confirms that the key is retired.
+- While a member cannot be queried, the file loses a key only to make room for another, or if the key is retired. Either
+  the operator's cluster key file confirms that, or a node that reaches the leader has only the file's second key.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ def fetch_current_keys(
             raise ConfigInvalid(f"cannot refresh {file}: the node at {settings.endpoints} has no cluster key")
         node_keys = tuple(UserKey(z85.decode(port_key), file_keys[0].secret) for port_key in port_keys)
         merged_keys = _merge_keys(node_keys, file_keys)
-        members = store.members()
+        members: list[MemberStatus] = []
+        # The refresh needs no leader.
+        with suppress(DanubeRaftError):
+            members = store.members()
         if len(members) == 1:
             return node_keys
         results = map_concurrently(lambda member: _fetch_port_keys(settings, store, member, merged_keys), members)
@@ -55,9 +58,11 @@ def fetch_current_keys(
             f"cannot refresh {file}: the members have different cluster keys ({describe_keys(keys_by_name)}); "
             f"{ROLL_OUT_ADVICE}, then repeat this command"
         )
-    if unchecked_names := [name for name in names if name not in keys_by_name]:
+    if unchecked_names := [name for name in names or ["the other members"] if name not in keys_by_name]:
         warn(f"cannot check the cluster keys of {', '.join(unchecked_names)}: no response")
-        if merged_keys != node_keys and set(expected_keys) != set(node_keys):
+        is_leader_view = sum(member["match_index"] is not None for member in members) > 1
+        is_retired = set(expected_keys) == set(node_keys) or (is_leader_view and node_keys == tuple(file_keys[1:]))
+        if merged_keys != node_keys and not is_retired:
             warn(
                 f"{file} still trusts a cluster key that the responding members do not have. To remove it, repeat this "
                 "command when all members respond, or with --cluster-key-file"

@@ -5,6 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
+from danube_raft import MetadataStore
+from danube_raft.errors import Timeout
 from danube_raft.wire.credentials import public_key
 from tests.support.client.fake_node import MEMBER, FakeNode
 from tests.support.credentials.cluster_keys import ClusterKeys
@@ -32,7 +34,7 @@ def refresh(run, tmp_path):
     by_letter = {"o": keys.cluster, "n": keys.cluster._replace(secret=bytes(32))}
     step_by_text = {keys.write_admin(path, *map(by_letter.get, step)).read_text(): step for step in STEPS}
 
-    def call(file_step, member_steps, cluster_file_step=""):
+    def call(file_step, member_steps, cluster_file_step="", has_leader=False):
         keys.write_admin(path, *map(by_letter.get, file_step))
         keys.write(*map(by_letter.get, cluster_file_step))
         option = ("--cluster-key-file", str(keys.path)) if cluster_file_step else ()
@@ -40,6 +42,8 @@ def refresh(run, tmp_path):
             rows = []
             for number, step in enumerate(member_steps):
                 rows.append(MEMBER | {"client_addr": "", "raft_addr": f"member{number}", "reachable": bool(step)})
+                if number and not has_leader:
+                    rows[-1]["match_index"] = None
                 if step in STEPS:
                     secrets = [by_letter[letter].secret for letter in step]
                     node = stack.enter_context(Member(secrets=secrets, authorized_keys=[public_key(keys.admin)]))
@@ -71,6 +75,22 @@ def test_refresh_after_a_missed_step(refresh, file_step, member_steps, cluster_f
     assert (result.code, step) == (code, expected_step), result.err
     assert ("different cluster keys" in result.err) == bool(code)
     assert ("cannot check the cluster keys of member1" in result.err) == (UNAVAILABLE in member_steps)
+
+
+@pytest.mark.parametrize(("member_step", "expected_step"), [("n", "n"), ("o", "on")])
+def test_client_that_reaches_one_member_drops_only_the_old_key(refresh, member_step, expected_step):
+    result, step = refresh("on", [member_step, UNAVAILABLE, UNAVAILABLE], has_leader=True)
+    assert (result.code, step) == (0, expected_step)
+
+
+def test_refresh_adds_the_new_key_without_a_member_list(refresh, monkeypatch):
+    def time_out(_):
+        raise Timeout("timed out waiting for the leader to respond")
+
+    monkeypatch.setattr(MetadataStore, "members", time_out)
+    result, step = refresh("o", ["on"])
+    assert (result.code, step) == (0, "on")
+    assert "cannot check the cluster keys of the other members" in result.err
 
 
 @pytest.mark.parametrize("seed", series(4, long=100))
