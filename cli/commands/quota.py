@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from typing import Annotated
 
@@ -9,7 +10,7 @@ import typer
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..options import Settings, command_group, with_settings
-from ..output import Format, format_bytes, format_table, print_line, show_json, show_result, warn
+from ..output import Format, format_bytes, format_table, show_json, show_result, warn
 
 app = command_group(
     "quota",
@@ -60,7 +61,9 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
             )
             for size in prefixes
         ]
-        print_line("\n".join(["", *format_table(("PREFIX", "LIVE", "HISTORY", "LARGEST KEY"), rows)]))
+        sys.stdout.flush()
+        # Scripts parse stdout as a single result.
+        print("", *format_table(("PREFIX", "LIVE", "HISTORY", "LARGEST KEY"), rows), sep="\n", file=sys.stderr)
 
 
 @app.command("set")

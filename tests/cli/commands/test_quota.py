@@ -41,9 +41,9 @@ def test_lowered_quota_rejects_growth_and_survives_recovery(tmp_path, run):
         (finding,) = check_nodes(Surveyor(store, node.endpoint).collect())
         assert "100 % of the store is history" in finding.text
         assert "delete keys" not in finding.advice
-        assert run("quota", "show", *endpoint).out.splitlines()[:4] == [
-            "the store uses 1.9 MiB of 1.0 MiB",
-            "",
+        result = run("quota", "show", *endpoint)
+        assert result.out == "the store uses 1.9 MiB of 1.0 MiB\n"
+        assert result.err.splitlines()[1:3] == [
             "PREFIX  LIVE  HISTORY  LARGEST KEY",
             "/k0     0 B   488 KiB  /k0 (488 KiB)",
         ]
