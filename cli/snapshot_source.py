@@ -146,14 +146,9 @@ def _download(url: str, cleanup: ExitStack) -> tuple[str, Path]:
 
 
 def _find_latest_name(location: Location) -> str:
-    from danube_raft.backup.catalog import find_backups, stale_name_prefix
+    from danube_raft.backup.catalog import find_backups
 
-    files = location.list_files()
-    latest = select_latest(location, find_backups(files, time.time()))
-    for file in files:
-        if file.name.startswith(stale_name_prefix(latest.cluster_id)) and file.modified_at >= latest.started_at:
-            warn(f"skipped {file.name!r}, which was saved later with --consistency stale: to read it, specify its name")
-    name = latest.name
+    name = select_latest(location, find_backups(location.list_files(), time.time())).name
     print(escape_controls(f"reading the latest backup, {location.address(name)}"), file=sys.stderr)
     return name
 

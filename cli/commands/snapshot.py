@@ -70,7 +70,7 @@ def save(
     from danube_raft.backup.encryption import parse_recipient, read_recipients
 
     from ..stream import is_stdout
-    from .snapshot_target import save_to_target
+    from .snapshot_target import UNCOMPARED_SNAPSHOT_WARNING, save_to_target
 
     wait_ms = parse_duration_ms("--wait", wait)
     recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
@@ -82,10 +82,7 @@ def save(
             file, recipients, lambda path: _save_with_failover(settings, path, wait_ms, consistency), is_stale=is_stale
         )
     if is_stale and is_backup_name(Path(file).name):
-        warn(
-            "this file counts as the latest backup in its location, although an earlier backup may contain more "
-            "writes: compare them with `danube-raft snapshot status` before you recover"
-        )
+        warn(UNCOMPARED_SNAPSHOT_WARNING)
     fields = meta._asdict() | {"file": address, "endpoint": endpoint, "sha256": meta.sha256.hex()}
     fields = {key: fields[key] for key in ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")}
     with stdout_redirect:

@@ -3,9 +3,6 @@
 An unencrypted snapshot for a file or a stream is downloaded straight to that target. Any other snapshot is downloaded
 into a temporary file, and then stored and verified like a scheduled backup. The target is checked first, so that no
 node takes a snapshot in vain.
-
-A stale snapshot may come from a node that lags. It is named like a backup only if it has more log entries than the
-latest backup, because it would otherwise hide that backup from a recovery, and postpone the next scheduled backup.
 """
 
 from __future__ import annotations
@@ -20,7 +17,7 @@ from typing import NamedTuple
 
 import typer
 
-from danube_raft.backup.catalog import ENCRYPTED_SUFFIX, backup_name, find_backups, stale_name, unfinished_name
+from danube_raft.backup.catalog import ENCRYPTED_SUFFIX, backup_name, find_backups, unfinished_name
 from danube_raft.backup.encryption import AgeKey
 from danube_raft.backup.location import BackupDirectory, Location
 from danube_raft.backup.s3 import S3Prefix, split_object_url
@@ -28,14 +25,18 @@ from danube_raft.backup.transfer import read_snapshot_chunks, store_verified
 from danube_raft.config.values import is_url
 from danube_raft.errors import DanubeRaftError
 from danube_raft.storage.files import convert_os_errors, is_directory
-from danube_raft.storage.snapshot_file import SUFFIX, SnapshotMeta, verify
+from danube_raft.storage.snapshot_file import SUFFIX, SnapshotMeta
 
 from ..output import warn
 from ..progress import ProgressBar
-from ..snapshot_source import staged_input
 from ..stream import DESCRIPTOR_DIRECTORY, STDIO_PATH, move_to_memory_if_disk_is_full, staged_output, temporary_file
+from .snapshot_date import date_stale_snapshot
 from .snapshot_download import check_writable
 
+UNCOMPARED_SNAPSHOT_WARNING = (
+    "this file counts as the latest backup in its location, although an earlier backup may contain more writes: "
+    "compare them with `danube-raft snapshot status` before you recover"
+)
 _OBJECT_SUFFIXES = (SUFFIX, ENCRYPTED_SUFFIX)
 """A URL with one of these endings names an object. Any other URL is a prefix."""
 
@@ -75,9 +76,11 @@ def save_to_target(
             _wait_for_unused_name(location)
         started_at, snapshot_path = time.time(), cleanup.enter_context(temporary_file())
         endpoint, meta = download(snapshot_path)
-        if not name and is_stale and (objection := _compare_with_latest_backup(location, meta)):
-            name = stale_name(meta.cluster_id, meta.index, is_encrypted=bool(recipients))
-            warn(f"{name} does not become the latest backup, because {objection}. To read it, specify it by name")
+        if not name and is_stale:
+            date = date_stale_snapshot(location, snapshot_path, meta, started_at)
+            if date is None:
+                warn(UNCOMPARED_SNAPSHOT_WARNING)
+            started_at = date or started_at
         name = name or backup_name(meta.cluster_id, started_at, is_encrypted=bool(recipients))
         with (
             ProgressBar("storing and verifying the backup"),
@@ -92,20 +95,6 @@ def save_to_target(
                 "delete the file, and pass --recipients-file"
             )
         return SavedBackup(address, endpoint, meta, checksum.sha256 if recipients else None)
-
-
-def _compare_with_latest_backup(location: Location, meta: SnapshotMeta) -> str:
-    """Return why a stale snapshot must not become the latest backup of its cluster, or an empty string."""
-    try:
-        if not (backups := find_backups(location.list_files(), time.time(), meta.cluster_id)):
-            return ""
-        latest = backups[-1]
-        if latest.is_encrypted:
-            return f"it cannot be compared with the encrypted {latest.name}"
-        with staged_input(location.address(latest.name)) as path:
-            return "" if meta.index > verify(path).index else f"{latest.name} already contains all its writes"
-    except (DanubeRaftError, OSError, typer.BadParameter) as error:
-        return f"it cannot be compared with the other backups: {error}"
 
 
 def _encrypt_for_stream(snapshot_path: Path, meta: SnapshotMeta, recipients: Sequence[AgeKey], path: Path) -> str:

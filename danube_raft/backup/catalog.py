@@ -3,7 +3,6 @@
     danube-raft-7942729223882547-20261225T191109Z.snap        cluster ID, start time in UTC
     danube-raft-7942729223882547-20261225T191109Z.snap.age    encrypted
     danube-raft-7942729223882547-node-1165865079724141.tmp    unfinished
-    danube-raft-7942729223882547-stale-5120.snap              log index; not a backup, because it may be outdated
 
 A backup that is dated in the future was named by a wrong clock, so its age is unknown. It ranks below all other
 backups: it is not the latest, and retention deletes it first. It is not deleted outright, because the wrong clock may
@@ -51,16 +50,6 @@ def backup_name(cluster_id: int, started_at: float, is_encrypted: bool = False) 
     """Return the file name of a backup that started at the Unix time `started_at`."""
     name = f"{NAME_PREFIX}{cluster_id}-{time.strftime(_TIME_FORMAT, time.gmtime(started_at))}{SUFFIX}"
     return name + ENCRYPTED_SUFFIX if is_encrypted else name
-
-
-def stale_name(cluster_id: int, entry_index: int, is_encrypted: bool) -> str:
-    """Return the file name of a snapshot that must not become the latest backup. No release lists or deletes it."""
-    return f"{stale_name_prefix(cluster_id)}{entry_index}{SUFFIX}{ENCRYPTED_SUFFIX if is_encrypted else ''}"
-
-
-def stale_name_prefix(cluster_id: int) -> str:
-    """Return the start of every `stale_name` of a cluster."""
-    return f"{NAME_PREFIX}{cluster_id}-stale-"
 
 
 def is_backup_name(name: str) -> bool:

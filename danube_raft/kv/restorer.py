@@ -96,6 +96,14 @@ def read_header(chunks: Iterable[bytes]) -> SnapshotHeader:
         raise Corrupt(f"the snapshot has an invalid header: {error}") from error
 
 
+def read_wall_ms(chunks: Iterable[bytes]) -> int:
+    """Return the time of the last entry, or 0 if it is unknown, without building the state. Raises like `restore`."""
+    objects = decode_objects(chunks)
+    next(objects, None)
+    items = [item for (section, block), _ in objects if section == CLUSTER_SECTION for item in block]
+    return ClusterSection(*items[: len(ClusterSection._fields)]).wall_ms if items else 0
+
+
 def decode_objects(chunks: Iterable[bytes]) -> Iterator[tuple[Any, int]]:
     """Yield the header and each block, with the offset of its end. Raises Corrupt or NewerFormat."""
     nonempty_chunks = (chunk for chunk in chunks if chunk)

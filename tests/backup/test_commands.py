@@ -16,10 +16,12 @@ import psutil
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft.backup.catalog import backup_name
+from danube_raft.backup.catalog import backup_name, find_backups
 from danube_raft.backup.encryption import encrypt, read_recipients
+from danube_raft.backup.location import BackupDirectory
 from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.supervisor import backup_worker
 from danube_raft.storage.snapshot_file import verify
 from danube_raft_cli.commands.snapshot_target import save_to_target
@@ -27,7 +29,7 @@ from danube_raft_cli.main import main
 from danube_raft_cli.snapshot_source import staged_input
 from tests.support.backup.s3_server import ACCESS_KEY_ID, BUCKET, LIMITED_ACCESS_KEY_ID, SECRET
 from tests.support.nodes.real_node import RealNode, embedded_node, until
-from tests.support.storage.saved_snapshots import OLD_CLUSTER, save_snapshot
+from tests.support.storage.saved_snapshots import OLD_CLUSTER, old_machine, save_snapshot
 
 pytestmark = pytest.mark.slow
 
@@ -139,30 +141,41 @@ def test_identity_for_unencrypted_backup_prints_warning(key_files, tmp_path, cap
         assert "is not encrypted, so --identity was not used" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize("latest", ["missing", "older", "equal", "newer", "encrypted", "corrupt"])
-def test_stale_snapshot_is_the_latest_backup_only_if_newer(run, tmp_path, capfd, latest):
-    snapshot, directory = save_snapshot(tmp_path), tmp_path / "backups"
+@pytest.mark.parametrize("lead", [-1, 0, 1])
+@pytest.mark.parametrize("latest", ["readable", "encrypted", "corrupt"])
+def test_stale_snapshot_ranks_below_a_more_recent_backup(tmp_path, capfd, latest, lead):
+    """The snapshot is `lead` entries and seconds ahead of the latest backup."""
+    machine, directory = old_machine(), tmp_path / "backups"
+    machine.set_feature_level(FEATURE_LEVEL)
     directory.mkdir()
-    meta, backup = verify(snapshot), directory / backup_name(OLD_CLUSTER, 0, latest == "encrypted")
-    if latest != "missing":
-        backup.write_bytes(snapshot.read_bytes()[: -1 if latest == "corrupt" else None])
+    content = save_snapshot(tmp_path, machine).read_bytes()[: -1 if latest == "corrupt" else None]
+    names = [backup_name(OLD_CLUSTER, date, latest == "encrypted") for date in (999, 1_000)]
+    for name in names:
+        (directory / name).write_bytes(content)
+    machine.applied_index += lead
 
     def download(path):
-        path.write_bytes(snapshot.read_bytes())
-        return "", meta._replace(index=meta.index + {"equal": 0, "newer": -1}.get(latest, 1))
+        path.write_bytes(save_snapshot(tmp_path, machine).read_bytes())
+        return "", verify(path)
 
-    saved, is_latest = save_to_target(str(directory), [], download, is_stale=True), latest in ("missing", "older")
+    def save(wall_ms):
+        machine.wall_ms = wall_ms
+        return Path(save_to_target(str(directory), [], download, is_stale=True).address)
+
+    saved, is_latest = save((1_000 + lead) * 1_000), lead > 0 or (lead, latest) == (0, "readable")
     assert ("does not become the latest backup" not in capfd.readouterr().err) == is_latest
-    assert verify(Path(saved.address)) == meta
-    assert run("snapshot", "list", directory, "--latest") == f"{saved.address if is_latest else backup}\n"
-    with staged_input(str(directory)):
-        assert ("saved later with --consistency stale" not in capfd.readouterr().err) == is_latest
+    ranking = [backup.name for backup in find_backups(BackupDirectory(directory).list_files(), time.time())]
+    assert ranking == ([*names, saved.name] if is_latest else [saved.name, *names])
+    saved.unlink()
+    save(0)
+    assert ("may contain more writes" in capfd.readouterr().err) == (latest != "readable")
 
 
-def test_stale_save_does_not_hide_an_encrypted_backup(run, endpoints, key_files, tmp_path):
-    run("snapshot", "save", tmp_path, "--recipients-file", key_files[0], *endpoints)
-    assert "-stale-" in run("snapshot", "save", tmp_path, "--consistency", "stale", *endpoints)
-    assert run("snapshot", "list", tmp_path, "--latest").endswith(".age\n")
+def test_stale_save_continues_an_encrypted_series(run, endpoints, key_files, tmp_path):
+    with MetadataStore(endpoints[-1]) as store:
+        (tmp_path / backup_name(store.status()["cluster_id"], 1_000, True)).touch()
+    output = run("snapshot", "save", tmp_path, "--consistency", "stale", "--recipients-file", key_files[0], *endpoints)
+    assert run("snapshot", "list", tmp_path, "--latest") in output
 
 
 def test_stale_save_warns_if_it_is_given_a_backup_name(endpoints, tmp_path, capfd):
