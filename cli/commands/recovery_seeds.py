@@ -72,11 +72,12 @@ def check_seeds(config: Config) -> None:
 def find_replaced_clusters(config: Config, cluster_id: int, configuration: Configuration) -> tuple[int, ...]:
     """Return the clusters that a recovery from a state of `cluster_id`, with this configuration, replaces.
 
-    Raises ConfigInvalid if that cluster, or an earlier replacement for it, may have a leader.
+    Raises ConfigInvalid if one of them, or another replacement for one, may have a leader.
     """
     own_address, member_addresses = normalize_address(config.raft_address), _list_member_addresses(configuration)
     if _is_trial_on_loopback(config) or not member_addresses & {own_address, *normalize_addresses(config.seed_nodes)}:
         return ()
+    replaced_ids = (cluster_id, *configuration.replaced_cluster_ids)[:MAX_REPLACED_CLUSTERS]
     is_separate = False
     for address, info in _probe_members(config, sorted(member_addresses - {own_address})).items():
         if not (info.initialised and info.leader_id):
@@ -84,13 +85,13 @@ def find_replaced_clusters(config: Config, cluster_id: int, configuration: Confi
         live_configuration = unpack_configuration(info.configuration) if info.configuration_index else configuration
         if info.cluster_id == cluster_id and own_address not in _list_member_addresses(live_configuration):
             is_separate = True  # The cluster has removed this address since the time of the state.
-        elif cluster_id in (info.cluster_id, *live_configuration.replaced_cluster_ids):
+        elif {info.cluster_id, *live_configuration.replaced_cluster_ids}.intersection(replaced_ids):
             raise ConfigInvalid(
                 f"{address} belongs to cluster {info.cluster_id}, which has a leader and needs no recovery; nothing "
                 "was changed. To replace that cluster with this state, stop all its nodes first. To create a separate "
                 f"cluster, advertise another address than {config.raft_address}"
             )
-    return () if is_separate else (cluster_id, *configuration.replaced_cluster_ids)[:MAX_REPLACED_CLUSTERS]
+    return () if is_separate else replaced_ids
 
 
 def _is_trial_on_loopback(config: Config) -> bool:

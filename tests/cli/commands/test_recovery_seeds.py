@@ -32,7 +32,7 @@ def node_info(cluster_id=CLUSTER, configuration=CONFIGURATION, leader_id=2):
 
 @pytest.mark.parametrize(("address", "seeds"), [("H1:1", ()), ("alias:1", ()), ("h4:1", ("h2:1", "h4:1"))])
 def test_recovery_among_the_members_replaces_their_cluster(recover, address, seeds):
-    for reply in (None, node_info(leader_id=0), node_info(cluster_id=99)):
+    for reply in (None, node_info(leader_id=0), node_info(99, Configuration(MEMBERS))):
         assert recover(address, seeds, reply) == (CLUSTER, EARLIER_CLUSTER)
 
 
@@ -54,3 +54,14 @@ def test_live_leader_prevents_recovery_without_seeds(recover):
 def test_member_that_cannot_be_queried_prevents_recovery(recover):
     with pytest.raises(ConfigInvalid, match="is running, and its cluster may have a leader"):
         recover(listener=ListenerKind.NODE_WITH_KEY)
+
+
+@pytest.mark.parametrize("members", [MEMBERS, MEMBERS[1:]])
+def test_state_of_an_undone_recovery_cannot_replace_the_running_cluster(recover, members):
+    with pytest.raises(ConfigInvalid, match=f"h2:1 belongs to cluster {EARLIER_CLUSTER}, which has a leader"):
+        recover(reply=node_info(EARLIER_CLUSTER, Configuration(members)))
+
+
+def test_other_recovery_of_an_earlier_cluster_prevents_recovery(recover):
+    with pytest.raises(ConfigInvalid, match="h2:1 belongs to cluster 8, which has a leader"):
+        recover(reply=node_info(8))
