@@ -12,6 +12,7 @@ from danube_raft.errors import (
 )
 from danube_raft.kv import limits
 from danube_raft.wire import arguments, codec
+from danube_raft.wire.commands import MAX_SENDER_BYTES
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
     LEARNER,
@@ -173,7 +174,7 @@ def test_invalid_command_does_not_affect_rest_of_batch(store):
         (),
         5,
         "put",
-        b"a",
+        bytes(MAX_SENDER_BYTES + 1),
         (*command("expire", ())[:-1], (3,)),
     )
     results = store.apply_payload(codec.pack((valid, *invalid, valid)))

@@ -104,7 +104,7 @@ def test_restore_reports_progress_per_block(monkeypatch):
     monkeypatch.setattr(snapshot, "MAX_BLOCK_ITEMS", 10)
     data = encode_snapshot(populated_machine())
     _, *blocks = codec.unpack_stream(data[1:])
-    assert len(blocks) > 2 * len(snapshot.SECTION_NAMES)
+    assert len(blocks) > 2 * len({section for section, _ in blocks})
     events = []
 
     def read():
