@@ -17,7 +17,7 @@ PUBLIC_NAMES = [
 ]  # fmt: skip
 
 STORE_METHODS = [
-    "add_member", "add_role", "add_user_key", "advance_counter", "allocate_monotonic_id", "auth_status",
+    "add_member", "add_role", "add_user_key", "advance_counter", "allocate_monotonic_id", "audit", "auth_status",
     "close", "compact",
     "compare_and_swap", "connection", "count", "create_user", "delete", "delete_prefix", "demote_member", "diagnostics",
     "digest", "digest_reports", "disable_auth", "disable_user_copies", "election", "enable_auth",
@@ -28,7 +28,8 @@ STORE_METHODS = [
     "list_and_watch", "lock", "lock_list", "member_history", "member_report", "members", "mirror", "pages",
     "promote_member", "put",
     "put_many", "put_with_ttl", "quota", "range", "remove_member", "remove_password", "remove_role", "remove_user",
-    "remove_user_key", "revision", "revoke_permission", "revoke_role", "roles", "set_password", "set_quota",
+    "remove_user_key", "revision", "revisions_before",
+    "revoke_permission", "revoke_role", "roles", "set_password", "set_quota",
     "set_user", "snapshot_chunk", "snapshot_take", "status", "transfer_leadership", "try_lock", "txn", "txn_many",
     "usage", "users", "watch", "whoami",
 ]  # fmt: skip

@@ -47,7 +47,7 @@ def machine():
 def comparable_state(machine):
     """The state without the parts that belong to one cluster: origins, secrets, their sessions, and lease generations.
 
-    Cached results are compared without their records, which the file omits.
+    Cached results are compared without their records, which the file omits. It omits the audit records too.
     """
     state = dump(machine)
     accounts = state["accounts"]
@@ -58,7 +58,7 @@ def comparable_state(machine):
         for owner, used_ms, floor, results in state["sessions"]
         if type(owner) is int
     ]
-    return state | {"origins": None, "kept_bytes": None, "users": machine.users.by_name}
+    return state | {"origins": None, "audit": None, "kept_bytes": None, "users": machine.users.by_name}
 
 
 def test_state_round_trips_exactly_through_etcd_file(tmp_path, machine):
