@@ -36,10 +36,21 @@ class PointInTime(NamedTuple):
         """Whether the clock has jumped across the time."""
         return self.latest_revision > self.revision
 
-    def format_lines(self) -> Iterator[str]:
+    @property
+    def is_after_history(self) -> bool:
+        """Whether the history ends before the time."""
+        times_ms = [record.time_ms for record in self.audit_records.values()]
+        return bool(times_ms) and max(times_ms) < self.time_ms
+
+    def format_lines(self, is_backup: bool) -> Iterator[str]:
         """The first lines of the preview."""
         time_text = format_time(self.time_ms)
-        yield f"the state before {time_text} is revision {self.revision}"
+        if not self.is_after_history:
+            yield f"the state before {time_text} is revision {self.revision}"
+        elif is_backup:
+            yield f"warning: the backup ends at revision {self.revision}, and may lack changes made before {time_text}"
+        else:
+            yield f"no revision is dated {time_text} or later; the newest is revision {self.revision}"
         for revision, record in sorted(self.audit_records.items()):
             yield f"  revision {revision} was written at {format_time(record.time_ms)}"
         if self.is_ambiguous:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Container, Iterable, Iterator
 from itertools import chain, takewhile
 from typing import NamedTuple
+
+import typer
 
 from danube_raft.errors import Compacted, DanubeRaftError
 from danube_raft.kv.gc_tuning import gc_paused
@@ -17,6 +20,7 @@ from ..migrate import counters
 from ..options import Settings
 from ..output import Format, fail, format_key, print_line, show_json, warn, warn_if_incomplete
 from ..progress import ProgressBar
+from ..timestamps import format_time
 from . import preview
 from .checkpoint import Checkpoint, find_checkpoint_revision
 from .cluster import RestoreScope, RestoreTally, record_to_key_version, write_plan
@@ -61,6 +65,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
         # Millions of tuples without cycles would trigger the garbage collector again and again.
         with gc_paused():
             source = _read_source(scope, options)
+            _reject_future_time(source.point_in_time)
             plan = _plan_restore(scope, source, options)
         undo_obstacles = find_undo_obstacles(plan, scope.history_limits(), scope.max_request_bytes)
         point = source.point_in_time
@@ -69,7 +74,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
             show_json(preview.plan_to_json(plan, undo_obstacles) | time_fields)
         else:
             plan_lines = preview.format_plan_lines(plan, undo_obstacles, list_all_keys=options.dry_run)
-            for text in chain(point.format_lines() if point else (), plan_lines):
+            for text in chain(point.format_lines(options.backup is not None) if point else (), plan_lines):
                 print(text, file=sys.stderr if is_json else sys.stdout)
             sys.stdout.flush()
         if options.dry_run:
@@ -78,6 +83,12 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
             fail(
                 "nothing was restored, because a clock jump makes --before ambiguous: confirm the preview without "
                 f"--yes, or use --revision {point.revision} or --revision {point.latest_revision}",
+                FAILED,
+            )
+        if options.yes and options.backup is not None and point and point.is_after_history:
+            fail(
+                f"nothing was restored, because the backup ends before {format_time(point.time_ms)}: use a later "
+                "backup, or omit --before to restore the last revision of this one",
                 FAILED,
             )
         tally = RestoreTally()
@@ -129,10 +140,21 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
 
 
 def _find_point_in_time(scope: RestoreScope, time_ms: int) -> PointInTime:
-    if revision := find_checkpoint_revision(scope.status["cluster_id"], key_bytes(scope.prefix), scope.exact, time_ms):
-        return PointInTime(time_ms, revision, revision, {})
-    crossings = scope.store.revisions_before(time_ms, consistency="linearizable")
-    return select_point_in_time(time_ms, crossings, scope.store.audit)
+    earliest, latest = scope.store.revisions_before(time_ms, consistency="linearizable")
+    saved_revision = find_checkpoint_revision(scope.status["cluster_id"], key_bytes(scope.prefix), scope.exact, time_ms)
+    # New writes never move the earliest crossing, but a compaction can remove it.
+    if saved_revision and not scope.store.audit([saved_revision], consistency="linearizable"):
+        return PointInTime(time_ms, saved_revision, latest or saved_revision, {})
+    return select_point_in_time(time_ms, (earliest, latest), scope.store.audit)
+
+
+def _reject_future_time(point: PointInTime | None) -> None:
+    """A time that a revision has reached is valid, even if the clock of this host is behind."""
+    if point and point.is_after_history and point.time_ms > 1_000 * time.time():
+        raise typer.BadParameter(
+            f"--before {format_time(point.time_ms)} is in the future. A time is local unless it ends in Z or a UTC "
+            "offset"
+        )
 
 
 def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Iterator[KeyVersion]:

@@ -15,7 +15,7 @@ from danube_raft_cli.timestamps import format_time
 from tests.support.nodes.real_node import embedded_node
 from tests.support.suite.seeds import series
 
-START_MS = 1_800_000_000_000
+START_MS = 1_700_000_000_000
 
 
 class Revision(NamedTuple):
@@ -76,7 +76,10 @@ def test_restore_before_matches_model_under_clock_jumps(run, store, clock, tmp_p
         older = [revision for revision in revisions if revision.time_ms < time_ms]
         kept = list(takewhile(older.__contains__, revisions))
         old_state, result = read_state(store), run(*command, "--yes", "-o", "json")
-        if not kept or kept != older:
+        if kept == revisions and backup in command:
+            assert (result.code, read_state(store)) == (1, old_state)
+            result = run(*command, "-o", "json")
+        elif not kept or kept != older:
             assert (result.code, read_state(store)) == (1, old_state)
             assert (f"--revision {older[-1].number}" if older else "no retained revision") in result.err
             if not kept:
@@ -101,3 +104,34 @@ def test_interrupted_restore_resumes_after_its_time_is_compacted(run, store, clo
     assert f"is revision {revision}\n" in run(*command).out
     assert read_state(store) == {"/k/a": 1, "/k/b": 2}
     assert "no retained revision" in run(*command).err
+
+
+def test_time_after_the_history_is_reported(run, store, tmp_path):
+    revision, backup = store.put("/k/a", 1).revision, str(tmp_path / "backup.snap")
+    assert run("snapshot", "save", backup).code == 0
+    store.put("/k/a", 2)
+    command = ("restore", "/k/", "--yes", "--before")
+    for options, code, message in (
+        ((format_time(START_MS + 1), "--from", backup), 1, f"the backup ends at revision {revision}"),
+        ((format_time(START_MS + 1),), 0, "no revision is dated"),
+        (("2200-01-01 00:00",), 2, "is in the future"),
+        (("2200-01-01 00:00", "--from", backup), 2, "is in the future"),
+    ):
+        result = run(*command, *options)
+        assert (result.code, message in result.out + result.err, read_state(store)) == (code, True, {"/k/a": 2})
+
+
+def test_checkpoint_keeps_its_revision_and_hides_no_clock_jump(run, store, clock, monkeypatch):
+    store.put("/k/a", 1)
+    revision = store.put("/k/b", 2).revision
+    clock.now_ms += 1
+    store.delete_prefix("/k/")
+    command = ("restore", "/k/", "--before", format_time(clock.now_ms), "--yes")
+    monkeypatch.setattr(procedure, "write_plan", Mock(side_effect=NoLeader))
+    assert run(*command).code == 4
+    clock.now_ms -= 1
+    latest = store.put("/k/a", 1).revision
+    for compaction_revision in (revision, latest):
+        store.compact(compaction_revision)
+        result = run(*command)
+        assert (result.code, f"--revision {revision} or --revision {latest}" in result.err) == (1, True)
