@@ -100,6 +100,7 @@ def history(
         current_revision = store.revision(consistency=consistency)
         if from_revision and from_revision > current_revision + 1:
             raise typer.BadParameter(f"--from-revision {from_revision}: the cluster is at revision {current_revision}")
+        is_stale = consistency is CopyConsistency.STALE
         if follow:
             from .history_stream import follow_changes
 
@@ -115,7 +116,9 @@ def history(
 
             # Ctrl-C is the normal way to stop.
             with suppress(KeyboardInterrupt):
-                _show_events(follow_changes(store, open_watch, from_revision, current_revision), output_format)
+                _show_events(
+                    follow_changes(store, open_watch, from_revision, current_revision, is_stale), output_format
+                )
             return
         events = retained_changes(
             store,
@@ -128,7 +131,6 @@ def history(
             consistency=consistency,
             on_compacted=compaction_revisions.append,
         )
-        is_stale = consistency is CopyConsistency.STALE
         if summary:
             summaries = deque(_summarize_revisions(events), limit)
             printed_count = _show_summaries(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 
 from danube_raft.client.record import AuditRecord, Event
 from danube_raft.client.sync.store import MetadataStore
@@ -22,7 +23,11 @@ RETRY_PAUSE_S = 0.5
 
 
 def follow_changes(
-    store: MetadataStore, open_watch: Callable[[int], Watch], from_revision: int | None, current_revision: int
+    store: MetadataStore,
+    open_watch: Callable[[int], Watch],
+    from_revision: int | None,
+    current_revision: int,
+    is_stale: bool,
 ) -> Iterator[tuple[Event, AuditRecord | None]]:
     """Yield the changes from `from_revision`, or from the oldest retained revision, until stdout closes."""
     next_revision = from_revision or compaction_revision(store) + 1
@@ -32,7 +37,7 @@ def follow_changes(
             with open_watch(next_revision) as watch:
                 while not is_stdout_closed():
                     events = _read_ready_events(watch)
-                    records = _wait_for_audit_records(store, {event.revision for event in events})
+                    records = _wait_for_audit_records(store, {event.revision for event in events}, is_stale)
                     for event in events:
                         can_start_later = False
                         yield event, records.get(event.revision)
@@ -43,7 +48,8 @@ def follow_changes(
             if not can_start_later or error.details > current_revision:
                 raise Compacted(
                     f"cannot follow the history from revision {next_revision}: changes up to revision {error.details} "
-                    "are compacted. To accept the gap, run the command without --from-revision",
+                    "are compacted, so matching changes may have been missed. To continue with the oldest retained "
+                    "change, run the command without --from-revision",
                     error.details,
                 ) from None
             next_revision = max(next_revision, error.details) + 1
@@ -57,16 +63,23 @@ def _read_ready_events(watch: Watch) -> list[Event]:
     return events
 
 
-def _wait_for_audit_records(store: MetadataStore, revisions: set[int]) -> dict[int, AuditRecord]:
+def _wait_for_audit_records(store: MetadataStore, revisions: set[int], is_stale: bool) -> dict[int, AuditRecord]:
+    """A revision has no record only if one node has applied it before the lookup and still retains it afterward."""
+    caught_up_node_id = None
     while True:
-        try:
-            records = read_audit_records(store, revisions)
-            unknown_revisions = revisions - records.keys()
-            if unknown_revisions and min(unknown_revisions) < (compacted_revision := compaction_revision(store)):
+        with suppress(NoConnection, NoLeader, Overloaded, Timeout):
+            records = read_audit_records(store, revisions, is_stale)
+            if not (unknown_revisions := revisions - records.keys()):
+                return records
+            status = store.status()
+            if min(unknown_revisions) < (compacted_revision := status.get("compaction_revision", 0)):
                 raise Compacted(details=compacted_revision)
-        except (NoConnection, NoLeader, Overloaded, Timeout):
-            if is_stdout_closed():
-                raise
-            time.sleep(RETRY_PAUSE_S)
-        else:
-            return records
+            if status["node_id"] == caught_up_node_id:
+                return records
+            if store.revision(consistency="stale") >= max(revisions):
+                caught_up_node_id = status["node_id"]
+                continue
+        if is_stdout_closed():
+            raise BrokenPipeError
+        caught_up_node_id = None
+        time.sleep(RETRY_PAUSE_S)

@@ -13,7 +13,7 @@ from typing import Any
 
 from danube_raft.client.record import AuditRecord, Event
 from danube_raft.client.sync.store import MetadataStore
-from danube_raft.errors import Compacted, DanubeRaftError, Timeout
+from danube_raft.errors import Compacted, DanubeRaftError
 
 from ..commands.audit_records import audit_to_json, read_audit_records
 from ..commands.key_history import compaction_revision, retained_changes
@@ -56,8 +56,9 @@ def _read_past_events(store: MetadataStore, prefixes: Sequence[str | bytes], las
     """Read backward in growing ranges of revisions, so that a busy prefix does not transfer its whole history."""
     events: list[Event] = []
     compacted_revision, revision_count = compaction_revision(store), MAX_PAST_EVENTS
-    with suppress(Compacted, Timeout):
-        while len(events) < MAX_PAST_EVENTS and last_revision > compacted_revision:
+    while len(events) < MAX_PAST_EVENTS and last_revision > compacted_revision:
+        # If a compaction overtakes the read, the next attempt reads what remains of the range.
+        with suppress(Compacted):
             first_revision = last_revision - revision_count + 1
             older_events = retained_changes(
                 store,

@@ -9,7 +9,7 @@ import pytest
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.client.record import AuditRecord
-from danube_raft.errors import NoConnection, NoLeader, Timeout
+from danube_raft.errors import Compacted, NoConnection, NoLeader, Timeout
 from danube_raft.wire import features
 from danube_raft_cli.commands import history_stream
 from danube_raft_cli.commands.audit_records import format_audit_cells, read_audit_records
@@ -77,10 +77,10 @@ def test_lookup_needs_a_quorum_only_if_the_node_lags(node_revision, consistency)
 def test_follow_resumes_without_gap_at_any_line(follow, store, monkeypatch, seed):
     rng, outage_rng, prefix = random.Random(seed), random.Random(seed), f"/follow{seed}/"
 
-    def read_with_outages(store, revisions):
+    def read_with_outages(store, revisions, is_stale):
         if outage_rng.random() < 0.5:
             raise outage_rng.choice((NoConnection, NoLeader, Timeout))
-        return read_audit_records(store, revisions)
+        return read_audit_records(store, revisions, is_stale)
 
     monkeypatch.setattr(history_stream, "read_audit_records", read_with_outages)
     monkeypatch.setattr(history_stream, "RETRY_PAUSE_S", 0)
@@ -105,6 +105,7 @@ def test_follow_fails_if_its_start_is_compacted(follow, store):
     for revision in revisions[:2]:
         result, lines = follow("/gap", 1, "--from-revision", revision)
         assert (result.code, lines, f"up to revision {revisions[1]} are compacted" in result.err) == (1, [], True)
+        assert "may have been missed" in result.err
     assert follow("/gap", 1)[1][0]["mod_revision"] == revisions[2]
 
 
@@ -113,14 +114,34 @@ def test_follow_never_prints_a_compacted_record_as_unknown(follow, store, monkey
     key = f"/overtaken/{has_start}"
     revisions = [store.put(key, value).revision for value in range(3)]
 
-    def read_after_compaction(command_store, wanted_revisions):
+    def read_after_compaction(command_store, wanted_revisions, is_stale):
         if revisions[0] in wanted_revisions:
             store.compact(revisions[1])
-        return read_audit_records(command_store, wanted_revisions)
+        return read_audit_records(command_store, wanted_revisions, is_stale)
 
     monkeypatch.setattr(history_stream, "read_audit_records", read_after_compaction)
     result, lines = follow(key, 1, *("--from-revision", revisions[0]) * has_start)
     assert (result.code, [line["mod_revision"] for line in lines]) == ((1, []) if has_start else (0, revisions[2:]))
+
+
+def test_stale_follow_waits_for_a_lagging_node_without_a_quorum(follow, store, monkeypatch):
+    revision = store.put("/stale", 1).revision
+    lookups = [{}, {}, store.audit([revision])]
+    audit = Mock(side_effect=lambda revisions, **_: lookups.pop(0) if revisions else {})
+    monkeypatch.setattr(MetadataStore, "audit", audit)
+    monkeypatch.setattr(MetadataStore, "revision", Mock(return_value=revision - 1))
+    monkeypatch.setattr(history_stream, "RETRY_PAUSE_S", 0)
+    assert follow("/stale", 1, "--consistency", "stale")[1][0]["cause"] == "request"
+    assert {call.kwargs["consistency"] for call in audit.call_args_list} == {"stale"}
+
+
+def test_record_is_unknown_only_if_the_same_node_retains_its_revision():
+    lagging, compacted = {"node_id": 1, "compaction_revision": 0}, {"node_id": 2, "compaction_revision": 6}
+    store = Mock(audit=Mock(return_value={}), revision=Mock(return_value=7))
+    store.status.side_effect = [lagging, compacted, lagging, lagging]
+    with pytest.raises(Compacted):
+        history_stream._wait_for_audit_records(store, {5}, is_stale=True)
+    assert history_stream._wait_for_audit_records(store, {5}, is_stale=True) == {}
 
 
 @pytest.mark.nightly

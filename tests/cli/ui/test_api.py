@@ -6,15 +6,17 @@ import random
 import threading
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
 
 from danube_raft import MetadataStore
-from danube_raft.errors import DanubeRaftError
+from danube_raft.errors import Compacted, DanubeRaftError, Timeout
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import EffectivePermissions
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
+from danube_raft_cli.commands.key_history import retained_changes
 from danube_raft_cli.diagnostics.checks import CheckResult
 from danube_raft_cli.ui import api as api_module
 from danube_raft_cli.ui import search
@@ -209,6 +211,17 @@ def test_change_stream_opens_with_newest_retained_changes(api, store, monkeypatc
         events += next(batch["events"] for _, batch in stream if batch["count"])
     assert [event["mod_revision"] for event in events] == revisions
     assert {(event["host"], event["cause"]) for event in events} == {("127.0.0.1", "request")}
+
+
+def test_change_stream_reports_timeout_and_retries_after_compaction(api, store, monkeypatch):
+    revision = store.put("/ui/retry", b"1").revision
+    read = Mock(side_effect=[Timeout, Compacted, retained_changes(store, "/ui/retry")])
+    monkeypatch.setattr("danube_raft_cli.ui.changes.retained_changes", read)
+    monkeypatch.setattr("danube_raft_cli.ui.changes.MAX_PAST_EVENTS", 1)
+    with pytest.raises(Timeout):
+        next(api.changes({"prefix": "/ui/retry"}, ""))
+    _, batch = next(api.changes({"prefix": "/ui/retry"}, ""))
+    assert [event["mod_revision"] for event in batch["events"]] == [revision]
 
 
 def search_all(api, **query):
