@@ -78,11 +78,13 @@ def check_as_admin(page, cluster, store):
     assert store.get("/topics/orders", consistency="linearizable").value == 3
     page.get_by_role("button", name="History").press("Enter")
     expect(page.locator(".versions .data")).to_have_text(["3", "2", f'"{MARKUP}"'])
-    expect(page.locator(".author")).to_contain_text("by admin 127.0.0.1")
+    expect(page.locator(".author")).to_contain_text("by (admin) 127.0.0.1")
 
     follow_links(page, "Changes")
     expect(page.locator("#following")).to_contain_text("0 new changes so far")
-    expect(page.locator("#events tbody tr").first).to_contain_text(re.compile(r":\d+putadmin 127.0.0.1/topics/orders3"))
+    expect(page.locator("#events tbody tr").first).to_contain_text(
+        re.compile(r":\d+put\(admin\) 127.0.0.1/topics/orders3")
+    )
     page.get_by_label("Watch prefix").fill("/news/")
     page.keyboard.press("Enter")
     expect(page.locator("#events")).to_have_text("No retained changes.")

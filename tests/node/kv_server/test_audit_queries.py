@@ -7,6 +7,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.kv.users import UserCredential
 from danube_raft.node.handler import INTERNAL_IDENTITY_PREFIX, Credentials, pack_caller
 from danube_raft.wire import codec, features, local
 from tests.support.stepped.authenticated_kv import ADMIN, AuthenticatedKv
@@ -46,7 +47,7 @@ def test_envelope_names_the_sender_only_on_the_internal_port(node):
     node_key, victim = node.kv.replica.identity.key, Credentials(False, name=b"victim")
     for identity, key, credentials, expected in [
         (b"native", app, victim, ("app (host)", "10.0.0.1")),
-        (b"native", ADMIN, victim, ("admin", "10.0.0.1")),
+        (b"native", ADMIN, victim, ("(admin)", "10.0.0.1")),
         (b"native", node_key, victim, ("", "10.0.0.1")),
         (INTERNAL_IDENTITY_PREFIX, node_key, victim, ("victim", "10.9.9.9")),
         (INTERNAL_IDENTITY_PREFIX, node_key, Credentials(True), ("", "10.9.9.9")),
@@ -55,11 +56,19 @@ def test_envelope_names_the_sender_only_on_the_internal_port(node):
         assert write(node, "put", "/k", b"v", key=key, envelope=envelope, host="10.0.0.1") == [expected]
 
 
+def test_no_user_is_recorded_as_the_admin_key(node):
+    for name, recorded_name in [("admin", "admin"), ("node", "node"), ("(admin)", r"\(admin)")]:
+        key = node.add_user(f"user{len(name)}", write=("*",))
+        credentials = node.machine.users.by_key
+        credentials[key] = UserCredential(name, name, credentials[key].permissions)
+        assert write(node, "put", "/k", b"v", key=key, host="::1") == [(recorded_name, "::1")]
+
+
 def test_each_chunk_of_a_large_delete_names_its_sender(node):
     for number in range(24):
         node.write("put", f"/big/{number}", b"v")
     senders = write(node, "delete_prefix", "/big/", key=ADMIN, host="::1", client_id=5, serial=1)
-    assert senders == [("admin", "::1")] * 12
+    assert senders == [("(admin)", "::1")] * 12
 
 
 def test_batch_names_no_sender_below_the_level(node):
@@ -82,8 +91,8 @@ def test_senders_stay_with_their_writes_when_a_lost_batch_shrinks(node):
     assert node.pop_sent(local.Propose)
     node.advance(20)
     assert sorted(write(node, "put", "/c", b"", key=ADMIN, host="10.0.0.3")) == [
-        ("admin", "10.0.0.2"),
-        ("admin", "10.0.0.3"),
+        ("(admin)", "10.0.0.2"),
+        ("(admin)", "10.0.0.3"),
     ]
 
 

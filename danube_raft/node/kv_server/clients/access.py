@@ -130,7 +130,13 @@ class Access(Service):
             host = unpack_caller(envelope)[1].decode(errors="replace") or UNIX_PEER_HOST
         else:
             key = message.public_key
-        return pack_sender(self.display_name(key) if key and key != ANONYMOUS else "", host)
+        name = self.display_name(key)
+        if name in ("admin", "node") and (key_owner := self.find_key_owner(key)) and not key_owner.user:
+            name = f"({name})"
+        elif name.startswith(("(", "\\")):
+            # The etcd API allows any text as a user name.
+            name = f"\\{name}"
+        return pack_sender(name, host)
 
     def check_token_of_new_watch(self, request: ClientRequest) -> None:
         """Raise Unauthenticated if the token has expired, which `resolve_sender` ignores for watches."""
