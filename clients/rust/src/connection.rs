@@ -84,8 +84,8 @@ pub(crate) struct HandshakeTimeout {
     slack: Duration,
     /// The number of timeouts since the last successful handshake.
     count: Arc<AtomicU32>,
-    /// The number of consecutive handshakes that the node has dropped.
-    drop_count: Arc<AtomicU32>,
+    /// The number of consecutive handshakes that the node has dropped, and when the next may start.
+    backoff: Arc<Mutex<Option<(u32, Instant)>>>,
 }
 
 impl HandshakeTimeout {
@@ -94,10 +94,17 @@ impl HandshakeTimeout {
     }
 
     async fn back_off(&self) {
-        if let drop_count @ 1.. = self.drop_count.load(Ordering::Relaxed) {
-            let limit = (HANDSHAKE_BACKOFF_MIN + self.slack).saturating_mul(2_u32.saturating_pow(drop_count));
-            tokio::time::sleep(jitter(limit.min(MAX_HANDSHAKE_BACKOFF))).await;
+        let backoff = *lock_mutex(&self.backoff);
+        if let Some((_, retry_at)) = backoff {
+            tokio::time::sleep_until(retry_at).await;
         }
+    }
+
+    fn record_drop(&self) {
+        let mut backoff = lock_mutex(&self.backoff);
+        let drop_count = backoff.map_or(1, |(count, _)| count.saturating_add(1));
+        let limit = (HANDSHAKE_BACKOFF_MIN + self.slack).saturating_mul(2_u32.saturating_pow(drop_count));
+        *backoff = Some((drop_count, Instant::now() + jitter(limit.min(MAX_HANDSHAKE_BACKOFF))));
     }
 
     /// Returns `None` if the handshake times out. Concurrent timeouts count once.
@@ -108,10 +115,8 @@ impl HandshakeTimeout {
         let result = timeout(limit.min(MAX_HANDSHAKE_TIMEOUT), handshake).await.ok();
         match result {
             None => {}
-            Some(Err(Failure::Lost(_))) if started_at.elapsed() >= HANDSHAKE_TIMEOUT_MIN => {
-                self.drop_count.fetch_add(1, Ordering::Relaxed);
-            }
-            Some(_) => self.drop_count.store(0, Ordering::Relaxed),
+            Some(Err(Failure::Lost(_))) if started_at.elapsed() >= HANDSHAKE_TIMEOUT_MIN => self.record_drop(),
+            Some(_) => *lock_mutex(&self.backoff) = None,
         }
         match result {
             None => self.count.store(count.saturating_add(1), Ordering::Relaxed),

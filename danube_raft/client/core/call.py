@@ -371,7 +371,7 @@ class Call:
             if len(addresses) == 1 or self._reserve_retry(now):
                 self.probe_at = math.inf
                 return []
-            if now >= max(verdicts.next_round_at, self._started_at + self._endpoints.pacing.slack_ms(now)):
+            if now >= max(verdicts.next_round_at, self._started_at + 2 * self._grace_ms):
                 verdicts.next_round_at = now + ROUND_INTERVAL_FRACTION * self._attempt_timeout_ms
                 self._probe_round = ProbeRound(self._session, addresses, now, self._attempt_timeout_ms)
                 probes = self._probe_round.probes

@@ -7,7 +7,7 @@ quorum and has applied what is committed. A *round* probes every endpoint at onc
   equally slow, or while the cluster has no quorum.
 - Probes have their own connections, because they would otherwise wait behind a large request or response.
 - One late call runs a round, and all calls of the client share its verdicts.
-- A call first waits for the slack (`pacing.py`), or a slow moment would double the connections of a fleet.
+- A call first waits twice the grace (`pacing.py`), or a slow moment would double the connections of a fleet.
 
 Durations are fractions of the call's attempt timeout. A round starts halfway through an attempt, so that its verdict
 is ready when the attempt times out.

@@ -407,7 +407,7 @@ impl<'a> Call<'a> {
             if now >= self.deadline || self.endpoints.count() == 1 || self.reserve_retry(now) {
                 return None;
             }
-            if now >= self.started_at + self.endpoints.slack()
+            if now >= self.started_at + 2 * self.grace
                 && self
                     .endpoints
                     .with_verdicts(|verdicts| verdicts.try_reserve_round(timeout, now))

@@ -110,5 +110,5 @@ class WatchHeartbeats:
 
 def _select_interval_ms(request: ClientRequest, stream_count: int) -> int:
     accepted_slots = (request.fields[TIMEOUT_MS] or 0) // HEARTBEAT_INTERVAL_MS
-    needed_slots = math.ceil((stream_count / STREAMS_PER_SLOT) ** INTERVAL_EXPONENT)
+    needed_slots = math.ceil(math.pow(stream_count / STREAMS_PER_SLOT, INTERVAL_EXPONENT))
     return HEARTBEAT_INTERVAL_MS * max(1, min(needed_slots, accepted_slots, MAX_INTERVAL_SLOTS))
