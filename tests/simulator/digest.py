@@ -36,6 +36,7 @@ def state_digest(machine):
             for client_id, last_used_ms, serial_floor, results in sessions.export()
         ],
         sessions.cached_bytes,
+        machine.audit.export(),
     )
     digest = sha256()
     pickler = Pickler(SimpleNamespace(write=digest.update), protocol=5)
