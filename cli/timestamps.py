@@ -20,12 +20,13 @@ def format_time(time_ms: int) -> str:
 
 def parse_time_ms(option_name: str, text: str) -> int:
     """Parse a date and time into Unix milliseconds. Without an offset, the time is local. Raises typer.BadParameter."""
+    iso_text = re.sub(r" (\d:)", r" 0\1", text.strip()).replace(" UTC", "Z")
     try:
-        parsed_time = datetime.fromisoformat(text)
+        parsed_time = datetime.fromisoformat(iso_text)
         times_ms = {(parsed_time.replace(fold=fold).astimezone(UTC) - _EPOCH) // _MILLISECOND for fold in (0, 1)}
     except (ValueError, OverflowError, OSError):
         times_ms = set()
-    if not _DATE_AND_TIME_PATTERN.match(text) or min(times_ms, default=0) <= 0:
+    if not _DATE_AND_TIME_PATTERN.match(iso_text) or min(times_ms, default=0) <= 0:
         raise typer.BadParameter(
             f"{option_name} {text!r}: expected a date and time since 1970, such as '2026-03-14 09:30' (local time) or "
             "2026-03-14T08:30:00Z"

@@ -23,7 +23,7 @@ def test_formatted_time_parses_to_the_same_millisecond():
         assert parse_time_ms("--before", format_time(time_ms)) == time_ms
 
 
-@pytest.mark.parametrize("text", ["2026-07-01 12:00", "2026-07-01T10:00:00Z", "2026-07-01 05:00:00.000-05:00"])
+@pytest.mark.parametrize("text", ["2026-07-01 12:00", "2026-07-01 10:00:00 UTC", "2026-07-01 5:00:00.000-05:00"])
 def test_time_is_local_unless_it_has_an_offset(text):
     assert format_time(parse_time_ms("--before", text)) == "2026-07-01T10:00:00.000Z"
 
