@@ -5,6 +5,7 @@ one fleet on three new nodes through the phases of its case. docs/reference/perf
 
 figures:
   calm           every client has its lease and watches, and has seen a new put
+  node_cores     the CPU use of all three nodes
   lost_leases    clients whose key no longer has its original lease, according to the store
   abandoned      leases that their clients considered lost
   errors, dials  failed attempts and TCP connection attempts of the clients
