@@ -181,10 +181,12 @@ def switch(file: ClusterKeyFileArgument) -> None:
 
 
 @app.command()
-def retire(file: ClusterKeyFileArgument) -> None:
+@with_settings("endpoints")
+def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
     """Finish a rotation by deleting the old cluster key.
 
-    Fails unless `key switch` has put the new cluster key first. Repeating the command changes nothing.
+    Fails unless `key switch` has put the new cluster key first, or if a node at --endpoints has not been restarted with
+    that file. Repeating the command changes nothing.
     """
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
@@ -194,6 +196,11 @@ def retire(file: ClusterKeyFileArgument) -> None:
     if len(keys) == 1:
         print_line(f"{file} is unchanged because it contains only one cluster key")
     elif _is_switched(file, keys):
+        if addresses := _find_nodes_using(keys[1], settings.endpoints):
+            raise ConfigInvalid(
+                f"cannot retire the old cluster key, because it is still in use at {', '.join(addresses)}, although "
+                f"{file} is switched. {RESTART_ADVICE}"
+            )
         rewrite_key_file(file, keys[:1])
         print_line(f"deleted the old cluster key from {file}. {advice}")
     elif _is_successor(keys[1], keys[0]):
@@ -206,6 +213,22 @@ def retire(file: ClusterKeyFileArgument) -> None:
             f"cannot retire the old cluster key, because {file} does not record which key is old: run `danube-raft key "
             "switch` first. If a release up to 0.6.0 has already switched the file, delete its second key instead"
         )
+
+
+def _find_nodes_using(key: ClusterKey, endpoints: str) -> list[str]:
+    """A port rejects an unknown client only after it has proved its own key, so this needs no access key."""
+    import zmq
+
+    from danube_raft.client.core.endpoints import Endpoints
+    from danube_raft.client.core.port_probe import CurveKey, PortState, probe_client_port
+    from danube_raft.net import is_unix_endpoint
+
+    curve_key = CurveKey(_encode_z85(_make_access_key(key, b"").port).encode(), *zmq.curve_keypair())
+    return [
+        address
+        for address in Endpoints.parse(endpoints).addresses
+        if not is_unix_endpoint(address) and probe_client_port(address, curve_key) is PortState.RESPONSIVE
+    ]
 
 
 def _make_successor_secret(old_key: ClusterKey, random_bytes: bytes) -> bytes:

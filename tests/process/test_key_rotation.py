@@ -53,6 +53,7 @@ def test_missed_steps_are_reported_and_can_be_repaired(tmp_path, monkeypatch, wa
         run("key refresh viewer.key")
         run("key admin cluster.key")
         run("key switch cluster.key")
+        assert "still in use" in run("key retire cluster.key", 2)
         for node in cluster.nodes:
             cluster.until(lambda node=node: fetch_from_health_port(node, "/can-stop")[0] == 200, "a spare voter")
             roll_out(node)

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 from zmq.utils import z85
 
+from danube_raft.client.core.port_probe import PortState
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import ClusterKey, UserKey
 from danube_raft_cli.commands import key as key_commands
@@ -89,7 +90,7 @@ def test_key_next_then_key_switch_commands_rotate_the_cluster_key(run, key_dir):
 
 
 @pytest.mark.parametrize("has_tag", [True, False])
-def test_key_retire_deletes_the_old_key_only_after_the_switch(run, key_dir, has_tag):
+def test_key_retire_deletes_the_old_key_only_after_the_switch(run, key_dir, has_tag, monkeypatch):
     run("key", "next", "cluster.key")
     old, new = read_cluster_keys(key_dir)
     if not has_tag:
@@ -99,7 +100,10 @@ def test_key_retire_deletes_the_old_key_only_after_the_switch(run, key_dir, has_
     assert (result.code, read_cluster_keys(key_dir)) == (2, (old, new))
     assert "danube-raft key switch" in result.err
     run("key", "switch", "cluster.key")
-    assert run("key", "retire", "cluster.key").code == 0
+    for port_state, code in ((PortState.RESPONSIVE, 2), (PortState.OTHER_SERVER_KEY, 0)):
+        assert read_cluster_keys(key_dir) == (new, old)
+        monkeypatch.setattr("danube_raft.client.core.port_probe.probe_client_port", lambda *_, state=port_state: state)
+        assert run("key", "retire", "cluster.key").code == code
     assert (key_dir / "cluster.key").read_text() == credentials.encode_key_file([new])
 
 

@@ -12,7 +12,8 @@ from tests.support.client.fake_node import FakeNode
 from tests.support.credentials.cluster_keys import ClusterKeys
 
 CLUSTER_FILE, ADMIN_FILE = Path("cluster.key"), Path("admin.key")
-NEXT, SWITCH, RETIRE = "key next cluster.key", "key switch cluster.key", "key retire cluster.key"
+NEXT, SWITCH = "key next cluster.key", "key switch cluster.key"
+RETIRE = "key retire cluster.key --endpoints unix:/nonexistent"
 
 
 def read_key_files():
