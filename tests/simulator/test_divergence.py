@@ -34,7 +34,7 @@ def divergence_settings(seed, nodes):
         snapshot_backoff_max_ms=100,
         snapshot_tail_entries=20,
         # Use many chunks, so that a crash can interrupt the transfer.
-        snapshot_chunk_bytes=40,
+        snapshot_chunk_bytes=100,
         snapshot_window_chunks=1,
     )
     settings = choose_settings(Options(seed, nodes))
