@@ -27,9 +27,11 @@ class BoundedSelector(selectors.EpollSelector):
             # The next poll reports a socket whose registration has changed, if it is still ready.
             keys = self.get_map()
             return [(key, mask) for key, mask in self._pop_events() if keys.get(key.fd) is key]
-        self._events = super().select(timeout)
-        if len(self._events) > MAX_SOCKETS_PER_ITERATION:
-            self.on_backlog()
+        events = super().select(timeout)
+        if len(events) <= MAX_SOCKETS_PER_ITERATION:
+            return events
+        self._events = events
+        self.on_backlog()
         return self._pop_events()
 
     def _pop_events(self) -> list[tuple[selectors.SelectorKey, int]]:
