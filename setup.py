@@ -11,8 +11,8 @@ from setuptools import setup
 from setuptools.command.build import build
 
 HERE = Path(__file__).parent
-NEXT = "0.8.0"
-"""The next release. The commit tagged v0.8.0 is that release; increment this number afterwards."""
+NEXT = "0.9.0"
+"""The next release. The commit tagged v0.9.0 is that release; increment this number afterwards."""
 TIME_FORMAT = "%Y%m%d%H%M%S"
 
 

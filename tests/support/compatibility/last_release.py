@@ -28,26 +28,9 @@ PYTHON_TESTS = (
     "tests/test_readme.py::test_guide_examples_run_and_print_documented_output",
     "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster",
 )
-TEST_REWRITES = {
-    r"client\.(?:core|sync|aio)(?=\.(?:claim|shield|poller|executor|with_block)| import greenlet_)": "client.runtime",
-    r"(?<=import call, endpoints), shield": "; from danube_raft.client.runtime import shield",
-    r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
-    r"admission(?= import FIRST_READ_INDEX_ID)": "catch_up",
-    r"(?<=self\._timeout_ms = 5_000)": (
-        "; from danube_raft.client.core.endpoints import Endpoints; self._endpoints = Endpoints.parse('a:1')"
-    ),
-}
-"""Patterns and replacements for the release's tests, which use some internal modules, and forbid new public names."""
-EXCEPTIONS = {
-    ("0.7.0", "python"): dict.fromkeys(
-        (
-            "tests/client/test_bulk.py::test_sync_store_rejects_async_callback",
-            "tests/client/test_bulk_input.py::test_async_on_incomplete_is_rejected",
-            "tests/client/test_misbehaving_callbacks.py::test_async_listener_is_rejected",
-        ),
-        "forbids an addition: async callbacks",
-    ),
-}
+TEST_REWRITES = {r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n"}
+"""Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
+EXCEPTIONS = {}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
 

@@ -41,6 +41,7 @@ RELEASES = {
     "0.5.0": ReleaseSource("28fc31b94f6bc2b532f42864e91fc3af10e944e8", 5),
     "0.6.0": ReleaseSource("772c0749a7ed486cb76da64d84beabb624383080", 6),
     "0.7.0": ReleaseSource("3d959bead15fb4a9c36c6c27e4644984f8f631c1", 7),
+    "0.8.0": ReleaseSource("2795b2936b1f0fd2c21272264149cf14a01e01dc", 8),
 }
 """Oldest first."""
 OLDEST_AND_NEWEST = [
@@ -79,14 +80,19 @@ class ReleaseUnavailableError(Exception):
     """The release cannot run here. The message says why."""
 
 
+def find_source(version):
+    """The source of a release. Any other name denotes a commit, which is taken to have this checkout's level."""
+    return RELEASES.get(version) or ReleaseSource(version, FEATURE_LEVEL)
+
+
 def extract_release(version, directory):
-    """Extract the packages and documentation of a release into a directory. Raises ReleaseUnavailableError."""
-    commit, feature_level, library = RELEASES[version]
+    """Extract the packages, documentation and examples of a release or a commit. Raises ReleaseUnavailableError."""
+    commit, feature_level, library = find_source(version)
     if library and importlib.util.find_spec(library) is None:
         raise ReleaseUnavailableError(f"release {version} needs {library}, which is not installed")
     try:
         archive = subprocess.run(
-            ["git", "archive", commit, "danube_raft", "cli", "docs"],
+            ["git", "archive", commit, "danube_raft", "cli", "docs", "examples"],
             cwd=ROOT,
             capture_output=True,
             check=True,
@@ -94,6 +100,8 @@ def extract_release(version, directory):
     except (OSError, subprocess.CalledProcessError):
         raise ReleaseUnavailableError(
             f"release {version} is commit {commit[:7]}, which git does not find here: clone the whole history"
+            if version in RELEASES
+            else f"{version} is neither a release nor a commit; the releases are {', '.join(RELEASES)}"
         ) from None
     directory.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
@@ -101,9 +109,10 @@ def extract_release(version, directory):
     if version == "0.1.0" and not hasattr(os, "pidfd_open"):
         (directory / "sitecustomize.py").write_text(PIDFD_OPEN)
     # Without its own metadata, the release would report the version of this checkout.
-    metadata = directory / f"danube_raft-{version}.dist-info"
+    number = version if version in RELEASES else __version__
+    metadata = directory / f"danube_raft-{number}.dist-info"
     metadata.mkdir()
-    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: danube-raft\nVersion: {version}\n")
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: danube-raft\nVersion: {number}\n")
     # Without PYTHONSAFEPATH, `python -m` would look in the current directory first, which may be this checkout.
     return Release(version, feature_level, {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"})
 
