@@ -2,26 +2,20 @@
 
     scripts/bench                          nodes with large data sets, measured against targets
     scripts/bench big-delete               delete 3.4 million keys at once while other clients work
-    scripts/bench broker-day               run ten brokers for a few minutes, and kill some brokers and nodes
     scripts/bench bulk                     a million keys through put_many and get_many
     scripts/bench cpu-cost                 CPU time of Kubernetes' requests and of a start, on one node and one etcd
-    scripts/bench danube                   start ten Danube brokers, then add more until requests are late
-    scripts/bench exactly-once             concurrent increments while leaders are killed
     scripts/bench fleet                    thousands of idle clients, which all return at once; has its own --help
     scripts/bench idle-memory              the memory of an empty, idle member of danube-raft and of etcd
     scripts/bench memory-limit             a store that fills a memory cgroup survives snapshots, digests and installs
-    scripts/bench mirror                   a mirror of 100,000 keys, compared with `get`
     scripts/bench neighbors                latency and leases of light clients beside a heavy one, and on etcd
     scripts/bench peak-memory              peak memory and stalls of a large store during snapshots, digests and more
     scripts/bench put-rate [--release R]   one client's puts on this checkout and on a release, in alternating runs
     scripts/bench sick-node                what clients see while a disk, link or CPU is slow; has its own --help
-    scripts/bench slow-watcher             a watcher that reads one event per second under heavy write load
     scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
     scripts/bench upgrade [--release R]    rolling upgrades and downgrades while clients of both versions work
     scripts/bench --compare                danube-raft and etcd through real clients, for the performance page
     scripts/bench --compare --warm         their throughput in seven alternating pairs of runs, for the README
-    scripts/bench --curves FILE            performance by number of clients, keys and watchers, and by value size
-    scripts/bench --draw FILE DIR          draw the charts of recorded curves, comparisons or sick-node runs
+    scripts/bench --draw FILE DIR          draw the charts of recorded comparisons or sick-node runs
 
 Exit codes: 0 all targets and guarantees were met; 1 a target was missed, a guarantee was violated or a run failed; 2
 usage error.
@@ -39,40 +33,33 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
 
-from tests.benchmarks import build, clients, comparison, curves, performance_page, table
+from tests.benchmarks import build, clients, comparison, performance_page, table
 from tests.benchmarks.big_delete import big_delete
-from tests.benchmarks.broker_failover import broker_failover
-from tests.benchmarks.broker_load import broker_load
 from tests.benchmarks.bulk import bulk
 from tests.benchmarks.cpu_cost import CPU_ROWS, cpu_cost, put_rate
 from tests.benchmarks.danube_cluster import DanubeCluster
 from tests.benchmarks.etcd_cluster import EtcdCluster
-from tests.benchmarks.exactly_once import exactly_once
 from tests.benchmarks.fleet import command as fleet
 from tests.benchmarks.guarantees import GuaranteeViolation
 from tests.benchmarks.idle_memory import idle_memory
 from tests.benchmarks.large_store import SHAPES
-from tests.benchmarks.mirror import mirror
 from tests.benchmarks.neighbors import MIXES, neighbors
 from tests.benchmarks.node_memory import CgroupUnavailable
 from tests.benchmarks.peak_memory import MEMORY_ROWS, memory_limit, peak_memory
-from tests.benchmarks.results import Results, Run
+from tests.benchmarks.results import Results
 from tests.benchmarks.scenarios import SCENARIOS, Measurement
 from tests.benchmarks.sick_node import command as sick_node
 from tests.benchmarks.sick_node import overload_report
 from tests.benchmarks.sick_node.availability_report import format_summary
 from tests.benchmarks.sick_node.combinations import is_combination
 from tests.benchmarks.sick_node.overload_cases import is_overload_case
-from tests.benchmarks.slow_watcher import slow_watcher
 from tests.benchmarks.soak import soak
-from tests.benchmarks.standalone_cases import STANDALONE_CASES
 from tests.benchmarks.systems import Scale, Selection, System
 from tests.benchmarks.upgrade import LATEST_RELEASE, upgrade
 from tests.support.compatibility.release import RELEASES
 
 DEFAULT_ROUNDS = 3
 SECONDS_MIN = 0.5
-COMPARISON_CASES = (*comparison.CASES, *STANDALONE_CASES)
 TABLE_SCENARIOS = {
     "cpu-cost": cpu_cost,
     "memory-limit": memory_limit,
@@ -83,14 +70,9 @@ TABLE_SCENARIOS = {
 NAMED_SCENARIOS: dict[str, Callable[..., Iterator[Measurement | str]]] = {
     **TABLE_SCENARIOS,
     "big-delete": big_delete,
-    "broker-day": broker_failover,
     "bulk": bulk,
-    "danube": broker_load,
-    "exactly-once": exactly_once,
     "idle-memory": idle_memory,
-    "mirror": mirror,
     "put-rate": put_rate,
-    "slow-watcher": slow_watcher,
     "soak": soak,
     "upgrade": upgrade,
 }
@@ -103,8 +85,7 @@ def _build_parser() -> argparse.ArgumentParser:
         description="Benchmark real nodes on this machine, which should be otherwise idle.",
         epilog=f"""Scenarios: {", ".join(SCENARIOS)}.
             Scenarios that run only if named: {", ".join(NAMED_SCENARIOS)}.
-            With --compare: {", ".join(COMPARISON_CASES)}.
-            With --curves: {", ".join(curves.CURVES)}.
+            With --compare: {", ".join(comparison.CASES)}.
             For thousands of clients, see scripts/bench fleet --help.
             For slow disks, links and CPUs, see scripts/bench sick-node --help.""",
     )
@@ -118,7 +99,6 @@ def _build_parser() -> argparse.ArgumentParser:
     mode_group.add_argument(
         "--show", type=Path, metavar="FILE", help="print the Markdown tables of a comparison or sick-node record"
     )
-    mode_group.add_argument("--curves", type=Path, metavar="FILE", help="measure curves, and record them in FILE")
     mode_group.add_argument(
         "--draw", nargs=2, type=Path, metavar=("FILE", "DIR"), help="draw the charts of a record in DIR"
     )
@@ -135,7 +115,7 @@ def _build_parser() -> argparse.ArgumentParser:
         metavar="DIR",
         help="with neighbors, or with --warm for the Go client on loopback: measure another checkout as a third store",
     )
-    parser.add_argument("--alone", action="store_true", help="with --compare or --curves: skip etcd")
+    parser.add_argument("--alone", action="store_true", help="with --compare: skip etcd")
     parser.add_argument(
         "--rounds",
         type=int,
@@ -208,8 +188,6 @@ def _validate_options(parser: argparse.ArgumentParser, options: argparse.Namespa
         parser.error("--release works only with upgrade and put-rate")
     if options.tree and options.compare and not build.python_for_checkout(options.tree.resolve()).exists():
         parser.error(f"--tree {options.tree}: no .venv found; run scripts/bench --help in that checkout to create it")
-    if options.tree and STANDALONE_CASES.keys() & options.names:
-        parser.error(f"--tree does not work with {', '.join(STANDALONE_CASES)}")
 
 
 def main() -> int:
@@ -222,24 +200,20 @@ def main() -> int:
     options = parser.parse_args()
     if options.rounds is None:
         options.rounds = comparison.WARM_ROUNDS if options.warm else DEFAULT_ROUNDS
-    valid_names: Collection[str] = (
-        COMPARISON_CASES if options.compare else curves.CURVES if options.curves else SCENARIOS | NAMED_SCENARIOS
-    )
+    valid_names: Collection[str] = comparison.CASES if options.compare else SCENARIOS | NAMED_SCENARIOS
     unknown_names = [name for name in options.names if name not in valid_names]
     if unknown_names:
         parser.error(f"unknown: {', '.join(unknown_names)}; choose from {', '.join(valid_names)}")
     _validate_options(parser, options)
-    names, scale = (
-        options.names or [name for name in valid_names if name not in NAMED_SCENARIOS | STANDALONE_CASES],
-        Scale(options.share),
-    )
+    names = options.names or [name for name in valid_names if name not in NAMED_SCENARIOS]
+    scale = Scale(options.share)
     if options.show:
         return _show_record(parser, options.show)
     if options.draw:
         source, directory = options.draw
         return _write_charts(Results.read(source), directory)
     try:
-        if not options.compare and not options.curves:
+        if not options.compare:
             selection = Selection(
                 (options.tree or build.ROOT).resolve(),
                 options.rounds,
@@ -248,7 +222,7 @@ def main() -> int:
                 options.baseline,
             )
             return _run_scenarios(names, scale, selection, options.release)
-        return _measure(parser, options, names, scale)
+        return _compare(parser, options, names, scale)
     except build.BuildError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2
@@ -257,8 +231,8 @@ def main() -> int:
         return 2
 
 
-def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names: Collection[str], scale: Scale) -> int:
-    """Run the comparison or measure the curves. Raises BuildError."""
+def _compare(parser: argparse.ArgumentParser, options: argparse.Namespace, names: Collection[str], scale: Scale) -> int:
+    """Run the comparison. Raises BuildError."""
     systems: list[type[System]] = [DanubeCluster] if options.alone else [DanubeCluster, EtcdCluster]
     tree = options.tree.resolve() if options.tree else build.ROOT
 
@@ -269,15 +243,11 @@ def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names
     headline_seconds = {case: choose_duration_s(each) for case, each in comparison.HEADLINE_DURATIONS_S.items()}
     if options.warm:
         seconds, headline_seconds = choose_duration_s(comparison.WARM_DURATION_S), {}
-    results = Results(options.curves or options.record, scale.share, seconds, headline_seconds, tree)
-    if options.curves:
-        curves.measure_curves(results, names, options.rounds, scale, systems)
-        return 0
+    results = Results(options.record, scale.share, seconds, headline_seconds, tree)
     plan = comparison.select_steps(names, options.clients or table.TITLES, options.networks or comparison.PLAN)
     if not options.names:
         plan = [step for step in plan if step.is_in(comparison.WARM_PLAN if options.warm else comparison.DEFAULT_PLAN)]
-    standalone_names = [name for name in names if name in STANDALONE_CASES]
-    if not plan and not standalone_names:
+    if not plan:
         parser.error("none of these cases runs with these clients on these networks; --help names more cases")
     print("building the programs, which takes some minutes the first time", file=sys.stderr, flush=True)
     for step in plan:
@@ -287,11 +257,6 @@ def _measure(parser: argparse.ArgumentParser, options: argparse.Namespace, names
         comparison.compare_warm(results, plan, options.rounds, systems, tree, options.baseline)
     else:
         comparison.compare(results, plan, options.rounds, systems, tree)
-    for round_number in range(1, options.rounds + 1):
-        for name in standalone_names:
-            with tempfile.TemporaryDirectory() as directory:
-                figures = STANDALONE_CASES[name](Path(directory), scale)
-            results.add(Run(name, DanubeCluster.name, figures, round=round_number), f"round {round_number}")
     return _print_tables(results)
 
 
@@ -313,7 +278,7 @@ def _show_record(parser: argparse.ArgumentParser, path: Path) -> int:
 
 def _write_charts(results: Results, directory: Path) -> int:
     directory.mkdir(parents=True, exist_ok=True)
-    for name, svg in (curves.draw_charts(results) | performance_page.draw_charts(results)).items():
+    for name, svg in performance_page.draw_charts(results).items():
         (directory / name).write_text(svg)
         print(directory / name)
     return 0
@@ -321,8 +286,7 @@ def _write_charts(results: Results, directory: Path) -> int:
 
 def _print_tables(results: Results) -> int:
     print(table.format_tables(results))
-    has_failed_run = not all(run.figures for run in results.runs)
-    return 1 if has_failed_run or any(row.misses_target(results) for row in table.STANDALONE_ROWS) else 0
+    return 0 if all(run.figures for run in results.runs) else 1
 
 
 def _run_scenarios(names: Collection[str], scale: Scale, selection: Selection, release: str | None = None) -> int:

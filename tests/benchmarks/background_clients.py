@@ -140,12 +140,10 @@ class WatcherMain:
 class ClientProcess:
     """A child process that runs clients and reports through its standard output."""
 
-    MODULE = "tests.benchmarks.background_clients"
-
     def __init__(self, log: Path, *arguments: str) -> None:
         self._stderr_path = log.with_suffix(".err")
         with log.open("wb") as output, self._stderr_path.open("wb") as stderr:
-            command = [sys.executable, "-u", "-m", self.MODULE, *arguments]
+            command = [sys.executable, "-u", "-m", "tests.benchmarks.background_clients", *arguments]
             self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, stderr=stderr, text=True)
         self._log = log.open()
         self._partial_line = ""

@@ -22,8 +22,8 @@ from tests.benchmarks.systems import Figures
 class Run(NamedTuple):
     """One run of a case on one system. A failed run has no figures.
 
-    `x` is the x-coordinate on a curve, such as the number of clients. In a comparison it is the delay between the
-    nodes, in ms, and in `sick-node` the number of nodes. In `fleet` it is the number of clients.
+    In a comparison, `x` is the delay between the nodes, in ms. In `sick-node` it is the number of nodes, and in `fleet`
+    the number of clients.
     `timeline` has pairs of a time in s and a latency in ms.
     """
 
@@ -34,6 +34,8 @@ class Run(NamedTuple):
     client: str = ""
     round: int = 0
     timeline: Sequence[tuple[float, int]] | None = None
+    is_violation: bool = False
+    """Whether the run failed because it violated a guarantee."""
 
 
 def describe_conditions(tree: Path) -> dict[str, Any]:
@@ -99,12 +101,3 @@ class Results:
             temporary = self._path.with_suffix(".tmp")
             temporary.write_text(f'{{"conditions": {json.dumps(self.conditions)},\n"runs": [\n{runs}\n]}}\n')
             temporary.replace(self._path)
-
-    def values(self, case: str, system: str, figure: str, x: int = 0) -> list[float]:
-        """Return one figure of all runs with this case, system and `x`, in ascending order."""
-        run_key = (case, system, x)
-        return sorted(
-            run.figures[figure]
-            for run in self.runs
-            if (run.case, run.system, run.x) == run_key and figure in run.figures
-        )

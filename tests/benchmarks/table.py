@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
 from tests.benchmarks.clients import GENERATOR, GO, PYTHON, RUST
 from tests.benchmarks.comparison import CASES, PLAN, Step, select_steps
@@ -22,43 +21,6 @@ TITLES = {
     RUST: "Rust: etcd-client against etcd, danube-raft-client against danube-raft",
     GENERATOR: "Server capacity: the load generator of `danube-raft bench`, not comparable with a client library",
 }
-
-
-class TargetRow(NamedTuple):
-    """A figure without a counterpart in etcd, and its target."""
-
-    label: str
-    unit: str
-    case: str
-    figure: str
-    target: float
-    is_higher_better: bool = False
-
-    def misses_target(self, results: Results) -> bool:
-        """Whether the median is worse than the target; False if it was not measured."""
-        values = results.values(self.case, DANUBE, self.figure)
-        if not values:
-            return False
-        median = statistics.median(values)
-        return median < self.target if self.is_higher_better else median > self.target
-
-
-STANDALONE_ROWS = (
-    TargetRow(
-        "puts with 1,000,000 keys, relative to 1,000", "%", "many-keys", "kept_percent", 85, is_higher_better=True
-    ),
-    TargetRow(
-        "puts with 10,000 idle watchers, relative to none",
-        "%",
-        "idle-watchers",
-        "kept_percent",
-        90,
-        is_higher_better=True,
-    ),
-    TargetRow("three idle nodes", "% of a core", "idle", "core_percent", 2),
-    TargetRow("start of an empty node", "s", "empty-node", "ready_s", 0.6),
-    TargetRow("danube-raft get", "s", "get-command", "took_s", 0.3),
-)
 
 
 def format_number(value: float) -> str:
@@ -158,16 +120,6 @@ def baseline_table(results: Results, rows: Sequence[Step]) -> str:
     return markdown_table(cells)
 
 
-def standalone_table(results: Results, rows: Sequence[TargetRow]) -> str:
-    """The table of figures that have no counterpart in etcd."""
-    cells = [["without etcd", "unit", DANUBE, "target", ""]]
-    for row in rows:
-        target = f"{'at least' if row.is_higher_better else 'at most'} {format_number(row.target)}"
-        summary = format_median_and_range(results.values(row.case, DANUBE, row.figure))
-        cells.append([row.label, row.unit, summary, target, "MISSED" if row.misses_target(results) else ""])
-    return markdown_table(cells)
-
-
 def format_tables(results: Results) -> str:
     """The conditions, and a table for each client that was measured."""
     measured_steps = {(run.x, run.client, run.case) for run in results.runs}
@@ -177,8 +129,6 @@ def format_tables(results: Results) -> str:
             parts += [f"**{title}**", comparison_table(results, rows)]
     if rows := [step for step in select_steps(CASES, [GO], PLAN) if ratios(results, step, DANUBE, BASELINE)]:
         parts += ["**Beside the baseline, with etcd's Go client**", baseline_table(results, rows)]
-    if standalone_rows := [row for row in STANDALONE_ROWS if (0, "", row.case) in measured_steps]:
-        parts.append(standalone_table(results, standalone_rows))
     return "\n\n".join(parts)
 
 

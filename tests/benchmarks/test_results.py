@@ -1,4 +1,4 @@
-"""The reports of `scripts/bench --compare` and `--curves`: medians, ranges, ratios, targets and charts."""
+"""The reports of `scripts/bench --compare`: medians, ranges, ratios, targets and charts."""
 
 import math
 import statistics
@@ -10,16 +10,14 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from tests.benchmarks import comparison, curves, neighbors, performance_page, table
+from tests.benchmarks import comparison, neighbors, performance_page, table
 from tests.benchmarks.build import ROOT
-from tests.benchmarks.charts import Chart, choose_ticks, draw
 from tests.benchmarks.comparison import Step
 from tests.benchmarks.results import Results, Run
 from tests.benchmarks.sick_node import overload_report
 from tests.benchmarks.sick_node.availability_report import ALL_SERVE, format_summary
 from tests.benchmarks.sick_node.overload_cases import is_overload_case
-from tests.benchmarks.standalone_cases import STANDALONE_CASES
-from tests.benchmarks.table import TargetRow, comparison_table, standalone_table
+from tests.benchmarks.table import comparison_table
 
 PUT = Step(0, "go", "put-1")
 RECORDS = ROOT / "docs/reference/performance"
@@ -118,24 +116,13 @@ def test_table_cell_shows_median_and_range():
     assert first_row_cells(comparison_table(results, [PUT]))[2:4] == ["1.23", "9,000 (7,000–30,000)"]
 
 
-def test_table_marks_percentage_below_its_target_as_missed():
-    row = TargetRow("kept", "%", "put-1", "kept", 85, is_higher_better=True)
-    assert first_row_cells(standalone_table(make_results([84.0], [], "kept"), [row])) == [
-        "kept",
-        "%",
-        "84.0",
-        "at least 85.0",
-        "MISSED",
-    ]
-
-
 def test_results_round_trip_through_json_file(tmp_path):
     original = make_results([1, 2], [3], "cpu", tmp_path / "record.json")
     reloaded = Results.read(tmp_path / "record.json")
     assert (reloaded.runs, reloaded.conditions) == (original.runs, original.conditions)
 
 
-def test_table_rows_and_charts_match_benchmark_cases():
+def test_table_rows_match_benchmark_cases():
     """Otherwise a figure would be measured but never shown, or a row would stay empty."""
     steps = comparison.select_steps(comparison.CASES, table.TITLES, comparison.PLAN)
     assert {step.case for step in steps} == set(comparison.CASES)
@@ -143,36 +130,6 @@ def test_table_rows_and_charts_match_benchmark_cases():
     for plan in (comparison.DEFAULT_PLAN, comparison.WARM_PLAN):
         count = sum(len(cases) for network in plan.values() for cases in network.values())
         assert sum(step.is_in(plan) for step in steps) == count
-    assert {row.case for row in table.STANDALONE_ROWS} == set(STANDALONE_CASES)
-    assert {chart.curve for chart in curves.CHARTS} == set(curves.CURVES)
-
-
-@pytest.mark.parametrize(
-    ("low", "high", "expected"),
-    [
-        (30, 90, [20, 50, 100]),
-        (1, 1, [1, 10]),
-        (70, 31_000, [10, 100, 1_000, 10_000, 100_000]),
-        (0.4, 0.6, [0.2, 0.5, 1]),
-    ],
-)
-def test_axis_ticks_are_few_round_numbers_covering_the_range(low, high, expected):
-    assert choose_ticks(low, high) == pytest.approx(expected)
-
-
-def test_chart_draws_one_line_per_system_within_frame():
-    results = Results()
-    for clients, rate in ((1, 300.0), (1, 500.0), (1_000, 31_000.0)):
-        results.add(Run("clients", "danube-raft", {"ops_per_s": rate}, clients), "here")
-        results.add(Run("clients", "etcd", {"ops_per_s": rate / 2}, clients), "here")
-    root = ET.fromstring(draw(results, Chart("clients", "ops_per_s", "puts < all", "clients")))
-    svg_namespace = "{http://www.w3.org/2000/svg}"
-    lines = [line.attrib["points"].split() for line in root.iter(f"{svg_namespace}polyline")]
-    assert [len(line) for line in lines] == [2, 2]
-    for point in (point for line in lines for point in line):
-        x, y = map(float, point.split(","))
-        assert (80 <= x <= 620, 50 <= y <= 290) == (True, True)
-    assert {"puts < all", "1,000", "etcd"} <= {text.text for text in root.iter(f"{svg_namespace}text")}
 
 
 def test_performance_docs_match_recorded_benchmark_results():
