@@ -1,8 +1,8 @@
 """`scripts/mutants`: injects known bugs into copies of the source, and reports which test or seed catches each.
 
 First lists all stale mutants, and exits if there is one. Then prints one line per mutant as it finishes, and totals.
-Exit codes: 0 all mutants were caught; 1 at least one survived; 2 usage error, a stale or invalid mutant, or a
-failure of the unchanged product.
+Exit codes: 0 all mutants were caught; 1 at least one survived; 2 usage error, a stale or invalid mutant, a
+skipped test, or a failure of the unchanged product.
 """
 
 import argparse
@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from tests.mutants.mutant import UNCHANGED, BadMutant, check_applies, copy_checkout, load, mutant_files
+from tests.mutants.mutant import UNCHANGED, BadMutant, copy_checkout, find_stale, load, load_areas
 from tests.mutants.trial import UNIT_TESTS, ChildProcesses, TrialOptions, find_missing_catchers, run_control, run_trial
 
 POLL_INTERVAL_S = 0.5
@@ -29,7 +29,8 @@ def main(arguments=None):
     # Terminating this command also terminates its trials.
     signal.signal(signal.SIGTERM, _raise_interrupt)
     try:
-        mutants = _load_current_mutants(_select_files(parsed_args.names), children)
+        mutants = _select_mutants(parsed_args.names)
+        _raise_problems(find_stale(mutants) + find_missing_catchers(mutants, children))
         if parsed_args.check:
             _print_line(f"{len(mutants)} mutants: none is stale")
             return 0
@@ -38,7 +39,7 @@ def main(arguments=None):
             0 if parsed_args.only == "unit" else parsed_args.seeds,
             parsed_args.seed,
         )
-        trial_functions = [] if parsed_args.names else [partial(run_control, mutants, options)]
+        trial_functions = [partial(run_control, mutants, options)]
         trial_functions += [partial(run_trial, mutant, options) for mutant in mutants]
         with tempfile.TemporaryDirectory(prefix="mutants-", ignore_cleanup_errors=True) as directory:
             return _report_totals(_run_trials(trial_functions, parsed_args.jobs, Path(directory), children))
@@ -48,20 +49,20 @@ def main(arguments=None):
     except KeyboardInterrupt:
         return 130
     finally:
-        children.kill()
+        children.close()
 
 
 def _parse_arguments(arguments):
     parser = argparse.ArgumentParser(
         prog="scripts/mutants",
         description="Inject known bugs into copies of the source, one at a time. The unit tests or the simulator must "
-        "catch each one. Without a NAME, the unchanged product must also pass the tests that catch them.",
+        "catch each one. The unchanged product must pass the tests that catch them.",
     )
     parser.add_argument(
         "names",
         nargs="*",
         metavar="NAME",
-        help="a mutant's full name, its number (such as 13b), or the path of a .toml file (default: all)",
+        help="a mutant, an area such as leases, or the path of a .toml file (default: all)",
     )
     parser.add_argument(
         "--seeds",
@@ -73,8 +74,9 @@ def _parse_arguments(arguments):
     parser.add_argument(
         "--seed",
         type=int,
+        default=1,
         metavar="N",
-        help="first seed (default: the recorded seed of a mutant, then from 1)",
+        help="first seed for a mutant that neither its `caught_by` nor the unit tests catch (default: 1)",
     )
     parser.add_argument("--check", action="store_true", help="only list the stale mutants, which takes seconds")
     parser.add_argument("--only", choices=("unit", "simulator"), help="run only the unit tests or only the simulator")
@@ -94,34 +96,18 @@ def _parse_arguments(arguments):
     return parsed_args
 
 
-def _select_files(names):
-    """The files of the named mutants, or of all mutants."""
-    paths_by_name = {path.stem: path for path in mutant_files()}
+def _select_mutants(names):
+    """The mutants with these names or in these areas or files, or all mutants. Raises BadMutant."""
+    areas = load_areas()
+    choices = areas | {mutant.name: [mutant] for mutants in areas.values() for mutant in mutants}
     selected = []
-    for name in names:
-        if name.endswith(".toml"):
-            selected.append(Path(name))
-            continue
-        matching_paths = [path for stem, path in paths_by_name.items() if name in (stem, stem.split("-")[0])]
-        if not matching_paths:
-            raise BadMutant(f"unknown mutant {name}; choose from: {', '.join(paths_by_name)}")
-        selected += matching_paths
-    return selected or list(paths_by_name.values())
-
-
-def _load_current_mutants(paths, children):
-    """Load the mutants. Raises one BadMutant that lists all invalid and stale ones."""
-    mutants, problems = [], []
-    for path in paths:
-        try:
-            mutants.append(load(path))
-            check_applies(mutants[-1])
-        except BadMutant as error:
-            problems.append(str(error))
-    problems += find_missing_catchers(mutants, children)
-    if problems:
-        raise BadMutant("\nerror: ".join(problems))
-    return mutants
+    for name in names or areas:
+        if name not in choices and not name.endswith(".toml"):
+            raise BadMutant(f"no mutant or area is named {name}; the areas are: {', '.join(areas)}")
+        selected += choices[name] if name in choices else load(Path(name))
+    if not selected:
+        raise BadMutant("found no mutant")
+    return list(dict.fromkeys(selected))
 
 
 def _run_trials(trial_functions, jobs, scratch_dir, children):
@@ -154,9 +140,13 @@ def _run_trials(trial_functions, jobs, scratch_dir, children):
     finally:
         children.kill()
         pool.shutdown(cancel_futures=True)
+    _raise_problems(problems)
+    return verdicts
+
+
+def _raise_problems(problems):
     if problems:
         raise BadMutant("\nerror: ".join(problems))
-    return verdicts
 
 
 @contextmanager

@@ -1,25 +1,31 @@
-"""Loads mutants and applies them to copies of the source. Each mutant is one file in `bugs/AREA/`.
+"""Loads mutants and applies them to copies of the source. Each mutant is one table in `bugs/AREA.toml`.
 
-A mutant is a deliberate bug of the kind that a developer could plausibly introduce. Its file describes the resulting
+A mutant is a deliberate bug of the kind that a developer could plausibly introduce. Its table describes the resulting
 fault, and specifies the text replacements:
 
+    [old-terms-committed]                    # a name that no other mutant or area has
     fault = "A leader commits entries of older terms as soon as a majority holds them."
     tests = ["tests/node/kv_server/test_reads.py"]     # optional: unit tests to run before those of raft/ and kv/
     caught_by = "tests/raft/test_log.py::test_terms"   # the test or seed ("seed 17") that caught it; tried first
-
-    [[change]]                               # one or more
+    [[old-terms-committed.change]]           # one or more
     file = "danube_raft/raft/leader.py"
     old = '''text that occurs exactly once'''
     new = '''replacement text'''
 
-A file's name starts with a unique number, such as `13b`, which selects the mutant in `scripts/mutants`.
+The tables of a file are sorted by name, so that concurrent additions rarely conflict.
 
 The checkout is never modified. Changes are applied to a copy that contains everything the tests need. Trials reuse a
 copy, so that Python compiles only the mutated files again.
 """
 
+import json
+import re
 import shutil
+import subprocess
+import sys
+import tempfile
 import tomllib
+from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -33,7 +39,7 @@ MUTABLE_PATHS = ("danube_raft/", "cli/", "tests/simulator/memory_")
 
 
 class BadMutant(Exception):
-    """The file is not a valid mutant, or its change no longer applies to the source."""
+    """The mutant is invalid or stale, or its trial proves nothing."""
 
 
 class Change(NamedTuple):
@@ -56,38 +62,56 @@ class Mutant(NamedTuple):
     @property
     def catching_seed(self):
         """The number in `caught_by`, or None if it names no seed."""
-        kind, _, seed = self.caught_by.partition(" ")
-        return int(seed) if kind == "seed" and seed.isdigit() else None
+        return parse_seed(self.caught_by)
+
+
+def parse_seed(catcher):
+    """The number in `seed N`, or None if `catcher` is a test."""
+    kind, _, seed = catcher.partition(" ")
+    return int(seed) if kind == "seed" and seed.isdigit() else None
 
 
 UNCHANGED = Mutant("unchanged", "None. The unchanged product must pass.", (), ())
 
 
-def mutant_files():
-    """The files of all mutants, sorted by name."""
-    return sorted(BUGS_DIR.glob("*/*.toml"), key=lambda path: path.name)
+def load_areas():
+    """The mutants of each area, by its name. Raises BadMutant if a file is invalid, or a name is not unique."""
+    areas = {path.stem: load(path) for path in sorted(BUGS_DIR.glob("*.toml"))}
+    names = Counter([UNCHANGED.name, *areas, *(mutant.name for mutants in areas.values() for mutant in mutants)])
+    if duplicates := [name for name, count in names.items() if count > 1]:
+        raise BadMutant(f"these names are not unique: {', '.join(duplicates)}")
+    return areas
 
 
 def load(path):
-    """Load a mutant from its file. Raises BadMutant if the file is invalid."""
+    """Load the mutants of a file. Raises BadMutant if the file is invalid."""
     try:
-        fields = tomllib.loads(path.read_text())
+        tables = tomllib.loads(path.read_text())
+    except (OSError, tomllib.TOMLDecodeError) as error:
+        raise BadMutant(f"{path}: {error!r}") from error
+    return [_parse_mutant(path, name, fields) for name, fields in tables.items()]
+
+
+def _parse_mutant(path, name, fields):
+    try:
         mutant = Mutant(
-            path.stem,
+            name,
             fields.pop("fault"),
             tuple(Change(**change) for change in fields.pop("change")),
             tuple(fields.pop("tests", ())),
             fields.pop("caught_by", ""),
         )
-    except (OSError, tomllib.TOMLDecodeError, KeyError, TypeError) as error:
-        raise BadMutant(f"{path}: {error!r}") from error
+    except (AttributeError, KeyError, TypeError) as error:
+        raise BadMutant(f"{path}: {name}: {error!r}") from error
     problem = _validation_error(mutant) or (f"unknown fields: {', '.join(fields)}" if fields else "")
     if problem:
-        raise BadMutant(f"{path}: {problem}")
+        raise BadMutant(f"{path}: {name}: {problem}")
     return mutant
 
 
 def _validation_error(mutant):
+    if not re.fullmatch(r"[a-z][a-z0-9-]*", mutant.name):
+        return "the name is not lowercase words with hyphens"
     if not isinstance(mutant.fault, str) or not mutant.fault.endswith("."):
         return "`fault` is not a sentence"
     if not mutant.changes:
@@ -115,16 +139,33 @@ def mutated_sources(mutant, root):
     return texts
 
 
-def check_applies(mutant):
-    """Raise BadMutant unless the mutant applies to the checkout, compiles, and names existing files in `tests`."""
-    for file, text in mutated_sources(mutant, ROOT).items():
-        try:
-            compile(text, file, "exec")
-        except SyntaxError as error:
-            raise BadMutant(f"{mutant.name}: its new text does not compile: {error}") from error
-    for test in mutant.tests:
-        if not (ROOT / test).is_file():
-            raise BadMutant(f"{mutant.name}: `tests` names {test}, which does not exist")
+def find_stale(mutants):
+    """A message for each mutant that does not apply to the checkout, or names a missing file, or yields broken code."""
+    problems = []
+    with tempfile.TemporaryDirectory() as directory:
+        for mutant in mutants:
+            missing_tests = [test for test in mutant.tests if not (ROOT / test).is_file()]
+            problems += [f"{mutant.name}: `tests` names {test}, which does not exist" for test in missing_tests]
+            try:
+                texts = mutated_sources(mutant, ROOT)
+            except BadMutant as error:
+                problems.append(str(error))
+                continue
+            for file, text in texts.items():
+                path = Path(directory, mutant.name, file)
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_text(text)
+        return problems + _find_broken_code(Path(directory).resolve())
+
+
+def _find_broken_code(directory):
+    """Syntax errors and undefined names in the files below `directory`, which has a subdirectory for each mutant."""
+    options = ["--isolated", "--no-cache", "--exit-zero", "--quiet", "--target-version=py311", "--output-format=json"]
+    output = subprocess.check_output([sys.executable, "-m", "ruff", "check", *options, "--select=F821", directory])
+    return [
+        f"{Path(finding['filename']).relative_to(directory).parts[0]}: its new text is stale: {finding['message']}"
+        for finding in json.loads(output)
+    ]
 
 
 def copy_checkout(copy_dir):

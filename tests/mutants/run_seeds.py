@@ -1,6 +1,6 @@
 """Runs consecutive simulator seeds, starting at FIRST, until one fails.
 
-    python run_seeds.py FIRST COUNT LIMIT_S
+    python -m tests.mutants.run_seeds FIRST COUNT LIMIT_S
 
 Prints a line before each seed. If a simulation raises or runs for more than LIMIT_S seconds, prints the traceback, then
 the JSON object {"seed": …, "error": …} as the last line, and exits with code 1. Any exception counts: a product
@@ -11,13 +11,9 @@ import json
 import signal
 import sys
 import traceback
-from pathlib import Path
 
-import danube_raft
 from tests.simulator.run import simulate
 from tests.simulator.settings import Options
-
-ROOT = Path(__file__).parent.parent.parent
 
 
 class SeedTimeout(BaseException):
@@ -34,8 +30,6 @@ def _print_line(line):
 
 
 def main(first_seed, seed_count, limit_s):
-    assert danube_raft.__file__ is not None
-    assert Path(danube_raft.__file__).is_relative_to(ROOT), f"{danube_raft.__file__} is not the package of {ROOT}"
     signal.signal(signal.SIGALRM, _raise_timeout)
     for seed in range(first_seed, first_seed + seed_count):
         _print_line(f"seed {seed}")

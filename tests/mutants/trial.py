@@ -1,9 +1,12 @@
 """Runs one mutant against the unit tests, and then against the simulator, seed by seed.
 
-- Everything runs in a copy of the tree, and each process verifies that it imports the packages from that copy.
-- A trial stops at the first failure. Exceeding the time limit or `MEMORY_BYTES` also counts as a failure, because users
+- Everything runs in a copy of the tree.
+- A trial stops at the first failure. Exceeding the limit of time or memory also counts as a failure, because users
   would notice a cluster that hangs.
-- If the tests cannot be collected, the trial proves nothing and raises `BadMutant`. A mutant must import and start.
+- A failure counts only if the unchanged product passes the same test or seed. `run_control` checks that for every
+  `caught_by`. A trial checks it at once for any other test or seed, and after a timeout, as on a busy machine.
+- If the tests cannot be collected, or `caught_by` is skipped, or SIGKILL ends the process, the trial proves nothing and
+  raises `BadMutant`. A mutant must import and start.
 - A stale mutant, whose text uses a name that the source no longer has, also raises `BadMutant`. It fails every test
   that reaches it, whether or not that test would detect its bug.
 - The test or seed in `caught_by` runs first. For most mutants, nothing else runs.
@@ -11,20 +14,18 @@
 - `ChildProcesses.kill` immediately kills all trial processes and their descendants.
 """
 
-import contextlib
 import json
 import os
 import re
-import resource
 import signal
 import subprocess
 import sys
 import threading
 from typing import NamedTuple
 
-from tests.mutants.mutant import ROOT, UNCHANGED, BadMutant, Mutant, applied
+from tests.mutants.mutant import ROOT, UNCHANGED, BadMutant, Mutant, applied, parse_seed
 
-PYTEST = ("-m", "pytest", "--assert=plain", "-p", "no:xdist")
+PYTEST = ("pytest", "--assert=plain", "-p", "no:xdist")
 """A trial needs neither detailed assertion messages nor this plugin, which cost more time than most tests."""
 NO_TESTS_COLLECTED = 5
 BYTECODE_VARIABLES = ("PYTHONDONTWRITEBYTECODE", "PYTHONPYCACHEPREFIX")
@@ -40,8 +41,6 @@ SEED_LIMIT_S = 300
 """A seed with seven nodes can take 30 s on an idle machine. Too low a limit would count a mutant as caught."""
 START_LIMIT_S = 60
 """The time to start the simulator."""
-MEMORY_BYTES = 4 << 30
-"""Limits the data of a process and not its address space, because a real etcd maps 10 GiB of its database."""
 MAX_ERROR_LENGTH = 150
 """The maximum length of a simulator failure message, in characters."""
 MISSING_NAME = re.compile(
@@ -64,8 +63,22 @@ class TrialOptions(NamedTuple):
 
     tests: tuple[str, ...] = UNIT_TESTS
     seeds: int = 300
-    first_seed: int | None = None
-    """None: start at 1, after trying the seed that has caught the mutant before."""
+    first_seed: int = 1
+
+
+class Failure(NamedTuple):
+    """`catcher` is the test or the seed that failed, in the format of `caught_by`. `cause` continues that text."""
+
+    catcher: str
+    cause: str = ""
+    has_timed_out: bool = False
+
+    @property
+    def stage(self):
+        return "simulator" if self.catcher.startswith("seed ") else "unit"
+
+    def __str__(self):
+        return self.catcher + self.cause
 
 
 class Verdict(NamedTuple):
@@ -86,98 +99,99 @@ class TrialCancelled(Exception):
 
 
 class ChildProcesses:
-    """The processes of all running trials. Thread-safe."""
+    """The processes of all running trials. Thread-safe, if each thread uses its own directory."""
 
     def __init__(self):
-        self._running = set()
+        self._servers = {}
         self._stopped = False
         self._lock = threading.Lock()
 
     def run(self, arguments, copy_dir, limit_s):
-        """Run Python in `copy_dir`. Returns (exit code, output), with code None on timeout. Raises TrialCancelled."""
-        child = self._start(arguments, copy_dir)
-        try:
-            output, _ = child.communicate(timeout=limit_s)
-            exit_code = child.returncode
-        except subprocess.TimeoutExpired:
-            _kill_process_group(child)
-            output, exit_code = child.communicate()[0], None
-        with self._lock:
-            self._running.discard(child)
-            if self._stopped:
-                raise TrialCancelled
-        # Processes that a test left behind would keep running during the next trial.
-        _kill_process_group(child)
-        return exit_code, output
-
-    def _start(self, arguments, copy_dir):
-        environment = {
-            **{name: value for name, value in os.environ.items() if name not in BYTECODE_VARIABLES},
-            "PYTHONPATH": str(copy_dir),
-            "PYTHONHASHSEED": "1",
-            "SKIP_SHRINKING": "1",
-        }
+        """Run a module in `copy_dir`. Returns (exit code, output), with code None on timeout. Raises TrialCancelled."""
         with self._lock:
             if self._stopped:
                 raise TrialCancelled
-            child = subprocess.Popen(
-                [sys.executable, *arguments],
-                cwd=copy_dir,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                text=True,
-                errors="replace",
-                start_new_session=True,
-            )
-            self._running.add(child)
-        resource.prlimit(child.pid, resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
-        return child
+            if copy_dir not in self._servers:
+                self._servers[copy_dir] = _start_fork_server(copy_dir)
+            server = self._servers[copy_dir]
+            server.stdin.write(json.dumps([arguments, limit_s]) + "\n")
+            server.stdin.flush()
+        response = server.stdout.readline()
+        if self._stopped:
+            raise TrialCancelled
+        assert response, f"the fork server in {copy_dir} exited with code {server.wait()}"
+        return json.loads(response)
 
     def kill(self):
         """Kill all processes, and prevent new ones from starting."""
         with self._lock:
             self._stopped = True
-            for child in self._running:
-                _kill_process_group(child)
+            for server in self._servers.values():
+                server.stdin.close()
+
+    def close(self):
+        """Kill all processes, and wait for them. No thread may be in `run`."""
+        self.kill()
+        for server in self._servers.values():
+            server.stdout.close()
+            server.wait()
 
 
-def _kill_process_group(child):
-    with contextlib.suppress(ProcessLookupError):  # the whole group has already exited
-        os.killpg(child.pid, signal.SIGKILL)
+def _start_fork_server(copy_dir):
+    environment = {
+        **{name: value for name, value in os.environ.items() if name not in BYTECODE_VARIABLES},
+        "PYTHONPATH": str(copy_dir),
+        "PYTHONHASHSEED": "1",
+        "SKIP_SHRINKING": "1",
+    }
+    return subprocess.Popen(
+        [sys.executable, "-m", "tests.mutants.fork_server"],
+        cwd=copy_dir,
+        env=environment,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
 
 
 def run_trial(mutant, options, copy_dir, children):
     """Run the unit tests and the simulator on the mutant. Raises BadMutant or TrialCancelled."""
+    is_catcher_enabled = mutant.caught_by and (options.tests if mutant.catching_seed is None else options.seeds)
     with applied(mutant, copy_dir):
-        seed = mutant.catching_seed
-        note = ""
-        if seed is None:
-            if mutant.caught_by and options.tests:
-                if detail := _run_unit_tests(mutant, (mutant.caught_by,), copy_dir, children):
-                    return Verdict(mutant, "unit", detail)
-                note = MISSED_NOTE
-        elif options.seeds and options.first_seed is None:
-            if detail := _run_simulator(mutant, 1, copy_dir, children, seed):
-                return Verdict(mutant, "simulator", detail)
-            note = MISSED_NOTE
-        if options.tests and (detail := _run_unit_tests(mutant, (*mutant.tests, *options.tests), copy_dir, children)):
-            return Verdict(mutant, "unit", detail + note)
-        first_seed = options.first_seed or 1
-        if options.seeds and (detail := _run_simulator(mutant, options.seeds, copy_dir, children, first_seed)):
-            return Verdict(mutant, "simulator", detail + note)
-    return Verdict(mutant, "", "")
+        expected_failure = _run_catcher(mutant, mutant.caught_by, copy_dir, children) if is_catcher_enabled else None
+        failure = expected_failure or _search_failure(mutant, options, copy_dir, children)
+    if failure is None:
+        return Verdict(mutant, "", "")
+    needs_control = failure.has_timed_out or not expected_failure
+    if needs_control and (control_failure := _run_catcher(UNCHANGED, failure.catcher, copy_dir, children)):
+        raise BadMutant(f"{mutant.name}: the unchanged product also fails {control_failure}")
+    note = MISSED_NOTE if is_catcher_enabled and not expected_failure else ""
+    return Verdict(mutant, failure.stage, f"{failure}{note}")
+
+
+def _run_catcher(mutant, catcher, copy_dir, children):
+    """Run one test or seed. Returns its `Failure`, or None."""
+    if (seed := parse_seed(catcher)) is not None:
+        return _run_simulator(mutant, 1, copy_dir, children, seed)
+    return _run_unit_tests(mutant, (catcher,), copy_dir, children, may_skip=False)
+
+
+def _search_failure(mutant, options, copy_dir, children):
+    tests = (*mutant.tests, *options.tests)
+    if options.tests and (failure := _run_unit_tests(mutant, tests, copy_dir, children, may_skip=True)):
+        return failure
+    return _run_simulator(mutant, options.seeds, copy_dir, children, options.first_seed) if options.seeds else None
 
 
 def run_control(mutants, options, copy_dir, children):
     """Run the unchanged product against the tests and seeds in the `caught_by` of the mutants."""
     tests = _catching_tests(mutants)
-    if options.tests and tests and (detail := _run_unit_tests(UNCHANGED, tests, copy_dir, children)):
-        return Verdict(UNCHANGED, "unit", detail)
+    if options.tests and tests and (failure := _run_unit_tests(UNCHANGED, tests, copy_dir, children, may_skip=False)):
+        return Verdict(UNCHANGED, failure.stage, str(failure))
     for seed in sorted({mutant.catching_seed for mutant in mutants} - {None}):
-        if options.seeds and (detail := _run_simulator(UNCHANGED, 1, copy_dir, children, seed)):
-            return Verdict(UNCHANGED, "simulator", detail)
+        if options.seeds and (failure := _run_simulator(UNCHANGED, 1, copy_dir, children, seed)):
+            return Verdict(UNCHANGED, failure.stage, str(failure))
     return Verdict(UNCHANGED, "", "")
 
 
@@ -217,22 +231,29 @@ def reject_if_stale(mutant, output):
 # ---------------------------------------------------------------- unit tests
 
 
-def _run_unit_tests(mutant, tests, copy_dir, children):
-    """Run the tests. Returns the first test that failed, or "" if all passed."""
+def _run_unit_tests(mutant, tests, copy_dir, children, *, may_skip):
+    """Run the tests. Returns the first `Failure`, or None if all passed."""
     options = ["--deselect", TIMING_TEST, "-x", "--verbosity=1", "--tb=short", "--capture=fd"]
     arguments = [*PYTEST, *_order_slow_tests_last(tests, copy_dir), *options]
     exit_code, output = children.run(arguments, copy_dir, UNIT_LIMIT_S)
     if exit_code == 0:
-        return ""
+        if not may_skip and (skip_match := re.search(r"^\S+::.* SKIPPED\b.*", output, re.MULTILINE)):
+            raise BadMutant(f"{mutant.name}: its test did not run: {skip_match[0]}")
+        return None
     reject_if_stale(mutant, output)
-    if exit_code is None or "+++ Timeout +++" in output:
-        return f"{_last_test(output)}, which timed out"
-    failure_match = re.search(r"^(\S+::.*?) (?:FAILED|ERROR)\b", output, re.MULTILINE)
-    if failure_match is not None:
-        return failure_match[1]
-    if exit_code < 0:
-        return f"{_last_test(output)}, killed by {signal.Signals(-exit_code).name}"
+    started_tests = re.findall(r"^(tests/\S+::\w+(?:\[.*?\](?= |$))?)", output, re.MULTILINE)
+    if started_tests and (exit_code is None or "+++ Timeout +++" in output):
+        return Failure(started_tests[-1], ", which timed out", has_timed_out=True)
+    if failure_match := re.search(r"^(\S+::.*?) (?:FAILED|ERROR)\b", output, re.MULTILINE):
+        return Failure(failure_match[1])
+    if started_tests and _has_crashed(exit_code):
+        return Failure(started_tests[-1], f", killed by {signal.Signals(-exit_code).name}")
     raise BadMutant(f"{mutant.name}: its tests cannot be run (pytest's exit code {exit_code}):\n{output[-2_000:]}")
+
+
+def _has_crashed(exit_code):
+    """SIGKILL comes from outside, for example when another process has exhausted the memory."""
+    return exit_code is not None and exit_code < 0 and exit_code != -signal.SIGKILL
 
 
 def _order_slow_tests_last(tests, copy_dir):
@@ -244,30 +265,24 @@ def _order_slow_tests_last(tests, copy_dir):
     return sorted(dict.fromkeys(files), key=lambda file: file in SLOW_TESTS)
 
 
-def _last_test(output):
-    """The test that was running when the output ended."""
-    started_tests = re.findall(r"^(tests/\S+::\S+)", output, re.MULTILINE)
-    return started_tests[-1] if started_tests else "the unit tests"
-
-
 # ---------------------------------------------------------------- simulator
 
 
 def _run_simulator(mutant, seed_count, copy_dir, children, first_seed):
-    """Run the seeds. Returns the failing seed and its error, or "" if all seeds passed."""
-    script = copy_dir / "tests" / "mutants" / "run_seeds.py"
-    arguments = [str(script), str(first_seed), str(seed_count), str(SEED_LIMIT_S)]
+    """Run the seeds. Returns the first `Failure`, or None if all passed."""
+    arguments = ["tests.mutants.run_seeds", str(first_seed), str(seed_count), str(SEED_LIMIT_S)]
     exit_code, output = children.run(arguments, copy_dir, START_LIMIT_S + SEED_LIMIT_S * seed_count)
-    lines = output.splitlines()
     if exit_code == 0:
-        return ""
+        return None
     reject_if_stale(mutant, output)
+    lines = output.splitlines()
     if exit_code == 1 and lines and lines[-1].startswith("{"):
         failure = json.loads(lines[-1])
-        return f"seed {failure['seed']}: {failure['error'][:MAX_ERROR_LENGTH]}"
-    last_seed = first_seed - 1 + sum(line.startswith("seed ") for line in lines)
-    if exit_code is None:
-        return f"seed {last_seed}: timed out"
-    if exit_code < 0:
-        return f"seed {last_seed}: killed by {signal.Signals(-exit_code).name}"
-    raise BadMutant(f"the simulator cannot be run (exit code {exit_code}):\n{output[-2_000:]}")
+        error = failure["error"][:MAX_ERROR_LENGTH]
+        return Failure(f"seed {failure['seed']}", f": {error}", has_timed_out=error.startswith("SeedTimeout"))
+    started_seeds = re.findall(r"^seed \d+$", output, re.MULTILINE)
+    if started_seeds and exit_code is None:
+        return Failure(started_seeds[-1], ": timed out", has_timed_out=True)
+    if started_seeds and _has_crashed(exit_code):
+        return Failure(started_seeds[-1], f": killed by {signal.Signals(-exit_code).name}")
+    raise BadMutant(f"{mutant.name}: the simulator cannot be run (exit code {exit_code}):\n{output[-2_000:]}")
