@@ -1,8 +1,10 @@
 """A digest of a node's entire replicated state, which must be bit-for-bit equal on all replicas."""
 
+import marshal
 from hashlib import sha256
-from pickle import Pickler
-from types import SimpleNamespace
+
+MARSHAL_VERSION = 2
+"""Later versions record which equal objects are identical, and which strings are interned."""
 
 
 def state_digest(machine):
@@ -10,6 +12,9 @@ def state_digest(machine):
 
     Collections whose order is irrelevant are sorted, because a replica that was loaded from a snapshot may order them
     differently (see `kv/snapshot.py`).
+
+    Equal states must have equal digests. A snapshot restores a `ByteKey` in a cached result as `bytes`, and `pickle`
+    records that difference. `repr` does not, but escaping large values would double the CPU time of a run.
     """
     history, sessions, leases = machine.history, machine.sessions, machine.leases
     state_components = (
@@ -17,7 +22,7 @@ def state_digest(machine):
             machine.applied_index,
             machine.applied_term,
             machine.cluster_ms,
-            machine.configuration,
+            repr(machine.configuration),
             machine.feature_level,
             machine.stored_quota_bytes,
         ),
@@ -36,10 +41,6 @@ def state_digest(machine):
             for client_id, last_used_ms, serial_floor, results in sessions.export()
         ],
         sessions.cached_bytes,
-        machine.audit.export(),
+        list(map(tuple, machine.audit.export())),
     )
-    digest = sha256()
-    pickler = Pickler(SimpleNamespace(write=digest.update), protocol=5)
-    pickler.fast = True  # without the memo, the output does not depend on which equal objects are identical
-    pickler.dump(state_components)
-    return digest.hexdigest()[:32]
+    return sha256(marshal.dumps(state_components, MARSHAL_VERSION)).hexdigest()[:32]
