@@ -4,6 +4,7 @@ A run fails if:
 
 - A node process exits, logs a traceback, or exceeds 600 MiB of memory.
 - An ordinary client gets an error, a wrong result or a gap in its watch, or waits longer than `--worst-ms`.
+- The fuzzer cannot send an input of every chosen kind. The duration counts from when it has.
 
 Without authentication, every client is an admin and can impersonate a member, as documented. The fuzzer then omits peer
 messages in a member's name, membership changes, compaction, and writes to other clients' keys. With `--keys`, it omits

@@ -124,6 +124,10 @@ class InputGenerator:
             for generator in generators
         ]
 
+    @property
+    def kinds(self):
+        return {kind for kind, _ in self._generators}
+
     def generate(self, number):
         rng = random.Random(self._seed << 40 | number)
         kind, generator = rng.choice(self._generators)

@@ -21,6 +21,7 @@ ROUND_S = 30.0
 BASELINE_S = 3.0
 """The maximum duration of the baseline measurement, which is also at most a third of the fuzzing time."""
 POLL_INTERVAL_S = 0.2
+START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 60.0
 STORED_KEYS = 20_000
 STORED_LARGE_KEYS = 40
@@ -84,7 +85,7 @@ class FuzzRun:
         print_line(f"before fuzzing: {self}")
         self._latencies_ms.clear()
         context = multiprocessing.get_context("spawn")
-        stop_event = context.Event()
+        ready_event, stop_event = context.Event(), context.Event()
         results, result_pipe = context.Pipe(duplex=False)
         addresses = tuple((node.endpoint, node.raft_endpoint) for node in self._cluster.nodes)
         config = SenderConfig(
@@ -98,18 +99,31 @@ class FuzzRun:
             self._identities,
         )
         sender_process = context.Process(
-            target=run_sender, args=(config, str(self.recent_inputs_path), stop_event, result_pipe), daemon=True
+            target=run_sender,
+            args=(config, str(self.recent_inputs_path), ready_event, stop_event, result_pipe),
+            daemon=True,
         )
         sender_process.start()
+        result_pipe.close()
+        # On a busy machine, the start of the sender can take longer than a short run. A dead sender closes the pipe.
+        start_deadline = time.monotonic() + START_TIMEOUT_S
+        while not ready_event.wait(POLL_INTERVAL_S):
+            if results.poll() or time.monotonic() > start_deadline:
+                self._record_failure("the fuzzer did not send every kind of input")
+                break
         deadline, number = time.monotonic() + options.minutes * 60, 0
         while (remaining_s := deadline - time.monotonic()) > 0 and (options.keep_going or not self.failures):
             number += 1
             self._run_round(f"round{number}", min(ROUND_S, remaining_s))
         stop_event.set()
-        totals = results.recv() if results.poll(STOP_TIMEOUT_S) else None
+        try:
+            totals = results.recv() if results.poll(STOP_TIMEOUT_S) else None
+        except EOFError:
+            totals = None
         sender_process.join(STOP_TIMEOUT_S)
         if totals is None:
             self._record_failure("the fuzzer process failed")
+        self._check_processes()
         return totals
 
     def __str__(self):

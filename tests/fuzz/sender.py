@@ -80,10 +80,14 @@ class InputSender:
         self.bytes_sent = 0
         self.recent_inputs = deque(maxlen=RECENT_INPUT_COUNT)
 
-    def run(self, stop_event):
+    def run(self, ready_event, stop_event):
+        """Send until `stop_event` is set. Sets `ready_event` once an input of every kind has been sent."""
+        kinds = self._inputs[0].kinds
         started_at = time.monotonic()
         while not stop_event.is_set():
             self.send_next()
+            if self.sent.keys() == kinds:
+                ready_event.set()
             ahead_s = (self._next_input - self._config.first_input) / self._config.per_second - (
                 time.monotonic() - started_at
             )
@@ -204,13 +208,13 @@ def _format_input(number, node_index, fuzz_input):
     )
 
 
-def run_sender(config, last_messages, stop_event, results):
+def run_sender(config, last_messages, ready_event, stop_event, results):
     """Send inputs until `stop_event` is set. Then save the recent inputs, and send `SenderTotals` to `results`."""
     # A remote client would have its own CPU, so do not compete with the nodes and the ordinary clients.
     os.nice(SENDER_NICENESS)
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     sender = InputSender(config)
-    sender.run(stop_event)
+    sender.run(ready_event, stop_event)
     Path(last_messages).write_text("".join(sender.recent_inputs))
     results.send(SenderTotals(sender.sent, sender.replies, sender.bytes_sent))
