@@ -17,10 +17,19 @@ from functools import partial
 from pathlib import Path
 
 from tests.mutants.mutant import UNCHANGED, BadMutant, copy_checkout, find_stale, load, load_areas
-from tests.mutants.trial import UNIT_TESTS, ChildProcesses, TrialOptions, find_missing_catchers, run_control, run_trial
+from tests.mutants.trial import (
+    UNIT_TESTS,
+    ChildProcesses,
+    TrialOptions,
+    find_missing_catchers,
+    plan_controls,
+    run_control,
+    run_trial,
+)
 
 POLL_INTERVAL_S = 0.5
-DEFAULT_JOBS = 2
+DEFAULT_JOBS = 3
+"""One more than two cores, because a test often waits for its timeout before it fails."""
 
 
 def main(arguments=None):
@@ -39,7 +48,7 @@ def main(arguments=None):
             0 if parsed_args.only == "unit" else parsed_args.seeds,
             parsed_args.seed,
         )
-        trial_functions = [partial(run_control, mutants, options)]
+        trial_functions = [partial(run_control, catchers) for catchers in plan_controls(mutants, options)]
         trial_functions += [partial(run_trial, mutant, options) for mutant in mutants]
         with tempfile.TemporaryDirectory(prefix="mutants-", ignore_cleanup_errors=True) as directory:
             return _report_totals(_run_trials(trial_functions, parsed_args.jobs, Path(directory), children))
@@ -134,7 +143,8 @@ def _run_trials(trial_functions, jobs, scratch_dir, children):
             for future in finished:
                 try:
                     verdicts.append(future.result())
-                    _print_line(verdicts[-1].describe())
+                    if line := verdicts[-1].describe():
+                        _print_line(line)
                 except BadMutant as error:
                     problems.append(str(error))
     finally:

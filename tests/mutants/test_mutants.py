@@ -159,7 +159,6 @@ def test_runner_reports_what_caught_each_mutant(checkout):
         "3 mutants: 1 caught by unit tests, 2 by the simulator, 0 survived",
         f"half: caught by {CATCHER}",
         "one: caught by seed 7: AssertionError: two quorums",
-        "the unchanged product: passes",
         f"three: caught by seed 20: AssertionError: two quorums{trial.MISSED_NOTE}",
     ]
 
@@ -195,20 +194,21 @@ def test_equivalent_mutant_survives_and_runner_exits_with_1(checkout):
     write_mutant(checkout, "equivalent", "1 + count // 2")
     result = run_command(checkout, "equivalent")
     assert result.returncode == 1, result.stdout + result.stderr
-    assert sorted(result.stdout.splitlines()) == [
-        "1 mutants: 0 caught by unit tests, 0 by the simulator, 1 survived",
+    assert result.stdout.splitlines() == [
         "equivalent: SURVIVED",
-        "the unchanged product: passes",
+        "1 mutants: 0 caught by unit tests, 0 by the simulator, 1 survived",
     ]
 
 
 @pytest.mark.slow
-def test_failure_of_unchanged_product_makes_runner_exit_with_2(checkout):
+@pytest.mark.parametrize("catcher", [CATCHER, "seed 1"])
+def test_failure_of_unchanged_product_makes_runner_exit_with_2(checkout, catcher):
+    (checkout / "tests/simulator/run.py").write_text("def simulate(seed): assert False\n")
     (checkout / QUORUM_TESTS).write_text("def test_majority(): assert False\n")
-    write_mutant(checkout, "equivalent", "1 + count // 2", caught_by=CATCHER)
+    write_mutant(checkout, "equivalent", "1 + count // 2", caught_by=catcher)
     result = run_command(checkout, "equivalent")
     assert result.returncode == 2
-    assert f"the unchanged product: FAILS {CATCHER}" in result.stdout
+    assert f"the unchanged product: FAILS {catcher}" in result.stdout
 
 
 @pytest.mark.slow

@@ -36,6 +36,7 @@ TIMING_TEST = "tests/raft/test_core.py::test_proposal_stays_within_cpu_budget"
 """This test measures time, which is unreliable while other trials run, so it is skipped."""
 SLOW_TESTS = ("tests/raft/test_fuzzer.py", "tests/kv/test_model.py")
 """Long randomized tests. They run last, because a fast test catches most mutants."""
+CONTROL_BATCH_SIZE = 25
 UNIT_LIMIT_S = 900.0
 SEED_LIMIT_S = 300
 """A seed with seven nodes can take 30 s on an idle machine. Too low a limit would count a mutant as caught."""
@@ -90,7 +91,7 @@ class Verdict(NamedTuple):
 
     def describe(self):
         if self.mutant.name == UNCHANGED.name:
-            return f"the unchanged product: {f'FAILS {self.detail}' if self.stage else 'passes'}"
+            return f"the unchanged product: FAILS {self.detail}" if self.stage else ""
         return f"{self.mutant.name}: {f'caught by {self.detail}' if self.stage else 'SURVIVED'}"
 
 
@@ -159,22 +160,22 @@ def run_trial(mutant, options, copy_dir, children):
     """Run the unit tests and the simulator on the mutant. Raises BadMutant or TrialCancelled."""
     is_catcher_enabled = mutant.caught_by and (options.tests if mutant.catching_seed is None else options.seeds)
     with applied(mutant, copy_dir):
-        expected_failure = _run_catcher(mutant, mutant.caught_by, copy_dir, children) if is_catcher_enabled else None
+        expected_failure = _run_catchers(mutant, [mutant.caught_by], copy_dir, children) if is_catcher_enabled else None
         failure = expected_failure or _search_failure(mutant, options, copy_dir, children)
     if failure is None:
         return Verdict(mutant, "", "")
     needs_control = failure.has_timed_out or not expected_failure
-    if needs_control and (control_failure := _run_catcher(UNCHANGED, failure.catcher, copy_dir, children)):
+    if needs_control and (control_failure := _run_catchers(UNCHANGED, [failure.catcher], copy_dir, children)):
         raise BadMutant(f"{mutant.name}: the unchanged product also fails {control_failure}")
     note = MISSED_NOTE if is_catcher_enabled and not expected_failure else ""
     return Verdict(mutant, failure.stage, f"{failure}{note}")
 
 
-def _run_catcher(mutant, catcher, copy_dir, children):
-    """Run one test or seed. Returns its `Failure`, or None."""
-    if (seed := parse_seed(catcher)) is not None:
+def _run_catchers(mutant, catchers, copy_dir, children):
+    """Run some tests, or one seed. Returns the first `Failure`, or None."""
+    if (seed := parse_seed(catchers[0])) is not None:
         return _run_simulator(mutant, 1, copy_dir, children, seed)
-    return _run_unit_tests(mutant, (catcher,), copy_dir, children, may_skip=False)
+    return _run_unit_tests(mutant, catchers, copy_dir, children, may_skip=False)
 
 
 def _search_failure(mutant, options, copy_dir, children):
@@ -184,15 +185,18 @@ def _search_failure(mutant, options, copy_dir, children):
     return _run_simulator(mutant, options.seeds, copy_dir, children, options.first_seed) if options.seeds else None
 
 
-def run_control(mutants, options, copy_dir, children):
-    """Run the unchanged product against the tests and seeds in the `caught_by` of the mutants."""
-    tests = _catching_tests(mutants)
-    if options.tests and tests and (failure := _run_unit_tests(UNCHANGED, tests, copy_dir, children, may_skip=False)):
-        return Verdict(UNCHANGED, failure.stage, str(failure))
-    for seed in sorted({mutant.catching_seed for mutant in mutants} - {None}):
-        if options.seeds and (failure := _run_simulator(UNCHANGED, 1, copy_dir, children, seed)):
-            return Verdict(UNCHANGED, failure.stage, str(failure))
-    return Verdict(UNCHANGED, "", "")
+def plan_controls(mutants, options):
+    """The `caught_by` of the mutants, in batches for `run_control`. Each seed is a batch of its own."""
+    tests = _catching_tests(mutants) if options.tests else []
+    seeds = {mutant.caught_by for mutant in mutants if options.seeds and mutant.catching_seed is not None}
+    test_batches = [tests[first : first + CONTROL_BATCH_SIZE] for first in range(0, len(tests), CONTROL_BATCH_SIZE)]
+    return test_batches + [[seed] for seed in sorted(seeds)]
+
+
+def run_control(catchers, copy_dir, children):
+    """Run the unchanged product against some tests, or one seed."""
+    failure = _run_catchers(UNCHANGED, catchers, copy_dir, children)
+    return Verdict(UNCHANGED, failure.stage, str(failure)) if failure else Verdict(UNCHANGED, "", "")
 
 
 def _catching_tests(mutants):
