@@ -55,6 +55,16 @@ def build_rust_program(tree: Path, name: str = "bench-load") -> Path:
 
 
 @functools.cache
+def build_connect_shim() -> Path:
+    """The library of `python/connect_shim.c`. Raises BuildError."""
+    library = CACHE / "connect_shim.so"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    temporary = library.with_suffix(f".{os.getpid()}")  # another benchmark may be loading the library
+    _run("cc", "-shared", "-fPIC", "-o", temporary, "python/connect_shim.c")
+    return temporary.replace(library)
+
+
+@functools.cache
 def extract_rust_client(commit: str) -> Path:
     """A tree that contains only the Rust client of a commit. Raises BuildError."""
     # The path and the timestamps are the same each time, so Cargo reuses its build.

@@ -1,15 +1,15 @@
 """The clients of a fleet. They are sharded over processes, because each needs several descriptors.
 
 A shard is started as `PROGRAM ENDPOINTS TTL_S FIRST CREDENTIALS`. FIRST is the number of its first client. CREDENTIALS
-is empty, a directory of certificates (Go) or an access key file (Rust). The shard prints its `Counts` every 50 ms, and
-reads one command per line until its input closes:
+is empty, a directory of certificates (Go) or an access key file (Rust and REQ). The shard prints its `Counts` every
+50 ms, and reads one command per line until its input closes:
 
     add       start a client, which registers a leased key, and lists and watches a shared and a private prefix
     list      every client lists the keys of all clients
     confirm   every client waits for a new renewal of its lease
 
-Each client has its own connections and loopback address. An attempt times out after 5 s, and is retried after 0.5 to
-1.5 s. A client that considers its lease lost registers with a new lease.
+Each client has its own connections and loopback address. An attempt times out after 5 s (30 s with REQ), and is retried
+after 0.5 to 1.5 s. A client that considers its lease lost registers with a new lease.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from __future__ import annotations
 import resource
 import subprocess
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,11 +25,17 @@ import psutil
 
 from tests.benchmarks.sick_node.cluster import build_environment
 
-MAX_SHARD_CLIENTS = 1_000
 BATCH_SCHEDULING = ("sh", "-c", 'echo 10000000 >/proc/self/timerslack_ns; exec nice -n 19 chrt --batch 0 "$@"', "-")
-GO_VARIABLES = {"GOGC": "400", "GOMAXPROCS": "1"}
-"""With these and `BATCH_SCHEDULING`, the clients wake up less often, and cannot starve the benchmark itself."""
+"""With this prefix, the clients wake up less often, and cannot starve the benchmark itself."""
 MEMBERS_PREFIX, SHARED_KEY = "/fleet/members/", "/fleet/shared/generation"
+
+
+class ShardProgram(NamedTuple):
+    """The program of a shard, its environment variables, and the most clients that one process runs."""
+
+    command: Sequence[str | Path]
+    variables: dict[str, str]
+    max_clients: int = 1_000
 
 
 class Counts(NamedTuple):
@@ -54,11 +61,11 @@ class Counts(NamedTuple):
 class Shard:
     """One process, and its latest report."""
 
-    def __init__(self, command: list[str], log_path: Path) -> None:
+    def __init__(self, command: Sequence[str | Path], variables: dict[str, str], log_path: Path) -> None:
         self.counts = Counts()
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
         with log_path.open("a") as log:
-            environment = build_environment(GO_VARIABLES)
+            environment = build_environment(variables)
             self.process = psutil.Popen([*BATCH_SCHEDULING, *command], env=environment, stderr=log, **pipes)
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.process.rlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -84,9 +91,12 @@ class Shard:
 class Clients:
     """All shards of a fleet."""
 
-    def __init__(self, program: Path, endpoints: list[str], ttl_s: int, credentials: str, log_path: Path) -> None:
+    def __init__(
+        self, program: ShardProgram, endpoints: list[str], ttl_s: int, credentials: str, log_path: Path
+    ) -> None:
         self.started_count = 0
-        self._command = [str(program), ",".join(endpoints), str(ttl_s)]
+        self._program = program
+        self._command = [*program.command, ",".join(endpoints), str(ttl_s)]
         self._credentials = credentials
         self._log_path = log_path
         self._shards: list[Shard] = []
@@ -94,8 +104,9 @@ class Clients:
     def grow(self, count: int) -> None:
         """Start clients until there are `count`, without waiting for them."""
         for number in range(self.started_count, count):
-            if number % MAX_SHARD_CLIENTS == 0:
-                self._shards.append(Shard([*self._command, str(number), self._credentials], self._log_path))
+            if number % self._program.max_clients == 0:
+                command = [*self._command, str(number), self._credentials]
+                self._shards.append(Shard(command, self._program.variables, self._log_path))
             self._shards[-1].send("add")
             self.started_count += 1
 

@@ -12,7 +12,9 @@ figures:
   unfinished     the phase failed or reached its limit, which ends the run; "registered" is then the clients with a
                  lease, and "completed" those that have finished their list or renewal
 
-The exit code is 1 if this checkout loses a lease or leaves a phase unfinished.
+Every run ends with a put that each client's watch must deliver, and with a renewal of each lease. The exit code is 1 if
+this checkout loses a lease or leaves a phase unfinished, as it does if a client misses an event. It is also 1 if a run
+of any store has no figures, because its nodes did not start or its load program exited.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.benchmarks import build
-from tests.benchmarks.fleet.clients import Clients
+from tests.benchmarks.fleet.clients import Clients, ShardProgram
 from tests.benchmarks.fleet.cluster import Cluster
 from tests.benchmarks.fleet.phases import FIRST_PHASES, PHASES, Fleet
 from tests.benchmarks.results import Results, Run
@@ -39,11 +41,24 @@ from tests.benchmarks.sick_node.cluster import NodeProgram
 from tests.benchmarks.sick_node.report import GO, RELEASE
 from tests.benchmarks.systems import DANUBE, ETCD, Figures
 from tests.benchmarks.table import format_median_and_range, format_number, markdown_table
-from tests.support.compatibility.release import CHECKOUT, RELEASES, ReleaseUnavailableError, extract_release
+from tests.support.compatibility.release import (
+    CHECKOUT,
+    RELEASES,
+    Release,
+    ReleaseUnavailableError,
+    extract_release,
+    find_source,
+)
 
-RUST = "rust"
+RUST, REQ = "rust", "req"
+CLIENT_TITLES = {GO: "Go", RUST: "Rust", REQ: "REQ"}
+GO_VARIABLES = {"GOGC": "400", "GOMAXPROCS": "1"}
+"""With these, the Go clients wake up less often."""
+MAX_REQ_SHARD_CLIENTS = 100
+"""Each has five threads, and about 30 descriptors while it probes the nodes."""
 STORES = (DANUBE, ETCD, RELEASE)
 RUN_ERRORS = (AssertionError, OSError, subprocess.SubprocessError)
+FAILURES = ("unfinished", "lost_leases", "abandoned")
 EVENT_COUNTS = ("abandoned", "errors", "dials")
 """The counts of the clients whose increase each phase reports."""
 
@@ -61,7 +76,9 @@ class Case(NamedTuple):
     def describe(self) -> str:
         """The case in one line."""
         security = (" with TLS" if self.client == GO else " with an access key") if self.is_secure else ""
-        return f"{self.size:,} {self.client.title()} clients{security}, TTL {self.ttl_s} s: {' '.join(self.phases)}"
+        return (
+            f"{self.size:,} {CLIENT_TITLES[self.client]} clients{security}, TTL {self.ttl_s} s: {' '.join(self.phases)}"
+        )
 
 
 CASES = {
@@ -70,12 +87,14 @@ CASES = {
         Case("idle-go", GO, 300, 10, ("ramp", "idle")),
         Case("idle-tls", GO, 3_000, 30, ("ramp", "idle", "close"), is_secure=True),
         Case("idle-rust", RUST, 3_000, 30, ("ramp", "idle")),
+        Case("idle-req", REQ, 300, 10, ("ramp", "idle", "list", "close")),
         Case("restart", GO, 1_500, 30, ("start", "restart"), is_secure=True),
         Case("storm", GO, 3_000, 30, ("storm",), is_secure=True),
         Case("list", GO, 2_000, 30, ("start", "list", "list-writes")),
         Case("outage", RUST, 300, 30, ("start", "outage")),
         Case("failover-go", GO, 10_000, 60, ("ramp", "idle", "failover")),
         Case("failover-rust", RUST, 10_000, 60, ("ramp", "idle", "failover"), is_secure=True),
+        Case("failover-req", REQ, 300, 30, ("ramp", "idle", "failover", "outage"), is_secure=True),
     )
 }
 
@@ -105,7 +124,7 @@ def _build_parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("cases", nargs="*", type=_parse_case, metavar="CASE[:CLIENTS]", help="what to measure (default: all)")
     add("--stores", nargs="+", choices=STORES, default=STORES, help="release: its nodes and client (default: all)")
-    add("--release", choices=RELEASES, default=list(RELEASES)[-1], help="the release (default: %(default)s)")
+    add("--release", default=list(RELEASES)[-1], help="a release or a commit (default: %(default)s)")
     add("--phases", nargs="+", choices=PHASES, metavar="PHASE", help="replace the phases of the cases")
     add("--ttl", type=_parse_count, metavar="S", help="replace the TTL of the cases")
     add("--limit", type=_parse_count, default=60, metavar="S", help="longest wait for the clients (default: 60)")
@@ -135,7 +154,7 @@ def main(arguments: Sequence[str]) -> int:
         except (build.BuildError, ReleaseUnavailableError) as error:
             parser.error(str(error))
         for number, (store, case, nodes, load) in itertools.product(range(1, options.rounds + 1), plan):
-            for phase, figures in _run_case(case, nodes, load, options.limit):
+            for phase, figures in run_case(case, nodes, load, options.limit):
                 run = Run(f"{case.name}, TTL {case.ttl_s} s: {phase}", store, figures, case.size, case.client, number)
                 results.add(run, f"{case.size:,} {case.client} clients")
     return _print_report(results.runs)
@@ -143,7 +162,7 @@ def main(arguments: Sequence[str]) -> int:
 
 def _plan_runs(
     cases: Sequence[Case], options: argparse.Namespace, release_dir: Path
-) -> Iterator[tuple[str, Case, NodeProgram, Path]]:
+) -> Iterator[tuple[str, Case, NodeProgram, ShardProgram]]:
     """The runs of one round, with their programs built. The stores alternate, so that all meet the same noise."""
     nodes: dict[str, NodeProgram] = {DANUBE: CHECKOUT}
     if RELEASE in options.stores:
@@ -152,26 +171,40 @@ def _plan_runs(
     if ETCD in options.stores:
         nodes[ETCD] = build.build_go_program("server")
     for case, store in itertools.product(cases, options.stores):
-        if store == ETCD or case.client == GO:
-            yield store, case._replace(client=GO), nodes[store], build.build_go_program("fleet")
+        if store == ETCD:
+            yield store, case._replace(client=GO), nodes[store], prepare_load(GO, CHECKOUT)
         else:
-            tree = build.ROOT if store == DANUBE else build.extract_rust_client(RELEASES[options.release].commit)
-            yield store, case, nodes[store], build.build_rust_program(tree, "fleet")
+            yield store, case, nodes[store], prepare_load(case.client, nodes[store])
 
 
-def _run_case(case: Case, nodes: NodeProgram, load: Path, limit_s: float) -> Iterator[tuple[str, Figures]]:
-    """Yield the figures of each phase. The directory of an unfinished run is kept."""
+def prepare_load(client: str, version: Release) -> ShardProgram:
+    """The program that runs this client of a version. Raises BuildError."""
+    if client == GO:
+        return ShardProgram([build.build_go_program("fleet")], GO_VARIABLES)
+    if client == RUST:
+        tree = build.ROOT if version is CHECKOUT else build.extract_rust_client(find_source(version.version).commit)
+        return ShardProgram([build.build_rust_program(tree, "fleet")], {})
+    examples = Path(version.variables.get("PYTHONPATH", build.ROOT)) / "examples"
+    if not (examples / "req_client.py").exists():
+        raise build.BuildError(f"release {version.version} has no REQ example: select other cases or stores")
+    variables = {"PYTHONPATH": str(examples), "LD_PRELOAD": str(build.build_connect_shim())}
+    return ShardProgram([sys.executable, build.BENCH_DIR / "python" / "fleet.py"], variables, MAX_REQ_SHARD_CLIENTS)
+
+
+def run_case(case: Case, nodes: NodeProgram, load: ShardProgram, limit_s: float) -> Iterator[tuple[str, Figures]]:
+    """Yield each phase and its figures. The directory of an unfinished run is kept."""
     directory = Path(tempfile.mkdtemp(prefix=f"fleet-{case.name}-"))
     phase, figures = case.phases[0], {}
+    last_with_clients = len(case.phases) - 1 - (case.phases[-1] == "close")
     try:
-        with closing(Cluster(directory, nodes, is_native=case.client == RUST, is_secure=case.is_secure)) as cluster:
+        with closing(Cluster(directory, nodes, is_native=case.client != GO, is_secure=case.is_secure)) as cluster:
             cluster.bootstrap()
             log_path = directory / "clients.log"
             with closing(Clients(load, cluster.endpoints, case.ttl_s, cluster.credentials, log_path)) as clients:
                 fleet = Fleet(cluster, clients, case.size, case.ttl_s, limit_s)
-                for phase in case.phases:
+                for index, phase in enumerate(case.phases):
                     figures = {}
-                    _run_phase(phase, fleet, clients, figures)
+                    _run_phase(phase, fleet, clients, figures, should_verify=index == last_with_clients)
                     yield phase, figures
     except RUN_ERRORS as error:
         print(f"UNFINISHED: {error} (the logs are in {directory})", file=sys.stderr, flush=True)
@@ -180,11 +213,13 @@ def _run_case(case: Case, nodes: NodeProgram, load: Path, limit_s: float) -> Ite
         shutil.rmtree(directory)
 
 
-def _run_phase(phase: str, fleet: Fleet, clients: Clients, figures: Figures) -> None:
-    """Fill `figures`, even if the phase raises."""
+def _run_phase(phase: str, fleet: Fleet, clients: Clients, figures: Figures, *, should_verify: bool) -> None:
+    """Fill `figures`, even if the phase raises. A phase that counts lost leases has verified the fleet itself."""
     before = clients.read_counts()
     try:
         figures.update(PHASES[phase](fleet))
+        if should_verify and "lost_leases" not in figures:
+            figures.update(fleet.verify())
     except RUN_ERRORS:
         counts = clients.read_counts()
         figures.update(registered=counts.registered, completed=counts.completed - before.completed)
@@ -211,5 +246,7 @@ def _print_report(runs: Sequence[Run]) -> int:
         if row[-1] not in EVENT_COUNTS or any(map(any, values.values()))
     ]
     print(markdown_table([["case and phase", "clients", "figure", *stores], *cells]))
-    failures = ("unfinished", "lost_leases", "abandoned")
-    return int(any(run.figures.get(name) for run in runs if run.system == DANUBE for name in failures))
+    if not runs or any(run.figures.keys() <= {"unfinished"} for run in runs):
+        print("FAILED: a run measured nothing", file=sys.stderr)
+        return 1
+    return int(any(run.figures.get(name) for run in runs if run.system == DANUBE for name in FAILURES))

@@ -146,6 +146,15 @@ class Fleet:
         hold_for(CLOSE_S)
         yield from self._measure_memory()
 
+    def verify(self) -> PhaseFigures:
+        """Check that a new put reaches every open watch, and that every client has a lease that it can renew.
+
+        The first calm does not show the former, because a client that starts late finds that put in its list.
+        """
+        leases = self._cluster.fetch_leases(MEMBERS_PREFIX)
+        self._await_calm()
+        yield "lost_leases", self.count_lost_leases(leases)
+
     def count_lost_leases(self, leases: set[str]) -> int:
         """The clients whose key has none of these leases in the store. A lease is at risk until its next renewal."""
         self._run_command("confirm", extra_s=self._renewal_interval_s)
