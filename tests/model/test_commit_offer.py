@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.suite.seeds import is_long_run, sample
+from tests.support.suite.seeds import is_long_run, is_sample, sample
 
 pytestmark = [pytest.mark.needs_tools("spin", "cc"), pytest.mark.slow]
 
@@ -44,7 +44,7 @@ CONTROLS = [
     ("OFFER_WITHOUT_QUORUM", "five_voters", "is_leader_complete"),
     ("NO_JOINT_CONSENSUS", "membership", "is_leader_complete"),
 ]
-CHECKED_BOUNDS = BOUNDS | LARGE_BOUNDS if is_long_run() else SMALL_BOUNDS
+CHECKED_BOUNDS = BOUNDS | ({} if is_sample() else LARGE_BOUNDS) if is_long_run() else SMALL_BOUNDS
 
 
 def run_verifier(directory, macros, optimization):

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from tests.support.suite.seeds import series
+from tests.support.suite.seeds import is_sample, series
 
 from .fuzzer.actions import ACTIONS
 from .fuzzer.driver import Run
@@ -41,5 +41,6 @@ def test_core_is_safe_under_random_faults_and_recovers():
     print(f"\n{counts['runs']:,} runs in {cpu_s:.1f} CPU seconds, {counts['elections'] / cpu_s:.0f} elections a second")
     for event in EXPECTED_EVENTS:
         print(f"{counts[event]:>12,} {event}")
-    if len(seeds) >= SHORT_SERIES:
+    # The seeds of a sample may miss a rare event by chance.
+    if len(seeds) >= SHORT_SERIES and not is_sample():
         assert [event for event in EXPECTED_EVENTS if not counts[event]] == []
