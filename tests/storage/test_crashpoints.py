@@ -2,6 +2,10 @@
 kind of power failure leaves. See `crash_trial.py` for what must hold.
 """
 
+import runpy
+import sys
+from pathlib import Path
+
 import pytest
 
 from tests.support.storage.crash_image import GARBAGE, HALVED, KEPT, LOST, DurableState, build_crash_image
@@ -41,6 +45,14 @@ def test_acknowledged_writes_survive_crash_at_sampled_system_calls(shim, tmp_pat
         crash = Crash(number, BEFORE if number % 2 else "after")
         acked_seq, _ = run_workload(shim, tmp_path / "work", crash)
         assert check_crash_states(tmp_path / "work", crash, acked_seq) == []
+
+
+@pytest.mark.slow
+@pytest.mark.needs_tools("cc")
+def test_command_fails_if_it_has_no_call_to_crash_at(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["crashpoints", "--call", "1000000"])
+    assert runpy.run_path(str(Path(__file__).parent / "crashpoints/__main__.py"))["main"]() == 2
+    assert "cannot crash at call 1000000" in capsys.readouterr().err
 
 
 @pytest.mark.slow

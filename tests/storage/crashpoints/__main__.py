@@ -1,7 +1,7 @@
 """`scripts/crashpoints`: crashes the log-writer before and after every call that makes data durable.
 
 It then opens the files that each kind of power failure would leave. Prints one line per failure, and counts at the end.
-Exit codes: 0 no data loss, 1 data loss, 2 usage error or no C compiler.
+Exit codes: 0 no data loss, 1 data loss, 2 usage error, no C compiler, or no call to crash at.
 """
 
 import argparse
@@ -32,6 +32,9 @@ def main():
             sys.stderr.write("error: no C compiler (cc) found; it is needed to build the library that counts calls\n")
             return 2
         _, calls = run_workload(shim, Path(scratch) / "whole", None)
+        if not 1 <= (args.call or 1) <= calls:
+            sys.stderr.write(f"error: cannot crash at call {args.call or 1}, because {calls} calls were counted\n")
+            return 2
         numbers = [args.call] if args.call else list(range(1, calls + 1, args.every))
         crashes = [Crash(number, when) for number in numbers for when in CRASH_TIMINGS]
         with ThreadPoolExecutor(JOBS) as pool:
