@@ -238,9 +238,12 @@ def private_network():
 @pytest.mark.parametrize("scenario", ["all-fsync:100", "distant:100"])
 def test_fault_delays_puts_on_real_nodes(scenario, tmp_path, private_network):
     path = tmp_path / "record.json"
-    options = "--stores", "danube-raft", "--clients", "sync", "asyncio", "--seconds", "3"
-    command.main([scenario, *options, "--record", str(path), "--logs", str(tmp_path)])
-    assert [100 <= run.figures["put_p50_ms"] < 5000 for run in Results.read(path).runs] == [True, True]
+    options = "--stores", "danube-raft", "--clients", "sync", "asyncio"
+    assert command.main([scenario, *options, "--record", str(path), "--logs", str(tmp_path)]) == 0
+    runs = Results.read(path).runs
+    assert [100 <= run.figures["put_p50_ms"] < 5000 for run in runs] == [True, True]
+    # Without a run of etcd, slow disks on all nodes have no target.
+    assert [(run.figures["failed_percent"], run.figures["lost_leases"]) for run in runs] == [(0, 0), (0, 0)]
 
 
 @pytest.mark.nightly
@@ -278,12 +281,14 @@ def test_black_hole_sees_segments_and_stalls_connection(max_packet_bytes, receiv
 @pytest.mark.nightly
 @pytest.mark.process
 @needs_namespaces
-def test_batch_of_combined_faults_reaches_real_nodes(tmp_path, private_network):
+def test_real_nodes_recover_from_combined_faults_in_time(tmp_path, private_network):
+    """The verdict limits the time of each run, and the median of each group."""
     path = tmp_path / "record.json"
-    options = "--stores", "danube-raft", "--clients", "asyncio", "--seconds", "3", "--rounds", "2", "--jobs", "2"
-    command.main(["cut-black-hole", *options, "--record", str(path), "--logs", str(tmp_path)])
-    runs = Results.read(path).runs
-    assert [bool(run.figures) and run.figures.get("all_serve_s") != 0 for run in runs] == [True, True]
+    options = "--stores", "danube-raft", "--clients", "asyncio", "--jobs", "2", "--record", str(path)
+    assert command.main(["cut-black-hole", "leader-faults:1-5", *options, "--logs", str(tmp_path)]) == 0
+    times_s = {run.case: run.figures["all_serve_s"] for run in Results.read(path).runs}
+    assert len(times_s) == 6
+    assert times_s["cut-black-hole"] > 0, "the faults did not reach the clients"
 
 
 @needs_namespaces
@@ -316,7 +321,7 @@ def test_uplink_limits_and_counts_only_traffic_to_peers(private_network):
 def test_narrow_link_carries_puts_of_real_nodes(tmp_path, private_network):
     path = tmp_path / "record.json"
     options = "--stores", "danube-raft", "--clients", "asyncio", "--record", str(path), "--logs", str(tmp_path)
-    command.main(["stall-20mbit", *options])
+    assert command.main(["stall-20mbit", *options]) == 0
     (run,) = Results.read(path).runs
     assert run.figures["baseline_ms"] > 20
     assert run.figures["sent_mb"] > 0.1 * (run.figures["puts"] - run.figures["failed_puts"])
