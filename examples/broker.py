@@ -12,8 +12,6 @@ load is reported eight times as fast.
     /load/BROKER            the latest load report
     /policies/NAMESPACE     settings that operators change
     /leader/LEASE           the candidates in the election
-
-`scripts/bench broker-day` runs ten brokers and checks their behavior.
 """
 
 from __future__ import annotations
