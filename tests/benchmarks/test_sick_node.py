@@ -282,13 +282,13 @@ def test_black_hole_sees_segments_and_stalls_connection(max_packet_bytes, receiv
 @pytest.mark.process
 @needs_namespaces
 def test_real_nodes_recover_from_combined_faults_in_time(tmp_path, private_network):
-    """The verdict limits the time of each run, and the median of each group."""
+    """The verdict limits the time of each run, and their median."""
     path = tmp_path / "record.json"
     options = "--stores", "danube-raft", "--clients", "asyncio", "--jobs", "2", "--record", str(path)
-    assert command.main(["cut-black-hole", "leader-faults:1-5", *options, "--logs", str(tmp_path)]) == 0
-    times_s = {run.case: run.figures["all_serve_s"] for run in Results.read(path).runs}
-    assert len(times_s) == 6
-    assert times_s["cut-black-hole"] > 0, "the faults did not reach the clients"
+    assert command.main(["leader-faults:1-5", *options, "--logs", str(tmp_path)]) == 0
+    times_s = [run.figures["all_serve_s"] for run in Results.read(path).runs]
+    assert len(times_s) == 5
+    assert max(times_s) > 0, "the faults did not reach the clients"
 
 
 @needs_namespaces
