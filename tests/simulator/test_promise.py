@@ -3,16 +3,24 @@
 On links of limited bandwidth, an overload ends with its cause.
 """
 
+import random
 from collections import Counter
+from statistics import median_high
 
 import pytest
 
 from danube_raft.node.consensus.leadership.leader_ranking import LeaderRanking
 from danube_raft.node.handler import PEER_RECEIVED_BYTES, PEER_SENT_BYTES
-from tests.simulator.overload.cases import COLLAPSES
+from tests.simulator.overload.cases import COLLAPSES, CURRENT, Case, Overload
 from tests.simulator.overload.simulation import OverloadSimulation
-from tests.simulator.promise.campaign import ENUMERATED_COUNTS, run_combination
-from tests.simulator.promise.combinations import KNOWN_EPISODES
+from tests.simulator.promise.campaign import (
+    ENUMERATED_COUNTS,
+    MEDIAN_RECOVERY_LIMIT_MS,
+    MIN_RECOVERIES_FOR_MEDIAN,
+    run_combination,
+)
+from tests.simulator.promise.combinations import KNOWN_EPISODES, choose_combination
+from tests.simulator.promise.faults import LEADER
 from tests.simulator.schedule import SECOND
 from tests.support.suite.seeds import series
 
@@ -23,6 +31,7 @@ def _assert_passes(series_name, seed):
     outcome = run_combination(series_name, seed)
     if outcome.failure:
         pytest.fail(f"{outcome.failure}\n{outcome.figures}", pytrace=False)
+    return outcome
 
 
 @pytest.mark.parametrize("round_number", series([3], long=10))
@@ -34,6 +43,20 @@ def test_healthy_nodes_serve_despite_known_faults_of_the_leader(name, round_numb
 @pytest.mark.parametrize("seed", series([0, 10, 91, 140], long=ENUMERATED_COUNTS["three"]))
 def test_two_of_three_nodes_serve_despite_any_faults_of_the_third(seed):
     _assert_passes("three", seed)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", series(1, long=5))
+def test_median_recovery_from_faults_of_the_leader_is_within_its_limit(seed):
+    """Consecutive seeds of the enumeration have similar faults, so the combinations are drawn."""
+    rng, times_ms = random.Random(seed), []
+    while len(times_ms) < MIN_RECOVERIES_FOR_MEDIAN:
+        combination_seed = rng.randrange(1 << 30)
+        (episode,) = choose_combination("three", combination_seed).episodes
+        if any(fault.position == LEADER for fault in episode.faults):
+            (recovery,) = _assert_passes("three", combination_seed).recoveries
+            times_ms.append(recovery.milliseconds)
+    assert median_high(times_ms) <= MEDIAN_RECOVERY_LIMIT_MS, sorted(times_ms)
 
 
 @pytest.mark.parametrize("seed", series([3], long=200))
@@ -69,6 +92,13 @@ def test_normal_load_is_served_again_after_a_disturbance(seed):
 @pytest.mark.parametrize("seed", series([0], long=18))
 def test_overload_does_not_lower_the_rate_of_successes(seed):
     _assert_passes("overloaded", seed)
+
+
+@pytest.mark.nightly
+def test_overload_below_the_promised_bandwidth_ends_with_its_cause():
+    """With 0.75 Mbit/s per follower, the rate of successes halves, but the cluster must still recover in time."""
+    case = Case(3, 5_000, 0.2, CURRENT, is_egress_shared=True, voter_count=5, overload=Overload(1.4))
+    OverloadSimulation(10, case).run()
 
 
 def test_byte_counters_of_the_nodes_match_the_network():

@@ -2,7 +2,7 @@
 
 - `collapses`: fixed cases in which a cluster collapses if timers resend payloads.
 - `disturbed`: a load below the capacity, and one passing disturbance, a lagging follower, or both.
-- `overloaded`: up to ten times the capacity.
+- `overloaded`: up to ten times the capacity, on links with at least `MIN_FOLLOWER_MBIT_PER_S` for each follower.
 
 The cost of a run grows with its bytes, so most links are slow. What matters to a timer is the time that a put occupies
 a link, and that is drawn from the same range as on a fast link with large values.
@@ -24,6 +24,8 @@ LAGGING_FOLLOWER = 1
 """A position, as in `promise/faults.py`."""
 MAX_UTILIZATION = 0.7
 MAX_OVERLOAD = 10
+MIN_FOLLOWER_MBIT_PER_S = 2
+"""The bandwidth from which `docs/concepts/guarantees.md` promises the rate of successes under overload."""
 PUT_TIMEOUT_MS = 5_000
 
 
@@ -78,9 +80,13 @@ class Case(NamedTuple):
         return self.link_mbit_per_s * MBIT_PER_S
 
     @property
+    def followers_per_link(self):
+        return self.voter_count - 1 if self.is_egress_shared else 1
+
+    @property
     def capacity_per_s(self):
         """The rate of puts whose values alone fill the leader's links."""
-        return self.link_bytes_per_s / self.put_bytes / (self.voter_count - 1 if self.is_egress_shared else 1)
+        return self.link_bytes_per_s / self.put_bytes / self.followers_per_link
 
     def __str__(self):
         parts = (
@@ -112,9 +118,10 @@ def _choose_collapse(seed, _rng):
     return list(COLLAPSES.values())[seed % len(COLLAPSES)]
 
 
-def _draw_cluster(rng, client_kind, utilization, max_mbit_per_s, max_capacity_per_s):
+def _draw_cluster(rng, client_kind, utilization, max_mbit_per_s, max_capacity_per_s, min_follower_mbit_per_s=0):
     link_mbit_per_s = draw_logarithmically(rng, 2, max_mbit_per_s)
     case = Case(link_mbit_per_s, 1, utilization, client_kind, rng.random() < 0.5, rng.choice((3, 3, 3, 5)))
+    case = case._replace(link_mbit_per_s=max(link_mbit_per_s, min_follower_mbit_per_s * case.followers_per_link))
     return case._replace(put_bytes=round(case.capacity_per_s / draw_logarithmically(rng, 6, max_capacity_per_s)))
 
 
@@ -136,7 +143,7 @@ def _choose_disturbed(seed, rng):
 
 
 def _choose_overloaded(seed, rng):
-    case = _draw_cluster(rng, CLIENT_KINDS[seed % len(CLIENT_KINDS)], 0.2, 8, 20)
+    case = _draw_cluster(rng, CLIENT_KINDS[seed % len(CLIENT_KINDS)], 0.2, 8, 20, MIN_FOLLOWER_MBIT_PER_S)
     if seed % 2 == 0:
         return case._replace(overload=Overload(rng.choice((rng.uniform(1.1, 3), rng.uniform(3, 10), MAX_OVERLOAD))))
     queue_ms = draw_logarithmically(rng, 1_000, 4 * PUT_TIMEOUT_MS)

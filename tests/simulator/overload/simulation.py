@@ -8,7 +8,8 @@ An undisturbed phase first measures the normal latency, and the bytes that each 
   without the disturbance. A repeating client's put counts once for each node that it reaches. The current client
   sends at most 1.2 times its puts, apart from the attempts that a node has rejected.
 - Catch-up: a lagging follower needs at most 1.3 times the bytes that it lacks, and 1.3 times their time on the link.
-- Overload: the rate of successes stays at 80 % of the rate of a few writers that just fill the links.
+- Overload: the rate of successes stays at 80 % of the rate of a few writers that just fill the links. Below
+  the promised bandwidth, some puts must still succeed.
 
 A run reports all its figures before it fails. The online safety checks run throughout, and the history is checked last.
 """
@@ -223,9 +224,10 @@ class OverloadSimulation(SteadyScenario):
         else:
             writers.start_open_loop(case.overload.factor * case.capacity_per_s)
         successes_per_s = self._measure_successes_per_s(OVERLOAD_ONSET_US, OVERLOAD_OBSERVATION_US)
+        is_promised = case.link_mbit_per_s >= cases.MIN_FOLLOWER_MBIT_PER_S * case.followers_per_link
         self._report(
             f"{successes_per_s:.1f} of {best_per_s:.1f} puts/s",
-            successes_per_s >= MIN_SUCCESS_RATIO * best_per_s > 0,
+            successes_per_s >= MIN_SUCCESS_RATIO * best_per_s > 0 if is_promised else successes_per_s > 0,
             "overload lowers the rate of successes",
         )
         return PUT_TIMEOUT_MS / 1_000
