@@ -1,8 +1,7 @@
 """Runs a few seeds, and checks that a seed produces the same run everywhere.
 
-`tests/simulator/checks/` defines the invariants, and `scripts/simulate` runs more seeds. Turn a failing seed into a
-dedicated test in `tests/raft/`, `tests/kv/` or `tests/node/`, because any change to the simulator can change what a
-seed does.
+`tests/simulator/checks/` defines the invariants, and `scripts/simulate` runs more seeds. `test_failed_seeds.py` replays
+those that have failed.
 """
 
 import os
