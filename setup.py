@@ -1,4 +1,4 @@
-"""Computes the version and forces a clean build. All other packaging settings are in pyproject.toml."""
+"""Computes the version and the list of packages, and forces a clean build. All other settings are in pyproject.toml."""
 
 import os
 from datetime import UTC, datetime
@@ -7,13 +7,14 @@ from pathlib import Path
 from shutil import rmtree
 from subprocess import CalledProcessError, run
 
-from setuptools import setup
+from setuptools import find_packages, setup
 from setuptools.command.build import build
 
 HERE = Path(__file__).parent
 NEXT = "0.9.0"
 """The next release. The commit tagged v0.9.0 is that release; increment this number afterwards."""
 TIME_FORMAT = "%Y%m%d%H%M%S"
+PACKAGE_DIRS = {"danube_raft": "danube_raft", "danube_raft_cli": "cli"}
 
 
 def git(*arguments: str) -> str:
@@ -40,6 +41,12 @@ def version() -> str:
     return f"{NEXT}.dev{time}+g{commit}{'.changed' if changed else ''}"
 
 
+def list_packages() -> list[str]:
+    """The discovery of pyproject.toml cannot install a directory under another name."""
+    subpackages = (f"{top}.{name}" for top, path in PACKAGE_DIRS.items() for name in find_packages(HERE / path))
+    return sorted([*PACKAGE_DIRS, *subpackages])
+
+
 class FreshBuild(build):
     """Clears `build/lib`, because setuptools would also package stale modules left there by an earlier build."""
 
@@ -49,4 +56,4 @@ class FreshBuild(build):
         super().run()
 
 
-setup(version=version(), cmdclass={"build": FreshBuild})
+setup(version=version(), packages=list_packages(), package_dir=PACKAGE_DIRS, cmdclass={"build": FreshBuild})
