@@ -35,6 +35,7 @@ def run_tool(name, *arguments, data=b""):
     return subprocess.run([find_tool(name), *arguments], input=data, capture_output=True, check=True, timeout=60).stdout
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize("size", [0, 1 << 16, (2 << 20) + 1])
 def test_age_tool_reads_and_writes_same_format(tmp_path, size):
     data, identity_file, recipients_file = random.Random(size).randbytes(size), tmp_path / "key", tmp_path / "public"
@@ -47,6 +48,7 @@ def test_age_tool_reads_and_writes_same_format(tmp_path, size):
         assert decrypt_bytes(encrypted, read_identities(identity_file)) == data
 
 
+@pytest.mark.slow
 @pytest.mark.needs_tools("ssh-keygen")
 @pytest.mark.parametrize("key_type", ["ed25519", "rsa"])
 def test_ssh_keys_work_unless_they_have_a_passphrase(tmp_path, key_type):

@@ -136,6 +136,7 @@ def test_failed_completion_leaves_the_bucket_unchanged(mock_s3, fault, previous)
     assert mock_s3.objects == previous
 
 
+@pytest.mark.needs_tools
 def test_previous_object_is_named_if_it_cannot_be_restored(mock_s3):
     mock_s3.objects[f"p/{NAME}"], faults = b"old", iter([None, "corrupt", "corrupt"])
     mock_s3.choose_fault = lambda name: next(faults) if name == "complete_upload" else None
@@ -144,6 +145,7 @@ def test_previous_object_is_named_if_it_cannot_be_restored(mock_s3):
     assert mock_s3.objects[failure.value.message.rpartition(f"{BUCKET}/")[2]] == b"old"
 
 
+@pytest.mark.needs_tools
 def test_object_that_head_denies_survives_a_corrupt_upload(mock_s3):
     mock_s3.objects[f"p/{NAME}"], faults = b"1", {"head": ["corrupt"], "complete_upload": ["corrupt"]}
     mock_s3.choose_fault = lambda name: faults[name].pop() if faults.get(name) else None
@@ -152,6 +154,7 @@ def test_object_that_head_denies_survives_a_corrupt_upload(mock_s3):
     assert mock_s3.objects == {f"p/{NAME}": b"1"}
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize(("operation", "fault"), [("head", "error_200"), ("head", "corrupt"), ("get", "error_200")])
 def test_wrong_response_to_a_read_raises_clear_error(mock_s3, operation, fault):
     mock_s3.objects[f"p/{NAME}"] = b"old"
@@ -160,6 +163,7 @@ def test_wrong_response_to_a_read_raises_clear_error(mock_s3, operation, fault):
         list(S3Prefix(URL).read(NAME))
 
 
+@pytest.mark.needs_tools
 def test_failed_upload_keeps_object_of_concurrent_writer(mock_s3):
     def chunks():
         mock_s3.objects[f"p/{NAME}"] = b"other"
@@ -192,6 +196,7 @@ def test_upload_restarts_if_parts_with_checksums_are_rejected(mock_s3, size_byte
         assert mock_s3.objects == {f"p/{NAME}": data}
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize("size_bytes", [3, 1_000])
 def test_upload_never_restarts_with_a_part_of_its_source(mock_s3, size_bytes):
     def chunks():
@@ -203,6 +208,7 @@ def test_upload_never_restarts_with_a_part_of_its_source(mock_s3, size_bytes):
     assert not mock_s3.objects
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize("encodes_keys", [False, True])
 def test_listing_with_foreign_keys_has_every_entry(mock_s3, encodes_keys):
     mock_s3.objects |= FOREIGN_OBJECTS | {f"p/{NAME}": b"new"}
@@ -212,6 +218,7 @@ def test_listing_with_foreign_keys_has_every_entry(mock_s3, encodes_keys):
     assert (len(names), names.count(NAME)) == (13, 1)
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize("fault", ["error", "error_200", "disconnect", "corrupt"])
 def test_failed_listing_is_retried_and_never_taken_as_empty(mock_s3, monkeypatch, fault):
     mock_s3.objects |= {f"p/{NAME}": b"new", "p//notes.txt": b"foreign"}
@@ -254,6 +261,7 @@ def test_backups_work_under_a_strict_bucket_policy(mock_s3, monkeypatch, denied)
     check_backups_and_retention(mock_s3)
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize("fault", ["error", "error_200", "no_effect"])
 def test_retention_reports_one_failed_delete_and_continues(mock_s3, fault):
     mock_s3.objects |= {f"p/{backup_name(7, started_at)}": b"x" for started_at in range(3)}
@@ -263,6 +271,7 @@ def test_retention_reports_one_failed_delete_and_continues(mock_s3, fault):
     assert sorted(mock_s3.objects) == [f"p/{NAME}", f"p/{backup_name(7, 2)}"]
 
 
+@pytest.mark.needs_tools
 def test_retention_fails_if_listing_lacks_the_new_backup(mock_s3):
     mock_s3.objects[f"p/{NAME}"] = b"old"
     with pytest.raises(DanubeRaftError, match="lacks the new backup"):
@@ -270,6 +279,7 @@ def test_retention_fails_if_listing_lacks_the_new_backup(mock_s3):
     assert mock_s3.objects == {f"p/{NAME}": b"old"}
 
 
+@pytest.mark.needs_tools
 def test_large_backup_stays_within_the_number_of_parts(mock_s3, monkeypatch):
     monkeypatch.setattr(s3_module, "MAX_PARTS", 4)
     for size_bytes, expected_part_count in ((1_000, 4), (250, 4 + 1)):

@@ -132,6 +132,7 @@ def test_table_rows_match_benchmark_cases():
         assert sum(step.is_in(plan) for step in steps) == count
 
 
+@pytest.mark.slow
 def test_performance_docs_match_recorded_benchmark_results():
     results = Results.read(RECORDS / "comparison.json")
     page = (ROOT / "docs/reference/performance.md").read_text()
@@ -144,6 +145,7 @@ def test_performance_docs_match_recorded_benchmark_results():
         assert overload_report.format_tables(runs, is_brief=True) in page
 
 
+@pytest.mark.slow
 def test_committed_charts_match_recorded_benchmark_results():
     """To update them, run `scripts/bench --draw RECORD docs/reference/performance`."""
     charts = {}
@@ -163,6 +165,7 @@ def test_readme_quotes_recorded_ratios_of_headline_runs(client):
     assert row.endswith(f"| {' | '.join(cells)} |")
 
 
+@pytest.mark.slow
 def test_readme_quotes_recorded_results_of_faults():
     runs = [run for path in RECORDS.glob("*.json") for run in Results.read(path).runs if run.client == "go"]
     columns = []

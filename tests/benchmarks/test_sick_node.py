@@ -203,6 +203,7 @@ def test_only_bad_link_to_leader_excuses_new_term():
     assert [find_run_misses(run) for run in runs] == [["terms"], ["terms"], [], ["terms"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("node_count", "system", "times", "exit_code"),
     [

@@ -82,6 +82,7 @@ def test_initial_is_followed_by_concurrent_change(run_live, store, monkeypatch):
     assert [line[-3:] for line in result.out.splitlines()] == ["b\t1", "a\t2", "b\t3"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [1, 50_000], ids=["within the watch credit", "beyond it"])
 def test_latest_skips_values_overwritten_during_command(store, spawn_cli, tmp_path, value_bytes):
     prefix, gate, rng = f"/latest{value_bytes}/", tmp_path / "gate", random.Random(value_bytes)
@@ -132,6 +133,7 @@ def test_idle_watch_exits_when_stdout_closes(store, spawn_cli):
     assert (process.wait(TIMEOUT_S), process.stderr.read()) == (0, "")
 
 
+@pytest.mark.slow
 def test_help_of_all_commands_has_no_python_notation(run):
     def check(command, *path):
         assert not re.findall(r"\{\[?[A-Z]|<[a-z][^>]*>|x[<>]=|\[\[", run(*path, "--help").out), path

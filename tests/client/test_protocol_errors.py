@@ -55,6 +55,7 @@ def test_requests_recover(node, open_store, greeting):
         assert store.put("/a", 2).version == 2
 
 
+@pytest.mark.slow
 def test_watch_resumes(node, open_store, greeting):
     with ThreadPoolExecutor(1) as pool, open_store(node.endpoint, TIMEOUT_MS) as store:
         watch = store.watch("/a", from_revision=2)
@@ -78,6 +79,7 @@ def test_watch_fails_after_the_grace_period(node, open_store, monkeypatch):
         assert store._endpoints.pacing.outage is None, "another watch could wait for its turn forever"
 
 
+@pytest.mark.slow
 def test_mirror_resumes(node, greeting):
     with MetadataStore(node.endpoint, TIMEOUT_MS) as store, store.mirror("/") as mirror:
 

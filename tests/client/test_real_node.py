@@ -64,6 +64,7 @@ def test_failed_node_start_leaks_no_descriptors(tmp_path):
     assert psutil.Process().num_fds() <= open_before
 
 
+@pytest.mark.slow
 async def test_async_store_writes_reads_and_watches_concurrently(tmp_path):
     with create_node(tmp_path) as node:
         async with AsyncMetadataStore(node.endpoint, timeout_ms=30_000) as store:

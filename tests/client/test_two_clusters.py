@@ -171,6 +171,7 @@ def test_member_change_never_continues_in_other_cluster(node, other_node, store,
     assert all(request[wire.MIN_REVISION][0] == CLUSTER_ID for request in other_node.requests_for("change_members"))
 
 
+@pytest.mark.slow
 def test_mirror_switches_from_leaderless_cluster_to_cluster_with_leader(node, other_node, monkeypatch):
     """A node of the old cluster remains beside the recovered cluster. Without a leader, it sends no progress marks."""
     monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 50)

@@ -170,6 +170,8 @@ def choose_faults(generator, groups):
     return [generator.choice(faults)[0] for faults in generator.sample(list(groups.values()), generator.randint(2, 8))]
 
 
+@pytest.mark.slow
+@pytest.mark.needs_tools
 def test_each_fault_alone_is_one_error(directory, monkeypatch):
     monkeypatch.chdir(directory)
     for settings, text in (fault for faults in FAULTS.values() for fault in faults):
@@ -180,6 +182,7 @@ def test_each_fault_alone_is_one_error(directory, monkeypatch):
         assert text in error
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize("seed", series(30, long=2_000))
 def test_independent_faults_are_reported_together(directory, monkeypatch, seed):
     monkeypatch.chdir(directory)
@@ -191,6 +194,7 @@ def test_independent_faults_are_reported_together(directory, monkeypatch, seed):
     assert sorted(errors_of_settings(faults, sources)) == sorted(expected)
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize("seed", series(15, long=1_000))
 def test_independent_faults_of_etcd_flags_are_reported_together(directory, monkeypatch, seed):
     monkeypatch.chdir(directory)

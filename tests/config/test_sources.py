@@ -178,6 +178,7 @@ def test_join_setting_requires_seed_node_other_than_own_address():
     assert load(flags={"join": True, "seed_nodes": ("127.0.0.1:7650", "h:1")}).join
 
 
+@pytest.mark.slow
 def test_random_settings_load_or_raise_one_line_error():
     rng = random.Random(20261123)
     values = [0, -1, 1, 1 << 40, "x", "", "7", None, True, 1.5, [], {}, b"x", "\ud800"]

@@ -23,6 +23,7 @@ def documented_endpoints():
     return re.search(r"^export DANUBE_RAFT_ENDPOINTS=(.*)$", guide, re.MULTILINE)[1]
 
 
+@pytest.mark.needs_tools
 def test_compose_accepts_file_with_least_privileges():
     compose = require_cached_tool("Docker Compose", "compose/bin/docker-compose", "tests/image/install")
     command = (compose, "--file", COMPOSE_FILE, "config", "--format=json")

@@ -104,6 +104,7 @@ def load_from(source, file, settings):
         return load_in_image(file, settings if source == "flags" else {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", [STOCK, None, "own.yaml"])
 @pytest.mark.parametrize("source", ["flags", "variables", "file"])
 @pytest.mark.parametrize("access", [{"insecure": True}, {"cluster_key_file": "cluster.key"}])

@@ -28,6 +28,7 @@ def mixed_steps(count):
     )
 
 
+@pytest.mark.slow
 def test_cost_is_linear_in_the_steps():
     def count_lines_of_txn(count):
         store = Driver()

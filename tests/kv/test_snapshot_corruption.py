@@ -74,6 +74,7 @@ def test_state_size_mismatch_is_rejected(full_snapshot, field):
         restore([with_header_field(full_snapshot, field, 1)])
 
 
+@pytest.mark.slow
 def test_random_corruption_raises_only_corrupt_or_newer_format(full_snapshot):
     """A node that finds a snapshot corrupt loads the previous snapshot."""
     rng = random.Random(5)

@@ -148,6 +148,8 @@ def test_check_names_the_disk_of_the_log_and_another_disk_of_the_wal(tmp_path):
         assert sum("(mounted at /proc), but the node will fsync" in each for each in findings.warnings) == warning_count
 
 
+@pytest.mark.slow
+@pytest.mark.needs_tools
 def test_peer_certificate_needs_a_system_ca_without_a_ca_file(tmp_path, monkeypatch):
     settings = PeerCa(tmp_path / "ca").issue("node") | {"seed_nodes": ("127.0.0.1:1", "127.0.0.1:2")}
     ca_file = settings.pop("raft_ca_file")

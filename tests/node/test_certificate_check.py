@@ -31,6 +31,8 @@ from tests.support.etcd.real_etcd_versions import etcd_program
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import WAIT_S, run_command
 
+pytestmark = pytest.mark.needs_tools
+
 COMMON_KINDS = (
     "second CA of a subject",
     "third CA of a subject",
@@ -111,6 +113,7 @@ def certain_messages(*arguments):
     return "".join(item.message for item in find_certificate_obstacles(*arguments) if item.is_certain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [pytest.param("TLS1.2", marks=pytest.mark.nightly), "TLS1.3"])
 @pytest.mark.parametrize("name", KIND_NAMES)
 async def test_check_predicts_the_handshakes(tmp_path, port_settings, monkeypatch, caplog, name, version):
@@ -147,6 +150,7 @@ def test_table_of_kinds_agrees_with_etcd(tmp_path, name, version):
     assert (result.returncode == 0) == (version in KINDS[name].etcd_versions), result.stderr
 
 
+@pytest.mark.slow
 async def test_port_admits_clients_of_both_cas_of_a_subject(tmp_path, port_settings):
     clients = [create_kind(tmp_path / name, Kind(leaf={"authorityKeyIdentifier": "none"})) for name in "abc"]
     (tmp_path / "both").write_text("".join((tmp_path / name / "ca.pem").read_text() for name in "ab"))
@@ -154,6 +158,7 @@ async def test_port_admits_clients_of_both_cas_of_a_subject(tmp_path, port_setti
     assert [await is_admitted_by_port(certificates, files) for files in clients * 2] == [True, True, False] * 2
 
 
+@pytest.mark.slow
 def test_wildcard_stands_for_exactly_one_label(tmp_path, monkeypatch):
     files = create_kind(tmp_path / "files", Kind(), "DNS:*.etcd,DNS:*.my_net.test")
     for host, is_valid in {"etcd-2.etcd": True, "a_b.my_net.test": True, "etcd": False, "a.b.etcd": False}.items():
@@ -168,6 +173,7 @@ def test_rejected_peer_is_logged_with_subject_and_remedy(ca, monkeypatch):
     assert "certificate has expired (subject 'CN=old', issuer 'CN=ca'); renew it" in failures
 
 
+@pytest.mark.slow
 def test_settings_that_peers_may_not_share_only_warn(tmp_path, ca, caplog):
     config = Config(**ca.issue("own"), raft_listen="127.0.0.1:1", raft_allowed_cns="others")
     other_ca_file = str(PeerCa(tmp_path / "other").root_file)
@@ -184,6 +190,7 @@ def test_certificate_that_is_not_yet_valid_only_warns(ca, caplog):
     assert "correct this host's clock" in caplog.text
 
 
+@pytest.mark.slow
 def test_client_certificate_is_checked_against_the_port_policy(ca, port_settings):
     client = ca.issue("client")["raft_cert_file"]
     config = Config(**port_settings, etcd_client_ca_file=str(ca.root_file))

@@ -55,6 +55,7 @@ class CountingNode(ClusterNode):
         return had_work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_put_stays_within_loop_iteration_and_function_call_budget(role):
     cluster = SteppedCluster([CountingNode(number, Config(), 1_000) for number in (1, 2, 3)], 1_000)

@@ -66,6 +66,7 @@ class StalledQuorum(Scenario):
         return lost_ttls_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 20))])
 def test_lock_of_shortest_ttl_outlasts_hung_quorum(seed):
     assert StalledQuorum(seed).find_lost_ttls([MIN_TTL_MS]) == []

@@ -40,6 +40,7 @@ class SupervisedCluster(Scenario):
         return [node.boot_epoch for node in self.nodes]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("victims", "disk_wait_state"),
     [("all", DISK_SLEEP), ("follower", DISK_SLEEP), ("follower", SLEEPING), ("starting", DISK_SLEEP)],
@@ -78,6 +79,7 @@ def test_paused_process_is_killed_after_its_timeout(process_name, is_disk_hung):
     cluster.converge()
 
 
+@pytest.mark.slow
 def test_paused_host_is_not_restarted():
     cluster = SupervisedCluster(0)
     node = cluster.nodes[0]
@@ -89,6 +91,7 @@ def test_paused_host_is_not_restarted():
     assert node.boot_epoch == 1
 
 
+@pytest.mark.slow
 def test_crash_loop_backs_off_until_the_supervisor_exits():
     cluster = SupervisedCluster(0)
     node, *others = cluster.nodes

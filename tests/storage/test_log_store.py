@@ -98,6 +98,7 @@ def test_new_log_is_empty_after_reopen(path):
         assert (summary.runs, summary.configurations, summary.last_stamp_ms) == ((), (), 0)
 
 
+@pytest.mark.slow
 def test_rocksdb_info_log_and_manifest_sizes_stay_bounded(path, monkeypatch):
     """A node that runs for months creates and deletes files all the time."""
     info_log_bytes, manifest_bytes = 44 << 10, 2 << 10

@@ -203,6 +203,7 @@ def _random_value(rng, depth):
     return tuple(_random_value(rng, depth - 1) for _ in range(rng.randrange(4)))
 
 
+@pytest.mark.slow
 def test_random_requests_pass_validation_or_raise_known_errors():
     rng = random.Random(7)
     valid_count = 0

@@ -56,6 +56,7 @@ def test_unpack_enforces_max_items():
         codec.unpack(codec.pack((1, 2, "/a", False, None)), 4)
 
 
+@pytest.mark.slow
 def test_peer_decoder_accepts_many_entries_but_rejects_maps():
     header = peer.Header(1, 2, 3, 4, 5)
     entries = tuple(Entry(index, 1, 0, 0, 0, (0, 0, 0), b"") for index in range(1, 50_001))

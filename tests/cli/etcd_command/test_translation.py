@@ -241,6 +241,7 @@ def test_token_notice_mentions_random_id_only_for_new_member(tmp_path):
     assert "because the member keeps its cluster ID\n" in translate("--initial-cluster-token t")[1]
 
 
+@pytest.mark.needs_tools
 def test_peer_cert_auth_notice_states_whether_peers_are_checked(pki):
     https = MEMBER_A.replace("http:", "https:")
     files = f"--peer-cert-file {pki}/node.pem --peer-key-file {pki}/node-key.pem --peer-trusted-ca-file {pki}/ca.pem"
@@ -261,6 +262,7 @@ def test_wildcard_listener_advertises_the_default_interface(tmp_path, monkeypatc
     assert config_of(command_line).etcd_peer_urls == "http://127.0.0.1:7"
 
 
+@pytest.mark.needs_tools
 def test_peer_certificate_replaces_insecure(pki):
     config = config_of(
         f"{MEMBER_A.replace('http:', 'https:')} --peer-cert-file {pki}/node.pem --peer-key-file {pki}/node-key.pem "
@@ -270,6 +272,7 @@ def test_peer_certificate_replaces_insecure(pki):
     assert (config.raft_ca_file, config.raft_allowed_cns) == (f"{pki}/ca.pem", "x,y")
 
 
+@pytest.mark.needs_tools
 def test_trusted_ca_identifies_users_only_with_client_cert_auth(pki):
     with_ca = f"{CLIENT_TLS.format(pki)} --trusted-ca-file {pki}/ca.pem"
     for command_line, has_users in ((with_ca, False), (f"{with_ca} --client-cert-auth", True)):
@@ -333,6 +336,7 @@ def test_existing_data_dir_is_taken_literally_like_etcd(tmp_path, monkeypatch, p
     assert config_of().data_dir == path
 
 
+@pytest.mark.needs_tools
 def test_error_about_a_setting_names_its_variable(pki, monkeypatch):
     monkeypatch.setenv("ETCD_TRUSTED_CA_FILE", "/missing")
     options = read_options(shlex.split(CLIENT_TLS.format(pki)))
@@ -374,6 +378,7 @@ def test_keys_that_etcd_ignores_have_no_effect_but_warn(tmp_path):
     assert "data_dir, client-cert-auth" in log
 
 
+@pytest.mark.needs_tools
 def test_security_sections_of_config_file_reach_the_settings(tmp_path, pki):
     section = f"{{cert-file: {pki}/node.pem, key-file: {pki}/node-key.pem, trusted-ca-file: {pki}/ca.pem, %s}}"
     config = config_of_file(
@@ -454,6 +459,7 @@ def test_check_flag_takes_a_boolean_or_a_certificate(flags, certificate):
     assert split_check_flag(["--name=a", *flags.split()]) == (["--name=a"], certificate)
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize("flag", ["", "--peer-client-cert-auth", "--peer-trusted-ca-file {0}/ca.pem"])
 def test_source_address_of_a_peer_is_checked_only_where_etcd_does(pki, flag):
     flags = f"{MEMBER_A.replace('http:', 'https:')} --peer-cert-file {pki}/node.pem --peer-key-file {pki}/node-key.pem"

@@ -63,6 +63,7 @@ def write_random_history(store, clock, rng):
     return revisions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(1, long=20))
 def test_restore_before_matches_model_under_clock_jumps(run, store, clock, tmp_path, monkeypatch, seed):
     rng, backup = random.Random(seed), str(tmp_path / "backup.snap")

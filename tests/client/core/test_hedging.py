@@ -73,6 +73,7 @@ def test_equally_slow_nodes_get_under_one_percent_of_hedges(world, mean_ms):
     assert world.endpoints.preferred_index == 0
 
 
+@pytest.mark.slow
 def test_budget_bounds_hedges_under_erratic_latency(world):
     rng = random.Random(1)
     world.latency_ms = lambda _: 900 if rng.random() < 0.2 else 5

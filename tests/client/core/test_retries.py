@@ -59,6 +59,7 @@ def test_busy_cluster_receives_few_duplicates(world, seed):
     assert received_bytes <= 1.2 * useful_bytes
 
 
+@pytest.mark.slow
 def test_many_small_writes_are_sent_once_in_a_stall(world):
     world.latency_ms = lambda _: 4_000
     for _ in range(1_000):

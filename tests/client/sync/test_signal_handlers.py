@@ -67,6 +67,7 @@ def run_with_handler(work, handler, line_interval=1, path_filter=""):
     return count
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_attempt_timeout")
 def test_signal_handler_can_write_during_request(node):
     with FakeNode() as other_node, MetadataStore(f"{node.endpoint},{other_node.endpoint}", timeout_ms=20_000) as store:
@@ -83,6 +84,7 @@ def test_signal_handler_can_write_during_request(node):
         assert session.token == (node.cluster_id, count + 2)
 
 
+@pytest.mark.slow
 def test_signal_handler_can_write_during_bulk_write(node):
     with MetadataStore(node.endpoint, timeout_ms=20_000) as store:
         results = []

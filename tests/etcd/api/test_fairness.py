@@ -215,6 +215,7 @@ async def test_large_read_overtakes_the_turns_of_a_heavy_client(monkeypatch):
         light_client.assert_served_within(10)
 
 
+@pytest.mark.slow
 async def test_light_client_overtakes_the_backlog_of_its_user(monkeypatch):
     with closing(Ports(monkeypatch, waiting_max_commands=40)) as ports:
         Connection(ports, "list", 200)

@@ -371,6 +371,7 @@ def test_leader_and_observe_follow_queue_that_exceeds_index(method):
     assert contenders.read_leader().status == Status.NOT_FOUND
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_index")
 def test_waiter_rescans_only_after_it_or_its_predecessor_leaves():
     contenders = Contenders("Campaign", 6)

@@ -147,6 +147,7 @@ def count_outcomes(calls):
     return Counter(call.outcome for call in calls)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(1, long=10))
 @pytest.mark.parametrize("connection_count", [1, 30, None])
 @pytest.mark.parametrize("sends_deadline", [True, False])
@@ -180,6 +181,7 @@ def test_overloading_connection_does_not_delay_another(port, queue):
     assert set(count_outcomes(light_calls)) == {"ok"}
 
 
+@pytest.mark.slow
 def test_overload_does_not_end_the_sharing_of_lists(port):
     """A read costs ten times as much as reusing a response, and the revision changes constantly."""
 
@@ -217,6 +219,7 @@ def test_cost_of_service_does_not_grow_with_waiters(monkeypatch, queue):
     assert many_lines < 1.15 * few_lines
 
 
+@pytest.mark.slow
 def test_burst_is_served_in_order_without_periodic_resends(port):
     connection = Connection()
     calls = [Call(port, [PUT], 34, connection=connection) for _ in range(30 * CAPACITY_PER_S)]

@@ -38,6 +38,7 @@ async def get(url, context=None):
     return (await asyncio.to_thread(Endpoint(url, context).request, "/"))[1]
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize(
     ("urls", "expected"),
     [

@@ -67,6 +67,7 @@ async def serving_port(certificates, connections_max=10):
             await port.drain(0)
 
 
+@pytest.mark.needs_tools
 async def test_swapped_symlink_reloads_certificate_and_client_ca(files):
     issue(files, "host2", "ca")
     issue(files, "new-ca", is_ca=True)
@@ -86,6 +87,7 @@ async def test_swapped_symlink_reloads_certificate_and_client_ca(files):
         assert [await connect(old_context), await connect(new_context)] == [None, ("host2", "newcomer")]
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize(
     ("name", "fault", "cause"),
     [
@@ -136,6 +138,7 @@ async def test_client_chain_with_intermediate_ca_is_verified(files, trusted_ca, 
         assert bool(await connect(client_context(files, "broker"))) is (trusted_ca == "ca")
 
 
+@pytest.mark.needs_tools
 async def test_failed_handshakes_are_logged_at_limited_rate(files, caplog, monkeypatch):
     monkeypatch.setattr(listener, "MAX_LOGGED_FAILURES", 3)
     monkeypatch.setattr(listener, "FAILURE_LOG_WINDOW_S", 600)
@@ -170,12 +173,14 @@ async def test_suppressed_handshake_failures_are_counted_when_window_ends(caplog
     assert caplog.messages[1:] == ["2 more TLS handshakes failed in the last 10 s"]
 
 
+@pytest.mark.needs_tools
 async def test_pending_handshake_counts_against_connection_limit(files):
     async with serving_port(Certificates(Config(**settings(files))), connections_max=1) as (address, connect):
         with socket.create_connection(address):
             assert await connect(client_context(files, "broker")) is None
 
 
+@pytest.mark.needs_tools
 @pytest.mark.parametrize("days", [3, 20_000], ids=["UTCTime", "GeneralizedTime"])
 def test_pem_file_expiry_is_earliest_certificate_expiry(tmp_path, days):
     issue(tmp_path, "late", days=30_000)
@@ -201,6 +206,7 @@ def revoking_ca(files):
     return ca, Certificates(Config(**settings(files) | client_files)), *contexts
 
 
+@pytest.mark.needs_tools
 async def test_revocation_applies_while_the_server_key_is_missing(files, revoking_ca):
     ca, certificates, ann, bob = revoking_ca
     async with serving_port(certificates) as (_, connect):

@@ -570,6 +570,7 @@ def random_txn(rng, revision, depth=0):
     return {name: [create() for _ in range(count)] for name, (create, count) in counts.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(1, long=30))
 def test_paged_reads_equal_the_transactions_of_the_node(port, monkeypatch, seed):
     monkeypatch.setattr(transaction, "_SORT_BATCH_RECORDS", 0)

@@ -19,6 +19,8 @@ from danube_raft.etcd.grpc.client_hello import may_resume
 from danube_raft.etcd.grpc.listener import Listener
 from tests.support.credentials.certificates import client_context, issue, settings
 
+pytestmark = pytest.mark.needs_tools
+
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):

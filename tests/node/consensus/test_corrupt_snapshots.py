@@ -112,6 +112,7 @@ def test_newer_snapshot_replaces_unreadable_one_in_transfer():
     assert take_sent_chunks(node) == [(20, 0)]
 
 
+@pytest.mark.slow
 def test_leader_without_snapshots_sends_nothing_and_idles():
     """This holds even though a snapshot that two newer ones had replaced was being transferred."""
     node = leader_with_purged_log(snapshots=(5, 10))
@@ -124,6 +125,7 @@ def test_leader_without_snapshots_sends_nothing_and_idles():
     assert take_sent_chunks(node) == []
 
 
+@pytest.mark.slow
 def test_intact_snapshot_is_resent_after_backoff():
     """The peer's disk may be faulty, which must not keep this node busy."""
     node = leader_with_one_snapshot()

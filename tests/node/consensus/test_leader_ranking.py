@@ -65,6 +65,7 @@ def test_final_leader_reaches_every_healthy_quorum_in_any_graph(voter_count):
             assert not any(reach[leader] < reach[other] for other in nodes), link_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(2, long=200))
 def test_leadership_settles_on_a_node_that_serves_the_healthy_quorum(seed):
     rng = random.Random(seed)

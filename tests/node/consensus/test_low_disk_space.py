@@ -127,6 +127,7 @@ def run_heartbeats(node, times):
         node.receive_from_peer(3, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
 
 
+@pytest.mark.slow
 def test_low_space_leader_transfers_leadership_at_most_once_per_minute():
     """Two nodes that are low on space must not pass leadership back and forth with no writes in between."""
     node = make_leader()

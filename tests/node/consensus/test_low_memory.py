@@ -113,6 +113,7 @@ def test_backup_lease_is_granted_near_and_at_the_capacity():
     assert statuses == [NoSpace.code, LeaseExists.code]
 
 
+@pytest.mark.slow
 def test_delete_makes_room_without_a_manual_compaction(caplog):
     cluster, leader, _, other_node = start_cluster()
     fill(cluster, leader)

@@ -53,6 +53,7 @@ def test_truncated_entries_are_no_longer_awaited():
     assert entries.age_ms(1_000) == 0
 
 
+@pytest.mark.slow
 def test_lost_padding_is_remembered_however_often_it_is_resent():
     peers = follow(Config(election_min_ms=600, election_max_ms=40_000))
     peers.run(1_000)

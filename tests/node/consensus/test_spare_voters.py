@@ -139,6 +139,7 @@ def test_replies_that_waited_for_a_paused_node_do_not_count():
     assert node.status()["spare_voters"] == -1
 
 
+@pytest.mark.slow
 def test_equally_slow_disks_count_and_frozen_disks_do_not():
     cluster = Cluster()
     for node in cluster.nodes.values():
@@ -179,6 +180,7 @@ def test_joint_configuration_needs_both_majorities(healthy_ids, count):
     assert count_spare_voters([(2, 3, 4), (1, 2, 3), ()], healthy_ids) == count
 
 
+@pytest.mark.slow
 def test_voter_behind_an_mtu_black_hole_does_not_count_after_a_reconnect(monkeypatch):
     cluster = Cluster()
     deliver, sick_id, blocked_links = cluster._deliver, cluster.followers[0].node_id, set()

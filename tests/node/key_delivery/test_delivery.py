@@ -28,6 +28,8 @@ from tests.support.credentials.peer_ca import PeerCa
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import WAIT_S, embedded_node, until
 
+pytestmark = pytest.mark.needs_tools
+
 CLUSTER_ID = 7
 KEYS = (ClusterKey(b"s" * 32, b"a" * 32), ClusterKey(b"n" * 32, b"a" * 32))
 
@@ -378,6 +380,7 @@ def test_malformed_key_is_rejected_and_a_later_key_accepted(tmp_path, certificat
             assert keys.result(WAIT_S) == KEYS
 
 
+@pytest.mark.slow
 def test_single_threaded_node_generates_its_key_once(tmp_path, certificates):
     stored_keys = set()
     for _ in range(2):

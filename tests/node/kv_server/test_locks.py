@@ -171,6 +171,7 @@ def test_read_only_transaction_finds_a_predecessor_in_the_index(node):
     assert len(node.machine.lock_index) == 1
 
 
+@pytest.mark.slow
 def test_index_survives_compaction_and_drops_unused_queue():
     node = SteppedNode()
     (index,) = [service._index for service in node.kv.replica.timers if isinstance(service, LockService)]

@@ -3,11 +3,14 @@
 import os
 from pathlib import Path
 
+import pytest
+
 from danube_raft.node.system import child_process, fork_server, orphans
 from tests.support.host.namespaces import needs_namespaces, run_in_namespaces
 from tests.support.nodes.real_node import START_S, until
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_reaper_spares_own_children(tmp_path):
     assert run_in_namespaces(__file__, tmp_path, START_S).split() == ["1", "7"]

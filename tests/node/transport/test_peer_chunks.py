@@ -71,6 +71,7 @@ def send(links, message):
     until(lambda: not links.send([ToPeer(HEADER, message)]), "a connection")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(1, long=20))
 def test_messages_of_any_size_pass_the_lowest_frame_limit_in_order(stack, context, address, keys, seed):
     config = Config(raft_listen=address, peer_frame_max_bytes=LOWEST_FRAME_LIMIT)
