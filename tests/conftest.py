@@ -141,7 +141,7 @@ def _starts_real_nodes(item):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Mark the tests of real nodes, and order the files for pytest-xdist.
+    """Mark the tests of real nodes and the basic tests, and order the files for pytest-xdist.
 
     Files with real nodes often wait, so they alternate with slow files that compute. The quick files come last, so that
     all workers finish at about the same time.
@@ -150,6 +150,8 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if _starts_real_nodes(item):
             item.add_marker("process")
+        if not any(map(item.get_closest_marker, ("process", "slow", "needs_tools"))):
+            item.add_marker("basic")
         rank = 2 * bool(item.get_closest_marker("process")) + bool(item.get_closest_marker("slow"))
         ranks[item.path] = max(ranks[item.path], rank)
     positions = dict.fromkeys(ranks, 1.0)

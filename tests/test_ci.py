@@ -70,6 +70,18 @@ def test_skips_are_summarized_by_tool_and_uses_are_recorded(tmp_path, monkeypatc
     ]
 
 
+@pytest.mark.slow
+def test_basic_test_fails_if_it_uses_an_installed_tool(tmp_path):
+    (tmp_path / "test_tools.py").write_text(
+        "import pytest\nfrom tests.support.suite.optional_tools import require_tool\n"
+        "@pytest.mark.basic\ndef test_call(): require_tool('sh')\n"
+    )
+    options = "-q", "-p", "tests.support.suite.optional_tools", "-m", "basic"
+    completed = run(sys.executable, "-m", "pytest", *options, ci="", cwd=tmp_path)
+    assert completed.returncode == 1
+    assert "mark this test `needs_tools`" in completed.stdout
+
+
 def test_skip_policy_plugin_is_registered(pytestconfig):
     assert pytestconfig.pluginmanager.is_registered(skip_policy)
 
@@ -85,9 +97,9 @@ def read_workflow_matrix(job):
     return yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"][job]["strategy"]["matrix"]
 
 
-def test_workflow_runs_quick_tests_on_every_supported_python():
+def test_workflow_runs_basic_tests_on_every_supported_python():
     supported_versions = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
-    assert read_workflow_matrix("quick") == {"python": supported_versions}
+    assert read_workflow_matrix("basic") == {"python": supported_versions}
 
 
 def test_workflow_runs_every_nightly_job():

@@ -154,6 +154,7 @@ def test_readme_commands_start_and_use_a_cluster(tmp_path, warm_cli):
     follow_page(README, code_blocks(README), shell, checks_output=not is_long_run())
 
 
+@pytest.mark.basic
 @pytest.mark.process
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("leader", sample([1, 2, 3], 3))
@@ -275,6 +276,7 @@ def test_protocol_page_limits_match_code():
         assert phrase in text, phrase
 
 
+@pytest.mark.slow
 def test_protocol_error_table_lists_all_node_errors():
     documented = {
         int(status): name for status, name, *_ in table_rows("reference/protocol.md", "status") if status.isdigit()

@@ -12,7 +12,7 @@ permissions:
   contents: read
 
 jobs:
-  quick:
+  basic:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     strategy:
@@ -30,10 +30,10 @@ jobs:
           cache-dependency-path: |
             pyproject.toml
             constraints.txt
-      # The scripts keep an existing .venv. Otherwise they would choose among all Pythons of the runner.
+      # The scripts keep a .venv that has a supported Python. Otherwise they would choose among those of the runner.
       - run: python -m venv .venv
-      # This job installs no optional tools, so their tests may skip. The job `full` allows no skip.
-      - run: CI='' scripts/test --quick
+      # This job does not run as root, so some tests may skip. The job `full` allows no skip.
+      - run: CI='' scripts/test
 
   full:
     runs-on: ubuntu-24.04

@@ -78,6 +78,8 @@ def test_write_without_low_water_mark_discards_earlier_cached_results(store):
     assert _put(store, 998)[0] == code(StaleSerial)
 
 
+@pytest.mark.basic
+@pytest.mark.slow
 def test_oldest_outstanding_write_is_accepted_at_session_serial_limit(store):
     """The write was lost, and all later writes of its client were applied. Only its completion raises the low-water
     mark, so a session that rejects it is stuck.
@@ -92,6 +94,7 @@ def test_oldest_outstanding_write_is_accepted_at_session_serial_limit(store):
     store.check_equal()
 
 
+@pytest.mark.slow
 def test_results_above_low_water_are_never_dropped(store):
     for serial in range(1, 1 + SESSION_SERIAL_WINDOW):
         assert _put(store, serial, 1)[0] == 0

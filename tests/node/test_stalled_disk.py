@@ -137,6 +137,8 @@ def test_slow_disk_does_not_drain_follower():
         cluster.advance(50)
 
 
+@pytest.mark.basic
+@pytest.mark.slow
 def test_follower_whose_disk_stalls_on_a_snapshot_sends_clients_away_and_queues_few_chunks(monkeypatch):
     monkeypatch.setattr(snapshot_coordinator, "MAX_UNSTAGED_CHUNKS", 2)
     cluster, leader, stalled = start_cluster(
@@ -190,6 +192,8 @@ def test_outline_does_not_use_a_report_from_before_a_truncation():
     assert resume_disk_and_compare_outlines(leader, -3) is None
 
 
+@pytest.mark.basic
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", series(2, long=100))
 def test_acknowledged_writes_survive_power_loss_during_random_stalls(seed):
     rng = random.Random(seed)

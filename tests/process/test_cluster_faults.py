@@ -32,7 +32,7 @@ from tests.support.nodes.real_cluster import RealCluster, hold_for
 from tests.support.nodes.real_node import is_within_limit
 from tests.support.suite.seeds import is_long_run, series
 
-pytestmark = [pytest.mark.process]
+pytestmark = [pytest.mark.process, pytest.mark.basic]
 
 ROUNDS = len(series(1, long=2))
 TABLE_PATH = os.environ.get("DANUBE_RAFT_TEST_TABLE")

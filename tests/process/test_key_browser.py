@@ -10,14 +10,13 @@ import threading
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import expect
 
 from danube_raft import MetadataStore
 from danube_raft_cli.ui import search
 from danube_raft_cli.ui.api import UiApi
 from danube_raft_cli.ui.dump_file import MAX_FILE_BYTES
 from danube_raft_cli.ui.server import UiServer
-from tests.support.host.browser import launch_browser
+from tests.support.host.browser import expect, launch_browser
 from tests.support.nodes.real_node import embedded_node, until
 
 BUSY_TIMEOUT_MS = 60_000

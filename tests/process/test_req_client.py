@@ -22,7 +22,7 @@ from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import run_command, until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.basic]
 
 WRITES = 20
 """Before the leader is killed, and again afterwards."""

@@ -17,7 +17,7 @@ from danube_raft import MetadataStore, MetaOptions, Node, errors
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import WAIT_S, embedded_node, until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.basic]
 
 
 @pytest.fixture(scope="module")

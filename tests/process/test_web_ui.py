@@ -7,11 +7,10 @@ import sys
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from playwright.sync_api import expect
 
 from danube_raft.wire import features
 from tests.support.credentials.cluster_keys import ClusterKeys
-from tests.support.host.browser import launch_browser
+from tests.support.host.browser import expect, launch_browser
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import WAIT_S, until
 from tests.support.nodes.warm_cli import WarmProcess

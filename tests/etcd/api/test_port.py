@@ -17,6 +17,8 @@ from tests.etcd.api.gateway import post_json
 from tests.support.etcd.http2_client import REQUEST, Client
 from tests.support.nodes.real_node import until
 
+pytestmark = pytest.mark.basic
+
 CHANGE_COUNT = 400
 """With this test's values, four times the data that a watch may receive without returning credit."""
 

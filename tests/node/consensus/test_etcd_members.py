@@ -254,6 +254,8 @@ def test_random_changes_with_leader_failures_match_the_model(seed):
     operator.cluster.check_invariants()
 
 
+@pytest.mark.basic
+@pytest.mark.slow
 def test_member_follows_its_updated_url_once_it_listens_there():
     cluster = EtcdMemberCluster(etcd_access_rules=True)
     node = cluster.nodes[1 + cluster.until(cluster.newest_leader).node_id % 3]

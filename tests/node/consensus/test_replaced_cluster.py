@@ -107,6 +107,8 @@ def test_old_node_exits_exactly_if_it_reaches_the_recovery(seed):
     assert leader.machine.revision == world.recovered.machine.revision + 1, "the old cluster has kept its first put"
 
 
+@pytest.mark.basic
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", COPIES)
 @pytest.mark.parametrize("seed", series(1, long=20))
 def test_copy_never_stops_production(kind, seed):
@@ -139,6 +141,7 @@ def test_old_leader_exits_and_recovered_node_stays_ready():
     assert not world.list_faults()
 
 
+@pytest.mark.slow
 def test_other_cluster_fault_ends_when_that_cluster_stops():
     world = TwoClusters(replaced_ids=())
     world.start(*OLD_IDS)

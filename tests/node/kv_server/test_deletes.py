@@ -95,6 +95,8 @@ def test_late_duplicate_of_chunked_delete_deletes_nothing(node, monkeypatch, max
     assert deletes_by_revision(node) == {}
 
 
+@pytest.mark.basic
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pause_ms", "max_expired_sessions"),
     [pytest.param(1_000, 0, id="live"), pytest.param(5_000, 10, id="expired"), pytest.param(5_000, 0, id="forgotten")],

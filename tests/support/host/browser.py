@@ -1,10 +1,11 @@
-"""Chromium for the tests of the web UI, without the parts that only cost CPU time."""
+"""Chromium for the tests of the web UI, without the parts that only cost CPU time.
+
+Playwright is imported on first use, because `scripts/test` collects these tests without installing it.
+"""
 
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-
-from playwright.sync_api import expect, sync_playwright
 
 from tests.support.suite.optional_tools import require_tool
 
@@ -18,10 +19,18 @@ exec '{chromium}' "${{@/#--disable-features=/--disable-features={features},}}"
 """A second `--disable-features` would replace Playwright's list instead of extending it."""
 
 
+def expect(actual, message=None):
+    from playwright import sync_api
+
+    return sync_api.expect(actual, message)
+
+
 @contextmanager
 def launch_browser():
-    expect.set_options(timeout=30_000)
-    with TemporaryDirectory() as directory, sync_playwright() as playwright:
+    from playwright import sync_api
+
+    sync_api.expect.set_options(timeout=30_000)
+    with TemporaryDirectory() as directory, sync_api.sync_playwright() as playwright:
         wrapper = Path(directory, "chromium")
         wrapper.write_text(WRAPPER.format(chromium=require_tool("chromium"), features=DISABLED_FEATURES))
         wrapper.chmod(0o700)

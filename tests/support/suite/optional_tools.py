@@ -3,6 +3,9 @@
 Every test finds its tools here, with a function or with the marker `needs_tools`. The summary then has one line per
 missing tool, and `.ci/run` can repeat exactly these tests with the tools hidden: if `TOOL_USES_FILE` names a file, each
 lookup appends the program and the test to it.
+
+`scripts/test` runs the same tests with and without the tools, so a lookup fails in that run. A test that would be
+`basic` and finds a tool with a function needs the marker too, without arguments.
 """
 
 import os
@@ -16,7 +19,7 @@ CACHE_DIR = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "
 OTHER_NAMES = {"cc": ("gcc",), "chromium": ("chromium-browser", "google-chrome")}
 
 _running_tests = []
-"""The ID of the current test. Empty outside pytest."""
+"""The current test. Empty outside pytest."""
 
 
 def require_tool(name):
@@ -35,17 +38,19 @@ def require_cached_tool(name, path, install_script):
 
 
 def _record_use(programs):
+    if any(test.config.getoption("markexpr") == "basic" for test in _running_tests):
+        pytest.fail("a basic test may not use an optional tool; mark this test `needs_tools`")
     if file_name := os.environ.get("TOOL_USES_FILE"):
         with Path(file_name).open("a") as file:
-            file.writelines(f"{program}\t{test}\n" for program in programs for test in _running_tests)
+            file.writelines(f"{program}\t{test.nodeid}\n" for program in programs for test in _running_tests)
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "needs_tools(*names): is skipped unless these programs are on the PATH")
+    config.addinivalue_line("markers", "needs_tools(*names): uses optional tools, and needs these on the PATH")
 
 
 def pytest_runtest_setup(item):
-    _running_tests[:] = [item.nodeid]
+    _running_tests[:] = [item]
     for marker in item.iter_markers("needs_tools"):
         for name in marker.args:
             require_tool(name)
