@@ -19,7 +19,6 @@ from tests.support.suite.seed_users import find_seed_users
 
 LONG_TIMEOUT_S = 3_600
 COSTLY_FILES = (
-    "tests/cli/procedures/test_procedures.py",
     "tests/client/sync/test_interrupts.py",
     "tests/etcd/api/test_read_bursts.py",
     "tests/kubernetes/test_chart_lifecycle.py",
