@@ -34,7 +34,7 @@ def _run(*command: str | Path, cwd: Path = BENCH_DIR) -> None:
 
 @functools.cache
 def build_go_program(name: str) -> Path:
-    """The program `server` (etcd), `load`, `fleet`, `sick-node`, `pinned`, `puts` or `delay`. Raises BuildError."""
+    """The program `server` (etcd), or a load program or proxy in `etcd/`. Raises BuildError."""
     program = CACHE / "go-bench" / name
     _run("go", "build", "-buildvcs=false", "-o", program, f"./{name}", cwd=BENCH_DIR / "etcd")
     return program
@@ -42,7 +42,7 @@ def build_go_program(name: str) -> Path:
 
 @functools.cache
 def build_rust_program(tree: Path, name: str = "bench-load") -> Path:
-    """The program `bench-load`, `fleet` or `sick-node`, with the client of the checkout `tree`. Raises BuildError."""
+    """A program of `rust/Cargo.toml`, with the client of the checkout `tree`. Raises BuildError."""
     # A manifest cannot take the path of a dependency as an argument, so each checkout gets a copy of the crate.
     target = CACHE / "rust-bench"
     crate = target / "crates" / hashlib.sha256(bytes(tree)).hexdigest()[:12]

@@ -1,0 +1,137 @@
+"""What the commands of one version cost, and whether they leave a job's services running.
+
+Each command starts in a new interpreter, from bytecode. Its CPU time includes its children. A figure is the lowest of
+several runs, because other load on the machine only adds to it.
+"""
+
+from __future__ import annotations
+
+import compileall
+import os
+import resource
+import select
+import signal
+import statistics
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import pairwise
+from pathlib import Path
+
+import psutil
+
+from tests.benchmarks.release_check.verdict import Figure, Tolerance
+from tests.support.compatibility.release import Release
+from tests.support.nodes.bytecode import SOURCE_DIRS
+from tests.support.nodes.real_node import WAIT_S, RealNode, is_running, send_signal
+
+RUNS = 3
+COMMANDS = {
+    "--help": ("--help",),
+    "put": ("put", "/key", "1"),
+    "get": ("get", "/key"),
+    "members": ("members",),
+    "lock -- true": ("lock", "/lock", "--", "true"),
+}
+EVENTS = 100
+COMMAND_TOLERANCE = Tolerance(1.15)
+EVENT_TOLERANCE = Tolerance(1.3, 0.3)
+
+START_SERVICE = """echo $(setsid -f sh -c 'echo $$; exec sleep 120 >&- 2>&-')"""
+"""Starts a daemon, and prints its process ID once it is an orphan in its own session."""
+AWAIT_SIGNAL = "echo ready; while [ -z $signaled ]; do sleep 0.05; done 2>/dev/null"
+RELOADING_JOB = f"trap signaled=1 HUP; {AWAIT_SIGNAL}; {START_SERVICE}"
+RESTARTING_JOB = f"trap signaled=1 TERM; {START_SERVICE}; {AWAIT_SIGNAL}"
+SIGNALED_JOBS = {
+    "lock: SIGHUP, then a service starts": (signal.SIGHUP, ("lock", "/lock", "--", "sh", "-c", RELOADING_JOB)),
+    "lock: a service starts, then SIGTERM": (signal.SIGTERM, ("lock", "/lock", "--", "sh", "-c", RESTARTING_JOB)),
+    "watch --exec: SIGHUP, then a service starts": (
+        signal.SIGHUP,
+        ("watch", "/key", "--from-revision", "1", "--count", "1", "--exec", RELOADING_JOB),
+    ),
+}
+
+
+@contextmanager
+def _start_command(node: RealNode, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    variables = {"DANUBE_RAFT_ENDPOINTS": node.endpoint, "DANUBE_RAFT_KEY_FILE": "", "PYTHONSAFEPATH": "1"}
+    options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "bufsize": 0, "start_new_session": True}
+    with subprocess.Popen(
+        node.command(*arguments), env=node.environment | node.release | variables, **options
+    ) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def _read_lines(process: subprocess.Popen[bytes]) -> Iterator[bytes]:
+    """Yield each line as soon as it is printed, and then wait for the command to exit."""
+    while True:
+        assert select.select([process.stdout], [], [], WAIT_S)[0], f"{process.args} was silent for {WAIT_S} s"
+        if not (line := process.stdout.readline()):
+            process.wait(WAIT_S)
+            return
+        yield line
+
+
+def _time_command(node: RealNode, *arguments: str) -> tuple[float, list[float]]:
+    """The command's CPU time, and the time at which it printed each line, in milliseconds."""
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    with _start_command(node, *arguments) as process:
+        line_times_ms = [time.monotonic() * 1e3 for _ in _read_lines(process)]
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    assert process.returncode == 0, f"{process.args} exited with code {process.returncode}"
+    return (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) * 1e3, line_times_ms
+
+
+def _measure_events(node: RealNode) -> Iterator[Figure]:
+    """The events are already in the history, so the watch never waits for one."""
+    with node.store() as store:
+        first_revision = min(store.put("/events", number).revision for number in range(1 + EVENTS))
+    watch = ("watch", "/events", "--from-revision", str(first_revision), "--exec", "echo", "--count")
+    start_ms = min(_time_command(node, *watch, "1")[0] for _ in range(RUNS))
+    cpu_ms, line_times_ms = min(_time_command(node, *watch, str(1 + EVENTS)) for _ in range(RUNS))
+    assert len(line_times_ms) == 1 + EVENTS, f"the command ran for {len(line_times_ms)} of {1 + EVENTS} events"
+    interval_ms = statistics.median(later - earlier for earlier, later in pairwise(line_times_ms))
+    yield Figure("watch --exec", "cli", "CPU time per event, ms", (cpu_ms - start_ms) / EVENTS, EVENT_TOLERANCE)
+    yield Figure("watch --exec", "cli", "time per event, ms", interval_ms, EVENT_TOLERANCE)
+
+
+def _count_killed_services(node: RealNode, signal_number: int, arguments: tuple[str, ...]) -> int:
+    """Signal the process group once the job is ready, and check the services after job and command have exited."""
+    started_count, services = 0, []
+    try:
+        with _start_command(node, *arguments) as process:
+            for line in _read_lines(process):
+                if line == b"ready\n":
+                    os.killpg(process.pid, signal_number)
+                else:
+                    started_count += 1
+                    with suppress(psutil.NoSuchProcess):
+                        services.append(psutil.Process(int(line)))
+        assert started_count, f"the job of {process.args} started no service"
+        return started_count - sum(map(is_running, services))
+    finally:
+        send_signal(services, signal.SIGKILL)
+
+
+def measure_commands(release: Release, directory: Path) -> list[Figure]:
+    """Measure the commands of one version against a node of that version. Raises AssertionError if that fails."""
+    for sources in [release.variables["PYTHONPATH"]] if release.variables else SOURCE_DIRS.values():
+        compileall.compile_dir(sources, quiet=1)
+    directory.mkdir(parents=True, exist_ok=True)
+    node = RealNode(directory / "node")
+    node.release = release.variables
+    with node:
+        # The commands take turns, so that a slow period of the machine does not spoil all runs of one command.
+        runs = [{case: _time_command(node, *words)[0] for case, words in COMMANDS.items()} for _ in range(RUNS)]
+        figures = [
+            Figure(case, "cli", "CPU time, ms", min(run[case] for run in runs), COMMAND_TOLERANCE) for case in COMMANDS
+        ]
+        figures += _measure_events(node)
+        for case, job in SIGNALED_JOBS.items():
+            figures.append(Figure(case, "cli", "killed services", _count_killed_services(node, *job), Tolerance()))
+    return figures

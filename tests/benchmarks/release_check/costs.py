@@ -1,0 +1,226 @@
+"""What a put, a get, an event and an idle client cost, as counts that do not depend on the machine's speed.
+
+Three nodes run with the default settings, and each client is connected to a follower. One request is in flight at a
+time, so requests are not batched. Timers, such as the heartbeat, add more work to a request the slower the machine is,
+so the work that the nodes do without clients in the same time is subtracted.
+
+A client is started as `PROGRAM ENDPOINTS KEY`. It reads one command per line, and prints `done` after each:
+
+    put     write 256 bytes to KEY
+    get     read KEY, linearizably
+    watch   create another client, which watches the prefix KEY/a/, and prints `event` for each change
+    idle    create another client, which renews a lease of 6 s, and watches KEY/a/ and KEY/b/
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+
+from tests.benchmarks import build
+from tests.benchmarks.danube_cluster import DanubeCluster
+from tests.benchmarks.release_check.counters import CallCounter, count_messages, count_wakeups
+from tests.benchmarks.release_check.verdict import Figure, Tolerance
+from tests.support.compatibility.release import CHECKOUT, Release, find_source
+from tests.support.nodes.real_node import WAIT_S
+from tests.support.nodes.server_process import kill_at_exit
+
+PYTHON_CLIENTS = ("sync", "asyncio", "req")
+CLIENTS = (*PYTHON_CLIENTS, "rust", "go")
+WARM_UP_REQUESTS = 5
+SAMPLES, SAMPLE_REQUESTS = 3, 40
+WATCHERS = 8
+IDLE_CLIENTS = 8
+IDLE_S = 10.0
+"""A multiple of the intervals of renewals, long polls and progress marks."""
+NO_CLIENTS_S = 3.0
+SETTLE_S = 1.0
+"""Time for the work that follows a start, of nodes or of clients."""
+VALUE = b"v" * 256
+NAMES = {
+    "node_calls": "Python calls at the nodes",
+    "client_calls": "Python calls in the client",
+    "messages": "messages",
+    "node_wakeups": "wake-ups at the nodes",
+    "client_wakeups": "wake-ups in the client",
+}
+TOLERANCES = {
+    "node_calls": Tolerance(1.05, 5),
+    "client_calls": Tolerance(1.05),
+    "messages": Tolerance(1.05, 0.1),
+    "node_wakeups": Tolerance(1.1, 0.5),
+    "client_wakeups": Tolerance(1.1, 0.5),
+}
+"""Wake-ups vary most, because a thread that was preempted finds its next message without waiting."""
+
+Counts = dict[str, float]
+"""By the keys of `NAMES`."""
+
+
+class _Client:
+    """A running client program."""
+
+    def __init__(self, name: str, release: Release, endpoints: Sequence[str], directory: Path) -> None:
+        self.name, self.key = name, f"/costs/{directory.name}"
+        self._calls = CallCounter(directory)
+        self._process = subprocess.Popen(
+            [*_build_command(name, release), ",".join(endpoints), self.key],
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=os.environ | self._calls.instrument(release.variables) | {"PYTHONSAFEPATH": "1"},
+        )
+        self.pid = self._process.pid
+        kill_at_exit(self.pid)
+
+    def run(self, command: str) -> None:
+        self._process.stdin.write(f"{command}\n".encode())
+        self.expect("done")
+
+    def expect(self, word: str) -> None:
+        output = self._process.stdout
+        assert select.select([output], [], [], WAIT_S)[0], f"the {self.name} client was silent for {WAIT_S} s"
+        assert (line := output.readline()) == f"{word}\n".encode(), f"the {self.name} client printed {line}, not {word}"
+
+    def read_counts(self) -> Counts:
+        assert self._process.poll() is None, f"the {self.name} client has exited"
+        calls = {"client_calls": self._calls.read()} if self.name in PYTHON_CLIENTS else {}
+        assert all(calls.values()), f"the calls of the {self.name} client are not counted"
+        return calls | {"client_wakeups": count_wakeups([self.pid])}
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.communicate()
+
+
+def _build_command(client: str, release: Release) -> list[str | Path]:
+    is_checkout = release == CHECKOUT
+    if client == "go":
+        return [build.build_go_program("costs")]
+    if client == "rust":
+        tree = build.ROOT if is_checkout else build.extract_rust_client(find_source(release.version).commit)
+        return [build.build_rust_program(tree, "costs")]
+    example = Path(release.variables.get("PYTHONPATH", build.ROOT), "examples", "req_client.py")
+    return [sys.executable, build.BENCH_DIR / "python" / "costs.py", example if client == "req" else client]
+
+
+class _Measurement:
+    """The clients of one version, measured against its running nodes."""
+
+    def __init__(self, release: Release, cluster: DanubeCluster, calls: CallCounter) -> None:
+        self._release, self._cluster, self._calls = release, cluster, calls
+        self._nodes = cluster.cluster.nodes
+        time.sleep(SETTLE_S)
+        self._pids = [process.pid for node in self._nodes for process in node.processes()]
+        self._listeners = [*cluster.native_endpoints, *cluster.etcd_endpoints]
+        self._listeners += [node.raft_endpoint for node in self._nodes]
+        self._leader = cluster.await_leader()
+        (self._background,) = _measure_rates([self._read_counts], NO_CLIENTS_S)
+        assert min(self._background.values()) > 0, f"a counter does not see the nodes' work: {self._background}"
+
+    def measure_requests(self, name: str) -> Iterator[Figure]:
+        """The cost of an event is what a watch adds to another client's put."""
+        with (
+            closing(self._start_client(name, "requests")) as client,
+            self._nodes[self._leader].store(raw=True) as store,
+        ):
+
+            def put_watched_key() -> None:
+                store.put(f"{client.key}/a/key", VALUE)
+
+            def cause_events() -> None:
+                put_watched_key()
+                for _ in range(WATCHERS):
+                    client.expect("event")
+
+            cases = {command: self._count_each(client, partial(client.run, command)) for command in ("put", "get")}
+            unwatched = self._count_each(client, put_watched_key)
+            for _ in range(WATCHERS):
+                client.run("watch")
+            cases["event"] = _divide(_subtract(self._count_each(client, cause_events), unwatched), WATCHERS)
+        for case, counts in cases.items():
+            yield from _list_figures(case, name, counts)
+
+    def measure_idle(self, names: Sequence[str]) -> Iterator[Figure]:
+        """All clients idle at the same time, which is quicker, so the nodes' figures are an average over them."""
+        yield from _list_figures("idle cluster, per s", "none", self._background)
+        with ExitStack() as stack:
+            clients = [stack.enter_context(closing(self._start_client(name, "idle"))) for name in names]
+            for client in clients * IDLE_CLIENTS:
+                client.run("idle")
+            time.sleep(SETTLE_S)
+            readers = [partial(self._read_idle_counts, client) for client in clients]
+            nodes, *rates = _measure_rates([self._read_counts, *readers], IDLE_S)
+        average = _divide(_subtract(nodes, self._background), len(names))
+        for name, rate in zip([*names, "all"], [*rates, average], strict=True):
+            yield from _list_figures("idle client, per s", name, _divide(rate, IDLE_CLIENTS))
+
+    def _start_client(self, name: str, purpose: str) -> _Client:
+        endpoints = self._cluster.etcd_endpoints if name == "go" else self._cluster.native_endpoints
+        follower_first = endpoints[self._leader + 1 :] + endpoints[: self._leader + 1]
+        # The Go client would send its requests to each endpoint in turn.
+        chosen = follower_first[:1] if name == "go" else follower_first
+        return _Client(name, self._release, chosen, self._cluster.directory / f"{name}-{purpose}")
+
+    def _read_counts(self) -> Counts:
+        counts = {"node_calls": self._calls.read(), "node_wakeups": count_wakeups(self._pids)}
+        return counts | {"messages": count_messages(self._listeners)}
+
+    def _read_idle_counts(self, client: _Client) -> Counts:
+        return client.read_counts() | {"messages": count_messages(self._listeners, client.pid)}
+
+    def _count_each(self, client: _Client, request: Callable[[], None]) -> Counts:
+        """The median cost of a request, without the work that the nodes would have done anyway."""
+        readings = []
+        for request_count in [WARM_UP_REQUESTS] + [SAMPLE_REQUESTS] * SAMPLES:
+            for _ in range(request_count):
+                request()
+            now, counts = time.monotonic(), client.read_counts() | self._read_counts()
+            readings.append({name: count - now * self._background.get(name, 0) for name, count in counts.items()})
+        samples = [_divide(_subtract(after, before), SAMPLE_REQUESTS) for before, after in pairwise(readings)]
+        return {name: statistics.median(sample[name] for sample in samples) for name in samples[0]}
+
+
+def _measure_rates(readers: Sequence[Callable[[], Counts]], seconds: float) -> list[Counts]:
+    starts = [(time.monotonic(), read()) for read in readers]
+    rates = []
+    for read, (started_at, before) in zip(readers, starts, strict=True):
+        time.sleep(max(0, started_at + seconds - time.monotonic()))
+        elapsed_s = time.monotonic() - started_at
+        rates.append(_divide(_subtract(read(), before), elapsed_s))
+    return rates
+
+
+def _subtract(counts: Counts, other: Counts) -> Counts:
+    return {name: count - other[name] for name, count in counts.items()}
+
+
+def _divide(counts: Counts, divisor: float) -> Counts:
+    return {name: count / divisor for name, count in counts.items()}
+
+
+def _list_figures(case: str, client: str, counts: Counts) -> list[Figure]:
+    return [Figure(case, client, NAMES[name], counts[name], TOLERANCES[name]) for name in NAMES if name in counts]
+
+
+def measure_costs(release: Release, directory: Path, clients: Sequence[str] = CLIENTS) -> list[Figure]:
+    """Count the costs of one version. Raises BuildError, or AssertionError if the measurement fails."""
+    calls, cluster = CallCounter(directory / "calls"), DanubeCluster(directory)
+    cluster.release_variables = calls.instrument(release.variables)
+    with cluster:
+        measurement = _Measurement(release, cluster, calls)
+        figures = [figure for name in clients for figure in measurement.measure_requests(name)]
+        figures += measurement.measure_idle(clients)
+    # On an overloaded machine the timers' work dwarfs the requests', and clients replace the connections that count.
+    impossible = [each[:4] for each in figures if each.value <= 0 and each.name != NAMES["node_wakeups"]]
+    assert not impossible, f"the machine is too busy to count: {impossible}"
+    return figures
