@@ -151,7 +151,7 @@ class _Measurement:
             yield from _list_figures(case, name, counts)
 
     def measure_idle(self, names: Sequence[str]) -> Iterator[Figure]:
-        """All clients idle at the same time, which is quicker, so the nodes' figures are an average over them."""
+        """All clients idle at the same time, which is quicker, so the nodes' figures are a total for all of them."""
         yield from _list_figures("idle cluster, per s", "none", self._background)
         with ExitStack() as stack:
             clients = [stack.enter_context(closing(self._start_client(name, "idle"))) for name in names]
@@ -160,8 +160,8 @@ class _Measurement:
             time.sleep(SETTLE_S)
             readers = [partial(self._read_idle_counts, client) for client in clients]
             nodes, *rates = _measure_rates([self._read_counts, *readers], IDLE_S)
-        average = _divide(_subtract(nodes, self._background), len(names))
-        for name, rate in zip([*names, "all"], [*rates, average], strict=True):
+        yield from _list_figures("idle cluster, per s", "all", nodes)
+        for name, rate in zip(names, rates, strict=True):
             yield from _list_figures("idle client, per s", name, _divide(rate, IDLE_CLIENTS))
 
     def _start_client(self, name: str, purpose: str) -> _Client:
