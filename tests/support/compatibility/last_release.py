@@ -76,7 +76,8 @@ def run_python_tests(tree, exceptions, options):
     ignored = [f"--ignore={path}" for path in ("tests/client/core", *exceptions)]
     pytest = [sys.executable, "-m", "pytest", *PYTHON_TESTS, *examples, *ignored]
     check_exceptions(exceptions, [*pytest, "--collect-only"], tree)
-    return subprocess.call([*pytest, *(f"--deselect={name}" for name in exceptions), *options], cwd=tree)
+    deselected = [f"--deselect={name}" for name in exceptions]
+    return subprocess.call([*pytest, "--numprocesses=4", "--dist=loadfile", *deselected, *options], cwd=tree)
 
 
 def run_rust_tests(tree, exceptions, options):
@@ -87,6 +88,9 @@ def run_rust_tests(tree, exceptions, options):
     build_options = ["--quiet", "--locked", "--features", "migrate", "--config", profile]
     tests = ["cargo", "test", *build_options, "--test", "integration", "--"]
     check_exceptions(exceptions, [*tests, "--list"], tree / CRATE)
+    listing = subprocess.check_output([*tests, "--list", *options], cwd=tree / CRATE, text=True)
+    if ": test\n" not in listing:
+        sys.exit(f"error: no Rust test of the release matches {' '.join(options)}")
     commands = (
         ["cargo", "build", *build_options, "--examples"],
         [*tests, *(f"--skip={name}" for name in exceptions), *options],
