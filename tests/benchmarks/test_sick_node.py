@@ -1,6 +1,7 @@
 """`scripts/bench sick-node` computes its figures and verdicts correctly, and its faults reach the clients."""
 
 import asyncio
+import select
 import socket
 import subprocess
 import time
@@ -119,6 +120,8 @@ def make_run(case, system, client, **figures):
         ("leader-off", "rust", {"failed_percent": 0.1, "normal_after_s": 3.1}, ["failed %", "normal s"]),
         ("follower-off", "go", {"p99_ms": 1200, "lost_leases": 1}, []),
         ("follower-off", "go", {"lost_leases": 2}, ["lost"]),
+        ("follower-off", "req", {"p99_ms": 1000, "watch_lag_s": 2}, []),
+        ("follower-off", "req", {"failed_percent": 1}, ["failed %"]),
         ("all-fsync:30", "sync", {"p99_ms": 900, "put_p50_ms": 100}, ["put p50 ms"]),
         ("saturated", "go", {"ops_per_s": 95}, []),
         ("saturated", "sync", {"new_terms": 1, "resent_percent": 2, "ops_per_s": 80}, ["terms", "resent %", "ops/s"]),
@@ -138,6 +141,11 @@ def test_one_failed_round_fails_recorded_benchmark(tmp_path, capsys):
     results.add(run._replace(figures={}), "")
     assert command.main(["--show", str(path)]) == 1
     assert "MISSED: the run failed" in capsys.readouterr().out
+
+
+def test_lease_lost_in_one_of_three_rounds_misses_target():
+    table = build_table(make_run("forgotten", "danube-raft", "req", lost_leases=count) for count in (0, 1, 0))
+    assert find_misses(table, Row("forgotten", 3, "danube-raft", "req")) == ["lost"]
 
 
 def test_groups_have_nineteen_faults_of_one_node():
@@ -314,6 +322,27 @@ def test_uplink_limits_and_counts_only_traffic_to_peers(private_network):
         send_to(2)
         assert time.monotonic() - started_at > 0.3
         assert 40_000 < network.count_sent_bytes(0) < 60_000
+
+
+@needs_namespaces
+def test_forgotten_connection_is_silent_and_new_connection_works(private_network):
+    def connect():
+        with network.on_host(CLIENT_HOST):
+            client = stack.enter_context(socket.create_connection(listener.getsockname(), WAIT_S))
+        return client, stack.enter_context(listener.accept()[0])
+
+    with closing(asyncio.new_event_loop()) as loop, ExitStack() as stack:
+        network = Network(1, loop, stack, client_count=2)
+        with network.on_host(0):
+            listener = stack.enter_context(socket.create_server((host_address(0), 0)))
+        old_ends = connect()
+        network.forget_connections(CLIENT_HOST)
+        new_ends = connect()
+        for end in (*old_ends, *new_ends):
+            end.sendall(b"1")
+        assert [end.recv(1) for end in new_ends] == [b"1", b"1"]
+        assert select.select(old_ends, [], [], 0.1)[0] == []
+        assert list(map(network.count_connections, network.client_hosts)) == [2, 0]
 
 
 @pytest.mark.nightly

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from tests.benchmarks.sick_node.network import CLIENT_HOST, IP_ADDRESSES, MAX_PACKET_BYTES, router_interface
+from tests.benchmarks.sick_node.network import IP_ADDRESSES, MAX_PACKET_BYTES, router_interface
 
 ETH_P_IP, SO_RCVBUFFORCE = 0x0800, 33
 MAX_CAPTURE_BYTES = 1_000_000_000
@@ -18,11 +18,11 @@ TCP_HEADER = struct.Struct("!4sI4xBB")
 TCP_SYN = 0x02
 
 
-def start_capture() -> socket.socket:
+def start_capture(client_host: int) -> socket.socket:
     """Capture on the router. The packets stay in the socket's buffer, so they cost almost no CPU time during a run."""
     capture = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     capture.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, MAX_CAPTURE_BYTES)
-    capture.bind((router_interface(CLIENT_HOST), ETH_P_IP))
+    capture.bind((router_interface(client_host), ETH_P_IP))
     return capture
 
 

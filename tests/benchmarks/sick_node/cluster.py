@@ -43,11 +43,11 @@ def build_environment(variables: dict[str, str]) -> dict[str, str]:
 
 @contextmanager
 def create_cluster(
-    programs: Sequence[NodeProgram], log_dir: Path, settings: dict[str, str] | None = None
+    programs: Sequence[NodeProgram], log_dir: Path, settings: dict[str, str] | None = None, client_count: int = 1
 ) -> Iterator[Cluster]:
     """Start one node for each program, with `settings` in its environment. Only the logs remain afterwards."""
     with ExitStack() as stack, closing(asyncio.new_event_loop()) as loop:
-        cluster = Cluster(programs, log_dir, settings or {}, loop, stack)
+        cluster = Cluster(programs, log_dir, settings or {}, client_count, loop, stack)
         thread = threading.Thread(target=loop.run_forever, name="disks and links")
         thread.start()
         try:
@@ -69,13 +69,15 @@ class Cluster:
         programs: Sequence[NodeProgram],
         log_dir: Path,
         settings: dict[str, str],
+        client_count: int,
         loop: asyncio.AbstractEventLoop,
         stack: ExitStack,
     ) -> None:
         self.nodes = range(len(programs))
-        self.network = Network(len(programs), loop, stack)
+        self.network = Network(len(programs), loop, stack, client_count)
         self.disks = [Disk(loop, stack) for _ in self.nodes]
-        self.signal_count = 0
+        self.disruption_count = 0
+        """How often a fault has stopped a process or cut a connection."""
         self._stack = stack
         self._programs = programs
         self._settings = settings
@@ -111,9 +113,9 @@ class Cluster:
 
     @property
     def has_met_fault(self) -> bool:
-        """Whether a fault has affected any fsync, packet or process."""
+        """Whether a fault has affected any fsync, packet, connection or process."""
         delayed_call_count = sum(disk.delayed_call_count for disk in self.disks)
-        return delayed_call_count + self.network.impaired_packet_count + self.signal_count > 0
+        return delayed_call_count + self.network.impaired_packet_count + self.disruption_count > 0
 
     def await_leader(self, wait_s: float = BOOTSTRAP_WAIT_S) -> int:
         """Wait until all nodes agree on a leader, and return it."""

@@ -12,11 +12,13 @@ columns of single faults:
   lag                the longest time from a put's response to its event
   lost, terms        leases that their holders reported as lost, and new Raft terms
   resent             hedges and retries, counted on the network, as a share of the requests
+  connects           the TCP connections that a client tried to open during the fault
 
-targets of the native clients, by group:
+targets of the native clients, by group (of the first two, the REQ example has only those of survival):
   invisible          no failed request, no lost lease, a p99 under 200 ms, and a lag under 1 s
   recovery           no failed request, no lost lease, and normal latency within 3 s
   all-disks          no worse than etcd, beyond a margin for noise; also the Go client's target in every fault
+  survival           no failed request and no lost lease
   controls           no failed request, lost lease or new term, under 1 % resent and, with --stores release,
                      at least 90 % of the release's throughput
 
@@ -55,24 +57,20 @@ from __future__ import annotations
 
 import argparse
 import compileall
-import functools
 import itertools
-import multiprocessing
 import os
 import shutil
 import sys
 import tempfile
-import threading
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.benchmarks import build
-from tests.benchmarks.guarantees import GuaranteeViolation
 from tests.benchmarks.results import Results, Run
 from tests.benchmarks.sick_node import overload_report
 from tests.benchmarks.sick_node.availability import measure_availability
 from tests.benchmarks.sick_node.availability_report import format_runs, format_summary, is_available
+from tests.benchmarks.sick_node.batch import Job, run_jobs
 from tests.benchmarks.sick_node.cluster import ETCD_PORT, NATIVE_PORT
 from tests.benchmarks.sick_node.combinations import (
     DEFAULT_SEEDS,
@@ -96,13 +94,20 @@ from tests.benchmarks.sick_node.overload_cases import (
     is_overload_case,
     parse_overload_cases,
 )
-from tests.benchmarks.sick_node.report import GO, MIXED, RELEASE, build_table, format_report, is_success
+from tests.benchmarks.sick_node.report import GO, MIXED, RELEASE, REQ, build_table, format_report, is_success
 from tests.benchmarks.sick_node.scenarios import KINDS, Scenario, parse_scenarios
 from tests.benchmarks.systems import DANUBE, ETCD
-from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
+from tests.support.compatibility.release import (
+    CHECKOUT,
+    RELEASES,
+    Release,
+    ReleaseUnavailableError,
+    extract_release,
+    find_source,
+)
 
 RELEASE_ASYNCIO = "release-asyncio"
-CLIENTS = (GO, "sync", "asyncio", "rust")
+CLIENTS = (GO, "sync", "asyncio", "rust", REQ)
 PINNED_CLIENTS = (GO, "asyncio", RELEASE_ASYNCIO)
 RATE, PINNED_RATE = 20, 4
 MIN_COMBINATION_S = 3
@@ -197,10 +202,13 @@ def main(arguments: Sequence[str]) -> int:
             plan = _plan_runs(cases, options, Path(directory))
         except (build.BuildError, ReleaseUnavailableError) as error:
             parser.error(str(error))
-        arguments_by_run = [(*each, number, options.logs) for number in range(1, options.rounds + 1) for each in plan]
-        for first in range(0, len(arguments_by_run), options.jobs):
-            for run in _run_batch(arguments_by_run[first : first + options.jobs]):
-                results.add(run, run.client)
+        jobs = [
+            Job(MEASUREMENTS[type(case)], setup, case, round_number, options.logs)
+            for round_number in range(1, options.rounds + 1)
+            for setup, case in plan
+        ]
+        for run in run_jobs(jobs, options.jobs):
+            results.add(run, run.client)
     return _print_report(results.runs)
 
 
@@ -248,7 +256,7 @@ def _prepare_setup(system: str, options: argparse.Namespace, release: Release, c
         nodes = [release if node % 2 and system == MIXED else version for node in range(options.nodes)]
         clients = options.clients or (CLIENTS if isinstance(case, Scenario) else [GO])
     if isinstance(case, Scenario):
-        loads, rate = [_prepare_load(client, version) for client in clients], RATE
+        loads, rate = [prepare_load(client, version) for client in clients], RATE
     else:
         program, rate = "pinned" if isinstance(case, Combination) else "puts", PINNED_RATE
         loads = [_prepare_put_load(program, each, release if each == RELEASE_ASYNCIO else version) for each in clients]
@@ -262,47 +270,15 @@ def _prepare_put_load(program: str, client: str, version: Release) -> LoadProgra
     return LoadProgram(client, command, NATIVE_PORT, version.variables)
 
 
-def _prepare_load(client: str, version: Release) -> LoadProgram:
+def prepare_load(client: str, version: Release) -> LoadProgram:
+    """The load program of the single faults, with one client of a version. Raises BuildError."""
     if client == GO:
         return LoadProgram(client, [build.build_go_program("sick-node")], ETCD_PORT, {})
     if client == "rust":
-        tree = build.ROOT if version is CHECKOUT else build.extract_rust_client(RELEASES[version.version].commit)
+        tree = build.ROOT if version is CHECKOUT else build.extract_rust_client(find_source(version.version).commit)
         return LoadProgram(client, [build.build_rust_program(tree, "sick-node")], NATIVE_PORT, {})
     command = [sys.executable, build.BENCH_DIR / "python" / "sick_node.py", client]
     return LoadProgram(client, command, NATIVE_PORT, version.variables)
-
-
-def _run_batch(batch: Sequence[tuple]) -> Iterator[Run]:
-    """Each run gets a process, because it forwards packets and completes fsyncs in Python."""
-    if len(batch) == 1:
-        yield from _run_scenario(*batch[0], threading.Barrier(1))
-        return
-    with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(batch)) as pool:
-        barrier = manager.Barrier(len(batch))
-        for future in [pool.submit(_run_scenario, *arguments, barrier) for arguments in batch]:
-            yield from future.result()
-
-
-def _run_scenario(
-    setup: Setup, scenario: Case, round_number: int, logs: Path | None, barrier: threading.Barrier
-) -> list[Run]:
-    await_batch = functools.cache(barrier.wait)
-    measure_run = MEASUREMENTS[type(scenario)]
-    if logs:
-        logs.mkdir(parents=True, exist_ok=True)
-    log_dir = Path(tempfile.mkdtemp(prefix=f"{scenario.name}-{setup.system}-", dir=logs))
-    try:
-        runs = measure_run(setup, scenario, log_dir, await_batch)
-    except (GuaranteeViolation, AssertionError) as error:
-        label = "VIOLATED" if isinstance(error, GuaranteeViolation) else "FAILED"
-        print(f"{label}: {error} (the logs are in {log_dir})", flush=True)
-        runs = [Run(scenario.name, setup.system, {}, len(setup.nodes), load.client) for load in setup.loads]
-    else:
-        if not logs:
-            shutil.rmtree(log_dir)
-    finally:
-        await_batch()  # The batch must not wait forever for a cluster that failed to start.
-    return [run._replace(round=round_number) for run in runs]
 
 
 def _print_report(runs: Sequence[Run]) -> int:
@@ -313,6 +289,5 @@ def _print_report(runs: Sequence[Run]) -> int:
     reports += [format_runs(combined_runs), format_summary(combined_runs)] if combined_runs else []
     reports += [overload_report.format_tables(overload_runs)] if overload_runs else []
     print(*reports, sep="\n\n")
-    return (
-        0 if is_success(table) and is_available(combined_runs) and overload_report.meets_targets(overload_runs) else 1
-    )
+    verdicts = runs, is_success(table), is_available(combined_runs), overload_report.meets_targets(overload_runs)
+    return 0 if all(verdicts) else 1

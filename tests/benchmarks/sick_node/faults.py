@@ -7,10 +7,11 @@ import signal
 import threading
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from typing import NamedTuple
 
 from tests.benchmarks.sick_node.cluster import Cluster
-from tests.benchmarks.sick_node.network import CLIENT_HOST
+from tests.support.host.cgroups import count_throttled_periods, cpu_cgroup, move_processes
 from tests.support.nodes.real_node import send_signal
 
 STALL_PERIOD_S = 5.0
@@ -38,6 +39,11 @@ class Injection(NamedTuple):
     def peers(self) -> list[int]:
         """All nodes except the sick node."""
         return [node for node in self.cluster.nodes if node != self.sick_node]
+
+    @property
+    def clients(self) -> Sequence[int]:
+        """The hosts of the clients."""
+        return self.cluster.network.client_hosts
 
     @property
     def remaining_s(self) -> float:
@@ -84,12 +90,12 @@ def stall_disk_repeatedly(at: Injection) -> None:
 
 
 def delay_packets(at: Injection) -> None:
-    links = [(at.sick_node, host) for host in (*at.peers, CLIENT_HOST)]
+    links = [(at.sick_node, host) for host in (*at.peers, *at.clients)]
     at.cluster.network.impair(links, delay_s=at.magnitude / 1000)
 
 
 def lose_packets(at: Injection) -> None:
-    at.cluster.network.impair(_list_links(at.sick_node, (*at.peers, CLIENT_HOST)), loss=at.magnitude / 100)
+    at.cluster.network.impair(_list_links(at.sick_node, (*at.peers, *at.clients)), loss=at.magnitude / 100)
 
 
 def cut_from_leader(at: Injection) -> None:
@@ -124,7 +130,7 @@ def drop_large_packets(at: Injection) -> None:
 def crash_repeatedly(at: Injection) -> None:
     while at.remaining_s:
         at.cluster.kill(at.sick_node)
-        at.cluster.signal_count += 1
+        at.cluster.disruption_count += 1
         at.wait(RESTART_DELAY_S)
         at.cluster.start(at.sick_node)
         at.wait(at.magnitude / 1000 - RESTART_DELAY_S)
@@ -143,7 +149,7 @@ def _pause_and_run(at: Injection, pause_s: float, run_s: float) -> None:
     processes = at.cluster.list_processes(at.sick_node)
     while at.remaining_s:
         send_signal(processes, signal.SIGSTOP)
-        at.cluster.signal_count += len(processes)
+        at.cluster.disruption_count += len(processes)
         at.wait(pause_s)
         send_signal(processes, signal.SIGCONT)
         at.wait(run_s)
@@ -175,5 +181,30 @@ def restart_on_slow_disks(at: Injection) -> None:
 
 def separate_nodes(at: Injection) -> None:
     """Put each node at a site of its own, and the clients at the site of their first node."""
-    links = [*itertools.permutations(at.cluster.nodes, 2), *_list_links(CLIENT_HOST, at.peers)]
+    client_links = [link for client in at.clients for link in _list_links(client, at.peers)]
+    links = [*itertools.permutations(at.cluster.nodes, 2), *client_links]
     at.cluster.network.impair(links, delay_s=at.magnitude / 2000)
+
+
+def forget_connections(at: Injection) -> None:
+    for client in at.clients:
+        at.cluster.network.forget_connections(client)
+        at.cluster.disruption_count += at.cluster.network.count_connections(client)
+
+
+def limit_cpu(at: Injection) -> None:
+    _limit_cpus(at, [at.sick_node])
+
+
+def limit_all_cpus(at: Injection) -> None:
+    _limit_cpus(at, at.cluster.nodes)
+
+
+def _limit_cpus(at: Injection, nodes: Iterable[int]) -> None:
+    with ExitStack() as stack:
+        cgroups = {node: stack.enter_context(cpu_cgroup(at.magnitude)) for node in nodes}
+        for node, cgroup in cgroups.items():
+            stack.callback(lambda node=node, to=cgroup.parent: move_processes(at.cluster.list_processes(node), to))
+            move_processes(at.cluster.list_processes(node), cgroup)
+        at.wait(at.remaining_s)
+        at.cluster.disruption_count += sum(map(count_throttled_periods, cgroups.values()))

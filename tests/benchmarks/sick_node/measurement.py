@@ -19,7 +19,7 @@ from tests.benchmarks.sick_node.client_log import check_log, parse_log
 from tests.benchmarks.sick_node.cluster import Cluster, NodeProgram, build_environment, create_cluster
 from tests.benchmarks.sick_node.faults import Injection, do_nothing
 from tests.benchmarks.sick_node.figures import compute_figures, compute_timeline
-from tests.benchmarks.sick_node.network import CLIENT_HOST, host_address
+from tests.benchmarks.sick_node.network import host_address
 from tests.benchmarks.sick_node.scenarios import Scenario, Target
 from tests.support.nodes.real_node import until
 
@@ -62,7 +62,9 @@ def measure(setup: Setup, scenario: Scenario, log_dir: Path, await_batch: Callab
     `await_batch` returns when all concurrent runs have started their nodes.
     """
     kind = scenario.kind
-    with create_cluster(setup.nodes, log_dir) as cluster, start_capture() as capture:
+    with create_cluster(setup.nodes, log_dir, client_count=len(setup.loads)) as cluster, ExitStack() as stack:
+        client_hosts = cluster.network.client_hosts
+        captures = [stack.enter_context(start_capture(host)) for host in client_hosts]
         cluster.await_leader(BATCH_START_WAIT_S)
         await_batch()
         leader = cluster.await_leader()
@@ -75,6 +77,7 @@ def measure(setup: Setup, scenario: Scenario, log_dir: Path, await_batch: Callab
             # The random part shifts the fault against lease renewals and other timers.
             threading.Event().wait(setup.warm_up_s + random.uniform(0, RENEWAL_PERIOD_S))
             assert kind.target is Target.CONTROL or cluster.await_leader() == leader, "the leader changed too early"
+            connections_before = list(map(cluster.network.count_connections, client_hosts))
             start = time.time()
             end = start + setup.duration_s * kind.duration_factor
             (log_dir / "fault.log").write_text(f"{sick_node=} {leader=} {start=} {end=}\n")
@@ -82,19 +85,20 @@ def measure(setup: Setup, scenario: Scenario, log_dir: Path, await_batch: Callab
             if kind.target is not Target.CONTROL:
                 kind.inject(injection)
             injection.wait(math.inf)
+            connections_after = list(map(cluster.network.count_connections, client_hosts))
             _repair(cluster)
             threading.Event().wait(setup.warm_up_s)  # The timeline also shows the recovery.
         # Otherwise a store that avoids the intercepted calls, for example, would pass as unaffected.
         assert cluster.has_met_fault or kind.inject is do_nothing, "the fault did not act"
         shared_figures = {"new_terms": cluster.fetch_term() - first_term, "load_average": os.getloadavg()[0]}
-        traffic = join_streams(read_packets(capture))
+        streams = [join_streams(read_packets(capture)) for capture in captures]
     runs = []
-    for load in setup.loads:
+    for load, traffic, before, after in zip(setup.loads, streams, connections_before, connections_after, strict=True):
         log = parse_log((log_dir / f"{load.client}.out").read_text())
         check_log(log)
         # The key also occurs in the names of the locks, and in the request that opens the watch.
         sent_count = traffic.count(load.key.encode()) - traffic.count(f"{load.key}-lock".encode()) - 1
-        figures = compute_figures(log, start, end, sent_count) | shared_figures
+        figures = compute_figures(log, start, end, sent_count) | {"new_connections": after - before} | shared_figures
         timeline = compute_timeline(log, start)
         runs.append(Run(scenario.name, setup.system, figures, len(setup.nodes), load.client, timeline=timeline))
     return runs
@@ -108,7 +112,7 @@ def _repair(cluster: Cluster) -> None:
 
 @contextmanager
 def run_loads(cluster: Cluster, setup: Setup, nodes: list[int], last_argument: int, log_dir: Path) -> Iterator[None]:
-    """Run the load programs for the duration of the block, with their endpoints in the order of `nodes`."""
+    """Run each load program on a host of its own during the block, with the endpoints in the order of `nodes`."""
     processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def is_ready(client: str) -> bool:
@@ -116,9 +120,9 @@ def run_loads(cluster: Cluster, setup: Setup, nodes: list[int], last_argument: i
         return "ready\n" in (log_dir / f"{client}.out").read_text()
 
     with ExitStack() as stack:
-        for load in setup.loads:
+        for load, host in zip(setup.loads, cluster.network.client_hosts, strict=True):
             endpoints = ",".join(f"{host_address(node)}:{load.port}" for node in nodes)
-            with cluster.network.on_host(CLIENT_HOST):
+            with cluster.network.on_host(host):
                 process = subprocess.Popen(
                     [*load.command, endpoints, load.key, str(setup.requests_per_s), str(last_argument)],
                     env=build_environment(load.variables),

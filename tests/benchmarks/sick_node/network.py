@@ -33,7 +33,9 @@ MAX_QUEUE_BYTES = 1 << 26
 IP_ADDRESSES = slice(12, 20)
 """The source and destination in an IPv4 header."""
 CLIENT_HOST = 100
-"""The host of all clients. A node's host has the number of the node."""
+"""The host of the first client program. A node's host has the number of the node."""
+FORGETTABLE_PORTS, LATER_PORTS = (20_000, 39_999), (40_000, 59_999)
+"""The source ports of a client's connections, before and after `forget_connections`."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -62,6 +64,10 @@ def _run_tc(*commands: str) -> str:
     return subprocess.check_output(["tc", "-json", "-statistics", "-batch", "-"], input="\n".join(commands), text=True)
 
 
+def _set_source_ports(first: int, last: int) -> None:
+    Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"{first} {last}")
+
+
 class Impairment(NamedTuple):
     """What one direction of a link does to packets."""
 
@@ -80,7 +86,10 @@ class Impairment(NamedTuple):
 class Network:
     """Until `stack` closes, the creating thread is on the router, from where no fault affects its connections."""
 
-    def __init__(self, node_count: int, loop: asyncio.AbstractEventLoop, stack: ExitStack) -> None:
+    def __init__(
+        self, node_count: int, loop: asyncio.AbstractEventLoop, stack: ExitStack, client_count: int = 1
+    ) -> None:
+        self.client_hosts = range(CLIENT_HOST, CLIENT_HOST + client_count)
         self.impaired_packet_count = 0
         self._loop = loop
         self._stack = stack
@@ -88,7 +97,7 @@ class Network:
         self._impairments: dict[bytes, Impairment] = {}
         """By source and destination address."""
         stack.callback(call_libc, "setns", self._open_current_namespace(), CLONE_NEWNET)
-        self._hosts = {host: self._enter_new_namespace() for host in (*range(node_count), CLIENT_HOST)}
+        self._hosts = {host: self._enter_new_namespace() for host in (*range(node_count), *self.client_hosts)}
         self._router = self._enter_new_namespace()
         for setting, value in {"ip_forward": 1, "conf/all/rp_filter": 0, "conf/default/rp_filter": 0}.items():
             Path("/proc/sys/net/ipv4", setting).write_text(str(value))
@@ -117,8 +126,25 @@ class Network:
             rules.append(f"rule add iif {router_interface(source)} to {host_address(destination)} table {DETOUR_TABLE}")
         _run_ip(*rules)
 
+    def forget_connections(self, client_host: int) -> None:
+        """Silently drop all further packets of a client's current connections, as a NAT does. New connections work."""
+        with self.on_host(client_host):
+            _set_source_ports(*LATER_PORTS)
+        address, ports = host_address(client_host), "-".join(map(str, FORGETTABLE_PORTS))
+        _run_ip(
+            f"rule add from {address} ipproto tcp sport {ports} blackhole",
+            f"rule add to {address} ipproto tcp dport {ports} blackhole",
+        )
+
+    def count_connections(self, host: int) -> int:
+        """How many TCP connections a host has tried to open."""
+        with self.on_host(host):
+            lines = Path("/proc/thread-self/net/snmp").read_text().splitlines()
+        names, values = (line.split() for line in lines if line.startswith("Tcp:"))
+        return int(values[names.index("ActiveOpens")])
+
     def repair(self) -> None:
-        """End all impairments."""
+        """End all impairments. Forgotten connections stay forgotten."""
         _run_ip(f"rule flush table {DETOUR_TABLE}")
         self._impairments.clear()
 
@@ -131,7 +157,7 @@ class Network:
                 _run_tc(
                     "qdisc add dev uplink root handle 1: htb",
                     "class add dev uplink parent 1: classid 1:1 htb rate 20gbit burst 10m cburst 10m quantum 65536",
-                    *(classify(host_address(peer)) for peer in self._hosts if peer != CLIENT_HOST),
+                    *(classify(host_address(peer)) for peer in self._hosts if peer < CLIENT_HOST),
                 )
             burst_bytes = rate_mbit * 2_500  # 20 ms, so that a late timer costs no bandwidth.
             bucket = f"tbf rate {rate_mbit}mbit burst {burst_bytes} limit {MAX_QUEUE_BYTES}"
@@ -163,6 +189,7 @@ class Network:
             f"link set {interface} up",
         )
         with self.on_host(host):
+            _set_source_ports(*FORGETTABLE_PORTS)
             _run_ip(
                 "link set lo up",
                 f"address add {host_address(host)}/24 dev uplink",

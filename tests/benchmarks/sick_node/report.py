@@ -1,7 +1,11 @@
-"""Judges runs against the targets, and formats the table. Several rounds of a row are reduced to their medians."""
+"""Judges runs against the targets, and formats the table.
+
+Several rounds of a row are reduced to their medians, except that the worst round counts where the target is no harm.
+"""
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import defaultdict
 from collections.abc import Iterable
@@ -12,7 +16,7 @@ from tests.benchmarks.sick_node.figures import MAX_NORMAL_P99_MS
 from tests.benchmarks.sick_node.scenarios import KINDS, Scenario, Target, parse_scenarios
 from tests.benchmarks.systems import DANUBE, ETCD, Figures
 
-GO, RELEASE, MIXED = "go", "release", "mixed"
+GO, REQ, RELEASE, MIXED = "go", "req", "release", "mixed"
 COLUMNS = {
     "p50_ms": ("p50 ms", ".0f"),
     "put_p50_ms": ("put p50 ms", ".0f"),
@@ -24,6 +28,7 @@ COLUMNS = {
     "lost_leases": ("lost", "g"),
     "new_terms": ("terms", "g"),
     "resent_percent": ("resent %", ".1f"),
+    "new_connections": ("connects", ".0f"),
     "ops_per_s": ("ops/s", ".0f"),
     "load_average": ("load", ".1f"),
 }
@@ -31,6 +36,7 @@ NO_HARM = {"failed_percent": 0, "lost_leases": 0}
 LIMITS = {
     Target.INVISIBLE: NO_HARM | {"p99_ms": MAX_NORMAL_P99_MS, "watch_lag_s": 1},
     Target.RECOVERY: NO_HARM | {"normal_after_s": 3},
+    Target.SURVIVAL: NO_HARM,
     Target.CONTROL: NO_HARM | {"new_terms": 0, "resent_percent": 1},
 }
 NOISE_FACTOR = 1.25
@@ -75,11 +81,14 @@ def build_table(runs: Iterable[Run]) -> Table:
         rounds[Row(run.case, run.x, run.system, run.client)].append(run.figures)
     kinds = list(KINDS.values())
     rows = sorted(rounds, key=lambda row: (row.node_count, kinds.index(row.scenario.kind), row.scenario.magnitude))
-    return {row: _compute_medians(rounds[row]) if all(rounds[row]) else {} for row in rows}
+    return {row: _combine_rounds(row, rounds[row]) if all(rounds[row]) else {} for row in rows}
 
 
-def _compute_medians(rounds: list[Figures]) -> Figures:
-    return {name: statistics.median(figures[name] for figures in rounds) for name in COLUMNS}
+def _combine_rounds(row: Row, rounds: list[Figures]) -> Figures:
+    # An older record lacks the new connections, which have no target.
+    values = {name: [figures.get(name, math.nan) for figures in rounds] for name in COLUMNS}
+    worst = {} if row.is_compared_with_etcd else {name: max(values[name]) for name in NO_HARM}
+    return {name: statistics.median(values[name]) for name in COLUMNS} | worst
 
 
 def find_misses(table: Table, row: Row) -> list[str] | None:
@@ -93,7 +102,8 @@ def find_misses(table: Table, row: Row) -> list[str] | None:
     if row.is_compared_with_etcd:
         limits = {name: etcd[name] * NOISE_FACTOR + margin for name, margin in NOISE_MARGINS.items()}
     else:
-        limits = LIMITS[target]
+        # The REQ example does not hedge, so a sick node delays it.
+        limits = NO_HARM if row.client == REQ and target is not Target.CONTROL else LIMITS[target]
     misses = [name for name, limit in limits.items() if figures[name] > limit]
     release = table.get(row._replace(system=RELEASE))
     if target is Target.CONTROL and release and figures["ops_per_s"] < MIN_THROUGHPUT_RATIO * release["ops_per_s"]:
@@ -103,7 +113,7 @@ def find_misses(table: Table, row: Row) -> list[str] | None:
 
 def is_success(table: Table) -> bool:
     """Whether all runs completed, and this checkout met its targets."""
-    return all(table.values()) and not any(find_misses(table, row) for row in table if row.system == DANUBE)
+    return all(table.values()) and not any(find_misses(table, row) for row in table if row.system in (DANUBE, MIXED))
 
 
 def format_report(table: Table) -> str:

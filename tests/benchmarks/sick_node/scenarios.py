@@ -15,6 +15,7 @@ class Target(enum.Enum):
     INVISIBLE = "invisible"
     RECOVERY = "recovery"
     ALL_DISKS = "all-disks"
+    SURVIVAL = "survival"
     CONTROL = "controls"
 
 
@@ -41,7 +42,7 @@ def _at_each_role(name: str, kind: Kind) -> dict[str, Kind]:
     }
 
 
-INVISIBLE, RECOVERY, ALL_DISKS, CONTROL = Target
+INVISIBLE, RECOVERY, ALL_DISKS, SURVIVAL, CONTROL = Target
 KINDS = {
     **_at_each_role("fsync", Kind("fsync takes N ms", faults.slow_disk, INVISIBLE, (200, 800))),
     **_at_each_role(
@@ -74,6 +75,9 @@ KINDS = {
         (400,),
         duration_factor=2,
     ),
+    "forgotten": Kind("a NAT forgets the clients' connections; new ones work", faults.forget_connections, SURVIVAL),
+    "leader-quota": Kind("a CPU quota of N millicores", faults.limit_cpu, SURVIVAL, (20,), is_at_leader=True),
+    "all-quota": Kind("each node has a CPU quota of N millicores", faults.limit_all_cpus, SURVIVAL, (100,)),
     "healthy": Kind("no fault", faults.do_nothing, CONTROL),
     "saturated": Kind(
         "64 concurrent requests", faults.do_nothing, CONTROL, duration_factor=0.4, worker_count=64, has_one_client=True

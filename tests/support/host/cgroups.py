@@ -1,6 +1,7 @@
 """Temporary cgroups of either version. They are below this process's own cgroup, whose limits therefore still apply."""
 
 import os
+import secrets
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -45,6 +46,17 @@ def in_cgroups(cgroups, command):
     return ["sh", "-ec", moves + 'exec "$@"', "sh", *map(str, command)]
 
 
+def move_processes(processes, cgroup):
+    for process in processes:
+        with suppress(ProcessLookupError):
+            (cgroup / "cgroup.procs").write_text(str(process.pid))
+
+
+def count_throttled_periods(cgroup):
+    """How often the processes of a `cpu_cgroup` have exhausted their quota."""
+    return int(dict(map(str.split, (cgroup / "cpu.stat").read_text().splitlines()))["nr_throttled"])
+
+
 @contextmanager
 def cpu_cgroup(millicores):
     """A new cgroup with a CPU limit. Skips the test if the controller is unavailable.
@@ -52,7 +64,7 @@ def cpu_cgroup(millicores):
     In v2, a cgroup that has processes, such as a container's, delegates no controller. It may still enable the CPU
     controller for threaded children. In the meantime, no process can enter a child of another type.
     """
-    name, quota_us = f"danube-raft-{os.getpid()}", str(100 * millicores)
+    name, quota_us = f"danube-raft-{secrets.token_hex(8)}", str(100 * millicores)
     with ExitStack() as stack:
         try:
             if parent := own_cgroup("cpu"):

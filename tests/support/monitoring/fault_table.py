@@ -1,6 +1,7 @@
 """The faults of `scripts/bench sick-node`, each with what monitoring must report.
 
 The rows are built from the benchmark's own tables, so a new scenario there fails here until it has an expectation.
+The group `survival` has no rows: no node can see a NAT, and the effect of a CPU quota depends on the machine's speed.
 Nodes are identified by their position, as in `combinations.py`: 0 is the leader when the fault starts.
 """
 
@@ -9,7 +10,7 @@ from typing import NamedTuple
 
 from tests.benchmarks.sick_node import combinations, faults
 from tests.benchmarks.sick_node.combinations import BOTH, LEADER, NAMED_COMBINATIONS, Fault, FaultKind
-from tests.benchmarks.sick_node.scenarios import KINDS, parse_scenarios
+from tests.benchmarks.sick_node.scenarios import KINDS, Target, parse_scenarios
 
 FOLLOWER = 1
 
@@ -62,7 +63,12 @@ ROWS = {
         name: Row(each.faults, put_bytes=each.put_bytes, large_put_bytes=each.large_put_bytes)
         for name, each in NAMED_COMBINATIONS.items()
     },
-    **{scenario.name: _convert_scenario(scenario) for kind in KINDS for scenario in parse_scenarios(kind)},
+    **{
+        scenario.name: _convert_scenario(scenario)
+        for name, kind in KINDS.items()
+        if kind.target is not Target.SURVIVAL
+        for scenario in parse_scenarios(name)
+    },
 }
 # This latency is so close to the threshold of `doctor` that the healthy samples must first leave its window of 30 s.
 ROWS["all-fsync:30"] = ROWS["all-fsync:30"]._replace(duration_factor=3)
