@@ -1,0 +1,127 @@
+"""`scripts/release-check`: whether this checkout is worse than a release. Needs root, and an idle machine.
+
+parts:
+  mutants       the tests detect every known bug
+  sample        a sample of every long series passes
+  last-release  the last release's Python and Rust tests pass
+  comparison    the following parts, each with the nodes and clients of either version:
+  faults          failed requests, lost leases, recovery time, watch lag and new connections of each client
+  fleets          likewise, for 50 clients with authentication in a leader kill and a rolling restart
+  costs           Python calls, messages and wake-ups per put, get, event and idle client
+  commands        the CPU time of commands, and the services that survive their job
+
+A measurement that looks worse is repeated. It is worse if the checkout's best of five rounds exceeds the release's
+worst by more than the figure's tolerance.
+
+The table goes to standard output, with the median figures as "release → checkout", and the failed rows last. The
+progress goes to standard error. The exit code is 1 if a row is worse or a part failed, and 2 after a usage error.
+"""
+
+from __future__ import annotations
+
+import argparse
+import compileall
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import redirect_stdout
+from functools import partial
+from pathlib import Path
+
+from tests.benchmarks.build import ROOT, BuildError
+from tests.benchmarks.release_check import faults, fleets
+from tests.benchmarks.release_check.commands import measure_commands
+from tests.benchmarks.release_check.costs import measure_costs
+from tests.benchmarks.release_check.verdict import Figure, Round, Row, compare
+from tests.benchmarks.sick_node.report import format_markdown
+from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
+
+NIGHTLY_JOBS = ("mutants", "sample", "last-release")
+ALTERNATING = {"costs": measure_costs, "commands": measure_commands}
+"""These need the machine to themselves, so the versions take turns."""
+COMPARISONS = (*faults.CASES, *fleets.CASES, *ALTERNATING)
+GROUPS = {"comparison": COMPARISONS, "faults": tuple(faults.CASES), "fleets": tuple(fleets.CASES)}
+
+
+def _build_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="scripts/release-check", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("parts", nargs="*", metavar="PART", help=f"parts (default: all), or any of: {', '.join(COMPARISONS)}")
+    add("--release", default=list(RELEASES)[-1], help="a version or a commit to compare with (default: %(default)s)")
+    add("--seed", type=int, default=int(time.time()), help="the seed of mutants and sample (default: a new one)")
+    return parser
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the command, and return its exit code."""
+    parser = _build_parser()
+    options = parser.parse_args(arguments)
+    parts = options.parts or (*NIGHTLY_JOBS, *COMPARISONS)
+    names = dict.fromkeys(name for part in parts for name in GROUPS.get(part, [part]))
+    if unknown := names.keys() - {*NIGHTLY_JOBS, *COMPARISONS}:
+        parser.error(f"unknown part {min(unknown)}; --help lists the parts")
+    if options.seed < 1:
+        parser.error("--seed must be at least 1")
+    if names.keys() & faults.CASES and (os.geteuid() or not shutil.which("ip")):
+        parser.error("the faults require root and the ip command")
+    started_at = time.monotonic()
+    with tempfile.TemporaryDirectory() as directory, redirect_stdout(sys.stderr):
+        try:
+            release = extract_release(options.release, Path(directory))
+            compileall.compile_dir(directory, quiet=1)
+            rows = compare([name for name in names if name in COMPARISONS], partial(_measure, release))
+        except (BuildError, ReleaseUnavailableError) as error:
+            parser.error(str(error))
+        rows += [_run_nightly_job(name, options.seed) for name in names if name in NIGHTLY_JOBS]
+    lines = [list(row[:-1]) for row in sorted(rows, key=lambda row: not row.has_passed)]
+    print(format_markdown([["case", "client", f"{options.release} → checkout", "verdict"], *lines]))
+    failed_count = sum(not row.has_passed for row in rows)
+    print(f"\n{len(rows) - failed_count} of {len(rows)} rows passed, in {_format_duration(started_at)}")
+    return 1 if failed_count else 0
+
+
+def _measure(release: Release, names: Sequence[str]) -> Iterator[Round]:
+    print(f"== measuring {' '.join(names)}", flush=True)
+    yield from faults.measure_faults(release, [name for name in names if name in faults.CASES])
+    for name in names:
+        if name in fleets.CASES:
+            yield fleets.measure_fleet(release, name)
+        elif name in ALTERNATING:
+            yield Round(name, _measure_alone(name, release), _measure_alone(name, CHECKOUT))
+
+
+def _measure_alone(name: str, version: Release) -> list[Figure]:
+    directory = Path(tempfile.mkdtemp(prefix=f"{name}-"))
+    try:
+        figures = ALTERNATING[name](version, directory)
+    except AssertionError as error:
+        print(f"FAILED: {name} of {version.version}: {error} (the logs are in {directory})", flush=True)
+        return []
+    shutil.rmtree(directory)
+    for figure in figures:
+        print(f"{figure.case}, {version.version}, {figure.client}: {figure.name} {figure.value:.4g}", flush=True)
+    return figures
+
+
+def _run_nightly_job(job: str, seed: int) -> Row:
+    arguments, started_at = ["--seed", str(seed), job], time.monotonic()
+    # With CI=true, a missing tool fails the job instead of skipping its tests.
+    environment = {**os.environ, "CI": "true"}
+    exit_code = subprocess.call([ROOT / "scripts" / "nightly", *arguments], stdout=sys.stderr, env=environment)
+    description = f"scripts/nightly {' '.join(arguments)}: {_format_duration(started_at)}"
+    return Row(job, "", description, "FAILED" if exit_code else "ok", has_passed=not exit_code)
+
+
+def _format_duration(started_at: float) -> str:
+    minutes, seconds = divmod(round(time.monotonic() - started_at), 60)
+    return f"{minutes} min {seconds} s"
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
