@@ -105,7 +105,7 @@ def test_scripts_find_python_in_path_with_spaces(tmp_path):
     assert completed.stdout.decode() == f"{directory}/python3\n"
 
 
-def test_scripts_and_pages_name_the_python_versions_of_the_package():
+def test_scripts_and_documentation_name_the_supported_pythons():
     versions = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
     script = 'source scripts/_environment; echo "${python_versions[@]}"'
     assert subprocess.check_output(["bash", "-c", script], cwd=ROOT, text=True).split() == versions
@@ -179,7 +179,8 @@ def test_interrupted_update_is_not_mistaken_for_the_old_requirements(checkout):
 
 def test_smaller_extra_stays_usable_if_a_larger_one_fails(checkout):
     checkout.prepare("etcd")
-    checkout.prepare(succeeds=False, DURING_PIP="exit 1")
+    for _ in range(2):
+        checkout.prepare(succeeds=False, DURING_PIP="exit 1")
     assert checkout.prepare("etcd", DURING_PIP="exit 1") == ""
 
 
