@@ -16,6 +16,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.compatibility.release import CHECKOUT, Release, find_source
+
 BENCH_DIR = Path(__file__).parent
 ROOT = BENCH_DIR.parents[1]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft"
@@ -64,15 +66,38 @@ def build_connect_shim() -> Path:
     return temporary.replace(library)
 
 
+def build_rust_load(version: Release, name: str) -> Path:
+    """Like `build_rust_program`, with the client of this checkout, a release or a commit."""
+    return build_rust_program(ROOT if version == CHECKOUT else _extract_rust_client(version.version), name)
+
+
 @functools.cache
-def extract_rust_client(commit: str) -> Path:
-    """A tree that contains only the Rust client of a commit. Raises BuildError."""
-    # The path and the timestamps are the same each time, so Cargo reuses its build.
+def _extract_rust_client(version: str) -> Path:
+    """A tree that contains only the Rust client."""
+    # The path and the timestamps are the same each time, so Cargo reuses its build. A name such as HEAD would move.
+    resolve = ["git", "rev-parse", "--verify", f"{find_source(version).commit}^{{commit}}"]
+    commit = subprocess.check_output(resolve, cwd=ROOT, text=True).strip()
     tree = CACHE / "rust-bench" / "releases" / commit
     tree.mkdir(parents=True, exist_ok=True)
     _run("git", "archive", "--output", tree / "client.tar", commit, "clients/rust", cwd=ROOT)
     _run("tar", "-xf", "client.tar", cwd=tree)
     return tree
+
+
+def has_req_example(version: Release) -> bool:
+    """Whether a version has the REQ example, as releases do from 0.6.0 on."""
+    return _locate_req_example(version).exists()
+
+
+def find_req_example(version: Release) -> Path:
+    """The file of a version's REQ example. Raises BuildError."""
+    if not has_req_example(version):
+        raise BuildError(f"release {version.version} has no REQ example: select other clients or stores")
+    return _locate_req_example(version)
+
+
+def _locate_req_example(version: Release) -> Path:
+    return Path(version.variables.get("PYTHONPATH", ROOT), "examples", "req_client.py")
 
 
 @functools.cache

@@ -19,7 +19,7 @@ from tests.benchmarks.sick_node.combinations import is_combination
 from tests.benchmarks.sick_node.figures import TIMELINE_STEP_S, TIMEOUT_MS
 from tests.benchmarks.sick_node.overload_cases import OFFERED, is_overload_case
 from tests.benchmarks.sick_node.overload_report import get_case
-from tests.benchmarks.sick_node.report import build_table
+from tests.benchmarks.sick_node.report import REQ, build_table
 from tests.benchmarks.systems import DANUBE, ETCD, Figures
 
 MARGIN = 20
@@ -202,7 +202,7 @@ def format_sick_node_table(results: Results) -> str:
     """The medians of each scenario's runs, by store and client. The native clients share a row, with their worst."""
     scenarios: dict[str, dict[tuple[str, str], list[Figures]]] = defaultdict(lambda: defaultdict(list))
     runs = [run for run in results.runs if not is_combination(run.case) and not is_overload_case(run.case)]
-    for row, figures in build_table(runs).items():
+    for row, figures in build_table(run for run in runs if run.client != REQ).items():
         scenarios[row.case][row.system, "Go" if row.client == GO else "native"].append(figures)
     cells = [["scenario", "store", "client", "p99, ms", "failed, %", "watch lag, s", "lost leases"]]
     for case, clients in scenarios.items():

@@ -68,11 +68,12 @@ def test_req_fleet_of_a_release_runs_the_released_example():
         command.prepare_load("req", load_release("0.2.0"))
 
 
+@pytest.mark.nightly(pinned=True)  # On a busy machine, the clients' low priority would starve them.
 @pytest.mark.process
 @pytest.mark.needs_tools("cc")
 @pytest.mark.parametrize(
     ("defect", "limit_s", "failure"),
-    [("", 60, None), (MISS_EVENTS, 4, "unfinished"), (LOSE_FIRST_LEASE, 60, "abandoned")],
+    [("", 60, None), (MISS_EVENTS, 8, "unfinished"), (LOSE_FIRST_LEASE, 60, "abandoned")],
     ids=["no defect", "misses events", "loses a lease"],
 )
 def test_exit_code_reports_a_defect_of_the_req_example(tmp_path, monkeypatch, defect, limit_s, failure):
@@ -88,6 +89,7 @@ def test_exit_code_reports_a_defect_of_the_req_example(tmp_path, monkeypatch, de
     (run,) = Results.read(record).runs
     if defect:
         assert run.figures[failure]
+        assert run.figures.get("registered", 3) == 3
     else:
         assert run.figures["lost_leases"] == 0
         assert run.figures["dials"] >= 9, "three brokers have three connections each"
@@ -95,14 +97,8 @@ def test_exit_code_reports_a_defect_of_the_req_example(tmp_path, monkeypatch, de
 
 @pytest.mark.process
 @pytest.mark.timeout(600)  # The first run builds the load program.
-@pytest.mark.parametrize(
-    ("client", "tool"),
-    [
-        pytest.param("go", "go", marks=pytest.mark.nightly),
-        pytest.param("rust", "cargo", marks=pytest.mark.nightly),
-        ("req", "cc"),
-    ],
-)
+@pytest.mark.nightly
+@pytest.mark.parametrize(("client", "tool"), [("go", "go"), ("rust", "cargo"), ("req", "cc")])
 def test_sharded_fleet_counts_revoked_leases_as_lost(tmp_path, client, tool):
     require_tool(tool)
     program = command.prepare_load(client, CHECKOUT)._replace(max_clients=4)

@@ -34,15 +34,33 @@ def judge(rounds):
         ([(1, 30), (1, 1)], "ok"),
         ([(1, 30), (1, 30), (29, 40)], "ok"),
         ([(1, 1.7)] * ROUNDS, "WORSE: recovery s"),
-        ([(1, None), (1, 1)], "ok, after a failed round"),
-        ([(1, None), *[(1, 30)] * ROUNDS], "WORSE: recovery s, after a failed round"),
-        ([(1, None), (1, 30), (1, None)], "FAILED in 2 rounds"),
-        ([(None, 1), (None, None)], "FAILED in 2 rounds"),
+        ([(None, 1), (1, 1)], "ok"),
+        ([(1, None), *[(1, 1)] * ROUNDS], "ok, after a failed run"),
+        ([(1, None), *[(1, 30)] * ROUNDS], "WORSE: recovery s, after a failed run"),
+        ([(1, None), (1, 1), (1, None)], "FAILED: the checkout did not finish"),
+        ([(None, 1), (None, 1)], "FAILED: the release did not finish"),
     ],
 )
 def test_measurement_is_repeated_only_while_suspect(values, verdict):
     row = judge(make_round(*pair) for pair in values)
     assert (row.verdict, row.has_passed) == (verdict, verdict.startswith("ok"))
+
+
+def test_repetition_names_only_suspect_clients():
+    plans = []
+
+    def measure(plan):
+        plans.append(plan)
+        old = [Figure("case", client, "lost", 0, Tolerance()) for client in sorted(plan["case"] or ("go", "req"))]
+        return [Round("case", old, [figure._replace(value=figure.client == "req") for figure in old])]
+
+    assert [(row.client, row.has_passed) for row in compare(["case"], measure)] == [("go", True), ("req", False)]
+    assert plans == [{"case": set()}] + [{"case": {"req"}}] * (ROUNDS - 1)
+
+
+def test_case_that_only_the_checkout_finishes_passes():
+    rows = compare(["case", "other"], lambda _: [make_round(None, 1), make_round(1, 1)._replace(measurement="other")])
+    assert [row.has_passed for row in rows] == [True, True]
 
 
 def test_violation_fails_without_repetition():
@@ -72,11 +90,10 @@ def use_costs(monkeypatch):
     """Replace the measurement of costs by one figure per version."""
 
     def use(release_value, checkout_value):
-        def measure(version, directory):
-            value = checkout_value if version is release_check.CHECKOUT else release_value
-            return [Figure("put", "sync", "calls", value, Tolerance())]
+        def measure(versions, directory):
+            return [[Figure("put", "sync", "calls", value, Tolerance())] for value in (release_value, checkout_value)]
 
-        monkeypatch.setattr(release_check, "extract_release", lambda *_: release_check.CHECKOUT._replace(version="0"))
+        monkeypatch.setattr(release_check, "extract_release", lambda *_: release_check.CHECKOUT)
         monkeypatch.setitem(release_check.ALTERNATING, "costs", measure)
 
     return use

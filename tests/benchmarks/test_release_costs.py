@@ -1,4 +1,7 @@
-"""The release check's counts and commands measure something, and the counts show an added cost."""
+"""The release check's counts and commands measure something, and the counts show an added cost.
+
+The counts need an idle machine, so their tests are in the long series.
+"""
 
 import os
 import subprocess
@@ -32,7 +35,7 @@ class Client(Client):
 def _measure_briefly():
     with pytest.MonkeyPatch.context() as patch:
         for name, value in {
-            "SAMPLE_REQUESTS": 10,
+            "REQUESTS": 30,
             "WATCHERS": 2,
             "IDLE_CLIENTS": 1,
             "SETTLE_S": 0,
@@ -47,7 +50,7 @@ def _measure_briefly():
 
 @pytest.fixture(scope="module")
 def checkout_costs(tmp_path_factory):
-    figures = costs.measure_costs(CHECKOUT, tmp_path_factory.mktemp("costs"), costs.PYTHON_CLIENTS)
+    (figures,) = costs.measure_costs([CHECKOUT], tmp_path_factory.mktemp("costs"), costs.PYTHON_CLIENTS)
     return {figure[:3]: figure.value for figure in figures}
 
 
@@ -62,6 +65,7 @@ def test_counter_includes_threads_and_forks(tmp_path):
     assert count_calls(10_000) - count_calls(0) == pytest.approx(20_000, abs=100)
 
 
+@pytest.mark.nightly
 @pytest.mark.process
 @pytest.mark.needs_tools("ss")
 @pytest.mark.parametrize("client", costs.PYTHON_CLIENTS)
@@ -73,6 +77,7 @@ def test_every_case_has_a_cost_in_the_client(checkout_costs, client):
         assert checkout_costs["put", client, name] > max(0, checkout_costs["get", client, name])
 
 
+@pytest.mark.nightly
 @pytest.mark.process
 @pytest.mark.needs_tools("ss")
 def test_an_added_request_makes_the_counts_of_a_put_worse(checkout_costs, tmp_path):
@@ -81,7 +86,7 @@ def test_an_added_request_makes_the_counts_of_a_put_worse(checkout_costs, tmp_pa
     example.write_text((ROOT / "examples" / "req_client.py").read_text() + READ_BEFORE_EACH_PUT)
     release = CHECKOUT._replace(variables={"PYTHONPATH": str(tmp_path / "release")})
 
-    figures = costs.measure_costs(release, tmp_path, ["req"])
+    (figures,) = costs.measure_costs([release], tmp_path, ["req"])
 
     puts = [figure for figure in figures if figure.case == "put"]
     worse_names = {each.name for each in puts if each.tolerance.is_exceeded(each.value, checkout_costs[each[:3]])}
@@ -91,7 +96,7 @@ def test_an_added_request_makes_the_counts_of_a_put_worse(checkout_costs, tmp_pa
 @pytest.mark.process
 @pytest.mark.needs_tools("setsid")
 def test_commands_of_a_release_cost_time_and_kill_no_service(tmp_path):
-    figures = commands.measure_commands(load_release("0.7.0"), tmp_path)
+    (figures,) = commands.measure_commands([load_release("0.7.0")], tmp_path)
 
     assert [each.case for each in figures if each.name == "CPU time, ms" and each.value > 10] == [*commands.COMMANDS]
     assert [each.value > 0 for each in figures if each.name == "time per event, ms"] == [True]

@@ -47,6 +47,7 @@ def test_figures_cover_only_requests_during_fault():
         "failed_percent": 20,
         "write_gap_s": 3.625,
         "normal_after_s": 4,
+        "slow_s": 3,
         "watch_lag_s": 1.5,
         "lost_leases": 1,
         "resent_percent": 50,

@@ -239,7 +239,7 @@ def upgrade(directory: Path, scale: Scale, version: str = LATEST_RELEASE) -> Ite
             downgrades.append(replace_nodes(cluster, old, old, f"/back/{number}/"))
         final_upgrade = replace_nodes(cluster, CHECKOUT, old, "/last/")
         level_raise = run_under_client_load(cluster, old, "/rise/", lambda: raise_level(cluster))
-        error_message = check_downgrade_rejected(cluster.nodes[0], old)
+        error_message = old.feature_level < FEATURE_LEVEL and check_downgrade_rejected(cluster.nodes[0], old)
     check_ids(
         [allocated_id for result in (*upgrades, *downgrades, final_upgrade, level_raise) for allocated_id in result.ids]
     )
@@ -251,4 +251,5 @@ def upgrade(directory: Path, scale: Scale, version: str = LATEST_RELEASE) -> Ite
         rows.append([direction, *(f"{count:,}" for count in counts), *quantiles])
     yield markdown_table(rows)
     yield "No operation failed. No write was lost or applied twice, and all nodes had the same state after each step."
-    yield f"Then the feature level rose to {FEATURE_LEVEL} under load, and {version} now exits with: {error_message}"
+    if error_message:
+        yield f"Then the feature level rose to {FEATURE_LEVEL} under load. {version} now exits with: {error_message}"

@@ -23,7 +23,6 @@ import argparse
 import compileall
 import itertools
 import shutil
-import subprocess
 import sys
 import tempfile
 from collections import defaultdict
@@ -37,8 +36,9 @@ from tests.benchmarks.fleet.clients import Clients, ShardProgram
 from tests.benchmarks.fleet.cluster import Cluster
 from tests.benchmarks.fleet.phases import FIRST_PHASES, PHASES, Fleet
 from tests.benchmarks.results import Results, Run
+from tests.benchmarks.sick_node.batch import RUN_ERRORS
 from tests.benchmarks.sick_node.cluster import NodeProgram
-from tests.benchmarks.sick_node.report import GO, RELEASE
+from tests.benchmarks.sick_node.report import GO, RELEASE, REQ
 from tests.benchmarks.systems import DANUBE, ETCD, Figures
 from tests.benchmarks.table import format_median_and_range, format_number, markdown_table
 from tests.support.compatibility.release import (
@@ -47,17 +47,15 @@ from tests.support.compatibility.release import (
     Release,
     ReleaseUnavailableError,
     extract_release,
-    find_source,
 )
 
-RUST, REQ = "rust", "req"
+RUST = "rust"
 CLIENT_TITLES = {GO: "Go", RUST: "Rust", REQ: "REQ"}
 GO_VARIABLES = {"GOGC": "400", "GOMAXPROCS": "1"}
 """With these, the Go clients wake up less often."""
 MAX_REQ_SHARD_CLIENTS = 100
 """Each has five threads, and about 30 descriptors while it probes the nodes."""
 STORES = (DANUBE, ETCD, RELEASE)
-RUN_ERRORS = (AssertionError, OSError, subprocess.SubprocessError)
 FAILURES = ("unfinished", "lost_leases", "abandoned")
 EVENT_COUNTS = ("abandoned", "errors", "dials")
 """The counts of the clients whose increase each phase reports."""
@@ -182,11 +180,8 @@ def prepare_load(client: str, version: Release) -> ShardProgram:
     if client == GO:
         return ShardProgram([build.build_go_program("fleet")], GO_VARIABLES)
     if client == RUST:
-        tree = build.ROOT if version is CHECKOUT else build.extract_rust_client(find_source(version.version).commit)
-        return ShardProgram([build.build_rust_program(tree, "fleet")], {})
-    examples = Path(version.variables.get("PYTHONPATH", build.ROOT)) / "examples"
-    if not (examples / "req_client.py").exists():
-        raise build.BuildError(f"release {version.version} has no REQ example: select other cases or stores")
+        return ShardProgram([build.build_rust_load(version, "fleet")], {})
+    examples = build.find_req_example(version).parent
     variables = {"PYTHONPATH": str(examples), "LD_PRELOAD": str(build.build_connect_shim())}
     return ShardProgram([sys.executable, build.BENCH_DIR / "python" / "fleet.py"], variables, MAX_REQ_SHARD_CLIENTS)
 

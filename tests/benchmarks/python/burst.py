@@ -1,26 +1,24 @@
 """The burst of `scripts/release-check` through the asyncio client or the REQ example, of any version.
 
-    burst.py asyncio|req VALUE_BYTES ENDPOINTS KEY RATE PUT_COUNT
+    burst.py asyncio|req EXAMPLE_FILE VALUE_BYTES ENDPOINTS KEY RATE PUT_COUNT
 
 When its standard input closes, it starts all puts at once. The output is that of ../sick_node/client_log.py.
 """
 
 import asyncio
-import importlib
 import os
+import runpy
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+from types import SimpleNamespace
 
 import danube_raft
 from danube_raft.errors import DanubeRaftError
 
-sys.path.insert(0, str(Path(danube_raft.__file__).parents[1] / "examples"))
-example = importlib.import_module("req_client")
 
-
-async def main(client, value_bytes, endpoints, key, _rate, put_count):
+async def main(client, example_file, value_bytes, endpoints, key, _rate, put_count):
+    example = SimpleNamespace(**runpy.run_path(example_file))
     numbers, loop = range(int(put_count)), asyncio.get_running_loop()
     if client == "req":
         threads, clients = ThreadPoolExecutor(len(numbers)), [example.Client(endpoints.split(",")) for _ in numbers]

@@ -1,10 +1,9 @@
 """The load of `scripts/bench sick-node` through a Python client, of this checkout or of a release.
 
-The first argument is `sync`, `asyncio` or `req`. ../sick_node/client_log.py describes the others, and the output.
+The first argument is `sync` or `asyncio`. ../sick_node/client_log.py describes the others, and the output.
 """
 
 import asyncio
-import importlib
 import itertools
 import os
 import sys
@@ -12,28 +11,17 @@ import threading
 import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from pathlib import Path
-from types import SimpleNamespace
+from contextlib import contextmanager
 
-import danube_raft
 from danube_raft import AsyncMetadataStore, MetadataStore, State
 from danube_raft.errors import DanubeRaftError, Uncertain
 
-# The example of the same version lies beside the package.
-sys.path.insert(0, str(Path(danube_raft.__file__).parents[1] / "examples"))
-example = importlib.import_module("req_client")
-
 TIMEOUT_MS = TTL_MS = 5_000
 MAX_THREADS = 1_000
-MAX_REQ_CLIENTS = 64
-"""An abandoned call goes on for 30 s, and a ZeroMQ context has only 1,023 sockets."""
-VALUE, MOD_REVISION = 1, 3
-"""The fields of a record on the wire."""
 
 
 class Load:
-    """The schedule and the output, which all clients share."""
+    """The schedule and the output, which all Python clients share."""
 
     def __init__(self, endpoints, key, rate, worker_count):
         self.endpoints, self.key, self.worker_count = endpoints.split(","), key, int(worker_count)
@@ -145,90 +133,6 @@ def send_from_threads(load, send, watch):
                 threads.submit(send, [number])
 
 
-class ReqWatcher(example.Client):
-    """Notes the revision of each value, which `watch` omits."""
-
-    def __init__(self, endpoints):
-        super().__init__(endpoints)
-        self.revisions = {}
-
-    def call(self, op, *args, **options):
-        """Run an operation."""
-        result = super().call(op, *args, **options)
-        if op == "watch_poll":
-            self.revisions.update((record[VALUE], record[MOD_REVISION]) for _, record, *_ in result[0])
-        return result
-
-
-class ReqLoad:
-    """Uses the unchanged example as docs/build/req.md does: each busy thread needs a client of its own."""
-
-    def __init__(self, load):
-        self._load = load
-        self._calls = ThreadPoolExecutor(MAX_REQ_CLIENTS)
-        self._idle_clients = []
-
-    def run(self):
-        endpoints, lock_prefix = self._load.endpoints, f"{self._load.key}-lock"
-        for index in range(len(endpoints)):
-            client = example.Client(endpoints[index:] + endpoints[:index])
-            lease, *_ = client.call("lease_grant", TTL_MS)
-            client.call("put", f"{lock_prefix}{index}", b"", False, lease)
-            threading.Thread(target=self._renew, args=[client, lease]).start()
-        send_from_threads(self._load, self._send, self._watch)
-        # A holder whose renewal hangs does not learn of its loss, so the store tells which leases have expired.
-        client = example.Client(endpoints)
-        for index in range(len(endpoints)):
-            if client.call("get", f"{lock_prefix}{index}", consistency="linearizable")[0] is None:
-                self._load.record_loss(index)
-        self._load.finish()
-
-    def _send(self, numbers):
-        """The example has no timeout, so a late call is abandoned."""
-        with exit_on_error():
-            for number in numbers:
-                with self._load.record_request(number) as record:
-                    call = self._calls.submit(self._call, number)
-                    try:
-                        record(call.result(TIMEOUT_MS / 1000))
-                    except (TimeoutError, example.Uncertain) as error:
-                        call.cancel()
-                        raise Uncertain(repr(error)) from error
-                    except example.Rejected as error:
-                        raise DanubeRaftError(str(error)) from error
-
-    def _call(self, number):
-        try:
-            client = self._idle_clients.pop()
-        except IndexError:
-            client = example.Client(self._load.endpoints)
-        try:
-            if number % 2:
-                record, *_ = client.call("get", self._load.key, consistency="linearizable")
-                return SimpleNamespace(value=int(record[VALUE]), mod_revision=record[MOD_REVISION])
-            return SimpleNamespace(revision=client.call("put", self._load.key, b"%d" % number)[0])
-        finally:
-            self._idle_clients.append(client)
-
-    def _watch(self, first_revision):
-        watcher, revision = ReqWatcher(self._load.endpoints), first_revision - 1
-        with exit_on_error():
-            while True:
-                with suppress(example.Rejected, example.Uncertain):
-                    # With the whole key as its prefix, each poll would count as a resent request.
-                    for _, key, value in watcher.watch(self._load.key[:-1], revision):
-                        if key == self._load.key:
-                            revision = watcher.revisions[value]
-                            self._load.record_event(SimpleNamespace(value=int(value), revision=revision))
-
-    def _renew(self, client, lease):
-        with exit_on_error():
-            while True:
-                time.sleep(TTL_MS / 3000)
-                with suppress(example.Rejected, example.Uncertain):
-                    client.call("lease_keep_alive", [lease])
-
-
 async def run_asyncio(load):
     store, watcher = (AsyncMetadataStore(load.endpoints, TIMEOUT_MS) for _ in range(2))
 
@@ -261,7 +165,5 @@ if __name__ == "__main__":
     with exit_on_error():
         if sys.argv[1] == "asyncio":
             asyncio.run(run_asyncio(Load(*sys.argv[2:])))
-        elif sys.argv[1] == "req":
-            ReqLoad(Load(*sys.argv[2:])).run()
         else:
             run_sync(Load(*sys.argv[2:]))

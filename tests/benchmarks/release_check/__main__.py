@@ -36,7 +36,8 @@ from tests.benchmarks.build import ROOT, BuildError
 from tests.benchmarks.release_check import faults, fleets
 from tests.benchmarks.release_check.commands import measure_commands
 from tests.benchmarks.release_check.costs import measure_costs
-from tests.benchmarks.release_check.verdict import Figure, Round, Row, compare
+from tests.benchmarks.release_check.verdict import Figure, Plan, Round, Row, compare
+from tests.benchmarks.sick_node.batch import RUN_ERRORS
 from tests.benchmarks.sick_node.report import format_markdown
 from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
 
@@ -86,26 +87,26 @@ def main(arguments: Sequence[str]) -> int:
     return 1 if failed_count else 0
 
 
-def _measure(release: Release, names: Sequence[str]) -> Iterator[Round]:
-    print(f"== measuring {' '.join(names)}", flush=True)
-    yield from faults.measure_faults(release, [name for name in names if name in faults.CASES])
-    for name in names:
+def _measure(release: Release, plan: Plan) -> Iterator[Round]:
+    print(f"== measuring {' '.join(plan)}", flush=True)
+    yield from faults.measure_faults(release, {name: plan[name] for name in plan if name in faults.CASES})
+    for name in plan:
         if name in fleets.CASES:
             yield fleets.measure_fleet(release, name)
         elif name in ALTERNATING:
-            yield Round(name, _measure_alone(name, release), _measure_alone(name, CHECKOUT))
+            yield Round(name, *_measure_in_turns(name, (release, CHECKOUT)))
 
 
-def _measure_alone(name: str, version: Release) -> list[Figure]:
+def _measure_in_turns(name: str, versions: Sequence[Release]) -> list[list[Figure]]:
     directory = Path(tempfile.mkdtemp(prefix=f"{name}-"))
     try:
-        figures = ALTERNATING[name](version, directory)
-    except AssertionError as error:
-        print(f"FAILED: {name} of {version.version}: {error} (the logs are in {directory})", flush=True)
-        return []
+        figures = ALTERNATING[name](versions, directory)
+    except RUN_ERRORS as error:
+        print(f"FAILED: {name}: {error} (the logs are in {directory})", flush=True)
+        return [[] for _ in versions]
     shutil.rmtree(directory)
-    for figure in figures:
-        print(f"{figure.case}, {version.version}, {figure.client}: {figure.name} {figure.value:.4g}", flush=True)
+    for old, new in zip(*figures, strict=True):
+        print(f"{new.case}, {new.client}: {new.name} {old.value:.4g} → {new.value:.4g}", flush=True)
     return figures
 
 

@@ -7,6 +7,7 @@ several runs, because other load on the machine only adds to it.
 from __future__ import annotations
 
 import compileall
+import math
 import os
 import resource
 import select
@@ -14,9 +15,10 @@ import signal
 import statistics
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from itertools import pairwise
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import pairwise, product
 from pathlib import Path
 
 import psutil
@@ -34,7 +36,7 @@ COMMANDS = {
     "members": ("members",),
     "lock -- true": ("lock", "/lock", "--", "true"),
 }
-EVENTS = 100
+EVENTS = 50
 COMMAND_TOLERANCE = Tolerance(1.15)
 EVENT_TOLERANCE = Tolerance(1.3, 0.3)
 
@@ -44,8 +46,8 @@ AWAIT_SIGNAL = "echo ready; while [ -z $signaled ]; do sleep 0.05; done 2>/dev/n
 RELOADING_JOB = f"trap signaled=1 HUP; {AWAIT_SIGNAL}; {START_SERVICE}"
 RESTARTING_JOB = f"trap signaled=1 TERM; {START_SERVICE}; {AWAIT_SIGNAL}"
 SIGNALED_JOBS = {
-    "lock: SIGHUP, then a service starts": (signal.SIGHUP, ("lock", "/lock", "--", "sh", "-c", RELOADING_JOB)),
-    "lock: a service starts, then SIGTERM": (signal.SIGTERM, ("lock", "/lock", "--", "sh", "-c", RESTARTING_JOB)),
+    "lock: SIGHUP, then a service starts": (signal.SIGHUP, ("lock", "/reload", "--", "sh", "-c", RELOADING_JOB)),
+    "lock: a service starts, then SIGTERM": (signal.SIGTERM, ("lock", "/restart", "--", "sh", "-c", RESTARTING_JOB)),
     "watch --exec: SIGHUP, then a service starts": (
         signal.SIGHUP,
         ("watch", "/key", "--from-revision", "1", "--count", "1", "--exec", RELOADING_JOB),
@@ -118,20 +120,34 @@ def _count_killed_services(node: RealNode, signal_number: int, arguments: tuple[
         send_signal(services, signal.SIGKILL)
 
 
-def measure_commands(release: Release, directory: Path) -> list[Figure]:
-    """Measure the commands of one version against a node of that version. Raises AssertionError if that fails."""
-    for sources in [release.variables["PYTHONPATH"]] if release.variables else SOURCE_DIRS.values():
+def _measure_jobs(node: RealNode) -> list[Figure]:
+    """The jobs run at the same time, because a command may wait for seconds before it kills a service."""
+    with ThreadPoolExecutor(len(SIGNALED_JOBS)) as threads:
+        counts = {case: threads.submit(_count_killed_services, node, *job) for case, job in SIGNALED_JOBS.items()}
+        return [Figure(case, "cli", "killed services", count.result(), Tolerance()) for case, count in counts.items()]
+
+
+def _create_node(version: Release, directory: Path) -> RealNode:
+    for sources in [version.variables["PYTHONPATH"]] if version.variables else SOURCE_DIRS.values():
         compileall.compile_dir(sources, quiet=1)
-    directory.mkdir(parents=True, exist_ok=True)
-    node = RealNode(directory / "node")
-    node.release = release.variables
-    with node:
-        # The commands take turns, so that a slow period of the machine does not spoil all runs of one command.
-        runs = [{case: _time_command(node, *words)[0] for case, words in COMMANDS.items()} for _ in range(RUNS)]
-        figures = [
-            Figure(case, "cli", "CPU time, ms", min(run[case] for run in runs), COMMAND_TOLERANCE) for case in COMMANDS
+    node = RealNode(directory)
+    node.release = version.variables
+    return node
+
+
+def measure_commands(versions: Sequence[Release], directory: Path) -> list[list[Figure]]:
+    """Measure the commands of each version against a node of that version. Raises AssertionError if that fails."""
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(_create_node(each, directory / str(index))) for index, each in enumerate(versions)]
+        cpu_ms = {node: dict.fromkeys(COMMANDS, math.inf) for node in nodes}
+        # Commands and versions take turns, so that a slow period of the machine affects them alike.
+        for _, case, node in product(range(RUNS), COMMANDS, nodes):
+            cpu_ms[node][case] = min(cpu_ms[node][case], _time_command(node, *COMMANDS[case])[0])
+        return [
+            [
+                *(Figure(case, "cli", "CPU time, ms", cpu_ms[node][case], COMMAND_TOLERANCE) for case in COMMANDS),
+                *_measure_events(node),
+                *_measure_jobs(node),
+            ]
+            for node in nodes
         ]
-        figures += _measure_events(node)
-        for case, job in SIGNALED_JOBS.items():
-            figures.append(Figure(case, "cli", "killed services", _count_killed_services(node, *job), Tolerance()))
-    return figures

@@ -16,28 +16,25 @@ from __future__ import annotations
 
 import os
 import select
-import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 
 from tests.benchmarks import build
 from tests.benchmarks.danube_cluster import DanubeCluster
 from tests.benchmarks.release_check.counters import CallCounter, count_messages, count_wakeups
 from tests.benchmarks.release_check.verdict import Figure, Tolerance
-from tests.support.compatibility.release import CHECKOUT, Release, find_source
+from tests.support.compatibility.release import Release
 from tests.support.nodes.real_node import WAIT_S
 from tests.support.nodes.server_process import kill_at_exit
 
 PYTHON_CLIENTS = ("sync", "asyncio", "req")
 CLIENTS = (*PYTHON_CLIENTS, "rust", "go")
-WARM_UP_REQUESTS = 5
-SAMPLES, SAMPLE_REQUESTS = 3, 40
+WARM_UP_REQUESTS, REQUESTS = 10, 150
 WATCHERS = 8
 IDLE_CLIENTS = 8
 IDLE_S = 10.0
@@ -103,14 +100,12 @@ class _Client:
 
 
 def _build_command(client: str, release: Release) -> list[str | Path]:
-    is_checkout = release == CHECKOUT
     if client == "go":
         return [build.build_go_program("costs")]
     if client == "rust":
-        tree = build.ROOT if is_checkout else build.extract_rust_client(find_source(release.version).commit)
-        return [build.build_rust_program(tree, "costs")]
-    example = Path(release.variables.get("PYTHONPATH", build.ROOT), "examples", "req_client.py")
-    return [sys.executable, build.BENCH_DIR / "python" / "costs.py", example if client == "req" else client]
+        return [build.build_rust_load(release, "costs")]
+    argument = build.find_req_example(release) if client == "req" else client
+    return [sys.executable, build.BENCH_DIR / "python" / "costs.py", argument]
 
 
 class _Measurement:
@@ -179,15 +174,14 @@ class _Measurement:
         return client.read_counts() | {"messages": count_messages(self._listeners, client.pid)}
 
     def _count_each(self, client: _Client, request: Callable[[], None]) -> Counts:
-        """The median cost of a request, without the work that the nodes would have done anyway."""
+        """The mean cost of a request, without the work that the nodes would have done anyway."""
         readings = []
-        for request_count in [WARM_UP_REQUESTS] + [SAMPLE_REQUESTS] * SAMPLES:
+        for request_count in (WARM_UP_REQUESTS, REQUESTS):
             for _ in range(request_count):
                 request()
             now, counts = time.monotonic(), client.read_counts() | self._read_counts()
             readings.append({name: count - now * self._background.get(name, 0) for name, count in counts.items()})
-        samples = [_divide(_subtract(after, before), SAMPLE_REQUESTS) for before, after in pairwise(readings)]
-        return {name: statistics.median(sample[name] for sample in samples) for name in samples[0]}
+        return _divide(_subtract(readings[1], readings[0]), REQUESTS)
 
 
 def _measure_rates(readers: Sequence[Callable[[], Counts]], seconds: float) -> list[Counts]:
@@ -212,8 +206,13 @@ def _list_figures(case: str, client: str, counts: Counts) -> list[Figure]:
     return [Figure(case, client, NAMES[name], counts[name], TOLERANCES[name]) for name in NAMES if name in counts]
 
 
-def measure_costs(release: Release, directory: Path, clients: Sequence[str] = CLIENTS) -> list[Figure]:
-    """Count the costs of one version. Raises BuildError, or AssertionError if the measurement fails."""
+def measure_costs(versions: Sequence[Release], directory: Path, clients: Sequence[str] = CLIENTS) -> list[list[Figure]]:
+    """Count the costs of each version. Raises BuildError, or AssertionError if the measurement fails."""
+    return [_measure_version(version, directory / str(index), clients) for index, version in enumerate(versions)]
+
+
+def _measure_version(release: Release, directory: Path, clients: Sequence[str]) -> list[Figure]:
+    directory.mkdir(parents=True)
     calls, cluster = CallCounter(directory / "calls"), DanubeCluster(directory)
     cluster.release_variables = calls.instrument(release.variables)
     with cluster:

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.benchmarks.build import BENCH_DIR
-from tests.benchmarks.release_check.verdict import Figure, Round, Tolerance
+from tests.benchmarks.build import BENCH_DIR, find_req_example
+from tests.benchmarks.release_check.verdict import Figure, Plan, Round, Tolerance
 from tests.benchmarks.results import Run
 from tests.benchmarks.sick_node.batch import Job, run_jobs
 from tests.benchmarks.sick_node.client_log import parse_log
@@ -32,11 +32,12 @@ BURST_PUT_COUNT, BURST_VALUE_BYTES, BURST_FSYNC_S = 40, 100_000, 1.0
 JUDGED_FIGURES = {
     "failed_percent": ("failed %", Tolerance(1.1, 1)),
     "lost_leases": ("lost leases", Tolerance()),
-    "normal_after_s": ("recovery s", Tolerance(1.1, 0.5)),
+    "slow_s": ("recovery s", Tolerance(1.1, 0.5)),
     "watch_lag_s": ("watch lag s", Tolerance(1.1, 0.5)),
     "burst_s": ("last response s", Tolerance(1.1, 0.5)),
     "new_connections": ("connections", Tolerance(1.25, 3)),
 }
+"""The recovery time is the total time of slow requests, which one late outlier does not change much."""
 
 
 class Burst(NamedTuple):
@@ -57,27 +58,28 @@ CASES = {
 """The closed loops are left out, because they measure throughput, and would starve the other cases of a batch."""
 
 
-def measure_faults(release: Release, names: Sequence[str]) -> Iterator[Round]:
-    """One round of each of these cases."""
+def measure_faults(release: Release, plan: Plan) -> Iterator[Round]:
+    """One round of each of these cases. A repetition has only the suspect clients, which is quicker."""
     versions = {RELEASE: release, DANUBE: CHECKOUT}
-    jobs = [_prepare_job(name, system, version) for name in names for system, version in versions.items()]
+    jobs = [_prepare_job(name, plan[name], system, version) for name in plan for system, version in versions.items()]
     runs = []
     for run in run_jobs(jobs, batch_size=len(versions) * len(os.sched_getaffinity(0))):
         print(f"{run.case}, {run.system}, {run.client}: {_describe(run)}", flush=True)
         runs.append(run)
-    for name in names:
+    for name in plan:
         old, new = ([run for run in runs if (run.case, run.system) == (name, system)] for system in versions)
         figures = ([figure for run in each for figure in _select_figures(run)] for each in (old, new))
         yield Round(name, *figures, has_violation=any(run.is_violation for run in new))
 
 
-def _prepare_job(name: str, system: str, version: Release) -> Job:
+def _prepare_job(name: str, clients: Collection[str], system: str, version: Release) -> Job:
     case = CASES[name]
     if isinstance(case, Burst):
-        command = [sys.executable, BENCH_DIR / "python" / "burst.py", case.client, str(BURST_VALUE_BYTES)]
+        arguments = case.client, find_req_example(version), str(BURST_VALUE_BYTES)
+        command = [sys.executable, BENCH_DIR / "python" / "burst.py", *arguments]
         measure_case, loads = _measure_burst, [LoadProgram(case.client, command, NATIVE_PORT, version.variables)]
     else:
-        measure_case, loads = measure, [prepare_load(client, version) for client in CLIENTS]
+        measure_case, loads = measure, [prepare_load(each, version) for each in CLIENTS if each in (clients or CLIENTS)]
     return Job(measure_case, Setup(system, [version] * NODE_COUNT, loads, REQUESTS_PER_S, WARM_UP_S, DURATION_S), case)
 
 

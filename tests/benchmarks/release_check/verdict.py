@@ -17,8 +17,12 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 ROUNDS = 5
-MAX_FAILED_ROUNDS = 1
-"""A busy machine may spoil one round of a case, for example with an early election."""
+MAX_FAILED_RUNS = 1
+"""A busy machine may spoil one run of a version, for example with an early election. After such a run, the checkout
+must finish all rounds."""
+
+Plan = dict[str, set[str]]
+"""The names of measurements, each with the clients that it must include. None are named for a first round."""
 
 
 class Tolerance(NamedTuple):
@@ -87,15 +91,18 @@ class _History:
         self._measurement = measurement
         self._series: dict[tuple[str, str], dict[str, _Series]] = {}
         """By case and client, and then by name."""
-        self._round_count = self._failed_count = 0
+        self.round_count = 0
+        """The rounds in which both versions had figures."""
+        self._release_failure_count = self._checkout_failure_count = 0
         self._has_violation = False
 
     def add(self, new: Round) -> None:
         self._has_violation |= new.has_violation
-        if not new.checkout or [each[:3] for each in new.release] != [each[:3] for each in new.checkout]:
-            self._failed_count += 1
+        self._release_failure_count += not new.release
+        self._checkout_failure_count += not new.checkout
+        if not (new.release and new.checkout):
             return
-        self._round_count += 1
+        self.round_count += 1
         for old, figure in zip(new.release, new.checkout, strict=True):
             by_name = self._series.setdefault((figure.case, figure.client), {})
             series = by_name.setdefault(figure.name, _Series(figure.name, figure.tolerance))
@@ -104,31 +111,42 @@ class _History:
 
     @property
     def needs_round(self) -> bool:
-        if self._has_violation or self._failed_count > MAX_FAILED_ROUNDS:
+        if self._has_violation or max(self._release_failure_count, self._checkout_failure_count) > MAX_FAILED_RUNS:
             return False
-        is_suspect = any(series.is_worse for by_name in self._series.values() for series in by_name.values())
-        return not self._round_count or (is_suspect and self._round_count < ROUNDS)
+        is_suspect = self.suspect_clients or self._checkout_failure_count
+        return self.round_count < (ROUNDS if is_suspect else 1)
 
-    def judge(self) -> Iterator[Row]:
-        if self._has_violation or self._failed_count > MAX_FAILED_ROUNDS:
-            cause = "VIOLATED a guarantee" if self._has_violation else f"FAILED in {self._failed_count} rounds"
-            yield Row(self._measurement, "", "", cause, has_passed=False)
-            return
-        for (case, client), by_name in self._series.items():
-            worse_names = [name for name, series in by_name.items() if series.is_worse]
-            verdict = f"WORSE: {'; '.join(worse_names)}" if worse_names else "ok"
-            verdict += ", after a failed round" * self._failed_count
-            yield Row(case, client, "; ".join(map(str, by_name.values())), verdict, has_passed=not worse_names)
+    @property
+    def suspect_clients(self) -> set[str]:
+        return {key[1] for key, by_name in self._series.items() if any(each.is_worse for each in by_name.values())}
+
+    def judge(self, *, can_release_run: bool) -> Iterator[Row]:
+        if self._has_violation:
+            yield Row(self._measurement, "", "", "VIOLATED a guarantee", has_passed=False)
+        elif self._checkout_failure_count > MAX_FAILED_RUNS:
+            yield Row(self._measurement, "", "", "FAILED: the checkout did not finish", has_passed=False)
+        elif self._release_failure_count > MAX_FAILED_RUNS:
+            # To finish is better than not to, unless the release cannot be measured at all.
+            has_passed = can_release_run and not self._checkout_failure_count and not self.suspect_clients
+            verdict = f"{'ok' if has_passed else 'FAILED'}: the release did not finish"
+            yield Row(self._measurement, "", "", verdict, has_passed)
+        else:
+            for (case, client), by_name in self._series.items():
+                worse_names = [name for name, series in by_name.items() if series.is_worse]
+                verdict = f"WORSE: {'; '.join(worse_names)}" if worse_names else "ok"
+                verdict += ", after a failed run" * self._checkout_failure_count
+                yield Row(case, client, "; ".join(map(str, by_name.values())), verdict, has_passed=not worse_names)
 
 
-def compare(measurements: Sequence[str], measure: Callable[[Sequence[str]], Iterable[Round]]) -> list[Row]:
-    """Repeat the measurements until each has a verdict. `measure` runs one round of each that it is given."""
+def compare(measurements: Sequence[str], measure: Callable[[Plan], Iterable[Round]]) -> list[Row]:
+    """Repeat the measurements until each has a verdict. `measure` runs one round of each in its plan."""
     histories = {name: _History(name) for name in measurements}
-    while pending := [name for name, history in histories.items() if history.needs_round]:
+    while pending := {name: history.suspect_clients for name, history in histories.items() if history.needs_round}:
         rounds = {each.measurement: each for each in measure(pending)}
         for name in pending:
             histories[name].add(rounds[name])
-    return [row for history in histories.values() for row in history.judge()]
+    can_release_run = any(history.round_count for history in histories.values())
+    return [row for history in histories.values() for row in history.judge(can_release_run=can_release_run)]
 
 
 def _format_number(value: float) -> str:

@@ -5,16 +5,25 @@ from __future__ import annotations
 import functools
 import multiprocessing
 import shutil
+import subprocess
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import pytest
+
+from danube_raft.errors import DanubeRaftError
 from tests.benchmarks.guarantees import GuaranteeViolation
 from tests.benchmarks.results import Run
 from tests.benchmarks.sick_node.measurement import Setup
+from tests.support.host.cgroups import cpu_cgroup
+
+RUN_ERRORS = (AssertionError, OSError, subprocess.SubprocessError, DanubeRaftError, pytest.skip.Exception)
+"""These fail one run, and not the whole benchmark. A harness skips if the machine lacks something, such as cgroups."""
 
 
 class Job(NamedTuple):
@@ -30,8 +39,12 @@ class Job(NamedTuple):
 
 def run_jobs(jobs: Sequence[Job], batch_size: int) -> Iterator[Run]:
     """Yield a run for each client of each job, in their order. A failed run has no figures."""
-    for first in range(0, len(jobs), batch_size):
-        yield from _run_batch(jobs[first : first + batch_size])
+    with ExitStack() as stack:
+        # In cgroup v2, the first job to finish would otherwise disable the CPU controller under the others.
+        with suppress(pytest.skip.Exception):
+            stack.enter_context(cpu_cgroup(1_000))
+        for first in range(0, len(jobs), batch_size):
+            yield from _run_batch(jobs[first : first + batch_size])
 
 
 def _run_batch(batch: Sequence[Job]) -> Iterator[Run]:
@@ -52,7 +65,7 @@ def _run_job(job: Job, barrier: threading.Barrier) -> list[Run]:
     log_dir = Path(tempfile.mkdtemp(prefix=f"{job.case.name}-{setup.system}-", dir=job.logs))
     try:
         runs = job.measure(setup, job.case, log_dir, await_batch)
-    except (GuaranteeViolation, AssertionError) as error:
+    except (GuaranteeViolation, *RUN_ERRORS) as error:
         is_violation = isinstance(error, GuaranteeViolation)
         print(f"{'VIOLATED' if is_violation else 'FAILED'}: {error} (the logs are in {log_dir})", flush=True)
         failed_run = Run(job.case.name, setup.system, {}, len(setup.nodes), is_violation=is_violation)

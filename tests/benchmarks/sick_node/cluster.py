@@ -77,7 +77,7 @@ class Cluster:
         self.network = Network(len(programs), loop, stack, client_count)
         self.disks = [Disk(loop, stack) for _ in self.nodes]
         self.disruption_count = 0
-        """How often a fault has stopped a process or cut a connection."""
+        """How often a fault has stopped a process, or made a client retransmit."""
         self._stack = stack
         self._programs = programs
         self._settings = settings

@@ -103,7 +103,6 @@ from tests.support.compatibility.release import (
     Release,
     ReleaseUnavailableError,
     extract_release,
-    find_source,
 )
 
 RELEASE_ASYNCIO = "release-asyncio"
@@ -254,7 +253,8 @@ def _prepare_setup(system: str, options: argparse.Namespace, release: Release, c
         nodes, clients = [build.build_go_program("server")] * options.nodes, [GO]
     else:
         nodes = [release if node % 2 and system == MIXED else version for node in range(options.nodes)]
-        clients = options.clients or (CLIENTS if isinstance(case, Scenario) else [GO])
+        shipped = [client for client in CLIENTS if client != REQ or build.has_req_example(version)]
+        clients = options.clients or (shipped if isinstance(case, Scenario) else [GO])
     if isinstance(case, Scenario):
         loads, rate = [prepare_load(client, version) for client in clients], RATE
     else:
@@ -275,9 +275,11 @@ def prepare_load(client: str, version: Release) -> LoadProgram:
     if client == GO:
         return LoadProgram(client, [build.build_go_program("sick-node")], ETCD_PORT, {})
     if client == "rust":
-        tree = build.ROOT if version is CHECKOUT else build.extract_rust_client(find_source(version.version).commit)
-        return LoadProgram(client, [build.build_rust_program(tree, "sick-node")], NATIVE_PORT, {})
-    command = [sys.executable, build.BENCH_DIR / "python" / "sick_node.py", client]
+        return LoadProgram(client, [build.build_rust_load(version, "sick-node")], NATIVE_PORT, {})
+    if client == REQ:
+        command = [sys.executable, build.BENCH_DIR / "python" / "req_sick_node.py", build.find_req_example(version)]
+    else:
+        command = [sys.executable, build.BENCH_DIR / "python" / "sick_node.py", client]
     return LoadProgram(client, command, NATIVE_PORT, version.variables)
 
 

@@ -189,7 +189,8 @@ def separate_nodes(at: Injection) -> None:
 def forget_connections(at: Injection) -> None:
     for client in at.clients:
         at.cluster.network.forget_connections(client)
-        at.cluster.disruption_count += at.cluster.network.count_connections(client)
+    at.wait(at.remaining_s)
+    at.cluster.disruption_count += sum(map(at.cluster.network.count_retransmissions, at.clients))
 
 
 def limit_cpu(at: Injection) -> None:

@@ -54,6 +54,7 @@ def compute_figures(log: ClientLog, start: float, end: float, sent_count: int) -
         "failed_percent": 100 * sum(each.outcome != OK for each in operations) / len(operations),
         "write_gap_s": max(later - earlier for earlier, later in itertools.pairwise(write_times)),
         "normal_after_s": _find_recovery_time(operations, end) - start,
+        "slow_s": (end - start) * sum(_latency_ms(each) >= MAX_NORMAL_P99_MS for each in operations) / len(operations),
         "watch_lag_s": max([0.0, *watch_lags]),
         "lost_leases": log.lost_lease_count,
         "resent_percent": max(0.0, 100 * (sent_count / len(log.operations) - 1)),

@@ -138,10 +138,11 @@ class Network:
 
     def count_connections(self, host: int) -> int:
         """How many TCP connections a host has tried to open."""
-        with self.on_host(host):
-            lines = Path("/proc/thread-self/net/snmp").read_text().splitlines()
-        names, values = (line.split() for line in lines if line.startswith("Tcp:"))
-        return int(values[names.index("ActiveOpens")])
+        return self._read_tcp_counter(host, "ActiveOpens")
+
+    def count_retransmissions(self, host: int) -> int:
+        """How many TCP segments a host has sent again."""
+        return self._read_tcp_counter(host, "RetransSegs")
 
     def repair(self) -> None:
         """End all impairments. Forgotten connections stay forgotten."""
@@ -168,6 +169,12 @@ class Network:
         with self.on_host(node):
             queues = json.loads(_run_tc("qdisc show dev uplink"))
         return next(queue["bytes"] for queue in queues if queue["kind"] == "tbf")
+
+    def _read_tcp_counter(self, host: int, name: str) -> int:
+        with self.on_host(host):
+            lines = Path("/proc/thread-self/net/snmp").read_text().splitlines()
+        names, values = (line.split() for line in lines if line.startswith("Tcp:"))
+        return int(values[names.index(name)])
 
     def _open(self, path: str, flags: int) -> int:
         descriptor = os.open(path, flags)
