@@ -144,6 +144,7 @@ def _start_fork_server(copy_dir):
         "PYTHONPATH": str(copy_dir),
         "PYTHONHASHSEED": "1",
         "SKIP_SHRINKING": "1",
+        "CI": "",  # A copy has no git history, so the tests of releases skip. That must not count as a failure.
     }
     return subprocess.Popen(
         [sys.executable, "-m", "tests.mutants.fork_server"],
