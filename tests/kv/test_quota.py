@@ -103,7 +103,7 @@ def recount_used_bytes(machine):
     return sum(32 + len(key) + len(value or b"") for key, value, *_ in versions) + 24 * len(machine.leases)
 
 
-@pytest.mark.parametrize("seed", series(3, long=100))
+@pytest.mark.parametrize("seed", series([0, 1, 2, 1798813300], long=100))
 def test_quota_counts_less_than_the_items_of_etcd(tmp_path, seed):
     rng, store = random.Random(seed), Driver()
     for serial in range(1, 150):
@@ -112,7 +112,7 @@ def test_quota_counts_less_than_the_items_of_etcd(tmp_path, seed):
             ("put", key, bytes(rng.choice((0, 0, 1, 200))), True),
             ("delete", key),
             ("lease_grant", 1_000),
-            ("compact", rng.randint(machine.history.compaction_revision, machine.revision)),
+            ("compact", rng.randint(machine.history.compaction_revision, machine.revision) or 1),
         )
         store.result(*rng.choices(operations, (8, 4, 1, 1))[0], client_id=1, serial=serial)
         assert machine.quota_used_bytes == recount_used_bytes(machine) <= machine.state_bytes
