@@ -1,4 +1,4 @@
-"""Replays the seeds that have failed in `scripts/simulate`. Add every seed that fails, together with its fix.
+"""Replays the seeds that have failed in `scripts/simulate`. Add every seed that fails.
 
 A seed keeps its settings and planned faults only while the simulator draws them in the same way, and any change to the
 product can shift its events. A bug in the product therefore needs a dedicated test too. Seeds with assertions of their
@@ -30,7 +30,14 @@ OLDER_SEEDS = (
     *map(Options, (1798094428, 1798225393, 1798264602)),
 )
 """These failed before the simulator had all of its workloads and faults, so they may no longer reach their cause."""
-PROMISE_SEEDS = (("overloaded", 10), ("overloaded", 12), ("disturbed", 32), ("disturbed", 40))
+PROMISE_SEEDS = (
+    ("overloaded", 10),
+    ("overloaded", 12),
+    ("disturbed", 32),
+    ("disturbed", 40),
+    ("stalemate", 1798813300),
+    ("three", 443888506),
+)
 """Seed 12 of `disturbed` is in the short series of `test_promise.py`."""
 
 
