@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.support.suite.seed_users import ROOT
-from tests.support.suite.seeds import COSTLY_FILES
+from tests.support.suite.seeds import COSTLY_FILES, LARGE_DATA_TESTS
 
 TESTS = """
 import pytest
@@ -64,3 +64,9 @@ def test_sample_has_new_cases_of_every_changed_test(tmp_path):
 
 def test_costly_files_exist():
     assert [path for path in COSTLY_FILES if not (ROOT / path).exists()] == []
+
+
+@pytest.mark.parametrize("test", LARGE_DATA_TESTS)
+def test_large_data_test_exists(test):
+    path, name = test.split("::")
+    assert f"def {name}(" in (ROOT / path).read_text()

@@ -20,11 +20,18 @@ from tests.support.suite.seed_users import find_seed_users
 LONG_TIMEOUT_S = 3_600
 COSTLY_FILES = (
     "tests/client/sync/test_interrupts.py",
-    "tests/etcd/api/test_read_bursts.py",
     "tests/kubernetes/test_chart_lifecycle.py",
     "tests/process/test_full_memory.py",
 )
-"""A sample has one case of each of these files, because a case of each function would exceed its 15 minutes."""
+"""A sample has one case of each of these files, because a case of each function would take too long."""
+LARGE_DATA_TESTS = (
+    "tests/cli/commands/test_archives.py::test_snapshot_of_17_gib_is_extracted",
+    "tests/cli/etcd_command/test_generated_swaps.py::test_known_setups_keep_their_outcomes",
+    "tests/etcd/api/test_largest_requests.py::test_largest_value_and_revision_pass_every_path",
+    "tests/etcd/api/test_read_bursts.py::test_store_of_285_mb",
+    "tests/etcd/swap/test_full_etcd.py::test_150000_small_keys_fit_32_mib_as_in_etcd",
+)
+"""Each of these has fixed inputs, and takes minutes. A sample has one of them."""
 
 _requested = []
 """The numbers in `--seeds`: none, the first seed, or the first seed and the end."""
@@ -109,6 +116,8 @@ def _differs_from_short_series(item):
 def _name_family(item):
     """A sample has one test of each family."""
     nightly = item.get_closest_marker("nightly")
+    if item.nodeid.startswith(LARGE_DATA_TESTS):
+        return LARGE_DATA_TESTS
     if item.nodeid.startswith(COSTLY_FILES):
         return item.path
     if nightly and nightly.kwargs.get("pinned"):
