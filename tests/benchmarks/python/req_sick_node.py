@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
+import zmq
+
 from danube_raft.errors import DanubeRaftError, Uncertain
 
 example = SimpleNamespace(**runpy.run_path(sys.argv[1]))
@@ -19,7 +21,9 @@ example = SimpleNamespace(**runpy.run_path(sys.argv[1]))
 shared = SimpleNamespace(**runpy.run_path(str(Path(__file__).with_name("sick_node.py"))))
 
 MAX_REQ_CLIENTS = 64
-"""An abandoned call goes on for 30 s, and a ZeroMQ context has only 1,023 sockets."""
+"""An abandoned call goes on for 30 s, so without a limit the clients would pile up."""
+MAX_SOCKETS = 16_384
+"""On a busy machine, closed sockets that ZeroMQ has not reaped yet would exhaust its default of 1,023."""
 VALUE, MOD_REVISION = 1, 3
 """The fields of a record on the wire."""
 
@@ -109,5 +113,6 @@ class ReqLoad:
 
 
 if __name__ == "__main__":
+    zmq.Context.instance().set(zmq.MAX_SOCKETS, MAX_SOCKETS)
     with shared.exit_on_error():
         ReqLoad(shared.Load(*sys.argv[2:])).run()
