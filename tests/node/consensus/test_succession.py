@@ -30,6 +30,18 @@ def test_leader_transfers_after_repeated_pauses_but_not_after_one(pause_ms):
     assert peer.TimeoutNow(peer.SLOW_CPU) in transfers
 
 
+def test_paused_leader_does_not_take_its_pending_write_for_a_stalled_disk():
+    """A transfer for a stalled disk waits until the target has the log, which a bad link may prevent."""
+    peers, transfers = lead(), []
+    peers.node.is_disk_stalled = True
+    peers.node.receive(KV, local.Propose(1, b"batch"))
+    for _ in range(8):
+        peers.node.now += 1_050
+        peers.node.tick()
+        transfers.append(peers.run(100))
+    assert next(filter(None, transfers)) == peer.TimeoutNow(peer.SLOW_CPU)
+
+
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("conditions", [{"between_ms": 100}, {"disk_ms": 400}, {"bytes_per_ms": 20_000}], ids=str)
 def test_leader_stays_unless_a_transfer_clearly_helps(conditions, release):

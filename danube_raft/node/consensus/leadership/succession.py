@@ -206,19 +206,21 @@ class Succession(Collaborator):
         link_ms, match_indexes = ranking.leader_link_ms, core.leadership.match_indexes
         successor_ids = list(filter(ranking.commits_faster, ranking.better_ids))
         are_links_fast = commit_latency_ms(core.configuration, link_ms, {}) <= MIN_GAIN_MS
-        if _log_stall_ms(core, now):
+        running_ms = now - self._pinger.last_pause_at(now)
+        # A pause of the whole node looks like a stalled disk, until the log-writer has run again.
+        if _log_stall_ms(core, now) and running_ms > self._pinger.urgent_interval_ms:
             cause = peer.STALLED_DISK
         elif not successor_ids or (are_links_fast and not ranking.measured_commit_ms):
             cause = peer.UNREACHED_VOTER
         else:
-            cause = peer.SLOW_CPU if now - self._pinger.paused_at < self._confirmation_ms else peer.SLOW_NETWORK
+            cause = peer.SLOW_CPU if running_ms < self._confirmation_ms else peer.SLOW_NETWORK
         successor_ids = successor_ids or ranking.better_ids * (not core.membership.is_changing)
         successor_ids.sort(key=lambda voter: (ranking.count_served_voters(voter), match_indexes[voter]), reverse=True)
         for successor_id in successor_ids:
             if core.transfer_leadership(successor_id, now, cause) is None:
                 self._log_transfer(ranking, successor_id, cause)
                 return
-        if cause == peer.STALLED_DISK:
+        if _log_stall_ms(core, now):
             core.step_down(now)
 
     def _log_transfer(self, ranking: LeaderRanking, successor_id: int, cause: str) -> None:
