@@ -10,8 +10,6 @@ election. A disk stays stalled until it has completed a write in time.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from danube_raft.config import NEVER, Config
 from danube_raft.config.thresholds import MIN_DISK_LATENCY_RATIO
 from danube_raft.raft.writes import LogWrites
@@ -28,6 +26,8 @@ class Disk:
         self._last_probe = (0, 0)
         """Like `LogWrites.last_write`."""
         self._peer_latency_ms: int | None = None
+        self.quorum_latency_ms = 0
+        """The latency of the slowest other disk that a quorum with this node needs."""
 
     def start_probe(self, now: int) -> None:
         self._probe_sent_at = now
@@ -35,9 +35,10 @@ class Disk:
     def finish_probe(self, now: int) -> None:
         self._last_probe, self._probe_sent_at = (now, now - self._probe_sent_at), NEVER
 
-    def record_peer_latencies(self, latencies_ms: Iterable[int]) -> None:
+    def record_peer_latencies(self, latencies_ms: list[int], voter_count: int) -> None:
         """Record the `last_latency_ms` of the other voters."""
         self._peer_latency_ms = min(latencies_ms, default=None)
+        self.quorum_latency_ms = max(sorted(latencies_ms)[: voter_count // 2], default=0)
 
     @property
     def last_latency_ms(self) -> int:

@@ -159,7 +159,7 @@ class SnapshotUnusable(NamedTuple):
 class Committed(NamedTuple):
     """Committed entries in index order, with no-ops and configurations. Sent at monotonic `at_ms` (0: unknown).
 
-    `disk_latency_ms` is the duration of this node's last log write.
+    `disk_latency_ms` is the duration of the last log write on this node, or on a slower one that the quorum needs.
     """
 
     entries: tuple[Entry, ...]

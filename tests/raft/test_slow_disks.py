@@ -2,6 +2,8 @@
 
 import pytest
 
+from danube_raft.config import Config
+from danube_raft.raft.disk import Disk
 from danube_raft.wire import peer
 from danube_raft.wire.entry import KIND_BATCH, NO_ORIGIN, Entry
 
@@ -166,3 +168,13 @@ def test_voter_with_more_entries_replaces_the_target_of_a_slow_leader():
     cluster.process_output(cluster.world.nodes[1])
     cluster.run(300)
     assert cluster.leaders == {2: 1, 4: 3}
+
+
+@pytest.mark.parametrize(
+    ("latencies_ms", "voter_count", "expected_ms"),
+    [([900, 2], 3, 2), ([900], 3, 900), ([900, 2, 700], 5, 700), ([], 1, 0)],
+)
+def test_quorum_latency_counts_only_the_disks_that_a_quorum_needs(latencies_ms, voter_count, expected_ms):
+    disk = Disk(Config(), writes=None)
+    disk.record_peer_latencies(latencies_ms, voter_count)
+    assert disk.quorum_latency_ms == expected_ms

@@ -131,7 +131,7 @@ class Pinger(Collaborator):
             self._older_releases.send_ping(core, node_id, ping, self.build_reply, now)
         self._is_urgent = False
         latencies_ms = [reply.disk_latency_ms for reply in self._spare_voters.recent_replies(now).values()]
-        core.disk.record_peer_latencies([each for each in latencies_ms if each >= 0])
+        core.disk.record_peer_latencies([each for each in latencies_ms if each >= 0], len(core.configuration.voters))
         self._track_unresponsive_voters(core, now)
 
     def _pinged_ids(self, core: Core) -> list[int]:
