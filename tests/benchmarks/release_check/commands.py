@@ -137,6 +137,9 @@ def _create_node(version: Release, directory: Path) -> RealNode:
 
 def measure_commands(versions: Sequence[Release], directory: Path) -> list[list[Figure]]:
     """Measure the commands of each version against a node of that version. Raises AssertionError if that fails."""
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        # Under nohup, the jobs would inherit that, and could not trap the signal. They inherit no handler.
+        signal.signal(signal.SIGHUP, lambda *_: None)
     with ExitStack() as stack:
         nodes = [stack.enter_context(_create_node(each, directory / str(index))) for index, each in enumerate(versions)]
         cpu_ms = {node: dict.fromkeys(COMMANDS, math.inf) for node in nodes}
