@@ -391,7 +391,9 @@ class Consensus(Handler):
     def _deliver_committed_entries(self, core: Core, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
         state = self._state
-        state.kv_outbox.append(local.Committed(entries, now, max(core.disk.last_latency_ms, core.disk.quorum_latency_ms)))
+        state.kv_outbox.append(
+            local.Committed(entries, now, max(core.disk.last_latency_ms, core.disk.quorum_latency_ms))
+        )
         node_id = state.identity.node_id
         if own_origins := [entry.origin for entry in entries if entry.origin[ORIGIN_NODE_ID] == node_id]:
             _, boot_epoch, seq = own_origins[-1]

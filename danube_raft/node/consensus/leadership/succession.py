@@ -104,7 +104,7 @@ class Succession(Collaborator):
         # The core may have changed its role since the last output.
         if self._leadership is None or core.role != "leader" or core.leadership.transfer_target:
             return
-        if core.leadership.recent_transfer_cause == peer.STALLED_DISK and core.disk.is_frozen(now):
+        if core.leadership.recent_transfer_cause in (peer.STALLED_DISK, peer.SLOW_CPU) and core.disk.is_frozen(now):
             # The transfer has failed, which it does if its target needs anything from this disk.
             core.step_down(now)
         elif core.low_space and now >= self._next_low_space_transfer_at and core.transfer_leadership(0, now) is None:
