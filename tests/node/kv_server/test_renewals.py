@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from danube_raft.node.kv_server.data.renewals import MAX_DELAY_MS
+from danube_raft.node.kv_server.data import renewals
+from danube_raft.node.kv_server.data.renewals import MAX_DELAY_MS, MAX_REQ_DELAY_MS
 from danube_raft.wire import local
 from danube_raft.wire.codec import unpack
 from tests.support.stepped.stepped_kv import NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch
@@ -24,8 +25,8 @@ def commit_proposals(node):
     return commands
 
 
-def renew(node, client, lease=None, **header):
-    node.send_and_run("lease_keep_alive", 1, (lease or client,), envelope=(b"%d" % client, b""), **header)
+def renew(node, client, lease=None, delimiter=(), **header):
+    node.send_and_run("lease_keep_alive", 1, (lease or client,), envelope=(b"%d" % client, *delimiter), **header)
 
 
 @pytest.fixture
@@ -54,6 +55,16 @@ def test_idle_clients_share_entries_with_bounded_delay(node, seed):
     assert node.machine.applied_index - first_index == len(CLIENTS) // MAX_DELAY_MS
     for lease in node.machine.leases.all():
         assert 0 <= lease.deadline_ms - lease.ttl_ms - sent_at[lease.id] <= MAX_DELAY_MS
+
+
+@pytest.mark.parametrize(("delimiter", "delay_ms"), [((), MAX_DELAY_MS), ((b"",), MAX_REQ_DELAY_MS)])
+def test_only_req_clients_wait_longer_in_a_large_fleet(node, monkeypatch, delimiter, delay_ms):
+    monkeypatch.setattr(renewals, "SENDERS_PER_DELAY_MS", 1)
+    renew(node, 1, delimiter=delimiter, timeout_ms=1_000)
+    node.advance(delay_ms - 1)
+    assert not commit_proposals(node)
+    node.advance(1)
+    assert commit_proposals(node)
 
 
 def test_closed_loop_over_many_leases_waits_only_once(node):
