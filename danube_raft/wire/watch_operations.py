@@ -174,12 +174,18 @@ class WatchPollResult(NamedTuple):
     events: Sequence[WireEvent]
     after_revision: int
     has_more: bool
+    is_current: bool = False
+    """Whether the node was up to date at some time after the request arrived. Only a linearizable poll gets this
+    field and the next."""
+    spread_ms: int = 0
+    """The time over which the clients of this node should spread their reconnects."""
 
 
 class WatchPollOp(Operation[WatchPollResult], name="watch_poll", kind=WATCH):
     """Wait for events without a stream.
 
-    Result: events, after_revision for the next request, whether more events are pending.
+    Result: events, after_revision for the next request, whether more events are pending, and if the poll is
+    linearizable, is_current and spread_ms.
     """
 
     prefixes: PrefixesArg

@@ -62,6 +62,7 @@ from danube_raft.node.kv_server.cluster.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.cluster.members import MemberService
 from danube_raft.node.kv_server.cluster.quota import QuotaService
 from danube_raft.node.kv_server.data.locks import LockService
+from danube_raft.node.kv_server.data.long_polls import LongPollService
 from danube_raft.node.kv_server.data.reads import ReadQueue, ReadService
 from danube_raft.node.kv_server.data.watches import WatchService
 from danube_raft.node.kv_server.data.writes import WriteService
@@ -153,16 +154,17 @@ class KvServer(Handler):
         )
         self.access = Access(replica, boot.keys)
         self._request_log = RequestLog(replica, self.access)
-        self.watches = WatchService(replica, read_queue, self.access, self._memory.spare_bytes, host)
+        self.watches = WatchService(replica, self.access, host)
         self.writes = WriteService(replica, self.access, read_queue)
         catch_up, self._shutdown = CatchUp(replica), Shutdown(replica)
         self.admission = Admission(replica, self.access, self._memory, self.writes.batches, catch_up, self._shutdown)
         self.deletes = DeletePacer(replica, self.writes, self._request_log)
         self._housekeeping = Housekeeping(replica, self.writes, self._memory)
         self.reads = ReadService(replica, read_queue)
+        self._polls = LongPollService(replica, read_queue, self.reads, self.watches, self._memory.spare_bytes)
         self._dropped_replies = DroppedReplies(replica, self._is_stream)
         self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
-        self._usage_service = UsageService(replica, read_queue, self.access, self.watches, host)
+        self._usage_service = UsageService(replica, read_queue, self.access, self.watches, self._polls, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
         level_confirmation = LevelConfirmation(replica, self.writes)
         self._services: tuple[Service, ...] = (
@@ -182,6 +184,7 @@ class KvServer(Handler):
             self.snapshots,
             memory_snapshot,
             self.watches,
+            self._polls,
             read_queue,
             self._dropped_replies,
             LeadershipService(replica),
@@ -356,7 +359,8 @@ class KvServer(Handler):
                     timeout_ms = MAX_REQUEST_DURATION_MS
                 deadline = now + timeout_ms
                 request = new_tuple(
-                    ClientRequest, (fields, envelope, size, deadline, key, socket_fd, now, None, sender, host, None)
+                    ClientRequest,
+                    (fields, envelope, size, deadline, key, socket_fd, now, None, sender, host, None, False),
                 )
                 self._serve(request, now)
         if undecodable:

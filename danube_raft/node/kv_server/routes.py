@@ -30,6 +30,7 @@ from danube_raft.node.kv_server.cluster.quota import QuotaService
 from danube_raft.node.kv_server.data.audit_queries import AuditQueries
 from danube_raft.node.kv_server.data.lease_confirmation import LeaseConfirmation
 from danube_raft.node.kv_server.data.locks import LockService
+from danube_raft.node.kv_server.data.long_polls import LongPollService
 from danube_raft.node.kv_server.data.reads import QueryHandler, ReadQueue, ReadService
 from danube_raft.node.kv_server.data.user_queries import UserQueries
 from danube_raft.node.kv_server.data.watches import WatchService
@@ -77,6 +78,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
     locks = find(LockService)
     member_reports = find(MemberReportService)
     members = find(MemberService)
+    polls = find(LongPollService)
     quota = find(QuotaService)
     reads = find(ReadService)
     snapshots = find(SnapshotService)
@@ -124,7 +126,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("watch", _parse(WatchOp, watches.open_watch)),
         Route("watch_key", _parse(WatchKeyOp, watches.open_watch)),
         Route("watch_range", _parse(WatchRangeOp, watches.open_watch)),
-        Route("watch_poll", _parse(WatchPollOp, watches.serve_poll)),
+        Route("watch_poll", _parse(WatchPollOp, polls.serve_poll)),
         Route("watch_credit", _parse(WatchCreditOp, watches.add_flow_control_credit)),
         Route("watch_cancel", _parse(WatchCancelOp, watches.cancel)),
         Route("watch_progress", _parse(WatchProgressOp, watches.serve_progress_request)),

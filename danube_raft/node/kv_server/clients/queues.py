@@ -60,6 +60,8 @@ class QueueLimit:
 
     def check(self, request: ClientRequest, reserve: bool = True) -> None:
         """Raise Overloaded unless the request may be queued. `reserve` means that the caller queues it immediately."""
+        if request.is_exempt:
+            return
         pending_count, total_bytes = 0, request.size
         for queue in self.queues:
             pending_count += queue.waiting_commands
@@ -86,8 +88,9 @@ class QueueLimit:
 
     @staticmethod
     def _add_to_owner_usage(usage_by_owner: dict[str | bytes, tuple[int, int]], request: ClientRequest) -> None:
-        count, size = usage_by_owner.get(request.owner, (0, 0))
-        usage_by_owner[request.owner] = (count + 1, size + request.size)
+        if not request.is_exempt:
+            count, size = usage_by_owner.get(request.owner, (0, 0))
+            usage_by_owner[request.owner] = (count + 1, size + request.size)
 
     def reserve(self, request: ClientRequest) -> None:
         """Account for a request that enters a queue without a reservation from `check`."""
@@ -96,7 +99,7 @@ class QueueLimit:
 
     def release(self, request: ClientRequest) -> None:
         """Account for a request that has left its queue."""
-        if self.usage_by_owner is None:
+        if self.usage_by_owner is None or request.is_exempt:
             return
         count, size = self.usage_by_owner.pop(request.owner)
         if count > 1:
@@ -137,8 +140,9 @@ class PendingRequests(Generic[K]):
     def add(self, key: K, request: ClientRequest) -> None:
         """Add a request. Raises Overloaded."""
         self._limit.check(request)
-        self.waiting_commands += 1
-        self.waiting_bytes += request.size
+        if not request.is_exempt:
+            self.waiting_commands += 1
+            self.waiting_bytes += request.size
         self._last_waiter_id += 1
         self._requests[self._last_waiter_id] = (key, request)
         if len(self._deadline_heap) > 2 * len(self._requests) + DEADLINE_HEAP_REBUILD_MARGIN:
@@ -154,8 +158,9 @@ class PendingRequests(Generic[K]):
 
     def _pop(self, waiter_id: int) -> tuple[K, ClientRequest]:
         key, request = self._requests.pop(waiter_id)
-        self.waiting_commands -= 1
-        self.waiting_bytes -= request.size
+        if not request.is_exempt:
+            self.waiting_commands -= 1
+            self.waiting_bytes -= request.size
         self._limit.release(request)
         return key, request
 

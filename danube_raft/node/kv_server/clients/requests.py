@@ -63,6 +63,8 @@ class ClientRequest(NamedTuple):
     """The host of the connection, as in `FromClient`."""
     logged_sender: Sender | None = None
     """Set only if the outcome is to be logged (`request_log.py`)."""
+    is_exempt: bool = False
+    """Whether it counts towards no `QueueLimit`, because another limit bounds it (`long_polls.py`)."""
 
     def parse(self, operation_type: type[OperationT]) -> OperationT:
         """Return the named arguments of a request whose operation is known."""

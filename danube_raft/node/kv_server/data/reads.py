@@ -163,8 +163,9 @@ class ReadQueue(Service):
         )
         self._requests_by_user[user].push(connection, (request, read_handler), first_cost)
         self._users.push(user, user, first_cost)
-        self.waiting_commands += 1
-        self.waiting_bytes += request.size
+        if not request.is_exempt:
+            self.waiting_commands += 1
+            self.waiting_bytes += request.size
         self.limit.reserve(request)
         self.wake()
 
@@ -177,7 +178,7 @@ class ReadQueue(Service):
             self._closed_connections.clear()
 
     def connection_closed(self, identity: bytes) -> None:
-        """Drop the queued requests of a closed connection."""
+        """Drop the queued requests of a closed connection, except exempt ones, which their handler counts."""
         if self._requests_by_user:
             self._closed_connections.add(identity)
 
@@ -185,11 +186,12 @@ class ReadQueue(Service):
         user = self._users.pop()
         requests = self._requests_by_user[user]
         request, read_handler = requests.pop()
-        self.waiting_commands -= 1
-        self.waiting_bytes -= request.size
+        if not request.is_exempt:
+            self.waiting_commands -= 1
+            self.waiting_bytes -= request.size
         self.limit.release(request)
         work_units_before, bytes_before = self._work_budget_left, self._response_budget_bytes
-        if request.envelope[0] not in self._closed_connections:
+        if request.is_exempt or request.envelope[0] not in self._closed_connections:
             try:
                 read_handler(request, now)
             except DanubeRaftError as error:
@@ -256,6 +258,14 @@ class ReadService(Service):
     def open_heartbeat_stream(self, request: ClientRequest, now: int) -> None:
         self.heartbeats.open_stream(request, now)
         self.wake(self.heartbeats.next_round_at)
+
+    def run_rounds_until(self, until: int, now: int) -> None:
+        """Keep `heartbeats.confirmed_at` up to date until this time, even without a stream."""
+        heartbeats = self.heartbeats
+        heartbeats.needed_until = max(heartbeats.needed_until, until)
+        if heartbeats.next_round_at == NEVER:
+            heartbeats.next_round_at = now
+            self.wake()
 
     # ---------------------------------------------------------------- rounds
 

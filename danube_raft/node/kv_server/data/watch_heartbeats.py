@@ -40,6 +40,10 @@ class WatchHeartbeats:
 
     def __init__(self, replica: Replica) -> None:
         self.next_round_at = NEVER
+        self.needed_until = 0
+        """Until this time, the rounds also run for the polls of `long_polls.py`."""
+        self.confirmed_at = -NEVER
+        """The start of the newest round that has been confirmed and applied."""
         self.round_id = 0
         """The oldest round that heartbeats wait for, or 0."""
         self._rounds: deque[tuple[int, int]] = deque(maxlen=MAX_INTERVAL_SLOTS)
@@ -81,10 +85,12 @@ class WatchHeartbeats:
         while self._slot_by_connection:
             identity, slot = next(iter(self._slot_by_connection.items()))
             if now < self._requests_by_slot[slot][identity].arrived_at + HEARTBEAT_STREAM_MS:
-                self._rounds.append((round_id, now))
-                self.round_id, self.next_round_at = self._rounds[0][0], now + HEARTBEAT_INTERVAL_MS
-                return True
+                break
             self.connection_closed(identity)
+        if self._slot_by_connection or now < self.needed_until:
+            self._rounds.append((round_id, now))
+            self.round_id, self.next_round_at = self._rounds[0][0], now + HEARTBEAT_INTERVAL_MS
+            return True
         self._rounds.clear()
         self.round_id, self.next_round_at = 0, NEVER
         return False
@@ -94,6 +100,7 @@ class WatchHeartbeats:
         while 0 < self.round_id <= applied_round_id:
             _, started_at = self._rounds.popleft()
             self.round_id = self._rounds[0][0] if self._rounds else 0
+        self.confirmed_at = started_at
         due_slots = [slot for slot in self._requests_by_slot if slot <= started_at // HEARTBEAT_INTERVAL_MS]
         for request in [request for slot in due_slots for request in self._requests_by_slot.pop(slot).values()]:
             interval_ms = _select_interval_ms(request, len(self._slot_by_connection))

@@ -1,4 +1,4 @@
-"""Delivers watch events: as streamed frames to DEALER clients, and through long polls to REQ clients.
+"""Delivers watch events as streamed frames to DEALER clients. REQ clients use `long_polls.py`.
 
 A watch is identified by the connection and request ID that opened it. Its first frame is a progress mark, which
 confirms the watch and identifies its first revision. Event frames follow as the client's credit allows, with periodic
@@ -24,28 +24,24 @@ missed events from the history.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from dataclasses import dataclass
-from functools import partial
 from typing import cast
 
 from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
-from danube_raft.kv.events import EventOptions, Selection, check_events_retained, compacted_error, event_bytes, poll
+from danube_raft.kv.event_index import EventIndex
+from danube_raft.kv.events import EventOptions, check_events_retained, compacted_error
 from danube_raft.kv.watches import Watches
 from danube_raft.node.condition import Ability
 from danube_raft.node.handler import INTERNAL_IDENTITY_PREFIX, Envelope
 from danube_raft.node.kv_server.clients.access import Access
-from danube_raft.node.kv_server.clients.queues import QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import RequestOrigin
-from danube_raft.node.kv_server.data.key_waiters import KeyWaiters
-from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import UNIX_PEER, Host
 from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
 from danube_raft.wire.declarations import EmptyResult
-from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.permissions import shared_prefix
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.watch_operations import (
@@ -55,7 +51,6 @@ from danube_raft.wire.watch_operations import (
     WatchCreditOp,
     WatchKeyOp,
     WatchPollOp,
-    WatchPollResult,
     WatchPositionsOp,
     WatchPositionsResult,
     WatchProgressOp,
@@ -82,7 +77,7 @@ def _connection_id(key: WatchKey) -> bytes:
     return envelope[0]
 
 
-def _select_events(op: OpenWatchOp | WatchPollOp) -> tuple[Prefixes, EventOptions]:
+def select_events(op: OpenWatchOp | WatchPollOp) -> tuple[Prefixes, EventOptions]:
     """Return the prefixes and options that select the events of a watch or poll."""
     options = EventOptions(prev=op.prev, keys_only=op.keys_only, puts=op.puts, deletes=op.deletes, latest=op.latest)
     if isinstance(op, WatchKeyOp):
@@ -112,13 +107,9 @@ class _OpenWatch:
 class WatchService(Service):
     """All watches on the client port of a node."""
 
-    def __init__(
-        self, replica: Replica, read_queue: ReadQueue, access: Access, spare_bytes: Callable[[], int], host: Host
-    ) -> None:
+    def __init__(self, replica: Replica, access: Access, host: Host) -> None:
         self._replica = replica
-        self._read_queue = read_queue
         self._access = access
-        self._spare_bytes = spare_bytes
         self._host = host
         self._config = replica.config
         self._replies = replica.replies
@@ -133,10 +124,6 @@ class WatchService(Service):
         """Requests of this iteration. They are served after its frames, when most watches have caught up."""
         self._watches_notified_of_overflow: list[WatchKey] = []
         self._notify_overflow_at = NEVER
-        self._pending_long_polls: KeyWaiters[int] = KeyWaiters(
-            QueueLimit(replica.config, "{} watch polls are already pending; retry shortly")
-        )
-        """Pending polls, each with the revision after which it waits for an event."""
         self._opened_watch_count = 0
         self._delivered_revision = 0
         self._last_seen_users_change_count = 0
@@ -158,8 +145,6 @@ class WatchService(Service):
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         """Send the withheld progress marks if there is a leader, or close watches if the node is blocked."""
-        if not self._replica.condition.can_read:
-            self._retry_all_polls()
         for key, watch in list(self._open_watches.items()):
             if watch.is_progress_notify_deferred or (watch.needs_leader and not self._replica.condition.can_read):
                 self._send_progress_notification(key, watch)
@@ -170,8 +155,13 @@ class WatchService(Service):
 
     @property
     def count(self) -> int:
-        """Number of open watches and pending polls."""
-        return len(self._open_watches) + len(self._pending_long_polls)
+        """Number of open watches."""
+        return len(self._open_watches)
+
+    @property
+    def index(self) -> EventIndex:
+        """The index of past events, which polls share."""
+        return self._watches.index
 
     def find_origin(self, envelope: Envelope, request_id: int) -> RequestOrigin | None:
         """Return the request that opened a watch, or None if there is no such watch."""
@@ -179,14 +169,14 @@ class WatchService(Service):
         return None if watch is None else watch.request.origin
 
     def requests(self) -> list[ClientRequest]:
-        """Return the requests of all open watches and pending polls."""
-        return [watch.request for watch in self._open_watches.values()] + self._pending_long_polls.waiters()
+        """Return the requests of all open watches."""
+        return [watch.request for watch in self._open_watches.values()]
 
     # ---------------------------------------------------------------- requests
 
     def open_watch(self, op: OpenWatchOp, request: ClientRequest, now: int) -> None:
         self._access.check_token_of_new_watch(request)
-        prefixes, event_options = _select_events(op)
+        prefixes, event_options = select_events(op)
         from_revision = op.from_revision
         connection = request.envelope[0]
         key = (request.envelope, request.fields[REQUEST_ID])
@@ -300,48 +290,10 @@ class WatchService(Service):
                 NEVER,
             )
 
-    # ---------------------------------------------------------------- long polls
-
-    def serve_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
-        request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS))
-        self._read_queue.serve(request, partial(self._complete_or_park_long_poll, op.after_revision), now)
-
-    def _complete_or_park_long_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
-        """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
-        if not self._replica.condition.can_read and request.fields[CONSISTENCY] != STALE:
-            raise self._replica.condition.error(Ability.READ)
-        event_filter = Selection(*_select_events(request.parse(WatchPollOp)))
-        events, after_revision, has_more, read_budget_cost = poll(
-            self._watches.index, event_filter, after_revision, self._config.watch_frame_max_bytes, self._spare_bytes
-        )
-        self._read_queue.spend_budget(read_budget_cost, sum(map(event_bytes, events)))
-        if events or has_more or now >= request.deadline:
-            self._replica.respond(request, WatchPollResult(events, after_revision, has_more))
-            return
-        self._replica.authorize(request)
-        self._pending_long_polls.wait(after_revision, request, event_filter.prefixes, self._revision)
-        self.subscribe_to_applied_entries()
-        self.wake(request.deadline)
-
-    def _update_polls(self, now: int) -> None:
-        """Retry the polls whose keys have changed, and complete those that have reached their deadline."""
-        scanned_revision = self._pending_long_polls.scanned_revision
-        self._retry_polls(
-            self._pending_long_polls.pop_waiters_of_changed_keys(self._replica.machine.history), scanned_revision
-        )
-        self._retry_polls(self._pending_long_polls.pop_overdue(now), self._pending_long_polls.scanned_revision)
-
-    def _retry_polls(self, polls: list[tuple[int, ClientRequest]], scanned_revision: int) -> None:
-        """Queue polls that have no events up to the revision `scanned_revision`."""
-        for after_revision, request in polls:
-            self._read_queue.add(
-                request, partial(self._complete_or_park_long_poll, max(after_revision, scanned_revision))
-            )
-
     # ---------------------------------------------------------------- sending
 
     def tick(self, now: int) -> None:
-        """Send new events as credit allows, complete polls, and send progress marks."""
+        """Send new events as credit allows, and send progress marks."""
         self._deliver_events(now)
         self._respond_with_watch_revisions()
         if not self._open_watches:
@@ -349,11 +301,7 @@ class WatchService(Service):
             self._next_progress_check_at, self._has_unsent_events = NEVER, False
         self.subscribe_to_applied_entries(self.count > 0)
         self._replica.timers[self] = NEVER
-        self.wake(
-            0
-            if self._has_unsent_events
-            else min(self._next_progress_check_at, self._pending_long_polls.deadline, self._notify_overflow_at)
-        )
+        self.wake(0 if self._has_unsent_events else min(self._next_progress_check_at, self._notify_overflow_at))
         self.wake(self._expire_large_events_at)
         if self._watches_notified_of_overflow:
             # The next iteration shows whether the errors were sent.
@@ -364,8 +312,6 @@ class WatchService(Service):
             self._check_permissions()
         has_new_revision = self._revision != self._delivered_revision
         self._delivered_revision = self._revision
-        if len(self._pending_long_polls) and (has_new_revision or now >= self._pending_long_polls.deadline):
-            self._update_polls(now)
         if self._overflowed_watches or self._watches_notified_of_overflow:
             self._send_overflow_errors(now)
         if now >= self._expire_large_events_at:
@@ -381,7 +327,7 @@ class WatchService(Service):
             self._send_progress_and_close_idle(now)
 
     def _check_permissions(self) -> None:
-        """After a change to users, close the watches and polls that are no longer permitted."""
+        """After a change to users, close the watches that are no longer permitted."""
         self._last_seen_users_change_count = self._replica.machine.users.change_count
         for key, watch in list(self._open_watches.items()):
             try:
@@ -389,13 +335,6 @@ class WatchService(Service):
             except DanubeRaftError as error:
                 self._replica.reject(watch.request, error)
                 self.drop_watch(key)
-        # This checks the permissions before a poll waits again.
-        self._retry_all_polls()
-
-    def _retry_all_polls(self) -> None:
-        self._retry_polls(
-            self._pending_long_polls.pop_matching(lambda _: True), self._pending_long_polls.scanned_revision
-        )
 
     def _send_frames(self) -> None:
         config = self._config
@@ -455,7 +394,6 @@ class WatchService(Service):
 
     def report(self) -> KvStatus:
         return {
-            "watchers": self.count,
             "watches_opened": self._opened_watch_count,
             "watches_ended": self._opened_watch_count - len(self._open_watches),
         }

@@ -7,6 +7,7 @@ from functools import partial
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import Usage
+from danube_raft.node.kv_server.data.long_polls import LongPollService
 from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.data.watches import WatchService
 from danube_raft.node.kv_server.service import Replica, Service
@@ -27,14 +28,18 @@ class UsageService(Service):
     """Counting starts with the first request and stops `USAGE_IDLE_TIMEOUT_MS` after the last."""
 
     def __init__(
-        self, replica: Replica, read_queue: ReadQueue, access: Access, watch_service: WatchService, host: Host
+        self,
+        replica: Replica,
+        read_queue: ReadQueue,
+        access: Access,
+        watches: WatchService,
+        polls: LongPollService,
+        host: Host,
     ) -> None:
         self._replica = replica
         self._read_queue = read_queue
-        self._watch_service = watch_service
-        self._create_usage_collector = partial(
-            Usage, host.peer_address, access.identify_sender, watch_service.find_origin
-        )
+        self._watches, self._polls = watches, polls
+        self._create_usage_collector = partial(Usage, host.peer_address, access.identify_sender, watches.find_origin)
         self._collection_ends_at = 0
 
     def serve_usage(self, request: ClientRequest, now: int) -> None:
@@ -45,7 +50,7 @@ class UsageService(Service):
         replies = self._replica.replies
         usage = replies.usage = replies.usage or self._create_usage_collector(now)
         self._collection_ends_at = now + USAGE_IDLE_TIMEOUT_MS
-        watches = [watch_request.origin for watch_request in self._watch_service.requests()]
+        watches = [request.origin for request in self._watches.requests() + self._polls.parked.waiters()]
         self._read_queue.spend_budget(len(watches) + USAGE_REPORT_READ_BUDGET_COST, 0)
         return usage.report(watches, now)
 

@@ -1,0 +1,152 @@
+"""Serves `watch_poll`, the watch of a client that gets exactly one response per request.
+
+A poll without events is *parked* until one of its keys changes, or until its deadline. Like watches, small polls are
+limited per connection and *exempt* from the queue limits, so that thousands of clients can share a user. A node that
+has `waiting_max_commands` exempt polls exempts only one per connection, because they outlast their connections.
+
+A node that is partitioned or lags has no events either. While a `linearizable` poll is parked, the node therefore runs
+the ReadIndex rounds of `watch_heartbeats.py`. It rejects such polls if it has completed no round for longer than an
+election takes, so that their clients fail over.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+
+from danube_raft.config import NEVER
+from danube_raft.errors import NoLeader
+from danube_raft.kv.events import Selection, event_bytes, poll
+from danube_raft.node.condition import Ability
+from danube_raft.node.kv_server.clients.queues import MAX_EXEMPT_REQUEST_BYTES, QueueLimit
+from danube_raft.node.kv_server.clients.requests import ClientRequest
+from danube_raft.node.kv_server.data.key_waiters import KeyWaiters
+from danube_raft.node.kv_server.data.reads import ReadQueue, ReadService
+from danube_raft.node.kv_server.data.watches import WatchService, select_events
+from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, STALE
+from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
+from danube_raft.wire.status import CLIENT_CONNECTIONS, KvStatus
+from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, WatchPollOp, WatchPollResult
+
+LAG_MARGIN_MS = 1_000
+"""Covers the interval between two rounds, and the round trips of an election."""
+WORK_UNITS_PER_POLL = 40
+"""One event can end thousands of polls. They take turns with the writes, each of which needs several iterations."""
+CURVE_CONNECTION_MS = 3
+"""What a new connection costs a node. If all polls moved at once, lease renewals would wait behind their handshakes."""
+
+_Wait = tuple[int, int]
+"""The revision after which a poll waits for an event, and its arrival time if it is linearizable, or else NEVER."""
+
+
+class LongPollService(Service):
+    """The polls of a node, from their arrival to their response."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        read_queue: ReadQueue,
+        reads: ReadService,
+        watches: WatchService,
+        spare_bytes: Callable[[], int],
+    ) -> None:
+        self._replica = replica
+        self._read_queue = read_queue
+        self._reads = reads
+        self._watches = watches
+        self._spare_bytes = spare_bytes
+        self.parked: KeyWaiters[_Wait] = KeyWaiters(
+            QueueLimit(replica.config, "{} watch polls are already pending; retry shortly")
+        )
+        self._exempt_counts: Counter[bytes] = Counter()
+        """The queued and parked polls that are exempt, by connection."""
+        self._exempt_total = 0
+        self._users_change_count = 0
+        self._check_lag_at = NEVER
+
+    def serve_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
+        config = self._replica.config
+        max_count = config.watches_per_connection_max if self._exempt_total < config.waiting_max_commands else 1
+        is_exempt = request.size <= MAX_EXEMPT_REQUEST_BYTES and self._exempt_counts[request.envelope[0]] < max_count
+        request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS), is_exempt=is_exempt)
+        self._count(request, 1)
+        self._read_queue.serve(request, partial(self._complete_or_park, op.after_revision), now)
+
+    def _complete_or_park(self, after_revision: int, request: ClientRequest, now: int) -> None:
+        """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
+        self._count(request, -1)
+        replica, consistency = self._replica, request.fields[CONSISTENCY]
+        if not replica.condition.can_read and consistency != STALE:
+            raise replica.condition.error(Ability.READ)
+        selection = Selection(*select_events(request.parse(WatchPollOp)))
+        events, after_revision, has_more, work_units = poll(
+            self._watches.index, selection, after_revision, replica.config.watch_frame_max_bytes, self._spare_bytes
+        )
+        self._read_queue.spend_budget(work_units + WORK_UNITS_PER_POLL, sum(map(event_bytes, events)))
+        if events or has_more or now >= request.deadline:
+            is_current = self._reads.heartbeats.confirmed_at >= request.arrived_at
+            spread_ms = replica.counters[CLIENT_CONNECTIONS] * (CURVE_CONNECTION_MS if request.key else 1)
+            result = WatchPollResult(events, after_revision, has_more, is_current, spread_ms)
+            replica.respond(request, result if consistency == LINEARIZABLE else result[:-2])
+            return
+        replica.authorize(request)
+        wait = after_revision, request.arrived_at if consistency == LINEARIZABLE else NEVER
+        self.parked.wait(wait, request, selection.prefixes, replica.machine.revision)
+        self._count(request, 1)
+        if consistency == LINEARIZABLE:
+            self._reads.run_rounds_until(request.deadline, now)
+            self._check_lag_at = min(self._check_lag_at, now + replica.config.election_max_ms)
+        self.subscribe_to_applied_entries()
+        self.wake(min(request.deadline, self._check_lag_at))
+
+    def _count(self, request: ClientRequest, change: int) -> None:
+        if request.is_exempt:
+            self._exempt_total += change
+            if count := self._exempt_counts.pop(request.envelope[0], 0) + change:
+                self._exempt_counts[request.envelope[0]] = count
+
+    def state_replaced(self, now: int) -> None:  # noqa: ARG002
+        self._retry_all()
+
+    def role_changed(self, now: int) -> None:  # noqa: ARG002
+        if not self._replica.condition.can_read:
+            self._retry_all()
+
+    def tick(self, now: int) -> None:
+        """Retry the polls whose keys or permissions may have changed, or that have reached their deadline."""
+        machine, parked = self._replica.machine, self.parked
+        if machine.users.change_count != self._users_change_count:
+            self._users_change_count = machine.users.change_count
+            self._retry_all()
+        scanned_revision = parked.scanned_revision
+        if scanned_revision != machine.revision:
+            self._retry(parked.pop_waiters_of_changed_keys(machine.history), scanned_revision)
+        self._retry(parked.pop_overdue(now), parked.scanned_revision)
+        if now >= self._check_lag_at:
+            self._reject_if_lagging(now)
+        self.subscribe_to_applied_entries(len(parked) > 0)
+        self.wake(min(parked.deadline, self._check_lag_at))
+
+    def _retry_all(self) -> None:
+        self._retry(self.parked.pop_matching(lambda _: True), self.parked.scanned_revision)
+
+    def _retry(self, polls: list[tuple[_Wait, ClientRequest]], scanned_revision: int) -> None:
+        """Queue polls that have no events up to `scanned_revision`."""
+        for (after_revision, _), request in polls:
+            self._read_queue.add(request, partial(self._complete_or_park, max(after_revision, scanned_revision)))
+
+    def _reject_if_lagging(self, now: int) -> None:
+        """A new poll first waits for an election too, so that clients reconnect slowly while no node has a leader."""
+        heartbeats, election_ms = self._reads.heartbeats, self._replica.config.election_max_ms
+        self._check_lag_at = heartbeats.confirmed_at + election_ms + LAG_MARGIN_MS
+        if now >= self._check_lag_at:
+            self._check_lag_at = now + HEARTBEAT_INTERVAL_MS if now < heartbeats.needed_until else NEVER
+            error = NoLeader("this node has lost its leader or lags, so the watch may miss changes; try another node")
+            for _, request in self.parked.pop_matching(lambda wait: wait[1] + election_ms <= now):
+                self._count(request, -1)
+                self._replica.reject(request, error)
+
+    def report(self) -> KvStatus:
+        return {"watchers": self._watches.count + len(self.parked)}

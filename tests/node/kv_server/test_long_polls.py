@@ -1,0 +1,142 @@
+"""Polls are limited like watches, and a linearizable poll ends if, and only if, its node stays behind."""
+
+import random
+
+import pytest
+
+from danube_raft.config import Config
+from danube_raft.errors import NoLeader, Overloaded
+from danube_raft.node.handler import CLIENTS, KV, FromClient
+from danube_raft.wire import local
+from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, STALE, pack_request
+from danube_raft.wire.status import CLIENT_CONNECTIONS
+from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_node import SteppedNode
+from tests.support.suite.seeds import series
+
+POLL_MS = 30_000
+
+
+def start_cluster():
+    cluster = SteppedCluster([ClusterNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
+    leader = cluster.await_leader()
+    cluster.advance(1_000)
+    return cluster, leader, cluster.nodes[leader.node_id % 3 + 1]
+
+
+def start_poll(node, consistency=LINEARIZABLE, wait_ms=POLL_MS):
+    return node.send("watch_poll", "/a", node.machine.revision, wait_ms, consistency=consistency)
+
+
+def pop_statuses(node, request_id):
+    return [reply[REPLY_STATUS] for reply in node.pop_replies(request_id)]
+
+
+@pytest.mark.parametrize("seed", series(2, long=30))
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_partitioned_node_ends_only_linearizable_polls(role, seed):
+    cluster, leader, follower = start_cluster()
+    node = leader if role == "leader" else follower
+    poll_id, *other_ids = (start_poll(node, level) for level in (LINEARIZABLE, None, STALE))
+    cluster.advance(random.Random(seed).randrange(1, 5_000))
+    cluster.partitioned.add(node.node_id)
+    cluster.advance(2_500)
+    assert pop_statuses(node, poll_id) == []
+    cluster.advance(600)
+    assert pop_statuses(node, poll_id) == [NoLeader.code]
+    cluster.advance(POLL_MS)
+    for other_id in other_ids:
+        assert [reply[REPLY_RESULT:] for reply in node.pop_replies(other_id)] == [((), node.machine.revision, False)]
+
+
+def test_node_that_has_a_leader_but_applies_nothing_ends_polls(monkeypatch):
+    cluster, leader, follower = start_cluster()
+    poll_id = start_poll(follower)
+    cluster.advance(1_000)
+    monkeypatch.setitem(follower.kv._message_handlers, local.Committed, [])
+    cluster.call(leader, "put", "/a", b"")
+    cluster.advance(3_100)
+    assert follower.kv.replica.leader_id == leader.node_id
+    assert pop_statuses(follower, poll_id) == [NoLeader.code]
+
+
+@pytest.mark.parametrize("seed", series(4, long=100))
+def test_election_ends_no_poll(seed):
+    cluster, leader, follower = start_cluster()
+    poll_id = start_poll(follower)
+    cluster.advance(random.Random(seed).randrange(1, 5_000))
+    cluster.partitioned.add(leader.node_id)
+    cluster.advance(POLL_MS)
+    (reply,) = follower.pop_replies(poll_id)
+    assert reply[REPLY_RESULT:] == ((), follower.machine.revision, False, True, 0)
+
+
+def test_node_without_a_leader_holds_a_new_poll_and_confirms_none():
+    cluster, _, follower = start_cluster()
+    cluster.partitioned.add(follower.node_id)
+    cluster.advance(10_000)
+    long_id, short_id = start_poll(follower), start_poll(follower, wait_ms=1_000)
+    cluster.advance(1_900)
+    assert [reply[-2] for reply in follower.pop_replies(short_id)] == [False]
+    assert pop_statuses(follower, long_id) == []
+    cluster.advance(600)
+    assert pop_statuses(follower, long_id) == [NoLeader.code]
+
+
+def test_rounds_run_only_for_linearizable_polls():
+    node = SteppedNode()
+    for consistency, has_rounds in ((None, False), (LINEARIZABLE, True), (None, False)):
+        node.sent.clear()
+        start_poll(node, consistency, 5_000)
+        node.advance(6_000)
+        assert (node.sent[local.ReadIndex] > 0) == has_rounds
+
+
+def test_result_spreads_the_reconnects_of_many_clients():
+    node = SteppedNode()
+    node.kv.replica.counters[CLIENT_CONNECTIONS] = 2_000
+    assert node.call("watch_poll", "/a", 0, consistency=LINEARIZABLE)[-1] == 2_000
+
+
+def send_polls(node, connection, count, prefix="/a"):
+    body = pack_request("watch_poll", 1, prefix, node.machine.revision, POLL_MS) * count
+    node._queues[KV].append((CLIENTS, FromClient((connection, b""), body)))
+
+
+def count_statuses(node, status):
+    return sum(reply[REPLY_STATUS] == status for replies in node.replies.values() for reply in replies)
+
+
+def test_polls_of_many_connections_leave_the_queues_to_other_requests():
+    node = SteppedNode(Config(waiting_max_commands=8, turn_work_max=100))
+    for _ in range(3):
+        for number in range(100):
+            send_polls(node, b"%d" % number, 2)
+        for _ in range(200):
+            node.step(KV)
+        assert node.kv.report(node.now)["watchers"] == 200
+        node.send("put", "/a", b"")
+        for _ in range(2):
+            node.send("range", "/")
+        node.settle()
+    assert (count_statuses(node, 0), count_statuses(node, Overloaded.code)) == (3 * 203, 0)
+
+
+@pytest.mark.parametrize(("prefix", "parked_count"), [("/a", 5 + 2), (("/a", *[f"/{n}" * 500 for n in range(9)]), 2)])
+def test_polls_beyond_the_limit_of_watches_count_as_pending_requests(prefix, parked_count):
+    node = SteppedNode(Config(waiting_max_commands=8, watches_per_connection_max=5))
+    for _ in range(2):
+        node.replies.clear()
+        send_polls(node, b"greedy", 20, prefix)
+        node.settle()
+        assert count_statuses(node, Overloaded.code) == 20 - parked_count
+        node.advance(POLL_MS)
+        assert count_statuses(node, 0) == parked_count
+
+
+def test_connections_that_close_at_once_park_one_poll_each_beyond_the_limits():
+    node = SteppedNode(Config(waiting_max_commands=8, watches_per_connection_max=5))
+    for number in range(100):
+        send_polls(node, b"%d" % number, 5)
+    node.settle()
+    assert node.kv.report(node.now)["watchers"] <= 8 + 8 + 2 * 100
