@@ -1,41 +1,33 @@
 """A danube-raft client on one ZeroMQ REQ socket, with failover, exactly-once writes and watches.
 
 Copy it into your program, or port it: it needs only pyzmq and msgpack. docs/build/req.md shows how a broker uses it.
-As a program, it prints the changes under a prefix, in a cluster without authentication:
-
-    python req_client.py 127.0.0.1:7750,127.0.0.1:7751,127.0.0.1:7752 /topics/
+As a program, `python req_client.py 127.0.0.1:7750 /topics/` prints the changes under a prefix, without authentication.
 """
 
 from __future__ import annotations
 
 import os
 import random
-import secrets
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 
 import msgpack
 import zmq
 
 PROTOCOL_VERSION = 1
-ATTEMPT_MS = 1_000
-"""How long a failed node may delay a request, before the client fails over."""
-SMALL_REQUEST_BYTES = 1_024
-LARGE_ATTEMPT_MS = 10_000
-"""How long a working node may take for a larger request, because each retry would add to its load."""
-EMPTY_READ = ["", None, None, None, False, False, False, "", ""]
-"""The arguments of a `range` that needs no permission."""
-POLL_MS = 2_000
+ATTEMPT_MS, LARGE_ATTEMPT_MS, SMALL_REQUEST_BYTES = 1_000, 10_000, 1_024
+"""The lowest timeout of a small and of a large request. Slowness raises it, because duplicates add to the load."""
+POLL_MS, SHORT_POLL_MS, SILENCE_MS = 30_000, 2_000, 3_000
+"""A watch needs a whole poll to notice a frozen node. The kernel notices a silent host after `SILENCE_MS`."""
 RETRY_S = 30.0
 """Must stay below 3 minutes, after which nodes may no longer recognize a write as a duplicate."""
 PUT, DELETE = 0, 1
-
-FINAL_STATUSES = range(2, 11)
-"""Rejections that also apply to all earlier attempts."""
-NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, FIRST_FATAL = 12, 13, 14, 100, 150
+FINAL_STATUSES = range(2, 11)  # these rejections also apply to all earlier attempts
+NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT, FIRST_FATAL = 12, 13, 14, 100, 149, 150  # no node sends SILENT
 
 
 class Rejected(Exception):
@@ -53,20 +45,23 @@ class Uncertain(Exception):
 class Client:
     """Sends one request at a time, so give each thread its own client. A forked process can keep using it.
 
-    `endpoints` are the client addresses of the nodes. With authentication enabled, `curve` is the output of
-    `danube-raft key show --zmq --output json`.
+    `endpoints` are the nodes' client addresses. `curve` is the output of `danube-raft key show --zmq --output json`.
     """
 
     def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None = None) -> None:
-        self._endpoints, self._curve = list(endpoints), curve
-        self._seen: list[int] | None = None
-        """The cluster ID and the highest revision so far. No node responds from an older state."""
-        self._deadline = 0.0
-        self._start_session()
+        self._endpoints, self._curve, self._pid, self._spread_ms = list(endpoints), curve, 0, 0
+        self._seen: list[int] | None = None  # the cluster ID and the highest revision: no response has an older state
+        self._last_ms: dict[str, float] = {}  # the last latency of each operation
+        self._connect()
 
     def close(self) -> None:
         """Close the socket."""
-        self._socket.close()
+        if self._pid == os.getpid() and not self._monitor.closed:
+            self._socket.disable_monitor()
+            self._monitor.close()
+            self._socket.close()
+
+    __del__ = close  # an event for a monitor that was closed first would block all sockets of the process
 
     def call(self, op: str, *args: object, wait_ms: int = 0, consistency: str | None = None) -> Sequence[Any]:
         """Run an operation, and return its result fields. Raises Rejected or Uncertain.
@@ -74,120 +69,87 @@ class Client:
         `wait_ms` repeats the argument of an operation that makes the node wait.
         """
         if self._pid != os.getpid():
-            self._start_session()
+            self._connect()
         # Every attempt has the same client ID and serial, so the cluster applies a write once.
         self._serial += 1
-        is_small = len(msgpack.packb(args)) <= SMALL_REQUEST_BYTES
-        timeout_ms = (ATTEMPT_MS if is_small else LARGE_ATTEMPT_MS) + wait_ms
-        header = [PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency]
-        self._deadline, backoff_s, may_be_applied = time.monotonic() + RETRY_S, 0.01, False
+        body, size = [self._client_id, self._serial, self._serial, *args], len(msgpack.packb(args))
+        attempt_ms = max(LARGE_ATTEMPT_MS if size > SMALL_REQUEST_BYTES else ATTEMPT_MS, 2 * self._last_ms.get(op, 0))
+        deadline, backoff_s, seen, may_be_applied = (sent_at := time.monotonic()) + RETRY_S, 0.01, self._seen, False
         while True:
-            # Once an attempt may have been applied, its revision identifies all later attempts as duplicates.
-            if not may_be_applied:
-                request = msgpack.packb([*header, self._seen, self._client_id, self._serial, self._serial, *args])
-            status, result = self._attempt(request, ATTEMPT_MS + wait_ms)
+            timeout_ms = wait_ms + int(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)))
+            request = msgpack.packb([PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency, seen, *body])
+            status, result = self._attempt(request, timeout_ms * 5 // 4)  # a working node reports its own timeout
             if status == 0:
+                self._last_ms[op] = 1_000 * (time.monotonic() - sent_at) - wait_ms
                 return result
+            # Once an attempt may have been applied, its revision identifies all later attempts as duplicates.
             may_be_applied |= status >= UNCERTAIN
-            can_retry = status in (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN) or status >= FIRST_FATAL
-            if can_retry:
-                self._fail_over()
-                if status in (OVERLOADED, TIMEOUT):
-                    backoff_s = max(backoff_s, min(len(request) / 500_000, 1))  # a retry uploads the request again
-                time.sleep(backoff_s * random.uniform(0.5, 1))
-                backoff_s = min(2 * backoff_s, 0.5)
+            seen = seen if may_be_applied else self._seen
+            if can_retry := status in (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT) or status >= FIRST_FATAL:
+                upload_s = min(size / 300_000, 1.5) if status in (OVERLOADED, TIMEOUT) else 0
+                time.sleep(random.random() * max(backoff_s, upload_s, self._spread_ms / 1_000 * (op == "watch_poll")))
+                backoff_s, attempt_ms = min(2 * backoff_s, 0.75), attempt_ms * (3 if status == SILENT else 1)
+                self._endpoints.append(self._endpoints.pop(0))
+                self._connect()
             # The deadline is checked last, because the process may have been paused during the sleep.
-            if not can_retry or time.monotonic() > self._deadline:
+            if not can_retry or (sent_at := time.monotonic()) > deadline:
                 if may_be_applied and status not in FINAL_STATUSES:
                     raise Uncertain(f"{op}: {result[0]}")
                 raise Rejected(status, result[0])
 
     def read(self, prefix: str) -> tuple[dict[str, bytes], int]:
         """Return the values under a prefix, and the revision from which `watch` continues."""
-        values: dict[str, bytes] = {}
-        token = None
-        while True:
-            records, token, revision, *_ = self.call("range", prefix, None, token)
-            values.update((key, value) for key, value, *_ in records)
-            if token is None:
-                return values, revision
+        records, token, revision, *_ = self.call("range", prefix)
+        while token is not None:
+            page, token, revision, *_ = self.call("range", prefix, None, token)
+            records += page
+        return {key: value for key, value, *_ in records}, revision
 
     def watch(self, prefix: str, revision: int) -> Iterator[tuple[int, str, bytes | None]]:
         """Yield (PUT or DELETE, key, value) for each change after `revision`, without gaps or duplicates."""
+        poll, wait_ms = partial(self.call, "watch_poll", prefix, consistency="linearizable"), SHORT_POLL_MS
         while True:
-            events, revision, *_ = self.call("watch_poll", prefix, revision, POLL_MS, wait_ms=POLL_MS)
-            if not events:
-                # A node that is partitioned or lags has no events either. This read of one key fails over from it.
+            try:
+                events, revision, _has_more, *extra = poll(revision, wait_ms, wait_ms=max(wait_ms, LARGE_ATTEMPT_MS))
+            except (Rejected, Uncertain):  # the wait may have used up the time for retries
+                events, revision, _has_more, *extra = poll(revision, SHORT_POLL_MS, wait_ms=LARGE_ATTEMPT_MS)
+            # Nodes before 0.9.0 lack these fields, and only a read shows whether they are partitioned.
+            wait_ms, is_current, self._spread_ms, *_ = (POLL_MS, *extra) if extra else (SHORT_POLL_MS, False, 0)
+            if not events and not is_current:
                 self.call("range", prefix, 1, consistency="linearizable")
-            for kind, (key, value, *_), *_ in events:
-                yield kind, key, value
-
-    def _start_session(self) -> None:
-        # Each process needs its own session. A ZeroMQ socket does not survive a fork, and with its parent's client ID,
-        # the writes of a child would be discarded as duplicates.
-        self._client_id = 1 + secrets.randbelow(2**53)
-        self._serial = 0
-        self._socket = self._connect(self._endpoints[0])
-        self._pid = os.getpid()
+            yield from ((kind, key, value) for kind, (key, value, *_), *_ in events)
 
     def _attempt(self, request: bytes, timeout_ms: int) -> tuple[int, Sequence[Any]]:
-        if not self._send_and_wait(request, timeout_ms):
-            return UNCERTAIN, [f"no response from {self._endpoints[0]}; check the endpoints and the access key"]
-        _version, _request_id, status, cluster_id, _node_id, _term, revision, *result = msgpack.unpackb(
-            self._socket.recv()
-        )
+        # The connection may have ended since the last request, or an exception may have abandoned that request.
+        if self._poller.poll(0) or not self._socket.get(zmq.EVENTS):
+            self._connect()
+        with suppress(zmq.Again):  # after a failed handshake, a blocking send would never return
+            self._socket.send(request, zmq.DONTWAIT)
+        if (self._socket, zmq.POLLIN) not in (ready := self._poller.poll(timeout_ms)):
+            message = f"no response from {self._endpoints[0]}; check the endpoints and the access key"
+            return UNCERTAIN if ready else SILENT, [message]
+        _version, _id, status, cluster_id, _node_id, _term, revision, *result = msgpack.unpackb(self._socket.recv())
         if status in (0, TIMEOUT) and (self._seen is None or revision > self._seen[1]):
             self._seen = [cluster_id, revision]
         return status, result
 
-    def _send_and_wait(self, request: bytes, timeout_ms: int) -> bool:
-        """Return True once a response has arrived, or False once the connection or the node has failed."""
-        monitor = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED, f"inproc://{secrets.token_hex()}")
-        try:
-            # ZeroMQ does not reconnect after some failed handshakes. A blocking send would then never return.
-            self._socket.send(request, zmq.DONTWAIT)
-            self._socket.poll(timeout_ms - ATTEMPT_MS // 2)
-            # A socket that ZeroMQ has given up is not writable, and one that it has reconnected has an event.
-            while self._socket.get(zmq.EVENTS) == zmq.POLLOUT and not monitor.poll(0):
-                if self._has_node_failed(len(request)) or time.monotonic() > self._deadline:
-                    break
-            return bool(self._socket.poll(0))
-        except zmq.Again:
-            return False
-        finally:
-            self._socket.disable_monitor()
-            monitor.close()
-
-    def _has_node_failed(self, request_bytes: int) -> bool:
-        """Probe all nodes on new connections, where the probes do not wait behind a large request or response."""
-        probe = msgpack.packb([PROTOCOL_VERSION, "range", 1, ATTEMPT_MS, "linearizable", *[None] * 4, *EMPTY_READ])
-        with ExitStack() as stack:
-            sockets = [stack.enter_context(self._connect(endpoint)) for endpoint in self._endpoints]
-            for socket in sockets:
-                with suppress(zmq.Again):
-                    socket.send(probe, zmq.DONTWAIT)
-            self._socket.poll(ATTEMPT_MS // 2)
-            successes = [socket.poll(0) and msgpack.unpackb(socket.recv())[2] == 0 for socket in sockets]
-        # While no node succeeds, a large request would only add to the backlog.
-        return not successes[0] and (any(successes) or request_bytes <= SMALL_REQUEST_BYTES)
-
-    def _fail_over(self) -> None:
-        self._socket.close()
-        self._endpoints.append(self._endpoints.pop(0))
-        self._socket = self._connect(self._endpoints[0])
-
-    def _connect(self, endpoint: str) -> zmq.Socket[bytes]:
+    def _connect(self) -> None:
+        self.close()
+        if self._pid != os.getpid():  # with its parent's client ID, a child's writes would be discarded as duplicates
+            self._pid, self._client_id, self._serial = os.getpid(), random.SystemRandom().randrange(1, 2**53), 0
         socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REQ)
-        socket.linger = 0
-        # The socket stays usable if an exception, such as KeyboardInterrupt, abandons a request.
-        socket.req_relaxed = socket.req_correlate = True
-        socket.ipv6 = endpoint.startswith("[")
+        socket.linger, socket.ipv6 = 0, self._endpoints[0].startswith("[")
+        socket.reconnect_ivl = 10**9  # the monitor reports a failed connection, and ZeroMQ does not replace it
+        socket.tcp_keepalive = socket.tcp_keepalive_idle = socket.tcp_keepalive_intvl = 1
+        socket.tcp_keepalive_cnt, socket.tcp_maxrt, socket.connect_timeout = 2, SILENCE_MS, SILENCE_MS
+        self._socket, self._poller, address = socket, zmq.Poller(), f"inproc://{os.urandom(16).hex()}"
+        self._monitor = socket.get_monitor_socket(zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED, address)
+        self._poller.register(socket, zmq.POLLIN)
+        self._poller.register(self._monitor, zmq.POLLIN)
         if self._curve is not None:
-            socket.curve_serverkey = self._curve["ZMQ_CURVE_SERVERKEY"].encode()
-            socket.curve_publickey = self._curve["ZMQ_CURVE_PUBLICKEY"].encode()
-            socket.curve_secretkey = self._curve["ZMQ_CURVE_SECRETKEY"].encode()
-        socket.connect(f"tcp://{endpoint}")
-        return socket
+            for name in ("CURVE_SERVERKEY", "CURVE_PUBLICKEY", "CURVE_SECRETKEY"):
+                socket.set_string(getattr(zmq, name), self._curve[f"ZMQ_{name}"])
+        socket.connect(f"tcp://{self._endpoints[0]}")
 
 
 def main(endpoints: str, prefix: str) -> None:

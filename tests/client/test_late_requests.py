@@ -1,6 +1,6 @@
-"""Both stores and the REQ example probe the nodes before they send a large request again."""
+"""Both stores and the REQ example send a large request again only after its node has failed."""
 
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 
 import pytest
@@ -42,19 +42,21 @@ def test_large_write_leaves_silent_node(node, other_node, open_store):
 
 
 def test_req_example_sends_large_write_once_to_slow_node(node, monkeypatch):
-    monkeypatch.setattr(req_client, "ATTEMPT_MS", 100)
+    monkeypatch.setattr(req_client, "ATTEMPT_MS", 10)
     node.script.append(HOLD)
     with closing(req_client.Client([node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
         put = pool.submit(client.call, "put", "/a", LARGE_VALUE.encode())
-        node.until(lambda: len(node.requests_for("range")) >= 3)
+        node.until(lambda: node.requests_for("put"))
+        assert not wait([put], timeout=0.3).done
         node.release()
         assert put.result(TIMEOUT_S)[1] == 1
-    assert len(node.requests_for("put")) == 1
+    assert len(node.requests) == len(node.connections) == 1
 
 
-@pytest.mark.parametrize("script", [[DROP] * 1_000, [DISCONNECT]], ids=["silent", "restarted"])
-def test_req_example_takes_large_write_from_failed_node(node, other_node, script):
-    node.script += script
+@pytest.mark.parametrize(("step", "timeout_ms"), [(DROP, 100), (DISCONNECT, TIMEOUT_MS)], ids=["frozen", "restarted"])
+def test_req_example_takes_large_write_from_failed_node(node, other_node, monkeypatch, step, timeout_ms):
+    monkeypatch.setattr(req_client, "LARGE_ATTEMPT_MS", timeout_ms)
+    node.script.append(step)
     with closing(req_client.Client([node.endpoint, other_node.endpoint])) as client:
         assert client.call("put", "/a", LARGE_VALUE.encode())[1] == 1
     assert len(other_node.requests_for("put")) == 1

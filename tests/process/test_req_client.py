@@ -5,6 +5,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import takewhile
@@ -15,7 +16,7 @@ import zmq
 
 from danube_raft import errors
 from danube_raft.wire import codec
-from danube_raft.wire.client import MIN_REVISION
+from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, OP, TIMEOUT_MS
 from examples import req_client
 from examples.req_client import DELETE, PUT, Client, Rejected, Uncertain
 from tests.support.nodes.ports import free_ports
@@ -44,13 +45,13 @@ def connect(cluster, first, client_class=Client):
 class LossyClient(Client):
     """Loses the response to the first attempt of every tenth request."""
 
-    lost_request = None
+    lost_serial = 0
 
     def _attempt(self, request, timeout_ms):
         response = super()._attempt(request, timeout_ms)
-        if self._serial % 10 or request is self.lost_request:
+        if self._serial % 10 or self._serial == self.lost_serial:
             return response
-        self.lost_request = request
+        self.lost_serial = self._serial
         return req_client.UNCERTAIN, ["lost"]
 
 
@@ -86,20 +87,28 @@ def test_writes_and_events_happen_once_across_leader_kill(cluster):
 def test_write_with_lost_response_is_applied_once(cluster):
     with connect(cluster, cluster.nodes[0], LossyClient) as client:
         ids = [client.call("allocate_id", "req")[0] for _ in range(30)]
-        assert client.lost_request
+        assert client.lost_serial
     assert ids == list(range(1, 31))
 
 
-def test_watch_leaves_partitioned_node(cluster, monkeypatch):
-    monkeypatch.setattr(req_client, "POLL_MS", 100)
+@pytest.mark.parametrize("poll_ms", [100, 600_000], ids=["unconfirmed poll", "rejected poll"])
+def test_watch_leaves_partitioned_node(cluster, monkeypatch, poll_ms):
+    monkeypatch.setattr(req_client, "POLL_MS", poll_ms)
     cluster.await_converged()
     follower = cluster.follower()
     with connect(cluster, follower) as watcher, connect(cluster, cluster.await_leader()) as writer:
-        _, revision = watcher.read("/partition/")
+        changes = watcher.watch("/partition/", watcher.read("/partition/")[1])
+        with ThreadPoolExecutor() as threads:
+            first_change = threads.submit(next, changes)
+            until(lambda: watcher._serial > 2, "the second poll")
+            writer.call("put", "/partition/a", b"0")
+            assert first_change.result(TIMEOUT_S) == (PUT, "/partition/a", b"0")
         cluster.isolate(follower)
         try:
             writer.call("put", "/partition/a", b"1")
-            assert next(watcher.watch("/partition/", revision)) == (PUT, "/partition/a", b"1")
+            started_at = time.monotonic()
+            assert next(changes) == (PUT, "/partition/a", b"1")
+            assert time.monotonic() - started_at < 30, "a poll lasts 60 s"
         finally:
             cluster.heal()
 
@@ -110,7 +119,7 @@ def test_call_after_interrupted_call_gets_its_own_response(cluster, monkeypatch)
 
     with connect(cluster, cluster.await_leader()) as client:
         with monkeypatch.context() as patch:
-            patch.setattr(zmq.Socket, "poll", interrupt)
+            patch.setattr(zmq.Socket, "recv", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 client.call("status")
         assert client.call("get", "/absent") == [None]
@@ -161,6 +170,21 @@ for child_calls in (1, 2, 0):
 def test_writes_of_parent_and_forked_children_are_all_applied(cluster):
     completed = run_command(sys.executable, "-c", FORKING_PROGRAM, req_client.__file__, cluster.await_leader().endpoint)
     assert completed.stdout.split() == list("123456"), completed.stderr
+
+
+ABANDONING_PROGRAM = """
+import runpy, sys
+Client = runpy.run_path(sys.argv[1])["Client"]
+for _ in range(200):
+    Client([sys.argv[2]])
+print(Client([sys.argv[3]]).call("get", "/absent"))
+"""
+
+
+def test_clients_that_were_never_closed_block_no_other(cluster):
+    endpoints = f"127.0.0.1:{free_ports(1)[0]}", cluster.await_leader().endpoint
+    completed = run_command(sys.executable, "-c", ABANDONING_PROGRAM, req_client.__file__, *endpoints)
+    assert (completed.stdout, completed.stderr) == ("[None]\n", "")
 
 
 def test_request_without_response_is_uncertain(monkeypatch):
@@ -233,3 +257,118 @@ def test_write_keeps_its_revision_once_it_may_have_been_applied():
     with closing(ScriptedClient([req_client.TIMEOUT, req_client.UNCERTAIN, req_client.TIMEOUT, 0])) as client:
         client.call("put", "/a", b"")
     assert client.sent_revisions == [1, 2, 2, 2]
+
+
+class TimedClient(Client):
+    """Runs on a virtual clock. `respond` returns the duration, status and result of a request with these fields."""
+
+    def __init__(self, monkeypatch, respond):
+        super().__init__([f"127.0.0.1:{port}" for port in free_ports(1)])
+        self._respond, self.now_s, self.requests = respond, 0, []
+        monkeypatch.setattr(req_client, "time", SimpleNamespace(monotonic=lambda: self.now_s, sleep=self._sleep))
+
+    def _sleep(self, duration_s):
+        self.now_s += duration_s
+
+    def _attempt(self, request, timeout_ms):
+        self.requests.append(codec.unpack(request))
+        duration_s, *response = self._respond(self.requests[-1])
+        self._sleep(min(duration_s, timeout_ms / 1_000))
+        return response if duration_s <= timeout_ms / 1_000 else (req_client.SILENT, ["no response"])
+
+
+@pytest.mark.parametrize(("latency_s", "attempt_count"), [(0.7, 1), (3, 2), (8, 3), (11, 3)])
+def test_late_response_needs_few_attempts(monkeypatch, latency_s, attempt_count):
+    with closing(TimedClient(monkeypatch, lambda _: (latency_s, 0, [None]))) as client:
+        client.call("get", "/a")
+    assert len(client.requests) == attempt_count
+
+
+def test_slow_operation_is_sent_again_only_the_first_time(monkeypatch):
+    with closing(TimedClient(monkeypatch, lambda request: (3 * (request[OP] == "get"), 0, [None]))) as client:
+        for op in ("get", "status") * 3:
+            client.call(op)
+    assert [request[TIMEOUT_MS] // 1_000 for request in client.requests][:5] == [1, 3, 1, 6, 1]
+    assert len(client.requests) == 7
+
+
+@pytest.mark.parametrize("outage_s", range(1, 12))
+def test_frozen_node_delays_a_call_briefly_after_an_outage(monkeypatch, outage_s):
+    def respond(request):
+        if len(client.requests) % 3 == 0:
+            return 1_000, 0, []
+        wait_s = max(0, outage_s - client.now_s)
+        return (
+            (wait_s, 0, []) if wait_s < (timeout_s := request[TIMEOUT_MS] / 1_000) else (timeout_s, 12, ["no leader"])
+        )
+
+    with closing(TimedClient(monkeypatch, respond)) as client:
+        client.call("put", "/a", b"")
+    assert client.now_s < outage_s + 4.5
+
+
+@pytest.mark.parametrize("value_bytes", [0, 100_000])
+def test_call_to_frozen_nodes_fails_soon_after_the_time_for_retries(monkeypatch, value_bytes):
+    with closing(TimedClient(monkeypatch, lambda _: (1_000, 0, []))) as client, pytest.raises(Uncertain):
+        client.call("put", "/a", bytes(value_bytes))
+    assert req_client.RETRY_S < client.now_s < 1.25 * req_client.RETRY_S
+
+
+@pytest.mark.parametrize(
+    ("fields", "read_count"), [([True, 0], 0), ([False, 0], 3), ([], 3)], ids=["current", "late", "old"]
+)
+def test_watch_reads_after_an_empty_poll_unless_its_node_is_current(monkeypatch, fields, read_count):
+    results = iter([[]] * 3 + [[[PUT, ["/a", b"1"], None]]])
+
+    def respond(request):
+        return (0, 0, [[], None, 1]) if request[OP] == "range" else (2, 0, [next(results), 1, False, *fields])
+
+    with closing(TimedClient(monkeypatch, respond)) as client:
+        assert next(client.watch("/", 1)) == (PUT, "/a", b"1")
+    assert [request[OP] for request in client.requests].count("range") == read_count
+    assert client.requests[-1][-1] == (req_client.POLL_MS if fields else 2_000)
+
+
+def test_watch_outlasts_nodes_that_stop_late_in_its_polls(monkeypatch):
+    first, last = (2, 0, [[], 1, False, True, 0]), (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False])
+    responses = iter([first, *[(29, req_client.UNCERTAIN, ["closed"])] * 3, last])
+    with closing(TimedClient(monkeypatch, lambda _: next(responses))) as client:
+        assert next(client.watch("/", 1)) == (PUT, "/a", b"1")
+
+
+@pytest.mark.parametrize(("op", "duration_s"), [("watch_poll", 10), ("put", 0)])
+def test_only_polls_wait_for_their_turn_to_reconnect(monkeypatch, op, duration_s):
+    monkeypatch.setattr(req_client.random, "random", lambda: 0.5)
+    event = (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False, True, 20_000])
+    responses = iter([event, (0, req_client.UNCERTAIN, ["closed"]), event])
+    with closing(TimedClient(monkeypatch, lambda _: next(responses))) as client:
+        next(client.watch("/", 1))
+        client.call(op)
+    assert round(client.now_s) == duration_s
+
+
+def test_watch_raises_if_an_outage_lasts(monkeypatch):
+    def respond(request):
+        return (1, req_client.NO_LEADER, ["no leader"]) if request[CONSISTENCY] else (0, 0, [[], 1, False])
+
+    with closing(TimedClient(monkeypatch, respond)) as client, pytest.raises(Rejected, match="no leader"):
+        next(client.watch("/", 1))
+
+
+@pytest.mark.parametrize("endpoint", ["127.0.0.1:{}", "a..invalid:{}"], ids=["refused", "unresolvable"])
+def test_poll_leaves_endpoint_that_cannot_connect(cluster, endpoint):
+    with closing(Client([endpoint.format(*free_ports(1)), cluster.await_leader().endpoint])) as client:
+        client.call("watch_poll", "/absent", 0, wait_ms=3_600_000)
+
+
+def test_connection_that_ended_while_idle_makes_no_write_uncertain(cluster):
+    follower = cluster.follower()
+    with connect(cluster, follower) as client:
+        client.call("status")
+        follower.kill_all()
+        cluster.restart(follower)
+        cluster.await_converged()
+        client._seen = [1, 1]
+        with pytest.raises(Rejected) as raised:
+            client.call("put", "/a", b"1")
+    assert raised.value.status == errors.ClusterIdMismatch.code

@@ -38,7 +38,7 @@ WARM_UP_REQUESTS, REQUESTS = 10, 150
 WATCHERS = 8
 IDLE_CLIENTS = 8
 IDLE_S = 10.0
-"""A multiple of the intervals of renewals, long polls and progress marks."""
+"""A multiple of the intervals of renewals and progress marks. It misses the REQ example's poll in each 30 s."""
 NO_CLIENTS_S = 3.0
 SETTLE_S = 1.0
 """Time for the work that follows a start, of nodes or of clients."""

@@ -8,14 +8,15 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.benchmarks.fleet.clients import ShardProgram
-from tests.benchmarks.fleet.command import CLIENT_TITLES, Case, prepare_load, run_case
+from tests.benchmarks.fleet.command import RUST, Case, prepare_load, run_case
 from tests.benchmarks.release_check.verdict import Figure, Round, Tolerance
+from tests.benchmarks.sick_node.report import GO, REQ
 from tests.support.compatibility.release import CHECKOUT, Release
 
 SIZE, TTL_S, LIMIT_S = 50, 10, 60
 CASES = {
     f"fleet:{client}": Case(f"fleet:{client}", client, SIZE, TTL_S, ("start", "failover"), is_secure=True)
-    for client in CLIENT_TITLES
+    for client in (GO, RUST, REQ)
 }
 JUDGED_FIGURES = {
     "errors": ("failed requests", Tolerance(1.25, SIZE / 10)),
