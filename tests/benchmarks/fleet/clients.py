@@ -36,6 +36,8 @@ class ShardProgram(NamedTuple):
     command: Sequence[str | Path]
     variables: dict[str, str]
     max_clients: int = 1_000
+    min_idle_s: int = 6
+    max_starting_clients: int = 200
 
 
 class Counts(NamedTuple):
@@ -95,7 +97,7 @@ class Clients:
         self, program: ShardProgram, endpoints: list[str], ttl_s: int, credentials: str, log_path: Path
     ) -> None:
         self.started_count = 0
-        self._program = program
+        self.program = program
         self._command = [*program.command, ",".join(endpoints), str(ttl_s)]
         self._credentials = credentials
         self._log_path = log_path
@@ -104,9 +106,9 @@ class Clients:
     def grow(self, count: int) -> None:
         """Start clients until there are `count`, without waiting for them."""
         for number in range(self.started_count, count):
-            if number % self._program.max_clients == 0:
+            if number % self.program.max_clients == 0:
                 command = [*self._command, str(number), self._credentials]
-                self._shards.append(Shard(command, self._program.variables, self._log_path))
+                self._shards.append(Shard(command, self.program.variables, self._log_path))
             self._shards[-1].send("add")
             self.started_count += 1
 

@@ -49,12 +49,16 @@ from tests.support.compatibility.release import (
     extract_release,
 )
 
-RUST = "rust"
-CLIENT_TITLES = {GO: "Go", RUST: "Rust", REQ: "REQ"}
+RUST, LIGHT_REQ = "rust", "light-req"
+CLIENT_TITLES = {GO: "Go", RUST: "Rust", REQ: "REQ", LIGHT_REQ: "light REQ"}
 GO_VARIABLES = {"GOGC": "400", "GOMAXPROCS": "1"}
 """With these, the Go clients wake up less often."""
 MAX_REQ_SHARD_CLIENTS = 100
-"""Each has five threads, and about 30 descriptors while it probes the nodes."""
+"""Each has five threads, and about 30 descriptors while the example of 0.8.0 probes the nodes."""
+REQ_IDLE_S = 60
+"""A multiple of the length of a poll, because one event makes all polls of its key end at the same time."""
+MAX_STARTING_REQ_CLIENTS = 40
+"""On two cores, the handshakes of more brokers would outlast their first timeout."""
 STORES = (DANUBE, ETCD, RELEASE)
 FAILURES = ("unfinished", "lost_leases", "abandoned")
 EVENT_COUNTS = ("abandoned", "errors", "dials")
@@ -93,6 +97,7 @@ CASES = {
         Case("failover-go", GO, 10_000, 60, ("ramp", "idle", "failover")),
         Case("failover-rust", RUST, 10_000, 60, ("ramp", "idle", "failover"), is_secure=True),
         Case("failover-req", REQ, 300, 30, ("ramp", "idle", "failover", "outage"), is_secure=True),
+        Case("failover-light", LIGHT_REQ, 10_000, 60, ("ramp", "idle", "failover"), is_secure=True),
     )
 }
 
@@ -181,9 +186,13 @@ def prepare_load(client: str, version: Release) -> ShardProgram:
         return ShardProgram([build.build_go_program("fleet")], GO_VARIABLES)
     if client == RUST:
         return ShardProgram([build.build_rust_load(version, "fleet")], {})
+    pacing = {"min_idle_s": REQ_IDLE_S, "max_starting_clients": MAX_STARTING_REQ_CLIENTS}
+    if client == LIGHT_REQ:
+        return ShardProgram([build.build_go_program("req-fleet")], GO_VARIABLES | {"PYTHON": sys.executable}, **pacing)
     examples = build.find_req_example(version).parent
     variables = {"PYTHONPATH": str(examples), "LD_PRELOAD": str(build.build_connect_shim())}
-    return ShardProgram([sys.executable, build.BENCH_DIR / "python" / "fleet.py"], variables, MAX_REQ_SHARD_CLIENTS)
+    command = [sys.executable, build.BENCH_DIR / "python" / "fleet.py"]
+    return ShardProgram(command, variables, MAX_REQ_SHARD_CLIENTS, **pacing)
 
 
 def run_case(case: Case, nodes: NodeProgram, load: ShardProgram, limit_s: float) -> Iterator[tuple[str, Figures]]:

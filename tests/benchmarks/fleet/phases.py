@@ -17,11 +17,9 @@ from tests.benchmarks.fleet.cluster import Cluster
 from tests.support.nodes.real_cluster import hold_for
 from tests.support.nodes.real_node import until
 
-MAX_STARTING_CLIENTS = 200
 START_INTERVAL_S = 0.005
 RENEWALS_PER_TTL = 3
 STORM_CHECKPOINT_S = 45
-MIN_IDLE_S = 6
 OUTAGE_S = 10
 CLOSE_S = 8
 WRITE_PAUSE_S = 0.02
@@ -42,13 +40,14 @@ class Fleet:
         self._empty_kib = cluster.measure_memory_kib()
 
     def start(self, ramp_s: float = 0) -> PhaseFigures:
-        """start the clients, at most 200 at a time"""
+        """start the clients, at most 200 at a time, or 40 with REQ"""
         started_at = time.monotonic()
         while self._clients.started_count < self._size:
             elapsed_s = time.monotonic() - started_at
             assert elapsed_s < ramp_s + self._limit_s, f"waited {elapsed_s:.0f} s for: all clients to start"
             due_count = int(self._size * elapsed_s / ramp_s) if elapsed_s < ramp_s else self._size
-            self._clients.grow(min(due_count, self._clients.read_counts().ready + MAX_STARTING_CLIENTS))
+            max_count = self._clients.read_counts().ready + self._clients.program.max_starting_clients
+            self._clients.grow(min(due_count, max_count))
             hold_for(START_INTERVAL_S)
         yield "calm_s", self._await_calm() - started_at
 
@@ -72,7 +71,8 @@ class Fleet:
             counters["requests_per_s"] = self._cluster.count_requests
         counters |= {"node_cores": self._cluster.cpu_s, "client_cores": self._clients.cpu_s}
         samples = {name: (read(), time.monotonic()) for name, read in counters.items()}
-        hold_for(MIN_IDLE_S + -MIN_IDLE_S % self._renewal_interval_s)
+        min_idle_s = self._clients.program.min_idle_s
+        hold_for(min_idle_s + -min_idle_s % self._renewal_interval_s)
         for name, (value, sampled_at) in reversed(samples.items()):
             yield name, (counters[name]() - value) / (time.monotonic() - sampled_at)
         yield from self._measure_memory()

@@ -62,7 +62,7 @@ class Broker:
         self.is_confirming = False
         self._key, self._ttl_s = f"{MEMBERS_PREFIX}{number}", ttl_s
         self._context = zmq.Context()
-        self._connect = partial(Client, endpoints, curve)
+        self._connect = partial(Client, random.sample(endpoints, len(endpoints)), curve)
         self.start_thread(self._stay_registered)
         self.start_thread(self._watch, "/fleet/shared/")
         self.start_thread(self._watch, f"/fleet/private/{number}/")

@@ -1,0 +1,146 @@
+package main
+
+// A port of examples/req_client.py for small requests. test_req_fleet.py checks that both send the same.
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"time"
+
+	"github.com/vmihailenco/msgpack/v5"
+)
+
+const (
+	attemptMs, largeAttemptMs, pollMs, shortPollMs, retryTime = 1_000, 10_000, 30_000, 2_000, 30 * time.Second
+	noLeader, overloaded, timeout, uncertain, silent, fatal   = 12, 13, 14, 100, 149, 150
+)
+
+type client struct {
+	source               net.IP
+	endpoints            []string
+	socket               *socket
+	id, serial, spreadMs int64
+	seen                 []int64
+	lastMs               map[string]int64
+}
+
+func newClient(source net.IP, endpoints []string) *client {
+	c := &client{source: source, endpoints: endpoints, id: 1 + rand.Int64N(1<<53), lastMs: map[string]int64{}}
+	c.socket = connect(source, endpoints[0])
+	return c
+}
+
+func (c *client) reconnect() {
+	c.socket.close()
+	c.socket = connect(c.source, c.endpoints[0])
+}
+
+// integer accepts both types that the decoder chooses by size.
+func integer(value any) int64 {
+	if unsigned, isUnsigned := value.(uint64); isUnsigned {
+		return int64(unsigned)
+	}
+	return value.(int64)
+}
+
+func (c *client) call(op string, waitMs int64, consistency any, arguments ...any) ([]any, error) {
+	c.serial++
+	limitMs, backoffMs, seen, mayBeApplied := max(attemptMs, 2*c.lastMs[op]), int64(10), c.seen, false
+	for deadline := time.Now().Add(retryTime); ; {
+		sentAt, timeoutMs := time.Now(), waitMs+min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
+		header := []any{1, op, c.serial, timeoutMs, consistency, seen, c.id, c.serial, c.serial}
+		status, result := c.attempt(append(header, arguments...), time.Duration(timeoutMs*5/4)*time.Millisecond)
+		if status == 0 {
+			c.lastMs[op] = time.Since(sentAt).Milliseconds() - waitMs
+			return result, nil
+		}
+		if mayBeApplied = mayBeApplied || status >= uncertain; !mayBeApplied {
+			seen = c.seen
+		}
+		canRetry := slices.Contains([]int64{noLeader, overloaded, timeout, uncertain, silent}, status) || status >= fatal
+		if canRetry {
+			pauseMs := backoffMs
+			if op == "watch_poll" {
+				pauseMs = max(pauseMs, c.spreadMs)
+			}
+			time.Sleep(rand.N(time.Duration(pauseMs) * time.Millisecond))
+			if backoffMs = min(2*backoffMs, 750); status == silent {
+				limitMs *= 3
+			}
+			c.endpoints = slices.Concat(c.endpoints[1:], c.endpoints[:1])
+			c.reconnect()
+		}
+		if !canRetry || time.Now().After(deadline) {
+			return nil, fmt.Errorf("%s: status %d %v", op, status, result)
+		}
+	}
+}
+
+func (c *client) attempt(request []any, limit time.Duration) (int64, []any) {
+	select {
+	case <-c.socket.ended:
+		c.reconnect()
+	default:
+	}
+	var body bytes.Buffer
+	encoder := msgpack.NewEncoder(&body)
+	encoder.UseCompactInts(true)
+	must(0, encoder.Encode(request))
+	c.socket.requests <- body.Bytes()
+	select {
+	case <-c.socket.ended:
+		return uncertain, nil
+	case <-time.After(limit):
+		return silent, nil
+	case response := <-c.socket.responses:
+		decoder := msgpack.NewDecoder(bytes.NewReader(response))
+		decoder.UseLooseInterfaceDecoding(true)
+		fields := must(decoder.DecodeSlice())
+		status, revision := integer(fields[2]), integer(fields[6])
+		if (status == 0 || status == timeout) && (c.seen == nil || revision > c.seen[1]) {
+			c.seen = []int64{integer(fields[3]), revision}
+		}
+		return status, fields[7:]
+	}
+}
+
+// read returns the records under a prefix, and their revision.
+func (c *client) read(prefix string) (records []any, revision any, err error) {
+	for arguments := []any{prefix}; ; {
+		result, err := c.call("range", 0, nil, arguments...)
+		if err != nil {
+			return nil, nil, err
+		}
+		if records = append(records, result[0].([]any)...); result[1] == nil {
+			return records, result[2], nil
+		}
+		arguments = []any{prefix, nil, []byte(result[1].(string))}
+	}
+}
+
+// watch passes the record of each event to observe.
+func (c *client) watch(prefix string, revision any, observe func(record any)) error {
+	for waitMs := int64(shortPollMs); ; {
+		result, err := c.call("watch_poll", max(waitMs, largeAttemptMs), "linearizable", prefix, revision, waitMs)
+		if err != nil {
+			if result, err = c.call("watch_poll", largeAttemptMs, "linearizable", prefix, revision, shortPollMs); err != nil {
+				return err
+			}
+		}
+		events, isCurrent := result[0].([]any), false
+		if revision, waitMs, c.spreadMs = result[1], shortPollMs, 0; len(result) > 3 {
+			waitMs, isCurrent, c.spreadMs = pollMs, result[3].(bool), integer(result[4])
+		}
+		if len(events) == 0 && !isCurrent {
+			if _, err = c.call("range", 0, "linearizable", prefix, 1); err != nil {
+				return err
+			}
+		}
+		for _, event := range events {
+			observe(event.([]any)[1])
+		}
+	}
+}

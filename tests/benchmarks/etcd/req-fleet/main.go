@@ -1,0 +1,176 @@
+// One shard of `scripts/bench fleet`: the brokers of ../../python/fleet.py without their threads, Python and libzmq, so
+// that ten thousand of them fit beside the nodes. ../../fleet/clients.py describes the input and the output.
+// PYTHON names an interpreter with danube-raft, which reads the access key.
+package main
+
+import (
+	"bytes"
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
+	"log"
+	"math/rand/v2"
+	"net"
+	"os"
+	"os/exec"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	membersPrefix = "/fleet/members/"
+	z85Digits     = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
+)
+
+var counts struct{ registered, watches, generations, completed, abandoned, errors, dials atomic.Int64 }
+
+type broker struct {
+	number       int
+	endpoints    []string
+	isConfirming atomic.Bool
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+// hasFailed counts an error, and backs off after it.
+func hasFailed(err error) bool {
+	if err != nil {
+		if count := counts.errors.Add(1); count&(count-1) == 0 {
+			log.Printf("error %d: %v", count, err)
+		}
+		time.Sleep(time.Second/2 + rand.N(time.Second))
+	}
+	return err != nil
+}
+
+func (b *broker) connect() *client {
+	return newClient(net.IPv4(127, byte(1+b.number>>16), byte(b.number>>8), byte(b.number)), b.endpoints)
+}
+
+func (b *broker) stayRegistered(ttl time.Duration) {
+	for c := b.connect(); ; {
+		grant, err := c.call("lease_grant", 0, nil, ttl.Milliseconds())
+		if err == nil {
+			_, err = c.call("put", 0, nil, membersPrefix+strconv.Itoa(b.number), bytes.Repeat([]byte("1"), 100), false, grant[0])
+		}
+		if !hasFailed(err) {
+			counts.registered.Add(1)
+			b.renewUntilLost(c, grant[:1], ttl/3)
+			counts.registered.Add(-1)
+			counts.abandoned.Add(1)
+		}
+	}
+}
+
+func (b *broker) renewUntilLost(c *client, leases []any, interval time.Duration) {
+	for sentAt := time.Now(); ; {
+		time.Sleep(time.Until(sentAt.Add(interval)))
+		sentAt = time.Now()
+		isConfirmation := b.isConfirming.Load()
+		result, err := c.call("lease_keep_alive", 0, nil, leases)
+		for hasFailed(err) {
+			result, err = c.call("lease_keep_alive", 0, nil, leases)
+		}
+		if integer(result[0].([]any)[0]) == 0 {
+			return
+		}
+		if isConfirmation {
+			b.isConfirming.Store(false)
+			counts.completed.Add(1)
+		}
+	}
+}
+
+func (b *broker) watch(prefix string) {
+	c, newest := b.connect(), 0
+	observe := func(record any) {
+		generation := max(newest, must(strconv.Atoi(record.([]any)[1].(string))))
+		counts.generations.Add(int64(generation - newest))
+		newest = generation
+	}
+	for {
+		records, revision, err := c.read(prefix)
+		if err == nil {
+			for _, record := range records {
+				observe(record)
+			}
+			counts.watches.Add(1)
+			err = c.watch(prefix, revision, observe)
+			counts.watches.Add(-1)
+		}
+		hasFailed(err)
+	}
+}
+
+func decodeKey(text string) *[32]byte {
+	var key []byte
+	for group := range slices.Chunk([]byte(text), 5) {
+		var word uint32
+		for _, digit := range group {
+			word = 85*word + uint32(strings.IndexByte(z85Digits, digit))
+		}
+		key = binary.BigEndian.AppendUint32(key, word)
+	}
+	return (*[32]byte)(key)
+}
+
+func loadKeys(path string) {
+	var keys struct{ ZMQ_CURVE_SERVERKEY, ZMQ_CURVE_PUBLICKEY, ZMQ_CURVE_SECRETKEY string }
+	show := exec.Command(os.Getenv("PYTHON"), "-m", "danube_raft_cli", "key", "show", path, "--zmq", "--output", "json")
+	must(0, json.Unmarshal(must(show.Output()), &keys))
+	serverKey, publicKey = decodeKey(keys.ZMQ_CURVE_SERVERKEY), decodeKey(keys.ZMQ_CURVE_PUBLICKEY)
+	secretKey = decodeKey(keys.ZMQ_CURVE_SECRETKEY)
+}
+
+func report() {
+	for range time.Tick(50 * time.Millisecond) {
+		fmt.Println(counts.registered.Load(), counts.watches.Load(), counts.generations.Load(),
+			counts.completed.Load(), counts.abandoned.Load(), counts.errors.Load(), counts.dials.Load())
+	}
+}
+
+func main() {
+	ttl, first := must(time.ParseDuration(os.Args[2]+"s")), must(strconv.Atoi(os.Args[3]))
+	loadKeys(os.Args[4])
+	go report()
+	var brokers []*broker
+	for {
+		var command string
+		if _, err := fmt.Scanln(&command); err != nil {
+			return
+		}
+		switch command {
+		case "add":
+			b := &broker{number: first + len(brokers), endpoints: strings.Split(os.Args[1], ",")}
+			rand.Shuffle(len(b.endpoints), func(i, j int) { b.endpoints[i], b.endpoints[j] = b.endpoints[j], b.endpoints[i] })
+			brokers = append(brokers, b)
+			go b.stayRegistered(ttl)
+			go b.watch("/fleet/shared/")
+			go b.watch(fmt.Sprintf("/fleet/private/%d/", b.number))
+		case "list":
+			for _, b := range brokers {
+				go func() {
+					c := b.connect()
+					for _, _, err := c.read(membersPrefix); hasFailed(err); _, _, err = c.read(membersPrefix) {
+					}
+					c.socket.close()
+					counts.completed.Add(1)
+				}()
+			}
+		case "confirm":
+			for _, b := range brokers {
+				b.isConfirming.Store(true)
+			}
+		default:
+			log.Fatalf("unknown command %q", command)
+		}
+	}
+}

@@ -1,0 +1,78 @@
+"""The light REQ clients of `scripts/bench fleet` send what the example sends, on as many connections."""
+
+from collections import defaultdict
+from contextlib import closing
+
+import pytest
+import zmq
+
+from danube_raft.wire import codec, credentials
+from danube_raft.wire.client import CLIENT_ID, OP, REQUEST_ID
+from tests.benchmarks.fleet import command
+from tests.benchmarks.fleet.clients import Clients
+from tests.support.compatibility.release import CHECKOUT
+from tests.support.credentials.cluster_keys import ClusterKeys
+
+SILENCE = None
+EVENT = (0, ("/fleet/shared/generation", b"1"), None)
+SCRIPTS = {
+    "lease": [
+        (12, ""),
+        SILENCE,
+        (0, 7, 3_000),
+        (14, ""),
+        (100, ""),
+        (14, ""),
+        (0, 1),
+        (0, (3_000,)),
+        (0, (0,)),
+        SILENCE,
+    ],
+    "/fleet/shared/": [
+        (0, (), b"token", 1),
+        (0, (), None, 1),
+        (0, (), 2, False, True, 10),
+        (0, (EVENT,), 3, False, False, 10),
+        (12, ""),
+        (0, (), 4, False, False, 10),
+        (0, (), None, 4),
+        (7, ""),
+        (7, ""),
+        SILENCE,
+    ],
+    "/fleet/private/0/": [(0, (), None, 1), (0, (), 2, False), (13, ""), (0, (), None, 2), SILENCE],
+}
+"""The status and result for each request of a broker's three clients. The last client meets a node of 0.8.0."""
+
+
+def record_requests(client, directory):
+    """Return, by script, each request without its random client ID, and the number of its connection."""
+    keys = ClusterKeys(directory / f"{client}.key")
+    keys.write_admin(key_path := directory / f"{client}-admin.key")
+    requests, connections = defaultdict(list), defaultdict(dict)
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as node:
+        node.linger, node.rcvtimeo, node.curve_server = 0, 60_000, True
+        node.curve_secretkey = credentials.derive_secret(keys.cluster.secret, credentials.CLIENT_PORT_LABEL)
+        endpoint = f"127.0.0.1:{node.bind_to_random_port('tcp://127.0.0.1')}"
+        program = command.prepare_load(client, CHECKOUT)
+        with closing(Clients(program, [endpoint], 3, str(key_path), directory / "log")) as clients:
+            clients.grow(1)
+            while any(len(requests[name]) < len(script) for name, script in SCRIPTS.items()):
+                identity, *delimiter, body = node.recv_multipart()
+                request = codec.unpack(body)
+                name = request[CLIENT_ID + 3] if request[OP] in ("range", "watch_poll") else "lease"
+                if (position := len(requests[name])) < len(SCRIPTS[name]):
+                    number = connections[name].setdefault(identity, len(connections[name]))
+                    requests[name].append((number, delimiter, request[:CLIENT_ID], request[CLIENT_ID + 1 :]))
+                    if (step := SCRIPTS[name][position]) is not SILENCE:
+                        response = (1, request[REQUEST_ID], step[0], 77, 1, 1, position, *step[1:])
+                        node.send_multipart([identity, *delimiter, codec.pack(response)])
+    return requests
+
+
+@pytest.mark.nightly(pinned=True)  # On a busy machine, a late response would change the next timeout.
+@pytest.mark.process
+@pytest.mark.timeout(600)  # The first run builds the load program.
+@pytest.mark.needs_tools("cc", "go")
+def test_light_broker_sends_the_requests_of_the_example(tmp_path):
+    assert record_requests(command.LIGHT_REQ, tmp_path) == record_requests(command.REQ, tmp_path)
