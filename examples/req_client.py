@@ -49,7 +49,8 @@ class Client:
     """
 
     def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None = None) -> None:
-        self._endpoints, self._curve, self._pid, self._spread_ms = list(endpoints), curve, 0, 0
+        self._endpoints, self._curve, self._pack = list(endpoints), curve, msgpack.Packer().pack
+        self._pid = self._spread_ms = 0
         self._seen: list[int] | None = None  # the cluster ID and the highest revision: no response has an older state
         self._last_ms: dict[str, float] = {}  # the last latency of each operation
         self._connect()
@@ -70,14 +71,13 @@ class Client:
         """
         if self._pid != os.getpid():
             self._connect()
-        # Every attempt has the same client ID and serial, so the cluster applies a write once.
-        self._serial += 1
-        body, size = [self._client_id, self._serial, self._serial, *args], len(msgpack.packb(args))
+        self._serial += 1  # every attempt has the same client ID and serial, so the cluster applies a write once
+        body, size = [self._client_id, self._serial, self._serial, *args], len(self._pack(args))
         attempt_ms = max(LARGE_ATTEMPT_MS if size > SMALL_REQUEST_BYTES else ATTEMPT_MS, 2 * self._last_ms.get(op, 0))
         deadline, backoff_s, seen, may_be_applied = (sent_at := time.monotonic()) + RETRY_S, 0.01, self._seen, False
         while True:
             timeout_ms = wait_ms + int(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)))
-            request = msgpack.packb([PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency, seen, *body])
+            request = self._pack([PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency, seen, *body])
             status, result = self._attempt(request, timeout_ms * 5 // 4)  # a working node reports its own timeout
             if status == 0:
                 self._last_ms[op] = 1_000 * (time.monotonic() - sent_at) - wait_ms
