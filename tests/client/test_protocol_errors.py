@@ -13,7 +13,7 @@ from danube_raft import MetadataStore, errors
 from danube_raft.client.core import watch_protocol
 from danube_raft.wire import client as wire
 from examples import req_client
-from tests.support.client.fake_node import TIMEOUT_S, put_event
+from tests.support.client.fake_node import DROP, TIMEOUT_S, put_event
 from tests.support.nodes.real_node import until
 
 TIMEOUT_MS = 30_000
@@ -94,7 +94,9 @@ def test_mirror_resumes(node, greeting):
 
 
 def test_req_example_recovers(node, greeting):
-    with closing(req_client.Client([node.endpoint])) as client:
-        client.call("get", "/a")
+    with closing(req_client.Client([node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
+        node.script.append(DROP)
+        put = pool.submit(client.call, "put", "/a", bytes(100_000))
+        node.until(lambda: node.requests)
         hold_port(node, greeting, connection_count=1)
-        assert client.call("put", "/a", bytes(100_000))[1] == 1
+        assert put.result(TIMEOUT_S)[1] == 1

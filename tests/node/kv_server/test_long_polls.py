@@ -1,6 +1,7 @@
 """Polls are limited like watches, and a linearizable poll ends if, and only if, its node stays behind."""
 
 import random
+from itertools import pairwise
 
 import pytest
 
@@ -140,3 +141,17 @@ def test_connections_that_close_at_once_park_one_poll_each_beyond_the_limits():
         send_polls(node, b"%d" % number, 5)
     node.settle()
     assert node.kv.report(node.now)["watchers"] <= 8 + 8 + 2 * 100
+
+
+def test_event_for_many_polls_leaves_iterations_to_writes():
+    node = SteppedNode()
+    for number in range(500):
+        send_polls(node, b"%d" % number, 1)
+    node.settle()
+    node.send("put", "/a", b"")
+    response_counts = [0]
+    while response_counts[-1] < 500:
+        for name in node.handlers:
+            node.step(name)
+        response_counts.append(count_statuses(node, 0))
+    assert max(later - earlier for earlier, later in pairwise(response_counts)) <= 110

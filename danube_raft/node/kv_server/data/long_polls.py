@@ -32,7 +32,7 @@ from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, WatchPollOp
 
 LAG_MARGIN_MS = 1_000
 """Covers the interval between two rounds, and the round trips of an election."""
-WORK_UNITS_PER_POLL = 40
+RESPONSE_WORK_UNITS = 40
 """One event can end thousands of polls. They take turns with the writes, each of which needs several iterations."""
 CURVE_CONNECTION_MS = 3
 """What a new connection costs a node. If all polls moved at once, lease renewals would wait behind their handshakes."""
@@ -84,8 +84,9 @@ class LongPollService(Service):
         events, after_revision, has_more, work_units = poll(
             self._watches.index, selection, after_revision, replica.config.watch_frame_max_bytes, self._spare_bytes
         )
-        self._read_queue.spend_budget(work_units + WORK_UNITS_PER_POLL, sum(map(event_bytes, events)))
-        if events or has_more or now >= request.deadline:
+        is_complete = bool(events) or has_more or now >= request.deadline
+        self._read_queue.spend_budget(work_units + RESPONSE_WORK_UNITS * is_complete, sum(map(event_bytes, events)))
+        if is_complete:
             is_current = self._reads.heartbeats.confirmed_at >= request.arrived_at
             spread_ms = replica.counters[CLIENT_CONNECTIONS] * (CURVE_CONNECTION_MS if request.key else 1)
             result = WatchPollResult(events, after_revision, has_more, is_current, spread_ms)

@@ -40,11 +40,12 @@ type socket struct {
 func connect(source net.IP, address string) *socket {
 	counts.dials.Add(1)
 	ctx, cancel := context.WithCancel(context.Background())
-	s := &socket{requests: make(chan []byte, 1), responses: make(chan []byte, 1), ended: make(chan struct{}), close: cancel}
+	s := &socket{requests: make(chan []byte, 1), responses: make(chan []byte, 1), close: cancel}
+	s.ended = make(chan struct{})
 	go func() {
 		defer close(s.ended)
-		keepAlive := net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 2}
-		dialer := net.Dialer{Timeout: silence, LocalAddr: &net.TCPAddr{IP: source}, KeepAliveConfig: keepAlive, Control: setOptions}
+		dialer := net.Dialer{Timeout: silence, LocalAddr: &net.TCPAddr{IP: source}, Control: setOptions}
+		dialer.KeepAliveConfig = net.KeepAliveConfig{Enable: true, Idle: time.Second, Interval: time.Second, Count: 2}
 		connection, err := dialer.DialContext(ctx, "tcp", address)
 		if err != nil {
 			return
@@ -135,7 +136,8 @@ func (s *socket) shakeHands() error {
 	welcome = s.open("WELCOME-", welcome)
 	transientKey, cookie, vouchNonce := (*[32]byte)(welcome), welcome[32:], []byte(rand.Text()[:16])
 	box.Precompute(&s.sessionKey, transientKey, secret)
-	vouch := box.Seal(nil, slices.Concat(public[:], serverKey[:]), makeNonce("VOUCH---", vouchNonce), transientKey, secretKey)
+	keys := slices.Concat(public[:], serverKey[:])
+	vouch := box.Seal(nil, keys, makeNonce("VOUCH---", vouchNonce), transientKey, secretKey)
 	initiate := s.seal("CurveZMQINITIATE", publicKey[:], vouchNonce, vouch, []byte(metadata))
 	s.connection.Write(frame(commandFlag, []byte("\x08INITIATE"), cookie, initiate))
 	_, err = s.readFrame("READY")
