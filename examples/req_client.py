@@ -23,8 +23,7 @@ ATTEMPT_MS, LARGE_ATTEMPT_MS, SMALL_REQUEST_BYTES = 1_000, 10_000, 1_024
 """The lowest timeout of a small and of a large request. Slowness raises it, because duplicates add to the load."""
 POLL_MS, SHORT_POLL_MS, SILENCE_MS = 30_000, 2_000, 3_000
 """A watch needs a whole poll to notice a frozen node. The kernel notices a silent host after `SILENCE_MS`."""
-RETRY_S = 30.0
-"""Must stay below 3 minutes, after which nodes may no longer recognize a write as a duplicate."""
+RETRY_S = 30.0  # must stay below 3 minutes, after which nodes may no longer recognize a write as a duplicate
 PUT, DELETE = 0, 1
 FINAL_STATUSES = range(2, 11)  # these rejections also apply to all earlier attempts
 NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT, FIRST_FATAL = 12, 13, 14, 100, 149, 150  # no node sends SILENT
@@ -49,8 +48,8 @@ class Client:
     """
 
     def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None = None) -> None:
-        self._endpoints, self._curve, self._pack = list(endpoints), curve, msgpack.Packer().pack
         self._pid = self._spread_ms = 0
+        self._endpoints, self._curve, self._pack = list(endpoints), curve, msgpack.Packer().pack
         self._seen: list[int] | None = None  # the cluster ID and the highest revision: no response has an older state
         self._last_ms: dict[str, float] = {}  # the last latency of each operation
         self._connect()
@@ -74,20 +73,21 @@ class Client:
         self._serial += 1  # every attempt has the same client ID and serial, so the cluster applies a write once
         body, size = [self._client_id, self._serial, self._serial, *args], len(self._pack(args))
         attempt_ms = max(LARGE_ATTEMPT_MS if size > SMALL_REQUEST_BYTES else ATTEMPT_MS, 2 * self._last_ms.get(op, 0))
-        deadline, backoff_s, seen, may_be_applied = (sent_at := time.monotonic()) + RETRY_S, 0.01, self._seen, False
+        sent_at, spread_s = time.monotonic(), self._spread_ms / 1_000 if op == "watch_poll" else 0
+        deadline, backoff_s, seen, may_be_applied = sent_at + RETRY_S + 3 * spread_s, 0.01, self._seen, False
         while True:
             timeout_ms = wait_ms + int(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)))
             request = self._pack([PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency, seen, *body])
             status, result = self._attempt(request, timeout_ms * 5 // 4)  # a working node reports its own timeout
             if status == 0:
-                self._last_ms[op] = 1_000 * (time.monotonic() - sent_at) - wait_ms
+                self._last_ms[op] = min(1_000 * (time.monotonic() - sent_at) - wait_ms, LARGE_ATTEMPT_MS / 2)
                 return result
             # Once an attempt may have been applied, its revision identifies all later attempts as duplicates.
             may_be_applied |= status >= UNCERTAIN
             seen = seen if may_be_applied else self._seen
             if can_retry := status in (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT) or status >= FIRST_FATAL:
                 upload_s = min(size / 300_000, 1.5) if status in (OVERLOADED, TIMEOUT) else 0
-                time.sleep(random.random() * max(backoff_s, upload_s, self._spread_ms / 1_000 * (op == "watch_poll")))
+                time.sleep(random.random() * max(backoff_s, upload_s, spread_s))
                 backoff_s, attempt_ms = min(2 * backoff_s, 0.75), attempt_ms * (3 if status == SILENT else 1)
                 self._endpoints.append(self._endpoints.pop(0))
                 self._connect()
@@ -135,8 +135,6 @@ class Client:
 
     def _connect(self) -> None:
         self.close()
-        if self._pid != os.getpid():  # with its parent's client ID, a child's writes would be discarded as duplicates
-            self._pid, self._client_id, self._serial = os.getpid(), random.SystemRandom().randrange(1, 2**53), 0
         socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REQ)
         socket.linger, socket.ipv6 = 0, self._endpoints[0].startswith("[")
         socket.reconnect_ivl = 10**9  # the monitor reports a failed connection, and ZeroMQ does not replace it
@@ -150,6 +148,8 @@ class Client:
             for name in ("CURVE_SERVERKEY", "CURVE_PUBLICKEY", "CURVE_SECRETKEY"):
                 socket.set_string(getattr(zmq, name), self._curve[f"ZMQ_{name}"])
         socket.connect(f"tcp://{self._endpoints[0]}")
+        if self._pid != os.getpid():  # with its parent's client ID, a child's writes would be discarded as duplicates
+            self._pid, self._client_id, self._serial = os.getpid(), random.SystemRandom().randrange(1, 2**53), 0
 
 
 def main(endpoints: str, prefix: str) -> None:

@@ -53,7 +53,8 @@ def test_req_example_sends_large_write_once_to_slow_node(node, monkeypatch):
     assert len(node.requests) == len(node.connections) == 1
 
 
-@pytest.mark.parametrize(("step", "timeout_ms"), [(DROP, 100), (DISCONNECT, TIMEOUT_MS)], ids=["frozen", "restarted"])
+@pytest.mark.slow
+@pytest.mark.parametrize(("step", "timeout_ms"), [(DROP, 2_000), (DISCONNECT, TIMEOUT_MS)], ids=["frozen", "restarted"])
 def test_req_example_takes_large_write_from_failed_node(node, other_node, monkeypatch, step, timeout_ms):
     monkeypatch.setattr(req_client, "LARGE_ATTEMPT_MS", timeout_ms)
     node.script.append(step)

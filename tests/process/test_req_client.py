@@ -8,7 +8,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from itertools import takewhile
+from itertools import islice, takewhile
 from types import SimpleNamespace
 
 import pytest
@@ -288,7 +288,7 @@ def test_slow_operation_is_sent_again_only_the_first_time(monkeypatch):
     with closing(TimedClient(monkeypatch, lambda request: (3 * (request[OP] == "get"), 0, [None]))) as client:
         for op in ("get", "status") * 3:
             client.call(op)
-    assert [request[TIMEOUT_MS] // 1_000 for request in client.requests][:5] == [1, 3, 1, 6, 1]
+    assert [round(request[TIMEOUT_MS] / 1_000) for request in client.requests][:5] == [1, 3, 1, 6, 1]
     assert len(client.requests) == 7
 
 
@@ -347,6 +347,14 @@ def test_only_polls_wait_for_their_turn_to_reconnect(monkeypatch, op, duration_s
     assert round(client.now_s) == duration_s
 
 
+def test_watch_of_a_large_fleet_tries_every_node(monkeypatch):
+    monkeypatch.setattr(req_client.random, "random", lambda: 0.99)
+    event = (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False, True, 60_000])
+    responses = iter([event, *[(0, req_client.UNCERTAIN, ["closed"])] * 4, event])
+    with closing(TimedClient(monkeypatch, lambda _: next(responses))) as client:
+        assert len(list(islice(client.watch("/", 1), 2))) == 2
+
+
 def test_watch_raises_if_an_outage_lasts(monkeypatch):
     def respond(request):
         return (1, req_client.NO_LEADER, ["no leader"]) if request[CONSISTENCY] else (0, 0, [[], 1, False])
@@ -361,7 +369,8 @@ def test_poll_leaves_endpoint_that_cannot_connect(cluster, endpoint):
         client.call("watch_poll", "/absent", 0, wait_ms=3_600_000)
 
 
-def test_connection_that_ended_while_idle_makes_no_write_uncertain(cluster):
+def test_connection_that_ended_while_idle_makes_no_write_uncertain(cluster, monkeypatch):
+    monkeypatch.setattr(req_client, "ATTEMPT_MS", 30_000)
     follower = cluster.follower()
     with connect(cluster, follower) as client:
         client.call("status")

@@ -57,7 +57,9 @@ def test_idle_clients_share_entries_with_bounded_delay(node, seed):
         assert 0 <= lease.deadline_ms - lease.ttl_ms - sent_at[lease.id] <= MAX_DELAY_MS
 
 
-@pytest.mark.parametrize(("delimiter", "delay_ms"), [((), MAX_DELAY_MS), ((b"",), MAX_REQ_DELAY_MS)])
+@pytest.mark.parametrize(
+    ("delimiter", "delay_ms"), [((), MAX_DELAY_MS), ((b"",), MAX_REQ_DELAY_MS), ((b"1", b""), MAX_DELAY_MS)]
+)
 def test_only_req_clients_wait_longer_in_a_large_fleet(node, monkeypatch, delimiter, delay_ms):
     monkeypatch.setattr(renewals, "SENDERS_PER_DELAY_MS", 1)
     renew(node, 1, delimiter=delimiter, timeout_ms=1_000)

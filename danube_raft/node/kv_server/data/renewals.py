@@ -18,7 +18,8 @@ from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 MAX_DELAY_MS = 25
 """Half of the time after which a native client may send its renewal to a second node."""
 MAX_REQ_DELAY_MS = 200
-"""For a sender with the empty delimiter frame of a REQ socket, which cannot do that."""
+"""For a plain REQ socket, whose envelope is an identity and a delimiter. The example of 0.8.0 adds a frame, and would
+probe all nodes after 500 ms."""
 SENDERS_PER_DELAY_MS = 10
 MAX_SENDERS = 50_000
 MAX_SENDER_IDLE_MS = 120_000
@@ -35,7 +36,7 @@ class RenewalPacer:
         """Record a `lease_keep_alive` request, and return how long it may wait."""
         idle_ms = self._record_sender(hash(request.envelope if request.is_from_etcd_port else request.envelope[0]), now)
         delay_ms = min(
-            MAX_REQ_DELAY_MS if len(request.envelope) > 1 and not request.is_from_etcd_port else MAX_DELAY_MS,
+            MAX_REQ_DELAY_MS if len(request.envelope) == 2 else MAX_DELAY_MS,
             len(self._renewed_at_by_sender) // SENDERS_PER_DELAY_MS,
             choose_renewal_delay_ms(idle_ms, request.deadline - now),
         )

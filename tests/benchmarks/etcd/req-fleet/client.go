@@ -49,12 +49,16 @@ func integer(value any) int64 {
 func (c *client) call(op string, waitMs int64, consistency any, arguments ...any) ([]any, error) {
 	c.serial++
 	limitMs, backoffMs, seen, mayBeApplied := max(attemptMs, 2*c.lastMs[op]), int64(10), c.seen, false
-	for deadline := time.Now().Add(retryTime); ; {
+	var spreadMs int64
+	if op == "watch_poll" {
+		spreadMs = c.spreadMs
+	}
+	for deadline := time.Now().Add(retryTime + time.Duration(3*spreadMs)*time.Millisecond); ; {
 		sentAt, timeoutMs := time.Now(), waitMs+min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
 		header := []any{1, op, c.serial, timeoutMs, consistency, seen, c.id, c.serial, c.serial}
 		status, result := c.attempt(append(header, arguments...), time.Duration(timeoutMs*5/4)*time.Millisecond)
 		if status == 0 {
-			c.lastMs[op] = time.Since(sentAt).Milliseconds() - waitMs
+			c.lastMs[op] = min(time.Since(sentAt).Milliseconds()-waitMs, largeAttemptMs/2)
 			return result, nil
 		}
 		if mayBeApplied = mayBeApplied || status >= uncertain; !mayBeApplied {
@@ -62,11 +66,7 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 		}
 		canRetry := slices.Contains([]int64{noLeader, overloaded, timeout, uncertain, silent}, status) || status >= fatal
 		if canRetry {
-			pauseMs := backoffMs
-			if op == "watch_poll" {
-				pauseMs = max(pauseMs, c.spreadMs)
-			}
-			time.Sleep(rand.N(time.Duration(pauseMs) * time.Millisecond))
+			time.Sleep(rand.N(time.Duration(max(backoffMs, spreadMs)) * time.Millisecond))
 			if backoffMs = min(2*backoffMs, 750); status == silent {
 				limitMs *= 3
 			}
