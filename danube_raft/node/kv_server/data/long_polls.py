@@ -144,7 +144,7 @@ class LongPollService(Service):
         self._check_lag_at = heartbeats.confirmed_at + election_ms + LAG_MARGIN_MS
         if now >= self._check_lag_at:
             self._check_lag_at = now + HEARTBEAT_INTERVAL_MS if now < heartbeats.needed_until else NEVER
-            error = NoLeader("this node has lost its leader or lags, so the watch may miss changes; try another node")
+            error = NoLeader("this node has lost its leader or lags, so its events may be late; try another node")
             for _, request in self.parked.pop_matching(lambda wait: wait[1] + election_ms <= now):
                 self._count(request, -1)
                 self._replica.reject(request, error)
