@@ -1,14 +1,16 @@
-"""`scripts/release-check`: whether this checkout is worse than a release. Needs root, and an idle machine.
+"""Check whether this checkout is worse than a release. Needs an idle machine, and root for namespaces and cgroups.
 
 parts:
   mutants       the tests detect every known bug
   sample        a sample of every long series passes
   last-release  the last release's Python and Rust tests pass
   comparison    the following parts, each with the nodes and clients of either version:
-  faults          failed requests, lost leases, recovery time, watch lag and new connections of each client
-  fleets          likewise, for 50 clients with authentication in a leader kill and a rolling restart
-  costs           Python calls, messages and wake-ups per put, get, event and idle client
-  commands        the CPU time of commands, and the services that survive their job
+    faults        failed requests, lost leases, recovery time, watch lag and new connections of each client
+    fleets        likewise, for 50 clients with authentication in a leader kill and a rolling restart
+    costs         Python calls, messages and wake-ups per put, get, event and idle client
+    commands      the CPU time of commands, and whether a service that a job has started survives a signal
+
+A part can also be one case: a fault of `scripts/bench sick-node`, whose --help describes them, a burst or a fleet.
 
 A measurement that looks worse is repeated. It is worse if the checkout's best of five rounds exceeds the release's
 worst by more than the figure's tolerance.
@@ -53,7 +55,12 @@ def _build_parser() -> argparse.ArgumentParser:
         prog="scripts/release-check", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("parts", nargs="*", metavar="PART", help=f"parts (default: all), or any of: {', '.join(COMPARISONS)}")
+    add(
+        "parts",
+        nargs="*",
+        metavar="PART",
+        help=f"parts (default: all), or cases: {', '.join(faults.CASES | fleets.CASES)}",
+    )
     add("--release", default=list(RELEASES)[-1], help="a version or a commit to compare with (default: %(default)s)")
     add("--seed", type=int, default=int(time.time()), help="the seed of mutants and sample (default: a new one)")
     return parser

@@ -38,6 +38,8 @@ JUDGED_FIGURES = {
     "new_connections": ("connections", Tolerance(1.25, 3)),
 }
 """The recovery time is the total time of slow requests, which one late outlier does not change much."""
+ACCEPTED_LOSSES = {("leader-frozen", REQ, "watch_lag_s"): Tolerance(1, 35)}
+"""Since 0.9.0, a REQ watch needs a whole poll to notice a frozen node, which saves most of its idle requests."""
 
 
 class Burst(NamedTuple):
@@ -105,7 +107,8 @@ def _measure_burst(setup: Setup, burst: Burst, log_dir: Path, await_batch: Calla
 def _select_figures(run: Run) -> Iterator[Figure]:
     for key, (name, tolerance) in JUDGED_FIGURES.items():
         if key in run.figures:
-            yield Figure(run.case, run.client, name, run.figures[key], tolerance)
+            accepted_loss = ACCEPTED_LOSSES.get((run.case, run.client, key))
+            yield Figure(run.case, run.client, name, run.figures[key], accepted_loss or tolerance)
 
 
 def _describe(run: Run) -> str:

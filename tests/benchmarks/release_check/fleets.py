@@ -29,11 +29,12 @@ JUDGED_FIGURES = {
 
 
 def measure_fleet(release: Release, name: str) -> Round:
-    """One round of a case."""
+    """One round of a case. A better round does not excuse a lease that the checkout has lost."""
     case, versions = CASES[name], (release, CHECKOUT)
     loads = [prepare_load(case.client, version) for version in versions]
     with ThreadPoolExecutor() as threads:
-        return Round(name, *threads.map(_measure_version, [case] * len(versions), versions, loads))
+        old, new = threads.map(_measure_version, [case] * len(versions), versions, loads)
+    return Round(name, old, new, has_violation=any(figure.value for figure in new if figure.name == "lost leases"))
 
 
 def _measure_version(case: Case, version: Release, load: ShardProgram) -> list[Figure]:

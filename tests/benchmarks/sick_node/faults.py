@@ -141,6 +141,10 @@ def pause_repeatedly(at: Injection) -> None:
     _pause_and_run(at, pause_s, PAUSE_PERIOD_S - pause_s)
 
 
+def freeze(at: Injection) -> None:
+    _pause_and_run(at, at.remaining_s, 0)
+
+
 def pause_between_short_runs(at: Injection) -> None:
     _pause_and_run(at, at.magnitude / 1000, SHORT_RUN_S)
 
