@@ -4,29 +4,29 @@ Copy it into your program, or port it: it needs only pyzmq and msgpack. docs/bui
 As a program, `python req_client.py 127.0.0.1:7750 /topics/` prints the changes under a prefix, without authentication.
 """
 
-from __future__ import annotations
-
 import os
 import random
+import struct
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from functools import partial
+from itertools import chain
+from socket import AF_INET, IPPROTO_TCP, SOCK_STREAM, fromfd
 from typing import Any
 
 import msgpack
 import zmq
 
 PROTOCOL_VERSION = 1
-ATTEMPT_MS, LARGE_ATTEMPT_MS, SMALL_REQUEST_BYTES = 1_000, 10_000, 1_024
-"""The lowest timeout of a small and of a large request. Slowness raises it, because duplicates add to the load."""
-POLL_MS, SHORT_POLL_MS, SILENCE_MS = 30_000, 2_000, 3_000
-"""A watch needs a whole poll to notice a frozen node. The kernel notices a silent host after `SILENCE_MS`."""
+ATTEMPT_MS, MS_PER_KIB, LARGE_ATTEMPT_MS = 1_000, 250, 10_000  # the first timeout grows with the cost of a duplicate
+POLL_MS, SHORT_POLL_MS = 30_000, 2_000  # a watch needs a whole poll to notice a frozen node
+CURRENT = False, False, True, True, False, True  # the default options of a poll, and then `current`
 RETRY_S = 30.0  # must stay below 3 minutes, after which nodes may no longer recognize a write as a duplicate
 PUT, DELETE = 0, 1
 FINAL_STATUSES = range(2, 11)  # these rejections also apply to all earlier attempts
 NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT, FIRST_FATAL = 12, 13, 14, 100, 149, 150  # no node sends SILENT
+TCP_INFO, BYTE_COUNTS = 11, slice(120, 136)  # in Linux, the fields tcpi_bytes_acked and tcpi_bytes_received
 
 
 class Rejected(Exception):
@@ -42,53 +42,46 @@ class Uncertain(Exception):
 
 
 class Client:
-    """Sends one request at a time, so give each thread its own client. A forked process can keep using it.
-
-    `endpoints` are the nodes' client addresses. `curve` is the output of `danube-raft key show --zmq --output json`.
-    """
+    """Sends one request at a time, so give each thread its own client. A forked process can keep using it."""
 
     def __init__(self, endpoints: Sequence[str], curve: Mapping[str, str] | None = None) -> None:
-        self._pid = self._spread_ms = 0
-        self._endpoints, self._curve, self._pack = list(endpoints), curve, msgpack.Packer().pack
+        """`endpoints` are client addresses. `curve` is the output of `danube-raft key show --zmq --output json`."""
+        self._pid = self._serial = self._response_id = self._spread_ms = 0
+        self._endpoints, self._curve, self._pack = list(endpoints), curve or {}, msgpack.Packer().pack
         self._seen: list[int] | None = None  # the cluster ID and the highest revision: no response has an older state
-        self._last_ms: dict[str, float] = {}  # the last latency of each operation
         self._connect()
 
     def close(self) -> None:
         """Close the socket."""
-        if self._pid == os.getpid() and not self._monitor.closed:
-            self._socket.disable_monitor()
+        if getattr(self, "_pid", 0) == os.getpid() and not self._monitor.closed:
+            with suppress(zmq.ContextTerminated):
+                self._socket.disable_monitor()
             self._monitor.close()
             self._socket.close()
 
     __del__ = close  # an event for a monitor that was closed first would block all sockets of the process
 
     def call(self, op: str, *args: object, wait_ms: int = 0, consistency: str | None = None) -> Sequence[Any]:
-        """Run an operation, and return its result fields. Raises Rejected or Uncertain.
-
-        `wait_ms` repeats the argument of an operation that makes the node wait.
-        """
-        if self._pid != os.getpid():
+        """Return an operation's result fields, or raise Rejected or Uncertain. `wait_ms` extends each timeout."""
+        if self._pid != os.getpid() or self._response_id != self._serial:  # an exception may have abandoned a request
             self._connect()
         self._serial += 1  # every attempt has the same client ID and serial, so the cluster applies a write once
-        body, size = [self._client_id, self._serial, self._serial, *args], len(self._pack(args))
-        attempt_ms = max(LARGE_ATTEMPT_MS if size > SMALL_REQUEST_BYTES else ATTEMPT_MS, 2 * self._last_ms.get(op, 0))
+        body, size_kib = [self._client_id, self._serial, self._serial, *args], len(self._pack(args)) // 1_024
+        attempt_ms = first_ms = min(ATTEMPT_MS + MS_PER_KIB * size_kib, LARGE_ATTEMPT_MS)
         sent_at, spread_s = time.monotonic(), self._spread_ms / 1_000 if op == "watch_poll" else 0
         deadline, backoff_s, seen, may_be_applied = sent_at + RETRY_S + 3 * spread_s, 0.01, self._seen, False
         while True:
-            timeout_ms = wait_ms + int(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)))
+            timeout_ms = wait_ms + round(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)) + 1_000 * spread_s)
             request = self._pack([PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency, seen, *body])
-            status, result = self._attempt(request, timeout_ms * 5 // 4)  # a working node reports its own timeout
+            status, result = self._attempt(request, timeout_ms * 11 // 10)  # a working node reports its own timeout
             if status == 0:
-                self._last_ms[op] = min(1_000 * (time.monotonic() - sent_at) - wait_ms, LARGE_ATTEMPT_MS / 2)
                 return result
-            # Once an attempt may have been applied, its revision identifies all later attempts as duplicates.
             may_be_applied |= status >= UNCERTAIN
-            seen = seen if may_be_applied else self._seen
+            seen = seen if may_be_applied else self._seen  # the same revision identifies later attempts as duplicates
             if can_retry := status in (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT) or status >= FIRST_FATAL:
-                upload_s = min(size / 300_000, 1.5) if status in (OVERLOADED, TIMEOUT) else 0
+                upload_s = min(size_kib / 300, 1.5) if status in (OVERLOADED, TIMEOUT) else 0
                 time.sleep(random.random() * max(backoff_s, upload_s, spread_s))
-                backoff_s, attempt_ms = min(2 * backoff_s, 0.75), attempt_ms * (3 if status == SILENT else 1)
+                backoff_s, attempt_ms = min(2 * backoff_s, 0.75), 3 * attempt_ms if status == SILENT else first_ms
                 self._endpoints.append(self._endpoints.pop(0))
                 self._connect()
             # The deadline is checked last, because the process may have been paused during the sleep.
@@ -107,46 +100,55 @@ class Client:
 
     def watch(self, prefix: str, revision: int) -> Iterator[tuple[int, str, bytes | None]]:
         """Yield (PUT or DELETE, key, value) for each change after `revision`, without gaps or duplicates."""
-        poll, wait_ms = partial(self.call, "watch_poll", prefix, consistency="linearizable"), SHORT_POLL_MS
         while True:
+            poll, wait_ms = ("watch_poll", prefix, revision), POLL_MS if self._spread_ms else 0  # first get the spread
             try:
-                events, revision, _has_more, *extra = poll(revision, wait_ms, wait_ms=max(wait_ms, LARGE_ATTEMPT_MS))
-            except (Rejected, Uncertain):  # the wait may have used up the time for retries
-                events, revision, _has_more, *extra = poll(revision, SHORT_POLL_MS, wait_ms=LARGE_ATTEMPT_MS)
-            # Nodes before 0.9.0 lack these fields, and only a read shows whether they are partitioned.
-            wait_ms, is_current, self._spread_ms, *_ = (POLL_MS, *extra) if extra else (SHORT_POLL_MS, False, 0)
-            if not events and not is_current:
-                self.call("range", prefix, 1, consistency="linearizable")
+                events, revision, _, self._spread_ms, *_ = self.call(*poll, wait_ms, *CURRENT, wait_ms=wait_ms)
+            except (Rejected, Uncertain):  # the node is older than 0.9.0, or the wait has used up the time for retries
+                events, revision, *_ = self.call(*poll, SHORT_POLL_MS, wait_ms=SHORT_POLL_MS)
+                if not events:  # this read fails over from a node that is partitioned or lags
+                    self.call("range", prefix, 1, consistency="linearizable")
             yield from ((kind, key, value) for kind, (key, value, *_), *_ in events)
 
     def _attempt(self, request: bytes, timeout_ms: int) -> tuple[int, Sequence[Any]]:
-        # The connection may have ended since the last request, or an exception may have abandoned that request.
-        if self._poller.poll(0) or not self._socket.get(zmq.EVENTS):
+        if self._await_response(0) != SILENT:  # the connection has ended since the last request
             self._connect()
         with suppress(zmq.Again):  # after a failed handshake, a blocking send would never return
             self._socket.send(request, zmq.DONTWAIT)
-        if (self._socket, zmq.POLLIN) not in (ready := self._poller.poll(timeout_ms)):
-            message = f"no response from {self._endpoints[0]}; check the endpoints and the access key"
-            return UNCERTAIN if ready else SILENT, [message]
-        _version, _id, status, cluster_id, _node_id, _term, revision, *result = msgpack.unpackb(self._socket.recv())
+        counts: list[bytes] = []  # a large message on a narrow link gets more time, as long as its bytes keep moving
+        while status := self._await_response(timeout_ms // 2 * max(1, len(counts))):
+            if status != SILENT or (count := self._read_byte_count()) in counts:
+                return status, [f"no response from {self._endpoints[0]}; check the endpoints and the access key"]
+            counts.append(count)
+        _, self._response_id, status, cluster_id, _, _, revision, *result = msgpack.unpackb(self._socket.recv())
         if status in (0, TIMEOUT) and (self._seen is None or revision > self._seen[1]):
             self._seen = [cluster_id, revision]
         return status, result
 
+    def _await_response(self, timeout_ms: int) -> int:
+        while (ready := zmq.zmq_poll(self._poll_items, timeout_ms)) and ready[0][0] is self._monitor:
+            event, self._fd = struct.unpack_from("=Hi", self._monitor.recv_multipart()[0])
+            if event != zmq.EVENT_CONNECTED:
+                return UNCERTAIN
+        return 0 if ready else SILENT
+
+    def _read_byte_count(self) -> bytes:
+        with suppress(OSError), fromfd(self._fd, AF_INET, SOCK_STREAM) as connection:
+            return connection.getsockopt(IPPROTO_TCP, TCP_INFO, BYTE_COUNTS.stop)[BYTE_COUNTS]
+        return b""
+
     def _connect(self) -> None:
         self.close()
+        zmq.Context.instance().max_sockets |= 4_095  # type: ignore[operator]  # a monitor takes two more sockets
         socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REQ)
-        socket.linger, socket.ipv6 = 0, self._endpoints[0].startswith("[")
-        socket.reconnect_ivl = 10**9  # the monitor reports a failed connection, and ZeroMQ does not replace it
+        socket.linger, socket.ipv6, socket.reconnect_ivl = 0, self._endpoints[0].startswith("["), 10**9  # no reconnect
         socket.tcp_keepalive = socket.tcp_keepalive_idle = socket.tcp_keepalive_intvl = 1
-        socket.tcp_keepalive_cnt, socket.tcp_maxrt, socket.connect_timeout = 2, SILENCE_MS, SILENCE_MS
-        self._socket, self._poller, address = socket, zmq.Poller(), f"inproc://{os.urandom(16).hex()}"
-        self._monitor = socket.get_monitor_socket(zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED, address)
-        self._poller.register(socket, zmq.POLLIN)
-        self._poller.register(self._monitor, zmq.POLLIN)
-        if self._curve is not None:
-            for name in ("CURVE_SERVERKEY", "CURVE_PUBLICKEY", "CURVE_SECRETKEY"):
-                socket.set_string(getattr(zmq, name), self._curve[f"ZMQ_{name}"])
+        socket.tcp_keepalive_cnt, socket.tcp_maxrt, socket.connect_timeout = 2, 3_000, 3_000
+        events = zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
+        self._socket, self._monitor = socket, socket.get_monitor_socket(events, f"inproc://{os.urandom(16).hex()}")
+        self._poll_items, self._fd, self._response_id = [(socket, zmq.POLLIN), (self._monitor, zmq.POLLIN)], -1, 0
+        for name in ("CURVE_SERVERKEY", "CURVE_PUBLICKEY", "CURVE_SECRETKEY") if self._curve else ():
+            socket.set_string(getattr(zmq, name), self._curve[f"ZMQ_{name}"])
         socket.connect(f"tcp://{self._endpoints[0]}")
         if self._pid != os.getpid():  # with its parent's client ID, a child's writes would be discarded as duplicates
             self._pid, self._client_id, self._serial = os.getpid(), random.SystemRandom().randrange(1, 2**53), 0
@@ -156,9 +158,7 @@ def main(endpoints: str, prefix: str) -> None:
     """Print the keys under a prefix, and then each change."""
     with closing(Client(endpoints.split(","))) as client, suppress(KeyboardInterrupt):
         values, revision = client.read(prefix)
-        for key, current_value in values.items():
-            print("put", key, current_value, flush=True)
-        for kind, key, value in client.watch(prefix, revision):
+        for kind, key, value in chain([(PUT, *item) for item in values.items()], client.watch(prefix, revision)):
             print("put" if kind == PUT else "delete", key, value, flush=True)
 
 

@@ -445,7 +445,7 @@ class Config:
     expire_max_leases: int = setting(LEASES, MAX_LEASES_PER_COMMAND, low=1, high=MAX_LEASES_PER_COMMAND,
         doc="Maximum number of leases that one command expires.")
     watches_per_connection_max: int = setting(WATCHES, 1_000, low=1,
-        doc="Maximum number of watches on one client connection, and of polls that are no pending requests.")
+        doc="Maximum number of watches on one client connection, and of polls that do not count as pending requests.")
     watch_frame_max_bytes: int = setting(WATCHES, MIB, low=1_024, high=16 * MIB,
         doc="Maximum total size of the events in one frame sent to a watch.")
     watch_credit_max_bytes: int = setting(WATCHES, 16 * MIB, low=WATCH_CREDIT_BYTES,

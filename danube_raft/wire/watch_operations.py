@@ -174,18 +174,14 @@ class WatchPollResult(NamedTuple):
     events: Sequence[WireEvent]
     after_revision: int
     has_more: bool
-    is_current: bool = False
-    """Whether the node was up to date at some time after the request arrived. Only a linearizable poll gets this
-    field and the next."""
     spread_ms: int = 0
     """The time over which the clients of this node should spread their reconnects."""
 
 
-class WatchPollOp(Operation[WatchPollResult], name="watch_poll", kind=WATCH):
+class WatchPollOp(Operation[WatchPollResult], name="watch_poll", kind=WATCH, added_arguments=1):
     """Wait for events without a stream.
 
-    Result: events, after_revision for the next request, whether more events are pending, and if the poll is
-    linearizable, is_current and spread_ms.
+    Result: events, after_revision for the next request, whether more events are pending, and with `current`, spread_ms.
     """
 
     prefixes: PrefixesArg
@@ -196,6 +192,8 @@ class WatchPollOp(Operation[WatchPollResult], name="watch_poll", kind=WATCH):
     puts: BoolArg = True
     deletes: BoolArg = True
     latest: BoolArg = False
+    current: BoolArg = False
+    """Fail with NoLeader at a node that has lost its leader or lags."""
 
     def required_permissions(self) -> RequiredPermissions:
         return _read_prefixes(self.prefixes)

@@ -13,6 +13,8 @@ from tests.benchmarks.fleet.clients import Clients
 from tests.support.compatibility.release import CHECKOUT
 from tests.support.credentials.cluster_keys import ClusterKeys
 
+TTL_S = 11
+"""Above 10 s, a renewal has a longer timeout."""
 SILENCE = None
 EVENT = (0, ("/fleet/shared/generation", b"1"), None)
 SCRIPTS = {
@@ -31,16 +33,15 @@ SCRIPTS = {
     "/fleet/shared/": [
         (0, (), b"token", 1),
         (0, (), None, 1),
-        (0, (), 2, False, True, 10),
-        (0, (EVENT,), 3, False, False, 10),
+        (0, (), 2, False, 10),
+        (0, (EVENT,), 3, False, 10),
         (12, ""),
-        (0, (), 4, False, False, 10),
-        (0, (), None, 4),
+        (0, (), 4, False, 10),
         (7, ""),
         (7, ""),
         SILENCE,
     ],
-    "/fleet/private/0/": [(0, (), None, 1), (0, (), 2, False), (13, ""), (0, (), None, 2), SILENCE],
+    "/fleet/private/0/": [(0, (), None, 1), (2, ""), (0, (), 2, False), (13, ""), (0, (), None, 2), SILENCE],
 }
 """The status and result for each request of a broker's three clients. The last client meets a node of 0.8.0."""
 
@@ -55,7 +56,7 @@ def record_requests(client, directory):
         node.curve_secretkey = credentials.derive_secret(keys.cluster.secret, credentials.CLIENT_PORT_LABEL)
         endpoint = f"127.0.0.1:{node.bind_to_random_port('tcp://127.0.0.1')}"
         program = command.prepare_load(client, CHECKOUT)
-        with closing(Clients(program, [endpoint], 3, str(key_path), directory / "log")) as clients:
+        with closing(Clients(program, [endpoint], TTL_S, str(key_path), directory / "log")) as clients:
             clients.grow(1)
             while any(len(requests[name]) < len(script) for name, script in SCRIPTS.items()):
                 identity, *delimiter, body = node.recv_multipart()
@@ -70,7 +71,7 @@ def record_requests(client, directory):
     return requests
 
 
-@pytest.mark.nightly(pinned=True)  # On a busy machine, a late response would change the next timeout.
+@pytest.mark.nightly(pinned=True)  # On a busy machine, a late response would cause a retry.
 @pytest.mark.process
 @pytest.mark.timeout(600)  # The first run builds the load program.
 @pytest.mark.needs_tools("cc", "go")

@@ -1,4 +1,4 @@
-"""Both stores and the REQ example send a large request again only after its node has failed."""
+"""Slowness does not make the stores or the REQ example repeat their large messages."""
 
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
@@ -9,6 +9,7 @@ from danube_raft.client.core import probing
 from danube_raft.wire import client as wire
 from examples import req_client
 from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, TIMEOUT_S
+from tests.support.faults.proxy import Proxy
 
 LARGE_VALUE = "v" * 200_000
 TIMEOUT_MS = 60_000
@@ -61,3 +62,15 @@ def test_req_example_takes_large_write_from_failed_node(node, other_node, monkey
     with closing(req_client.Client([node.endpoint, other_node.endpoint])) as client:
         assert client.call("put", "/a", LARGE_VALUE.encode())[1] == 1
     assert len(other_node.requests_for("put")) == 1
+
+
+@pytest.mark.slow
+def test_req_example_waits_for_a_response_that_is_still_arriving(node, monkeypatch):
+    """The download takes longer than the timeout, whose half outlasts the pauses of a busy machine."""
+    monkeypatch.setattr(req_client, "ATTEMPT_MS", 4_000)
+    value = bytes(1_500_000)
+    with closing(req_client.Client([node.endpoint])) as client:
+        client.call("put", "/a", value)
+    with Proxy(node.endpoint, bytes_per_s=250_000) as proxy, closing(req_client.Client([proxy.endpoint])) as client:
+        assert client.call("get", "/a")[0][1] == value
+    assert len(node.requests_for("get")) == 1

@@ -16,7 +16,7 @@ import zmq
 
 from danube_raft import errors
 from danube_raft.wire import codec
-from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, OP, TIMEOUT_MS
+from danube_raft.wire.client import ARGS, CONSISTENCY, MIN_REVISION, OP, TIMEOUT_MS
 from examples import req_client
 from examples.req_client import DELETE, PUT, Client, Rejected, Uncertain
 from tests.support.nodes.ports import free_ports
@@ -91,7 +91,7 @@ def test_write_with_lost_response_is_applied_once(cluster):
     assert ids == list(range(1, 31))
 
 
-@pytest.mark.parametrize("poll_ms", [100, 600_000], ids=["unconfirmed poll", "rejected poll"])
+@pytest.mark.parametrize("poll_ms", [1_000, 600_000], ids=["unconfirmed poll", "rejected poll"])
 def test_watch_leaves_partitioned_node(cluster, monkeypatch, poll_ms):
     monkeypatch.setattr(req_client, "POLL_MS", poll_ms)
     cluster.await_converged()
@@ -114,7 +114,7 @@ def test_watch_leaves_partitioned_node(cluster, monkeypatch, poll_ms):
 
 
 def test_call_after_interrupted_call_gets_its_own_response(cluster, monkeypatch):
-    def interrupt(*_):
+    def interrupt(*_, **__):
         raise KeyboardInterrupt
 
     with connect(cluster, cluster.await_leader()) as client:
@@ -185,6 +185,23 @@ def test_clients_that_were_never_closed_block_no_other(cluster):
     endpoints = f"127.0.0.1:{free_ports(1)[0]}", cluster.await_leader().endpoint
     completed = run_command(sys.executable, "-c", ABANDONING_PROGRAM, req_client.__file__, *endpoints)
     assert (completed.stdout, completed.stderr) == ("[None]\n", "")
+
+
+TERMINATING_PROGRAM = """
+import contextlib, runpy, sys, threading, zmq
+client = runpy.run_path(sys.argv[1])["Client"]([sys.argv[2]])
+def watch():
+    with contextlib.closing(client), contextlib.suppress(zmq.ContextTerminated):
+        next(client.watch("/absent", 1))
+threading.Thread(target=watch).start()
+zmq.Context.instance().term()
+"""
+
+
+def test_terminating_the_context_ends_a_watch(cluster):
+    endpoint = cluster.await_leader().endpoint
+    completed = run_command(sys.executable, "-c", TERMINATING_PROGRAM, req_client.__file__, endpoint)
+    assert (completed.returncode, completed.stderr) == (0, "")
 
 
 def test_request_without_response_is_uncertain(monkeypatch):
@@ -277,19 +294,18 @@ class TimedClient(Client):
         return response if duration_s <= timeout_ms / 1_000 else (req_client.SILENT, ["no response"])
 
 
-@pytest.mark.parametrize(("latency_s", "attempt_count"), [(0.7, 1), (3, 2), (8, 3), (11, 3)])
+@pytest.mark.parametrize(("latency_s", "attempt_count"), [(0.7, 1), (3, 2), (8, 3), (11, 4)])
 def test_late_response_needs_few_attempts(monkeypatch, latency_s, attempt_count):
     with closing(TimedClient(monkeypatch, lambda _: (latency_s, 0, [None]))) as client:
         client.call("get", "/a")
     assert len(client.requests) == attempt_count
 
 
-def test_slow_operation_is_sent_again_only_the_first_time(monkeypatch):
-    with closing(TimedClient(monkeypatch, lambda request: (3 * (request[OP] == "get"), 0, [None]))) as client:
-        for op in ("get", "status") * 3:
-            client.call(op)
-    assert [round(request[TIMEOUT_MS] / 1_000) for request in client.requests][:5] == [1, 3, 1, 6, 1]
-    assert len(client.requests) == 7
+@pytest.mark.parametrize(("value_bytes", "timeout_ms"), [(1_000, 1_000), (2_048, 1_500), (100_000, 10_000)])
+def test_first_timeout_grows_with_the_request(monkeypatch, value_bytes, timeout_ms):
+    with closing(TimedClient(monkeypatch, lambda _: (0, 0, []))) as client:
+        client.call("put", "/a", bytes(value_bytes))
+    assert [request[TIMEOUT_MS] for request in client.requests] == [timeout_ms]
 
 
 @pytest.mark.parametrize("outage_s", range(1, 12))
@@ -307,6 +323,16 @@ def test_frozen_node_delays_a_call_briefly_after_an_outage(monkeypatch, outage_s
     assert client.now_s < outage_s + 4.5
 
 
+@pytest.mark.parametrize("outage_s", range(1, 12))
+def test_frozen_node_delays_a_call_briefly_after_the_others_restart(monkeypatch, outage_s):
+    def respond(_):
+        return 1_000 * (len(client.requests) % 3 == 1), req_client.UNCERTAIN * (client.now_s < outage_s), [""]
+
+    with closing(TimedClient(monkeypatch, respond)) as client:
+        client.call("lease_keep_alive", [1])
+    assert client.now_s < outage_s + 2.7
+
+
 @pytest.mark.parametrize("value_bytes", [0, 100_000])
 def test_call_to_frozen_nodes_fails_soon_after_the_time_for_retries(monkeypatch, value_bytes):
     with closing(TimedClient(monkeypatch, lambda _: (1_000, 0, []))) as client, pytest.raises(Uncertain):
@@ -314,23 +340,25 @@ def test_call_to_frozen_nodes_fails_soon_after_the_time_for_retries(monkeypatch,
     assert req_client.RETRY_S < client.now_s < 1.25 * req_client.RETRY_S
 
 
-@pytest.mark.parametrize(
-    ("fields", "read_count"), [([True, 0], 0), ([False, 0], 3), ([], 3)], ids=["current", "late", "old"]
-)
-def test_watch_reads_after_an_empty_poll_unless_its_node_is_current(monkeypatch, fields, read_count):
+@pytest.mark.parametrize("is_old", [False, True])
+def test_watch_reads_after_an_empty_poll_only_at_an_old_node(monkeypatch, is_old):
     results = iter([[]] * 3 + [[[PUT, ["/a", b"1"], None]]])
 
     def respond(request):
-        return (0, 0, [[], None, 1]) if request[OP] == "range" else (2, 0, [next(results), 1, False, *fields])
+        if request[OP] == "range":
+            return 0, 0, [[], None, 1]
+        if request[-1] is not True:
+            return 2, 0, [next(results), 1, False]
+        return (0, errors.InvalidArgument.code, [""]) if is_old else (2, 0, [next(results), 1, False, 1])
 
     with closing(TimedClient(monkeypatch, respond)) as client:
         assert next(client.watch("/", 1)) == (PUT, "/a", b"1")
-    assert [request[OP] for request in client.requests].count("range") == read_count
-    assert client.requests[-1][-1] == (req_client.POLL_MS if fields else 2_000)
+    assert [request[OP] for request in client.requests].count("range") == 3 * is_old
+    assert client.requests[-1][ARGS + 2] == (2_000 if is_old else req_client.POLL_MS)
 
 
 def test_watch_outlasts_nodes_that_stop_late_in_its_polls(monkeypatch):
-    first, last = (2, 0, [[], 1, False, True, 0]), (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False])
+    first, last = (2, 0, [[], 1, False, 1]), (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False, 1])
     responses = iter([first, *[(29, req_client.UNCERTAIN, ["closed"])] * 3, last])
     with closing(TimedClient(monkeypatch, lambda _: next(responses))) as client:
         assert next(client.watch("/", 1)) == (PUT, "/a", b"1")
@@ -339,7 +367,7 @@ def test_watch_outlasts_nodes_that_stop_late_in_its_polls(monkeypatch):
 @pytest.mark.parametrize(("op", "duration_s"), [("watch_poll", 10), ("put", 0)])
 def test_only_polls_wait_for_their_turn_to_reconnect(monkeypatch, op, duration_s):
     monkeypatch.setattr(req_client.random, "random", lambda: 0.5)
-    event = (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False, True, 20_000])
+    event = (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False, 20_000])
     responses = iter([event, (0, req_client.UNCERTAIN, ["closed"]), event])
     with closing(TimedClient(monkeypatch, lambda _: next(responses))) as client:
         next(client.watch("/", 1))
@@ -349,7 +377,7 @@ def test_only_polls_wait_for_their_turn_to_reconnect(monkeypatch, op, duration_s
 
 def test_watch_of_a_large_fleet_tries_every_node(monkeypatch):
     monkeypatch.setattr(req_client.random, "random", lambda: 0.99)
-    event = (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False, True, 60_000])
+    event = (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False, 60_000])
     responses = iter([event, *[(0, req_client.UNCERTAIN, ["closed"])] * 4, event])
     with closing(TimedClient(monkeypatch, lambda _: next(responses))) as client:
         assert len(list(islice(client.watch("/", 1), 2))) == 2
@@ -357,7 +385,8 @@ def test_watch_of_a_large_fleet_tries_every_node(monkeypatch):
 
 def test_watch_raises_if_an_outage_lasts(monkeypatch):
     def respond(request):
-        return (1, req_client.NO_LEADER, ["no leader"]) if request[CONSISTENCY] else (0, 0, [[], 1, False])
+        needs_leader = request[CONSISTENCY] or request[-1] is True
+        return (1, req_client.NO_LEADER, ["no leader"]) if needs_leader else (0, 0, [[], 1, False])
 
     with closing(TimedClient(monkeypatch, respond)) as client, pytest.raises(Rejected, match="no leader"):
         next(client.watch("/", 1))

@@ -3,10 +3,11 @@
 import json
 import os
 import re
+import runpy
 import shutil
 import signal
 import sys
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from doctest import ELLIPSIS, OutputChecker
 from pathlib import Path
 from types import SimpleNamespace
@@ -203,6 +204,8 @@ def test_clients_of_older_releases_work_with_current_node(version, tmp_path):
         rejection = f"error: ...{REMEDY}...\nexit code ..."
         snapshot_status = rejection if old_release.feature_level < CHECKOUT.feature_level else "...keys: 6..."
         check_clients(old_release, shell, snapshot_status, next(docs.rglob("python.md")))
+        if (example := docs.parent / "examples/req_client.py").exists():
+            check_req_example(example, shell, node)
 
 
 @pytest.mark.parametrize("version", RELEASES)
@@ -219,6 +222,17 @@ def test_current_clients_work_with_node_of_older_release(version, tmp_path, warm
         keys = 4 if old_release.feature_level == 1 else 6
         check_clients(CHECKOUT, shell, f"...keys: {keys}...", *(tmp_path / name for name in PYTHON_GUIDES))
         check_restore_of_leased_key(shell, node, warm_cli)
+        check_req_example(ROOT / "examples/req_client.py", shell, node)
+
+
+def check_req_example(path, shell, node):
+    command = sys.executable, "-m", "danube_raft_cli", "key", "show", "--zmq", "--output", "json"
+    curve = json.loads(shell.run("the access key", *command))
+    with closing(runpy.run_path(str(path))["Client"]([node.endpoint], curve)) as client:
+        changes = client.watch("/req/", client.read("/req/")[1])
+        for value in (b"1", b"2"):
+            client.call("put", "/req/a", value)
+            assert next(changes) == (0, "/req/a", value)
 
 
 def check_restore_of_leased_key(shell, node, warm_cli):

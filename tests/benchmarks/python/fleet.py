@@ -94,11 +94,12 @@ class Broker:
         return lease
 
     def _renew_until_lost(self, client, lease):
+        renew = partial(client.call, "lease_keep_alive", [lease], wait_ms=max(0, self._ttl_s * 1_000 - 10_000) // 5)
         sent_at = time.monotonic()
         while True:
             time.sleep(max(0, sent_at + self._ttl_s / RENEWALS_PER_TTL - time.monotonic()))
             sent_at, is_confirmation = time.monotonic(), self.is_confirming
-            (ttl_ms,), *_ = retry(client.call, "lease_keep_alive", [lease])
+            (ttl_ms,), *_ = retry(renew)
             if not ttl_ms:
                 return
             if is_confirmation:

@@ -1,4 +1,4 @@
-"""Polls are limited like watches, and a linearizable poll ends if, and only if, its node stays behind."""
+"""Polls are limited like watches, and a poll with `current` ends if, and only if, its node stays behind."""
 
 import random
 from itertools import pairwise
@@ -7,10 +7,11 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, Overloaded
-from danube_raft.node.handler import CLIENTS, KV, FromClient
+from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient
 from danube_raft.wire import local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, STALE, pack_request
 from danube_raft.wire.status import CLIENT_CONNECTIONS
+from examples.req_client import CURRENT
 from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
 from tests.support.stepped.stepped_node import SteppedNode
 from tests.support.suite.seeds import series
@@ -25,8 +26,8 @@ def start_cluster():
     return cluster, leader, cluster.nodes[leader.node_id % 3 + 1]
 
 
-def start_poll(node, consistency=LINEARIZABLE, wait_ms=POLL_MS):
-    return node.send("watch_poll", "/a", node.machine.revision, wait_ms, consistency=consistency)
+def start_poll(node, wait_ms=POLL_MS, options=CURRENT, consistency=None):
+    return node.send("watch_poll", "/a", node.machine.revision, wait_ms, *options, consistency=consistency)
 
 
 def pop_statuses(node, request_id):
@@ -35,10 +36,11 @@ def pop_statuses(node, request_id):
 
 @pytest.mark.parametrize("seed", series(2, long=30))
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_partitioned_node_ends_only_linearizable_polls(role, seed):
+def test_partitioned_node_ends_only_current_polls(role, seed):
     cluster, leader, follower = start_cluster()
     node = leader if role == "leader" else follower
-    poll_id, *other_ids = (start_poll(node, level) for level in (LINEARIZABLE, None, STALE))
+    poll_id = start_poll(node)
+    other_ids = [start_poll(node, options=(), consistency=level) for level in (LINEARIZABLE, None, STALE)]
     cluster.advance(random.Random(seed).randrange(1, 5_000))
     cluster.partitioned.add(node.node_id)
     cluster.advance(2_500)
@@ -69,7 +71,7 @@ def test_election_ends_no_poll(seed):
     cluster.partitioned.add(leader.node_id)
     cluster.advance(POLL_MS)
     (reply,) = follower.pop_replies(poll_id)
-    assert reply[REPLY_RESULT:] == ((), follower.machine.revision, False, True, 0)
+    assert reply[REPLY_RESULT:] == ((), follower.machine.revision, False, 1)
 
 
 def test_node_without_a_leader_holds_a_new_poll_and_confirms_none():
@@ -78,17 +80,17 @@ def test_node_without_a_leader_holds_a_new_poll_and_confirms_none():
     cluster.advance(10_000)
     long_id, short_id = start_poll(follower), start_poll(follower, wait_ms=1_000)
     cluster.advance(1_900)
-    assert [reply[-2] for reply in follower.pop_replies(short_id)] == [False]
+    assert pop_statuses(follower, short_id) == [NoLeader.code]
     assert pop_statuses(follower, long_id) == []
     cluster.advance(600)
     assert pop_statuses(follower, long_id) == [NoLeader.code]
 
 
-def test_rounds_run_only_for_linearizable_polls():
+def test_rounds_run_only_for_current_polls():
     node = SteppedNode()
-    for consistency, has_rounds in ((None, False), (LINEARIZABLE, True), (None, False)):
+    for options, has_rounds in (((), False), (CURRENT, True), ((), False)):
         node.sent.clear()
-        start_poll(node, consistency, 5_000)
+        start_poll(node, 5_000, options)
         node.advance(6_000)
         assert (node.sent[local.ReadIndex] > 0) == has_rounds
 
@@ -96,7 +98,7 @@ def test_rounds_run_only_for_linearizable_polls():
 def test_result_spreads_the_reconnects_of_many_clients():
     node = SteppedNode()
     node.kv.replica.counters[CLIENT_CONNECTIONS] = 2_000
-    assert node.call("watch_poll", "/a", 0, consistency=LINEARIZABLE)[-1] == 2_000
+    assert node.call("watch_poll", "/a", 0, 0, *CURRENT)[-1] == 2_000
 
 
 def send_polls(node, connection, count, prefix="/a"):
@@ -110,6 +112,7 @@ def count_statuses(node, status):
 
 def test_polls_of_many_connections_leave_the_queues_to_other_requests():
     node = SteppedNode(Config(waiting_max_commands=8, turn_work_max=100))
+    node.kv.replica.counters[CLIENT_CONNECTIONS] = 100
     for _ in range(3):
         for number in range(100):
             send_polls(node, b"%d" % number, 2)
@@ -137,10 +140,30 @@ def test_polls_beyond_the_limit_of_watches_count_as_pending_requests(prefix, par
 
 def test_connections_that_close_at_once_park_one_poll_each_beyond_the_limits():
     node = SteppedNode(Config(waiting_max_commands=8, watches_per_connection_max=5))
+    node.kv.replica.counters[CLIENT_CONNECTIONS] = 1_000
     for number in range(100):
         send_polls(node, b"%d" % number, 5)
     node.settle()
     assert node.kv.report(node.now)["watchers"] <= 8 + 8 + 2 * 100
+
+
+def test_polls_of_closed_connections_are_bounded_by_the_open_connections():
+    node = SteppedNode(Config(waiting_max_commands=8))
+    node.kv.replica.counters[CLIENT_CONNECTIONS] = 10
+    for number in range(100):
+        send_polls(node, b"%d" % number, 1)
+    node.settle()
+    assert sum(request.is_exempt for request in node.kv._polls.parked.waiters()) == 8 + 2 * 10
+
+
+def test_queued_polls_of_a_closed_connection_are_dropped():
+    node = SteppedNode(Config(turn_work_max=100))
+    node.call("put", "/a", b"")
+    node._queues[KV].append((CLIENTS, FromClient((b"gone", b""), pack_request("watch_poll", 1, "/a", 1) * 50)))
+    node._queues[KV].append((CLIENTS, ClientDisconnected(b"gone")))
+    node.settle()
+    assert 0 < count_statuses(node, 0) < 10
+    assert node.kv._polls._exempt_total == 0
 
 
 def test_event_for_many_polls_leaves_iterations_to_writes():

@@ -116,7 +116,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "watch_heartbeat": ((), ()),
     "watch_positions": (((5, 6),), ((5, 6),)),
     "watch_progress": ((5,), (5,)),
-    "watch_poll": (("/a", 1), ("/a", 1, 0, False, False, True, True, False)),
+    "watch_poll": (("/a", 1), ("/a", 1, 0, False, False, True, True, False, False)),
     "status": ((), ()),
     "diagnostics": ((), ()),
     "usage": ((), ()),

@@ -14,6 +14,7 @@ thread. Every public method is thread-safe, and returns once the fault is in eff
 
 import asyncio
 import contextlib
+import math
 import socket
 import threading
 
@@ -64,9 +65,10 @@ class Link:
 
 
 class Proxy:
-    """Listens on a loopback port and forwards to `target` (`host:port`)."""
+    """Listens on a loopback port and forwards to `target` (`host:port`), with `bytes_per_s` for each connection."""
 
-    def __init__(self, target, resolve_source=None, port=0):
+    def __init__(self, target, resolve_source=None, port=0, bytes_per_s=math.inf):
+        self._bytes_per_s = bytes_per_s
         self._target = target
         self._resolve_source = resolve_source or (lambda _port: "")
         self._links = {}
@@ -220,10 +222,11 @@ class Proxy:
 
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(send())
-            data = b"some"
+            data, arrived_at = b"some", 0.0
             while data:
                 data = await reader.read(CHUNK_BYTES)
-                await queue.put((self._loop.time(), data))
+                arrived_at = max(arrived_at, self._loop.time()) + len(data) / self._bytes_per_s
+                await queue.put((arrived_at, data))
 
 
 def _as_directions(direction):

@@ -1,10 +1,12 @@
 """Serves `watch_poll`, the watch of a client that gets exactly one response per request.
 
 A poll without events is *parked* until one of its keys changes, or until its deadline. Like watches, small polls are
-limited per connection and *exempt* from the queue limits, so that thousands of clients can share a user. A node that
-has `waiting_max_commands` exempt polls exempts only one per connection, because they outlast their connections.
+limited per connection and *exempt* from the queue limits, so that thousands of clients can share a user. Polls
+outlast their connections, so beyond `waiting_max_commands` a node exempts only a connection's first poll, while
 
-A node that is partitioned or lags has no events either. While a `linearizable` poll is parked, the node therefore runs
+    exempt polls < waiting_max_commands + 2 * open connections
+
+A node that is partitioned or lags has no events either. While a poll with `current` is parked, the node therefore runs
 the ReadIndex rounds of `watch_heartbeats.py`. It rejects such polls if it has completed no round for longer than an
 election takes, so that their clients fail over.
 """
@@ -25,7 +27,7 @@ from danube_raft.node.kv_server.data.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.data.reads import ReadQueue, ReadService
 from danube_raft.node.kv_server.data.watches import WatchService, select_events
 from danube_raft.node.kv_server.service import Replica, Service
-from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, STALE
+from danube_raft.wire.client import CONSISTENCY, STALE
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 from danube_raft.wire.status import CLIENT_CONNECTIONS, KvStatus
 from danube_raft.wire.watch_operations import HEARTBEAT_INTERVAL_MS, WatchPollOp, WatchPollResult
@@ -36,9 +38,10 @@ RESPONSE_WORK_UNITS = 40
 """One event can end thousands of polls. They take turns with the writes, each of which needs several iterations."""
 CURVE_CONNECTION_MS = 3
 """What a new connection costs a node. If all polls moved at once, lease renewals would wait behind their handshakes."""
+LAG_MESSAGE = "this node has lost its leader or lags, so its events may be late; try another node"
 
 _Wait = tuple[int, int]
-"""The revision after which a poll waits for an event, and its arrival time if it is linearizable, or else NEVER."""
+"""The revision after which a poll waits for an event, and its arrival time if it has `current`, or else NEVER."""
 
 
 class LongPollService(Service):
@@ -68,7 +71,10 @@ class LongPollService(Service):
 
     def serve_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
         config = self._replica.config
-        max_count = config.watches_per_connection_max if self._exempt_total < config.waiting_max_commands else 1
+        if (excess_count := self._exempt_total - config.waiting_max_commands) < 0:
+            max_count = config.watches_per_connection_max
+        else:
+            max_count = 1 if excess_count < 2 * self._replica.counters[CLIENT_CONNECTIONS] else 0
         is_exempt = request.size <= MAX_EXEMPT_REQUEST_BYTES and self._exempt_counts[request.envelope[0]] < max_count
         request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS), is_exempt=is_exempt)
         self._count(request, 1)
@@ -77,26 +83,31 @@ class LongPollService(Service):
     def _complete_or_park(self, after_revision: int, request: ClientRequest, now: int) -> None:
         """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
         self._count(request, -1)
-        replica, consistency = self._replica, request.fields[CONSISTENCY]
-        if not replica.condition.can_read and consistency != STALE:
+        if request.envelope[0] in self._read_queue.closed_connections:
+            return
+        replica, op = self._replica, request.parse(WatchPollOp)
+        if not replica.condition.can_read and request.fields[CONSISTENCY] != STALE:
             raise replica.condition.error(Ability.READ)
-        selection = Selection(*select_events(request.parse(WatchPollOp)))
+        selection = Selection(*select_events(op))
         events, after_revision, has_more, work_units = poll(
             self._watches.index, selection, after_revision, replica.config.watch_frame_max_bytes, self._spare_bytes
         )
         is_complete = bool(events) or has_more or now >= request.deadline
         self._read_queue.spend_budget(work_units + RESPONSE_WORK_UNITS * is_complete, sum(map(event_bytes, events)))
         if is_complete:
-            is_current = self._reads.heartbeats.confirmed_at >= request.arrived_at
-            spread_ms = replica.counters[CLIENT_CONNECTIONS] * (CURVE_CONNECTION_MS if request.key else 1)
-            result = WatchPollResult(events, after_revision, has_more, is_current, spread_ms)
-            replica.respond(request, result if consistency == LINEARIZABLE else result[:-2])
+            # A poll that is shorter than an election ends before `_reject_if_lagging` would reject it.
+            is_unconfirmed = self._reads.heartbeats.confirmed_at < request.arrived_at and op.wait_ms >= LAG_MARGIN_MS
+            if op.current and is_unconfirmed and not (events or has_more):
+                raise NoLeader(LAG_MESSAGE)
+            spread_ms = max(1, replica.counters[CLIENT_CONNECTIONS]) * (CURVE_CONNECTION_MS if request.key else 1)
+            result = WatchPollResult(events, after_revision, has_more, spread_ms)
+            replica.respond(request, result if op.current else result[:-1])
             return
         replica.authorize(request)
-        wait = after_revision, request.arrived_at if consistency == LINEARIZABLE else NEVER
+        wait = after_revision, request.arrived_at if op.current else NEVER
         self.parked.wait(wait, request, selection.prefixes, replica.machine.revision)
         self._count(request, 1)
-        if consistency == LINEARIZABLE:
+        if op.current:
             self._reads.run_rounds_until(request.deadline, now)
             self._check_lag_at = min(self._check_lag_at, now + replica.config.election_max_ms)
         self.subscribe_to_applied_entries()
@@ -144,10 +155,9 @@ class LongPollService(Service):
         self._check_lag_at = heartbeats.confirmed_at + election_ms + LAG_MARGIN_MS
         if now >= self._check_lag_at:
             self._check_lag_at = now + HEARTBEAT_INTERVAL_MS if now < heartbeats.needed_until else NEVER
-            error = NoLeader("this node has lost its leader or lags, so its events may be late; try another node")
             for _, request in self.parked.pop_matching(lambda wait: wait[1] + election_ms <= now):
                 self._count(request, -1)
-                self._replica.reject(request, error)
+                self._replica.reject(request, NoLeader(LAG_MESSAGE))
 
     def report(self) -> KvStatus:
         return {"watchers": self._watches.count + len(self.parked)}

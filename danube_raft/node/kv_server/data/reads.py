@@ -99,7 +99,7 @@ class ReadQueue(Service):
         """The queued requests of each user, by connection."""
         self._users: FairQueue[Hashable] = FairQueue()
         """The user of each queued request."""
-        self._closed_connections: set[bytes] = set()
+        self.closed_connections: set[bytes] = set()
         """Identities of closed connections that may still have queued requests."""
         self.waiting_commands = self.waiting_bytes = 0
         self.limit = QueueLimit(config, "{} reads are already pending; retry shortly", self)
@@ -150,7 +150,7 @@ class ReadQueue(Service):
 
     def add(self, request: ClientRequest, read_handler: ReadHandler) -> None:
         """Queue a request without checking the queue limit. It is served in this iteration if the budget allows."""
-        self._closed_connections.discard(request.envelope[0])
+        self.closed_connections.discard(request.envelope[0])
         connection = request.client_connection
         user = connection if request.key in ("", ANONYMOUS) else request.key
         if user not in self._requests_by_user:
@@ -175,12 +175,12 @@ class ReadQueue(Service):
         if self._requests_by_user:
             self.wake()
         else:
-            self._closed_connections.clear()
+            self.closed_connections.clear()
 
     def connection_closed(self, identity: bytes) -> None:
-        """Drop the queued requests of a closed connection, except exempt ones, which their handler counts."""
+        """Drop the queued requests of a closed connection. The handler of an exempt request drops it itself."""
         if self._requests_by_user:
-            self._closed_connections.add(identity)
+            self.closed_connections.add(identity)
 
     def _serve_next(self, now: int) -> None:
         user = self._users.pop()
@@ -191,7 +191,7 @@ class ReadQueue(Service):
             self.waiting_bytes -= request.size
         self.limit.release(request)
         work_units_before, bytes_before = self._work_budget_left, self._response_budget_bytes
-        if request.is_exempt or request.envelope[0] not in self._closed_connections:
+        if request.is_exempt or request.envelope[0] not in self.closed_connections:
             try:
                 read_handler(request, now)
             except DanubeRaftError as error:

@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	attemptMs, largeAttemptMs, pollMs, shortPollMs, retryTime = 1_000, 10_000, 30_000, 2_000, 30 * time.Second
-	noLeader, overloaded, timeout, uncertain, silent, fatal   = 12, 13, 14, 100, 149, 150
+	attemptMs, pollMs, shortPollMs, retryTime               = 1_000, 30_000, 2_000, 30 * time.Second
+	noLeader, overloaded, timeout, uncertain, silent, fatal = 12, 13, 14, 100, 149, 150
 )
 
 type client struct {
@@ -24,11 +24,10 @@ type client struct {
 	socket               *socket
 	id, serial, spreadMs int64
 	seen                 []int64
-	lastMs               map[string]int64
 }
 
 func newClient(source net.IP, endpoints []string) *client {
-	c := &client{source: source, endpoints: endpoints, id: 1 + rand.Int64N(1<<53), lastMs: map[string]int64{}}
+	c := &client{source: source, endpoints: endpoints, id: 1 + rand.Int64N(1<<53)}
 	c.socket = connect(source, endpoints[0])
 	return c
 }
@@ -48,17 +47,16 @@ func integer(value any) int64 {
 
 func (c *client) call(op string, waitMs int64, consistency any, arguments ...any) ([]any, error) {
 	c.serial++
-	limitMs, backoffMs, seen, mayBeApplied := max(attemptMs, 2*c.lastMs[op]), int64(10), c.seen, false
+	limitMs, backoffMs, seen, mayBeApplied := int64(attemptMs), int64(10), c.seen, false
 	var spreadMs int64
 	if op == "watch_poll" {
 		spreadMs = c.spreadMs
 	}
 	for deadline := time.Now().Add(retryTime + time.Duration(3*spreadMs)*time.Millisecond); ; {
-		sentAt, timeoutMs := time.Now(), waitMs+min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
+		timeoutMs := waitMs + spreadMs + min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
 		header := []any{1, op, c.serial, timeoutMs, consistency, seen, c.id, c.serial, c.serial}
-		status, result := c.attempt(append(header, arguments...), time.Duration(timeoutMs*5/4)*time.Millisecond)
+		status, result := c.attempt(append(header, arguments...), time.Duration(timeoutMs*11/10)*time.Millisecond)
 		if status == 0 {
-			c.lastMs[op] = min(time.Since(sentAt).Milliseconds()-waitMs, largeAttemptMs/2)
 			return result, nil
 		}
 		if mayBeApplied = mayBeApplied || status >= uncertain; !mayBeApplied {
@@ -69,6 +67,8 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 			time.Sleep(rand.N(time.Duration(max(backoffMs, spreadMs)) * time.Millisecond))
 			if backoffMs = min(2*backoffMs, 750); status == silent {
 				limitMs *= 3
+			} else {
+				limitMs = attemptMs
 			}
 			c.endpoints = slices.Concat(c.endpoints[1:], c.endpoints[:1])
 			c.reconnect()
@@ -90,21 +90,31 @@ func (c *client) attempt(request []any, limit time.Duration) (int64, []any) {
 	encoder.UseCompactInts(true)
 	must(0, encoder.Encode(request))
 	c.socket.requests <- body.Bytes()
-	select {
-	case <-c.socket.ended:
-		return uncertain, nil
-	case <-time.After(limit):
-		return silent, nil
-	case response := <-c.socket.responses:
-		decoder := msgpack.NewDecoder(bytes.NewReader(response))
-		decoder.UseLooseInterfaceDecoding(true)
-		fields := must(decoder.DecodeSlice())
-		status, revision := integer(fields[2]), integer(fields[6])
-		if (status == 0 || status == timeout) && (c.seen == nil || revision > c.seen[1]) {
-			c.seen = []int64{integer(fields[3]), revision}
+	for waitCount, lastCount := 0, int64(-1); ; waitCount++ {
+		select {
+		case <-c.socket.ended:
+			return uncertain, nil
+		case response := <-c.socket.responses:
+			return c.decode(response)
+		case <-time.After(limit / 2 * time.Duration(max(1, waitCount))):
+			count := c.socket.receivedBytes.Load()
+			if count == lastCount {
+				return silent, nil
+			}
+			lastCount = count
 		}
-		return status, fields[7:]
 	}
+}
+
+func (c *client) decode(response []byte) (int64, []any) {
+	decoder := msgpack.NewDecoder(bytes.NewReader(response))
+	decoder.UseLooseInterfaceDecoding(true)
+	fields := must(decoder.DecodeSlice())
+	status, revision := integer(fields[2]), integer(fields[6])
+	if (status == 0 || status == timeout) && (c.seen == nil || revision > c.seen[1]) {
+		c.seen = []int64{integer(fields[3]), revision}
+	}
+	return status, fields[7:]
 }
 
 // read returns the records under a prefix, and their revision.
@@ -123,23 +133,25 @@ func (c *client) read(prefix string) (records []any, revision any, err error) {
 
 // watch passes the record of each event to observe.
 func (c *client) watch(prefix string, revision any, observe func(record any)) error {
-	for waitMs := int64(shortPollMs); ; {
-		result, err := c.call("watch_poll", max(waitMs, largeAttemptMs), "linearizable", prefix, revision, waitMs)
+	for {
+		waitMs := int64(pollMs)
+		if c.spreadMs == 0 {
+			waitMs = 0
+		}
+		result, err := c.call("watch_poll", waitMs, nil, prefix, revision, waitMs, false, false, true, true, false, true)
+		if err == nil {
+			c.spreadMs = integer(result[3])
+		} else {
+			result, err = c.call("watch_poll", shortPollMs, nil, prefix, revision, shortPollMs)
+			if err == nil && len(result[0].([]any)) == 0 {
+				_, err = c.call("range", 0, "linearizable", prefix, 1)
+			}
+		}
 		if err != nil {
-			if result, err = c.call("watch_poll", largeAttemptMs, "linearizable", prefix, revision, shortPollMs); err != nil {
-				return err
-			}
+			return err
 		}
-		events, isCurrent := result[0].([]any), false
-		if revision, waitMs, c.spreadMs = result[1], shortPollMs, 0; len(result) > 3 {
-			waitMs, isCurrent, c.spreadMs = pollMs, result[3].(bool), integer(result[4])
-		}
-		if len(events) == 0 && !isCurrent {
-			if _, err = c.call("range", 0, "linearizable", prefix, 1); err != nil {
-				return err
-			}
-		}
-		for _, event := range events {
+		revision = result[1]
+		for _, event := range result[0].([]any) {
 			observe(event.([]any)[1])
 		}
 	}

@@ -63,21 +63,22 @@ func (b *broker) stayRegistered(ttl time.Duration) {
 		}
 		if !hasFailed(err) {
 			counts.registered.Add(1)
-			b.renewUntilLost(c, grant[:1], ttl/3)
+			b.renewUntilLost(c, grant[:1], ttl)
 			counts.registered.Add(-1)
 			counts.abandoned.Add(1)
 		}
 	}
 }
 
-func (b *broker) renewUntilLost(c *client, leases []any, interval time.Duration) {
+func (b *broker) renewUntilLost(c *client, leases []any, ttl time.Duration) {
+	waitMs := max(0, ttl.Milliseconds()-10_000) / 5
 	for sentAt := time.Now(); ; {
-		time.Sleep(time.Until(sentAt.Add(interval)))
+		time.Sleep(time.Until(sentAt.Add(ttl / 3)))
 		sentAt = time.Now()
 		isConfirmation := b.isConfirming.Load()
-		result, err := c.call("lease_keep_alive", 0, nil, leases)
+		result, err := c.call("lease_keep_alive", waitMs, nil, leases)
 		for hasFailed(err) {
-			result, err = c.call("lease_keep_alive", 0, nil, leases)
+			result, err = c.call("lease_keep_alive", waitMs, nil, leases)
 		}
 		if integer(result[0].([]any)[0]) == 0 {
 			return

@@ -11,6 +11,7 @@ import (
 	"io"
 	"net"
 	"slices"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -34,6 +35,7 @@ type socket struct {
 	reader              *bufio.Reader
 	sessionKey          [32]byte
 	nonce               uint64
+	receivedBytes       atomic.Int64
 }
 
 // connect returns at once, like ZeroMQ's.
@@ -77,7 +79,8 @@ func frame(flags byte, parts ...[]byte) []byte {
 
 func (s *socket) read(size int) ([]byte, error) {
 	data := make([]byte, size)
-	_, err := io.ReadFull(s.reader, data)
+	count, err := io.ReadFull(s.reader, data)
+	s.receivedBytes.Add(int64(count))
 	return data, err
 }
 
