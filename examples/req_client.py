@@ -26,7 +26,7 @@ RETRY_S = 30.0  # must stay below 3 minutes, after which nodes may no longer rec
 PUT, DELETE = 0, 1
 FINAL_STATUSES = range(2, 11)  # these rejections also apply to all earlier attempts
 NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT, FIRST_FATAL = 12, 13, 14, 100, 149, 150  # no node sends SILENT
-TCP_INFO, BYTE_COUNTS = 11, slice(120, 136)  # in Linux, the fields tcpi_bytes_acked and tcpi_bytes_received
+TCP_INFO, BYTE_COUNTS = 11, struct.Struct("120x2Q")  # in Linux, the fields tcpi_bytes_acked and tcpi_bytes_received
 
 
 class Rejected(Exception):
@@ -108,16 +108,16 @@ class Client:
                 events, revision, *_ = self.call(*poll, SHORT_POLL_MS, wait_ms=SHORT_POLL_MS)
                 if not events:  # this read fails over from a node that is partitioned or lags
                     self.call("range", prefix, 1, consistency="linearizable")
-            yield from ((kind, key, value) for kind, (key, value, *_), *_ in events)
+            yield from [(kind, key, value) for kind, (key, value, *_), *_ in events]
 
     def _attempt(self, request: bytes, timeout_ms: int) -> tuple[int, Sequence[Any]]:
         if self._await_response(0) != SILENT:  # the connection has ended since the last request
             self._connect()
         with suppress(zmq.Again):  # after a failed handshake, a blocking send would never return
             self._socket.send(request, zmq.DONTWAIT)
-        counts: list[bytes] = []  # a large message on a narrow link gets more time, as long as its bytes keep moving
+        counts: list[int] = []  # a large message on a narrow link gets more time, as long as its bytes keep moving
         while status := self._await_response(timeout_ms // 2 * max(1, len(counts))):
-            if status != SILENT or (count := self._read_byte_count()) in counts:
+            if status != SILENT or (count := self._read_byte_count() // 4_096) in counts:  # ignores a slow handshake
                 return status, [f"no response from {self._endpoints[0]}; check the endpoints and the access key"]
             counts.append(count)
         _, self._response_id, status, cluster_id, _, _, revision, *result = msgpack.unpackb(self._socket.recv())
@@ -132,10 +132,10 @@ class Client:
                 return UNCERTAIN
         return 0 if ready else SILENT
 
-    def _read_byte_count(self) -> bytes:
-        with suppress(OSError), fromfd(self._fd, AF_INET, SOCK_STREAM) as connection:
-            return connection.getsockopt(IPPROTO_TCP, TCP_INFO, BYTE_COUNTS.stop)[BYTE_COUNTS]
-        return b""
+    def _read_byte_count(self) -> int:
+        with suppress(OSError, struct.error), fromfd(self._fd, AF_INET, SOCK_STREAM) as connection:
+            return sum(BYTE_COUNTS.unpack(connection.getsockopt(IPPROTO_TCP, TCP_INFO, BYTE_COUNTS.size)))
+        return 0
 
     def _connect(self) -> None:
         self.close()

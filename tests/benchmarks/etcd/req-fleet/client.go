@@ -90,19 +90,13 @@ func (c *client) attempt(request []any, limit time.Duration) (int64, []any) {
 	encoder.UseCompactInts(true)
 	must(0, encoder.Encode(request))
 	c.socket.requests <- body.Bytes()
-	for waitCount, lastCount := 0, int64(-1); ; waitCount++ {
-		select {
-		case <-c.socket.ended:
-			return uncertain, nil
-		case response := <-c.socket.responses:
-			return c.decode(response)
-		case <-time.After(limit / 2 * time.Duration(max(1, waitCount))):
-			count := c.socket.receivedBytes.Load()
-			if count == lastCount {
-				return silent, nil
-			}
-			lastCount = count
-		}
+	select {
+	case <-c.socket.ended:
+		return uncertain, nil
+	case <-time.After(limit):
+		return silent, nil
+	case response := <-c.socket.responses:
+		return c.decode(response)
 	}
 }
 

@@ -11,7 +11,6 @@ import (
 	"io"
 	"net"
 	"slices"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -35,7 +34,6 @@ type socket struct {
 	reader              *bufio.Reader
 	sessionKey          [32]byte
 	nonce               uint64
-	receivedBytes       atomic.Int64
 }
 
 // connect returns at once, like ZeroMQ's.
@@ -79,8 +77,7 @@ func frame(flags byte, parts ...[]byte) []byte {
 
 func (s *socket) read(size int) ([]byte, error) {
 	data := make([]byte, size)
-	count, err := io.ReadFull(s.reader, data)
-	s.receivedBytes.Add(int64(count))
+	_, err := io.ReadFull(s.reader, data)
 	return data, err
 }
 
