@@ -40,8 +40,9 @@ EVENTS = 50
 COMMAND_TOLERANCE = Tolerance(1.15)
 EVENT_TOLERANCE = Tolerance(1.3, 0.3)
 
-START_SERVICE = """echo $(setsid -f sh -c 'echo $$; exec sleep 120 >&- 2>&-')"""
-"""Starts a daemon, and prints its process ID once it is an orphan in its own session."""
+START_SERVICE = """until pid=$(setsid -f sh -c 'echo $$; exec sleep 120 >&- 2>&-'); [ $pid ]; do :; done; echo $pid"""
+"""Starts a daemon, and prints its process ID once it is an orphan in its own session. The start is retried, because
+the command forwards the signal that the job has already received."""
 AWAIT_SIGNAL = "echo ready; while [ -z $signaled ]; do sleep 0.05; done 2>/dev/null"
 RELOADING_JOB = f"trap signaled=1 HUP; {AWAIT_SIGNAL}; {START_SERVICE}"
 RESTARTING_JOB = f"trap signaled=1 TERM; {START_SERVICE}; {AWAIT_SIGNAL}"
@@ -111,6 +112,7 @@ def _count_killed_services(node: RealNode, signal_number: int, arguments: tuple[
                 if line == b"ready\n":
                     os.killpg(process.pid, signal_number)
                 else:
+                    assert line.strip().isdigit(), f"the job of {process.args} printed {line}, not a process ID"
                     started_count += 1
                     with suppress(psutil.NoSuchProcess):
                         services.append(psutil.Process(int(line)))
