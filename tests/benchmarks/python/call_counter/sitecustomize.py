@@ -5,6 +5,7 @@ file `$CALL_COUNTS_DIR/PID`. The file is mapped into memory, so a reader needs n
 not wake it.
 """
 
+import itertools
 import mmap
 import os
 import sys
@@ -18,12 +19,14 @@ counters = []
 def create_counter():
     with Path(os.environ["CALL_COUNTS_DIR"], str(os.getpid())).open("w+b") as file:
         file.truncate(8)
-        counters.append(memoryview(mmap.mmap(file.fileno(), 8)).cast("Q"))
+        counters.append((memoryview(mmap.mmap(file.fileno(), 8)).cast("Q"), itertools.count(1)))
 
 
 def count_call(_frame, event, _argument):
     if event in {"call", "c_call"}:
-        counters[-1][0] += 1
+        # A thread switch within `+=` would lose calls. Here the next call overwrites a stale count.
+        mapped_count, numbers = counters[-1]
+        mapped_count[0] = next(numbers)
 
 
 create_counter()
