@@ -58,23 +58,42 @@ def test_idle_clients_share_entries_with_bounded_delay(node, seed):
 
 
 @pytest.mark.parametrize(
-    ("delimiter", "delay_ms"), [((), MAX_DELAY_MS), ((b"",), MAX_REQ_DELAY_MS), ((b"1", b""), MAX_DELAY_MS)]
+    ("client", "delimiter", "timeout_ms", "delay_ms"),
+    [
+        (1, (), 21_000, MAX_DELAY_MS),
+        (1, (b"1", b""), 21_000, MAX_DELAY_MS),  # the example of 0.8.0 would probe all nodes
+        (1, (b"",), 10_000, MAX_DELAY_MS),
+        (1, (b"",), 21_000, MAX_REQ_DELAY_MS),
+        (len(CLIENTS) + 1, (b"",), 21_000, MAX_REQ_DELAY_MS),
+    ],
 )
-def test_only_req_clients_wait_longer_in_a_large_fleet(node, monkeypatch, delimiter, delay_ms):
+def test_only_req_clients_with_long_timeouts_wait_longer(node, monkeypatch, client, delimiter, timeout_ms, delay_ms):
     monkeypatch.setattr(renewals, "SENDERS_PER_DELAY_MS", 1)
-    renew(node, 1, delimiter=delimiter, timeout_ms=1_000)
+    renew(node, client, lease=1, delimiter=delimiter, timeout_ms=timeout_ms)
     node.advance(delay_ms - 1)
     assert not commit_proposals(node)
     node.advance(1)
     assert commit_proposals(node)
 
 
-def test_closed_loop_over_many_leases_waits_only_once(node):
-    renew(node, 1)
-    node.advance(MAX_DELAY_MS)
+@pytest.mark.parametrize("options", [{}, {"delimiter": (b"",), "timeout_ms": 21_000}])
+def test_closed_loop_over_many_leases_waits_only_once(node, options):
+    renew(node, 1, **options)
+    node.advance(MAX_REQ_DELAY_MS)
     for lease in range(2, 20):
         assert len(commit_proposals(node)) == 1
-        renew(node, 1, lease)
+        renew(node, 1, lease, **options)
+
+
+def test_renewals_that_join_a_hold_at_its_end_pause_no_holding(node):
+    renew(node, 1)
+    node.now += MAX_DELAY_MS
+    for client in (2, 3):
+        node.send("lease_keep_alive", 1, (client,), envelope=(b"%d" % client,))
+    node.tick()
+    assert len(commit_proposals(node)) == 3
+    renew(node, 4)
+    assert not commit_proposals(node)
 
 
 def test_write_takes_waiting_renewals_along_in_order(node):

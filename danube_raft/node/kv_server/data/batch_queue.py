@@ -241,9 +241,9 @@ class BatchQueue:
         self.waiting_commands += 1
         self.waiting_bytes += size
 
-    def is_holding(self, now: int) -> bool:
+    def is_holding(self) -> bool:
         """Whether a command is waiting for others to share its batch."""
-        return self._open_batch.held_count > 0 and now < self._open_batch.held_until
+        return self._open_batch.held_count > 0
 
     def hold_last_command(self, until: int) -> None:
         """Let the command that was just added wait for others until this time, unless there is a backlog."""

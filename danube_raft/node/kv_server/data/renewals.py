@@ -18,8 +18,8 @@ from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 MAX_DELAY_MS = 25
 """Half of the time after which a native client may send its renewal to a second node."""
 MAX_REQ_DELAY_MS = 200
-"""For a plain REQ socket, whose envelope is an identity and a delimiter. The example of 0.8.0 adds a frame, and would
-probe all nodes after 500 ms."""
+MIN_REQ_TIMEOUT_MS = 20_000
+"""A plain REQ socket accepts the longer delay with this timeout, even on the new connections of a failover."""
 SENDERS_PER_DELAY_MS = 10
 MAX_SENDERS = 50_000
 MAX_SENDER_IDLE_MS = 120_000
@@ -35,8 +35,11 @@ class RenewalPacer:
     def choose_delay_ms(self, request: ClientRequest, machine: Machine, cluster_time_ms: int, now: int) -> int:
         """Record a `lease_keep_alive` request, and return how long it may wait."""
         idle_ms = self._record_sender(hash(request.envelope if request.is_from_etcd_port else request.envelope[0]), now)
+        max_delay_ms = MAX_DELAY_MS
+        if len(request.envelope) == 2 and request.deadline - request.arrived_at >= MIN_REQ_TIMEOUT_MS:
+            max_delay_ms, idle_ms = MAX_REQ_DELAY_MS, idle_ms or MAX_SENDER_IDLE_MS
         delay_ms = min(
-            MAX_REQ_DELAY_MS if len(request.envelope) == 2 else MAX_DELAY_MS,
+            max_delay_ms,
             len(self._renewed_at_by_sender) // SENDERS_PER_DELAY_MS,
             choose_renewal_delay_ms(idle_ms, request.deadline - now),
         )
@@ -49,7 +52,7 @@ class RenewalPacer:
     def _record_sender(self, sender: int, now: int) -> int:
         """Return the time since the sender's previous renewal, or 0 for a new sender."""
         senders = self._renewed_at_by_sender
-        idle_ms = now - senders.pop(sender, now)
+        idle_ms = max(1, now - senders.pop(sender)) if sender in senders else 0
         senders[sender] = now
         while len(senders) > MAX_SENDERS or now - next(iter(senders.values())) > MAX_SENDER_IDLE_MS:
             senders.popitem(last=False)

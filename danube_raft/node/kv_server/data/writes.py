@@ -98,7 +98,7 @@ class WriteService(Service):
         machine = self._replica.machine
         cluster_time_ms = machine.cluster_ms + now - self._last_applied_at
         delay_ms = self._renewal_pacer.choose_delay_ms(request, machine, cluster_time_ms, now)
-        if not self._hold_backoff.try_hold(delay_ms, now, joins_hold=self.batches.is_holding(now)):
+        if not self._hold_backoff.try_hold(delay_ms, now, joins_hold=self.batches.is_holding()):
             delay_ms = 0
         self.write(request, now)
         self.batches.hold_last_command(now + delay_ms)
