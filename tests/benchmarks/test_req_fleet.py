@@ -16,7 +16,7 @@ from tests.support.credentials.cluster_keys import ClusterKeys
 TTL_S = 11
 """Above 10 s, a renewal has a longer timeout."""
 SILENCE = None
-EVENT = (0, ("/fleet/shared/generation", b"1"), None)
+EVENT = (0, ("/fleet/shared/generation", b"1", 1, 1, 1), None)
 SCRIPTS = {
     "lease": [
         (12, ""),

@@ -94,7 +94,7 @@ class Broker:
         return lease
 
     def _renew_until_lost(self, client, lease):
-        renew = partial(client.call, "lease_keep_alive", [lease], wait_ms=max(0, self._ttl_s * 1_000 - 10_000) // 5)
+        renew = partial(client.call, "lease_keep_alive", [lease], wait_ms=max(0, self._ttl_s - 10) * 400)
         sent_at = time.monotonic()
         while True:
             time.sleep(max(0, sent_at + self._ttl_s / RENEWALS_PER_TTL - time.monotonic()))

@@ -5,6 +5,7 @@ package main
 
 import (
 	"bytes"
+	"crypto/ecdh"
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
@@ -22,6 +23,7 @@ import (
 
 const (
 	membersPrefix = "/fleet/members/"
+	versionField  = 4
 	z85Digits     = "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
 )
 
@@ -71,7 +73,7 @@ func (b *broker) stayRegistered(ttl time.Duration) {
 }
 
 func (b *broker) renewUntilLost(c *client, leases []any, ttl time.Duration) {
-	waitMs := max(0, ttl.Milliseconds()-10_000) / 5
+	waitMs := max(0, ttl.Milliseconds()-10_000) * 2 / 5
 	for sentAt := time.Now(); ; {
 		time.Sleep(time.Until(sentAt.Add(ttl / 3)))
 		sentAt = time.Now()
@@ -91,8 +93,9 @@ func (b *broker) renewUntilLost(c *client, leases []any, ttl time.Duration) {
 }
 
 func (b *broker) watch(prefix string) {
-	c, newest := b.connect(), 0
+	c, newest, version := b.connect(), 0, int64(0)
 	observe := func(record any) {
+		version = integer(record.([]any)[versionField])
 		generation := max(newest, must(strconv.Atoi(record.([]any)[1].(string))))
 		counts.generations.Add(int64(generation - newest))
 		newest = generation
@@ -104,14 +107,19 @@ func (b *broker) watch(prefix string) {
 				observe(record)
 			}
 			counts.watches.Add(1)
-			err = c.watch(prefix, revision, observe)
+			err = c.watch(prefix, revision, func(record any) {
+				previous := version
+				if observe(record); version != previous+1 {
+					log.Fatalf("the watch of %s delivered version %d after %d", prefix, version, previous)
+				}
+			})
 			counts.watches.Add(-1)
 		}
 		hasFailed(err)
 	}
 }
 
-func decodeKey(text string) *[32]byte {
+func decodeKey(text string) []byte {
 	var key []byte
 	for group := range slices.Chunk([]byte(text), 5) {
 		var word uint32
@@ -120,15 +128,15 @@ func decodeKey(text string) *[32]byte {
 		}
 		key = binary.BigEndian.AppendUint32(key, word)
 	}
-	return (*[32]byte)(key)
+	return key
 }
 
 func loadKeys(path string) {
-	var keys struct{ ZMQ_CURVE_SERVERKEY, ZMQ_CURVE_PUBLICKEY, ZMQ_CURVE_SECRETKEY string }
+	var keys struct{ ZMQ_CURVE_SERVERKEY, ZMQ_CURVE_SECRETKEY string }
 	show := exec.Command(os.Getenv("PYTHON"), "-m", "danube_raft_cli", "key", "show", path, "--zmq", "--output", "json")
 	must(0, json.Unmarshal(must(show.Output()), &keys))
-	serverKey, publicKey = decodeKey(keys.ZMQ_CURVE_SERVERKEY), decodeKey(keys.ZMQ_CURVE_PUBLICKEY)
-	secretKey = decodeKey(keys.ZMQ_CURVE_SECRETKEY)
+	serverKey, secretKey = decodeKey(keys.ZMQ_CURVE_SERVERKEY), must(ecdh.X25519().NewPrivateKey(decodeKey(keys.ZMQ_CURVE_SECRETKEY)))
+	helloKey = deriveBoxKey(serverKey, transientKey)
 }
 
 func report() {

@@ -5,6 +5,7 @@ package main
 import (
 	"bufio"
 	"context"
+	"crypto/ecdh"
 	"crypto/rand"
 	"encoding/binary"
 	"errors"
@@ -15,6 +16,7 @@ import (
 	"time"
 
 	"golang.org/x/crypto/nacl/box"
+	"golang.org/x/crypto/salsa20/salsa"
 )
 
 const (
@@ -24,7 +26,21 @@ const (
 	metadata                            = "\x0bSocket-Type\x00\x00\x00\x03REQ\x08Identity\x00\x00\x00\x00"
 )
 
-var serverKey, publicKey, secretKey *[32]byte
+// All connections share their transient key. That costs a node the same, and halves the key exchanges of the clients,
+// which run on the nodes' cores. A real client must not do it.
+var (
+	transientKey = must(ecdh.X25519().GenerateKey(rand.Reader))
+	secretKey    *ecdh.PrivateKey
+	serverKey    []byte
+	helloKey     [32]byte
+)
+
+// deriveBoxKey is box.Precompute, which would also compute the public key of secret each time.
+func deriveBoxKey(public []byte, secret *ecdh.PrivateKey) (key [32]byte) {
+	shared := must(secret.ECDH(must(ecdh.X25519().NewPublicKey(public))))
+	salsa.HSalsa20(&key, new([16]byte), (*[32]byte)(shared), &salsa.Sigma)
+	return key
+}
 
 type socket struct {
 	requests, responses chan []byte
@@ -125,20 +141,20 @@ func (s *socket) shakeHands() error {
 	if _, err := s.read(64); err != nil {
 		return err
 	}
-	public, secret, err := box.GenerateKey(rand.Reader)
-	box.Precompute(&s.sessionKey, serverKey, must(secret, err))
+	public := transientKey.PublicKey().Bytes()
+	s.sessionKey = helloKey
 	hello := s.seal("CurveZMQHELLO---", make([]byte, 64))
-	s.connection.Write(frame(commandFlag, []byte("\x05HELLO\x01\x00"), make([]byte, 72), public[:], hello))
+	s.connection.Write(frame(commandFlag, []byte("\x05HELLO\x01\x00"), make([]byte, 72), public, hello))
 	welcome, err := s.readFrame("WELCOME")
 	if err != nil {
 		return err
 	}
 	welcome = s.open("WELCOME-", welcome)
-	transientKey, cookie, vouchNonce := (*[32]byte)(welcome), welcome[32:], []byte(rand.Text()[:16])
-	box.Precompute(&s.sessionKey, transientKey, secret)
-	keys := slices.Concat(public[:], serverKey[:])
-	vouch := box.Seal(nil, keys, makeNonce("VOUCH---", vouchNonce), transientKey, secretKey)
-	initiate := s.seal("CurveZMQINITIATE", publicKey[:], vouchNonce, vouch, []byte(metadata))
+	nodeKey, cookie, vouchNonce := welcome[:32], welcome[32:], []byte(rand.Text()[:16])
+	s.sessionKey = deriveBoxKey(nodeKey, transientKey)
+	vouchKey := deriveBoxKey(nodeKey, secretKey)
+	vouch := box.SealAfterPrecomputation(nil, slices.Concat(public, serverKey), makeNonce("VOUCH---", vouchNonce), &vouchKey)
+	initiate := s.seal("CurveZMQINITIATE", secretKey.PublicKey().Bytes(), vouchNonce, vouch, []byte(metadata))
 	s.connection.Write(frame(commandFlag, []byte("\x08INITIATE"), cookie, initiate))
 	_, err = s.readFrame("READY")
 	return err
