@@ -95,10 +95,11 @@ def test_rounds_run_only_for_current_polls():
         assert (node.sent[local.ReadIndex] > 0) == has_rounds
 
 
-def test_result_spreads_the_reconnects_of_many_clients():
+@pytest.mark.parametrize(("connection_count", "spread_ms"), [(0, 1), (2_000, 2_000), (10_000, 25_000)])
+def test_result_spreads_the_reconnects_of_many_clients(connection_count, spread_ms):
     node = SteppedNode()
-    node.kv.replica.counters[CLIENT_CONNECTIONS] = 2_000
-    assert node.call("watch_poll", "/a", 0, 0, *CURRENT)[-1] == 2_000
+    node.kv.replica.counters[CLIENT_CONNECTIONS] = connection_count
+    assert node.call("watch_poll", "/a", 0, 0, *CURRENT)[-1] == spread_ms
 
 
 def send_polls(node, connection, count, prefix="/a"):

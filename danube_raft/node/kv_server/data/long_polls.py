@@ -38,6 +38,8 @@ RESPONSE_WORK_UNITS = 40
 """One event can end thousands of polls. They take turns with the writes, each of which needs several iterations."""
 CURVE_CONNECTION_MS = 3
 """What a new connection costs a node. If all polls moved at once, lease renewals would wait behind their handshakes."""
+FLEET_CONNECTIONS = 2_500
+"""Each further connection counts three times, because the renewals of so many clients need most of the handshakes."""
 LAG_MESSAGE = "this node has lost its leader or lags, so its events may be late; try another node"
 
 _Wait = tuple[int, int]
@@ -99,7 +101,8 @@ class LongPollService(Service):
             is_unconfirmed = self._reads.heartbeats.confirmed_at < request.arrived_at and op.wait_ms >= LAG_MARGIN_MS
             if op.current and is_unconfirmed and not (events or has_more):
                 raise NoLeader(LAG_MESSAGE)
-            spread_ms = max(1, replica.counters[CLIENT_CONNECTIONS]) * (CURVE_CONNECTION_MS if request.key else 1)
+            count = replica.counters[CLIENT_CONNECTIONS]
+            spread_ms = max(1, count, 3 * count - 2 * FLEET_CONNECTIONS) * (CURVE_CONNECTION_MS if request.key else 1)
             result = WatchPollResult(events, after_revision, has_more, spread_ms)
             replica.respond(request, result if op.current else result[:-1])
             return
