@@ -19,9 +19,10 @@ import msgpack
 import zmq
 
 PROTOCOL_VERSION = 1
-ATTEMPT_MS, MS_PER_KIB, LARGE_ATTEMPT_MS = 1_000, 250, 10_000  # the first timeout grows with the cost of a duplicate
+ATTEMPT_MS, LARGE_ATTEMPT_MS = 1_000, 10_000  # a request is large from 1 KiB, where a duplicate prolongs an overload
 POLL_MS, SHORT_POLL_MS = 30_000, 2_000  # a watch needs a whole poll to notice a frozen node
 CURRENT = False, False, True, True, False, True  # the default options of a poll, and then `current`
+EMPTY_READ = [PROTOCOL_VERSION, "range", 1, None, "linearizable", *[None] * 4, "", *[None] * 3, *[False] * 3, "", ""]
 RETRY_S = 30.0  # must stay below 3 minutes, after which nodes may no longer recognize a write as a duplicate
 PUT, DELETE = 0, 1
 FINAL_STATUSES = range(2, 11)  # these rejections also apply to all earlier attempts
@@ -67,13 +68,13 @@ class Client:
             self._connect()
         self._serial += 1  # every attempt has the same client ID and serial, so the cluster applies a write once
         body, size_kib = [self._client_id, self._serial, self._serial, *args], len(self._pack(args)) // 1_024
-        attempt_ms = first_ms = min(ATTEMPT_MS + MS_PER_KIB * size_kib, LARGE_ATTEMPT_MS)
+        attempt_ms = first_ms = LARGE_ATTEMPT_MS if size_kib else ATTEMPT_MS
         sent_at, spread_s = time.monotonic(), self._spread_ms / 1_000 if op == "watch_poll" else 0
         deadline, backoff_s, seen, may_be_applied = sent_at + RETRY_S + 3 * spread_s, 0.01, self._seen, False
         while True:
             timeout_ms = wait_ms + round(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)) + 1_000 * spread_s)
             request = self._pack([PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency, seen, *body])
-            status, result = self._attempt(request, timeout_ms * 11 // 10)  # a working node reports its own timeout
+            status, result = self._attempt(request, timeout_ms * 11 // 10, size_kib > 0)  # a node reports its timeout
             if status == 0:
                 return result
             may_be_applied |= status >= UNCERTAIN
@@ -110,20 +111,29 @@ class Client:
                     self.call("range", prefix, 1, consistency="linearizable")
             yield from [(kind, key, value) for kind, (key, value, *_), *_ in events]
 
-    def _attempt(self, request: bytes, timeout_ms: int) -> tuple[int, Sequence[Any]]:
+    def _attempt(self, request: bytes, timeout_ms: int, is_large: bool = False) -> tuple[int, Sequence[Any]]:
         if self._await_response(0) != SILENT:  # the connection has ended since the last request
             self._connect()
         with suppress(zmq.Again):  # after a failed handshake, a blocking send would never return
             self._socket.send(request, zmq.DONTWAIT)
-        counts: list[int] = []  # a large message on a narrow link gets more time, as long as its bytes keep moving
-        while status := self._await_response(timeout_ms // 2 * max(1, len(counts))):
-            if status != SILENT or (count := self._read_byte_count() // 4_096) in counts:  # ignores a slow handshake
-                return status, [f"no response from {self._endpoints[0]}; check the endpoints and the access key"]
-            counts.append(count)
+        first_ms, waited_ms, count = 1 + timeout_ms // (32 if is_large else 2), 0, -1
+        while status := self._await_response(waited_ms or first_ms):  # a narrow link gets more time while bytes move
+            waited_ms, last_count, count = 2 * waited_ms or first_ms, count, self._read_byte_count() // 4_096
+            if status != SILENT or (count == last_count and (waited_ms > timeout_ms or self._is_node_sick())):
+                message = f"no response from {self._endpoints[0]}; check the endpoints and the access key"
+                return status if waited_ms > timeout_ms else UNCERTAIN, [message]
         _, self._response_id, status, cluster_id, _, _, revision, *result = msgpack.unpackb(self._socket.recv())
         if status in (0, TIMEOUT) and (self._seen is None or revision > self._seen[1]):
             self._seen = [cluster_id, revision]
         return status, result
+
+    def _is_node_sick(self) -> bool:
+        """Whether only another node serves a small read in time. While none does, a duplicate would not help."""
+        for position, endpoint in enumerate(self._endpoints):
+            with closing(Client([endpoint], self._curve)) as client:
+                if self._socket.poll(0) or client._attempt(self._pack(EMPTY_READ), ATTEMPT_MS // 2)[0] == 0:  # noqa: SLF001
+                    return position > 0 and not self._socket.poll(0)
+        return False
 
     def _await_response(self, timeout_ms: int) -> int:
         while (ready := zmq.zmq_poll(self._poll_items, timeout_ms)) and ready[0][0] is self._monitor:

@@ -1,6 +1,6 @@
 """Slowness does not make the stores or the REQ example repeat their large messages."""
 
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -42,26 +42,42 @@ def test_large_write_leaves_silent_node(node, other_node, open_store):
     assert first[wire.CLIENT_ID :] == retry[wire.CLIENT_ID :]
 
 
-def test_req_example_sends_large_write_once_to_slow_node(node, monkeypatch):
-    monkeypatch.setattr(req_client, "ATTEMPT_MS", 10)
-    node.script.append(HOLD)
-    with closing(req_client.Client([node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
+@pytest.mark.slow
+@pytest.mark.parametrize("are_reads_late", [False, True])
+def test_req_example_sends_large_write_once_to_slow_cluster(node, other_node, monkeypatch, are_reads_late):
+    monkeypatch.setattr(req_client, "ATTEMPT_MS", 1_000 if are_reads_late else TIMEOUT_MS)
+    node.script += [HOLD] + [DROP] * 100 * are_reads_late
+    other_node.script += [DROP] * 100 * are_reads_late
+    with closing(req_client.Client([node.endpoint, other_node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
         put = pool.submit(client.call, "put", "/a", LARGE_VALUE.encode())
-        node.until(lambda: node.requests_for("put"))
-        assert not wait([put], timeout=0.3).done
+        node.until(lambda: len(node.requests_for("range")) >= 2)
         node.release()
         assert put.result(TIMEOUT_S)[1] == 1
-    assert len(node.requests) == len(node.connections) == 1
+    assert len(node.requests_for("put") + other_node.requests_for("put")) == 1
+    assert are_reads_late or not other_node.connections
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("step", "timeout_ms"), [(DROP, 2_000), (DISCONNECT, TIMEOUT_MS)], ids=["frozen", "restarted"])
-def test_req_example_takes_large_write_from_failed_node(node, other_node, monkeypatch, step, timeout_ms):
-    monkeypatch.setattr(req_client, "LARGE_ATTEMPT_MS", timeout_ms)
-    node.script.append(step)
-    with closing(req_client.Client([node.endpoint, other_node.endpoint])) as client:
-        assert client.call("put", "/a", LARGE_VALUE.encode())[1] == 1
-    assert len(other_node.requests_for("put")) == 1
+@pytest.mark.parametrize("script", [[DROP] * 100, [DISCONNECT]], ids=["frozen", "restarted"])
+def test_req_example_takes_large_write_from_failed_node(node, other_node, script):
+    node.script += script
+    with closing(req_client.Client([node.endpoint, other_node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
+        put = pool.submit(client.call, "put", "/a", LARGE_VALUE.encode())
+        assert put.result(req_client.LARGE_ATTEMPT_MS / 1_000)[1] == 1
+    (first,), (retry,) = node.requests_for("put"), other_node.requests_for("put")
+    assert first[wire.TIMEOUT_MS] == retry[wire.TIMEOUT_MS]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("value", "timeout_name"), [("v", "ATTEMPT_MS"), (LARGE_VALUE, "LARGE_ATTEMPT_MS")], ids=len)
+def test_req_example_retries_a_request_that_a_healthy_node_lost(node, monkeypatch, value, timeout_name):
+    monkeypatch.setattr(req_client, timeout_name, 2_000)
+    with closing(req_client.Client([node.endpoint])) as client:
+        client.call("get", "/a")
+        node.script.append(DROP)
+        assert client.call("put", "/a", value.encode())[1] == 1
+    assert len(node.requests_for("put")) == 2
+    assert len(node.requests_for("range")) <= (4 if value == LARGE_VALUE else 0)
 
 
 @pytest.mark.slow

@@ -47,8 +47,8 @@ class LossyClient(Client):
 
     lost_serial = 0
 
-    def _attempt(self, request, timeout_ms):
-        response = super()._attempt(request, timeout_ms)
+    def _attempt(self, request, timeout_ms, is_large):
+        response = super()._attempt(request, timeout_ms, is_large)
         if self._serial % 10 or self._serial == self.lost_serial:
             return response
         self.lost_serial = self._serial
@@ -111,6 +111,20 @@ def test_watch_leaves_partitioned_node(cluster, monkeypatch, poll_ms):
             assert time.monotonic() - started_at < 30, "a poll lasts 60 s"
         finally:
             cluster.heal()
+
+
+def test_large_write_leaves_partitioned_node_before_its_timeout(cluster, monkeypatch):
+    monkeypatch.setattr(req_client, "ATTEMPT_MS", 2_000)
+    monkeypatch.setattr(req_client, "LARGE_ATTEMPT_MS", 20_000)
+    cluster.await_converged()
+    cluster.isolate(follower := cluster.follower())
+    try:
+        with connect(cluster, follower) as client:
+            started_at = time.monotonic()
+            assert client.call("put", "/partition/large", bytes(100_000))[1] == 1
+            assert time.monotonic() - started_at < 20
+    finally:
+        cluster.heal()
 
 
 def test_call_after_interrupted_call_gets_its_own_response(cluster, monkeypatch):
@@ -264,7 +278,7 @@ class ScriptedClient(Client):
         super().__init__([f"127.0.0.1:{port}" for port in free_ports(1)])
         self._statuses, self._seen, self.sent_revisions = iter(statuses), [9, 1], []
 
-    def _attempt(self, request, timeout_ms):
+    def _attempt(self, request, timeout_ms, is_large):
         self.sent_revisions.append(codec.unpack(request)[MIN_REVISION][1])
         self._seen = [9, self._seen[1] + 1]
         return next(self._statuses), ["scripted"]
@@ -287,7 +301,7 @@ class TimedClient(Client):
     def _sleep(self, duration_s):
         self.now_s += duration_s
 
-    def _attempt(self, request, timeout_ms):
+    def _attempt(self, request, timeout_ms, is_large):
         self.requests.append(codec.unpack(request))
         duration_s, *response = self._respond(self.requests[-1])
         self._sleep(min(duration_s, timeout_ms / 1_000))
@@ -301,8 +315,8 @@ def test_late_response_needs_few_attempts(monkeypatch, latency_s, attempt_count)
     assert len(client.requests) == attempt_count
 
 
-@pytest.mark.parametrize(("value_bytes", "timeout_ms"), [(1_000, 1_000), (2_048, 1_500), (100_000, 10_000)])
-def test_first_timeout_grows_with_the_request(monkeypatch, value_bytes, timeout_ms):
+@pytest.mark.parametrize(("value_bytes", "timeout_ms"), [(1_000, 1_000), (1_024, 10_000)])
+def test_large_request_has_a_longer_timeout(monkeypatch, value_bytes, timeout_ms):
     with closing(TimedClient(monkeypatch, lambda _: (0, 0, []))) as client:
         client.call("put", "/a", bytes(value_bytes))
     assert [request[TIMEOUT_MS] for request in client.requests] == [timeout_ms]
