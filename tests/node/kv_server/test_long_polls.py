@@ -1,4 +1,4 @@
-"""Polls are limited like watches, and a poll with `current` ends if, and only if, its node stays behind."""
+"""Polls are limited like watches, and a poll with `current` fails if, and only if, its node stays behind."""
 
 import random
 from itertools import pairwise
@@ -93,6 +93,25 @@ def test_rounds_run_only_for_current_polls():
         start_poll(node, 5_000, options)
         node.advance(6_000)
         assert (node.sent[local.ReadIndex] > 0) == has_rounds
+
+
+def test_current_poll_ends_before_its_revision_is_compacted():
+    cluster, leader, follower = start_cluster()
+
+    def write(count):
+        for _ in range(count):
+            cluster.call(leader, "put", "/other", b"")
+        cluster.advance(3_100)
+
+    write(10)
+    poll_id, other_id = start_poll(follower), start_poll(follower, options=())
+    cluster.call(leader, "compact", 2)
+    write(5)
+    assert pop_statuses(follower, poll_id) == []
+    write(10)
+    (reply,) = follower.pop_replies(poll_id)
+    assert reply[REPLY_RESULT:][:3] == ((), leader.machine.revision, False)
+    assert pop_statuses(follower, other_id) == []
 
 
 @pytest.mark.parametrize(("connection_count", "spread_ms"), [(0, 1), (2_000, 2_000), (10_000, 25_000)])

@@ -42,8 +42,8 @@ FLEET_CONNECTIONS = 2_500
 """Each further connection counts three times, because the renewals of so many clients need most of the handshakes."""
 LAG_MESSAGE = "this node has lost its leader or lags, so its events may be late; try another node"
 
-_Wait = tuple[int, int]
-"""The revision after which a poll waits for an event, and its arrival time if it has `current`, or else NEVER."""
+_Wait = tuple[int, int, int]
+"""The revision after which a poll waits, its arrival time if it has `current` or else NEVER, and its own revision."""
 
 
 class LongPollService(Service):
@@ -107,7 +107,7 @@ class LongPollService(Service):
             replica.respond(request, result if op.current else result[:-1])
             return
         replica.authorize(request)
-        wait = after_revision, request.arrived_at if op.current else NEVER
+        wait = after_revision, request.arrived_at if op.current else NEVER, op.after_revision
         self.parked.wait(wait, request, selection.prefixes, replica.machine.revision)
         self._count(request, 1)
         if op.current:
@@ -141,6 +141,7 @@ class LongPollService(Service):
         self._retry(parked.pop_overdue(now), parked.scanned_revision)
         if now >= self._check_lag_at:
             self._reject_if_lagging(now)
+            self._complete_before_compaction(now)
         self.subscribe_to_applied_entries(len(parked) > 0)
         self.wake(min(parked.deadline, self._check_lag_at))
 
@@ -149,7 +150,7 @@ class LongPollService(Service):
 
     def _retry(self, polls: list[tuple[_Wait, ClientRequest]], scanned_revision: int) -> None:
         """Queue polls that have no events up to `scanned_revision`."""
-        for (after_revision, _), request in polls:
+        for (after_revision, _, _), request in polls:
             self._read_queue.add(request, partial(self._complete_or_park, max(after_revision, scanned_revision)))
 
     def _reject_if_lagging(self, now: int) -> None:
@@ -161,6 +162,14 @@ class LongPollService(Service):
             for _, request in self.parked.pop_matching(lambda wait: wait[1] + election_ms <= now):
                 self._count(request, -1)
                 self._replica.reject(request, NoLeader(LAG_MESSAGE))
+
+    def _complete_before_compaction(self, now: int) -> None:
+        """End the polls from the older half of the history, because a failover would retry them at that revision."""
+        history, confirmed_at = self._replica.machine.history, self._reads.heartbeats.confirmed_at
+        if history.compaction_revision:
+            middle = (history.compaction_revision + history.revision) // 2
+            polls = self.parked.pop_matching(lambda wait: wait[2] < middle and wait[1] <= confirmed_at)
+            self._retry([(wait, each._replace(deadline=now)) for wait, each in polls], self.parked.scanned_revision)
 
     def report(self) -> KvStatus:
         return {"watchers": self._watches.count + len(self.parked)}

@@ -17,9 +17,8 @@ from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 
 MAX_DELAY_MS = 25
 """Half of the time after which a native client may send its renewal to a second node."""
-MAX_REQ_DELAY_MS = 200
-MIN_REQ_TIMEOUT_MS = 20_000
-"""A plain REQ socket accepts the longer delay with this timeout, even on the new connections of a failover."""
+MAX_REQ_DELAY_MS, MIN_REQ_TIMEOUT_MS = 200, 20_000
+"""A plain REQ socket with such a timeout waits longer. It also counts as idle on the new connection of a failover."""
 SENDERS_PER_DELAY_MS = 10
 MAX_SENDERS = 50_000
 MAX_SENDER_IDLE_MS = 120_000
