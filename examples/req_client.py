@@ -10,7 +10,7 @@ import struct
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import chain
 from socket import AF_INET, IPPROTO_TCP, SOCK_STREAM, fromfd
 from typing import Any
@@ -19,7 +19,7 @@ import msgpack
 import zmq
 
 PROTOCOL_VERSION = 1
-ATTEMPT_MS, LARGE_ATTEMPT_MS = 1_000, 10_000  # a request is large from 1 KiB, where a duplicate prolongs an overload
+ATTEMPT_MS, LARGE_ATTEMPT_MS, PROBE_MS = 1_000, 10_000, 500  # from 1 KiB, a duplicate would prolong an overload
 POLL_MS, SHORT_POLL_MS = 30_000, 2_000  # a watch needs a whole poll to notice a frozen node
 CURRENT = False, False, True, True, False, True  # the default options of a poll, and then `current`
 EMPTY_READ = [PROTOCOL_VERSION, "range", 1, None, "linearizable", *[None] * 4, "", *[None] * 3, *[False] * 3, "", ""]
@@ -68,20 +68,22 @@ class Client:
             self._connect()
         self._serial += 1  # every attempt has the same client ID and serial, so the cluster applies a write once
         body, size_kib = [self._client_id, self._serial, self._serial, *args], len(self._pack(args)) // 1_024
-        attempt_ms = first_ms = LARGE_ATTEMPT_MS if size_kib else ATTEMPT_MS
+        first_ms, probe_after_ms = (LARGE_ATTEMPT_MS, wait_ms + PROBE_MS) if size_kib else (ATTEMPT_MS, 0)
+        attempt_ms, first_endpoint = first_ms, self._endpoints[0]
         sent_at, spread_s = time.monotonic(), self._spread_ms / 1_000 if op == "watch_poll" else 0
         deadline, backoff_s, seen, may_be_applied = sent_at + RETRY_S + 3 * spread_s, 0.01, self._seen, False
         while True:
             timeout_ms = wait_ms + round(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)) + 1_000 * spread_s)
             request = self._pack([PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency, seen, *body])
-            status, result = self._attempt(request, timeout_ms * 11 // 10, size_kib > 0)  # a node reports its timeout
+            status, result = self._attempt(request, timeout_ms * 11 // 10, probe_after_ms)  # a node times out first
             if status == 0:
                 return result
             may_be_applied |= status >= UNCERTAIN
             seen = seen if may_be_applied else self._seen  # the same revision identifies later attempts as duplicates
             if can_retry := status in (NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT) or status >= FIRST_FATAL:
                 upload_s = min(size_kib / 300, 1.5) if status in (OVERLOADED, TIMEOUT) else 0
-                time.sleep(random.random() * max(backoff_s, upload_s, spread_s))
+                pause_s = spread_s if self._endpoints[0] == first_endpoint else 0  # once per round of the endpoints
+                time.sleep(random.random() * max(backoff_s, upload_s, pause_s))
                 backoff_s, attempt_ms = min(2 * backoff_s, 0.75), 3 * attempt_ms if status == SILENT else first_ms
                 self._endpoints.append(self._endpoints.pop(0))
                 self._connect()
@@ -111,29 +113,34 @@ class Client:
                     self.call("range", prefix, 1, consistency="linearizable")
             yield from [(kind, key, value) for kind, (key, value, *_), *_ in events]
 
-    def _attempt(self, request: bytes, timeout_ms: int, is_large: bool = False) -> tuple[int, Sequence[Any]]:
+    def _attempt(self, request: bytes, timeout_ms: int, probe_after_ms: int) -> tuple[int, Sequence[Any]]:
         if self._await_response(0) != SILENT:  # the connection has ended since the last request
             self._connect()
         with suppress(zmq.Again):  # after a failed handshake, a blocking send would never return
             self._socket.send(request, zmq.DONTWAIT)
-        first_ms, waited_ms, count = 1 + timeout_ms // (32 if is_large else 2), 0, -1
+        first_ms, waited_ms, count = 1 + (probe_after_ms or timeout_ms) // 2, 0, -1
         while status := self._await_response(waited_ms or first_ms):  # a narrow link gets more time while bytes move
             waited_ms, last_count, count = 2 * waited_ms or first_ms, count, self._read_byte_count() // 4_096
             if status != SILENT or (count == last_count and (waited_ms > timeout_ms or self._is_node_sick())):
                 message = f"no response from {self._endpoints[0]}; check the endpoints and the access key"
                 return status if waited_ms > timeout_ms else UNCERTAIN, [message]
+            waited_ms += PROBE_MS if count == last_count else 0
         _, self._response_id, status, cluster_id, _, _, revision, *result = msgpack.unpackb(self._socket.recv())
         if status in (0, TIMEOUT) and (self._seen is None or revision > self._seen[1]):
             self._seen = [cluster_id, revision]
         return status, result
 
     def _is_node_sick(self) -> bool:
-        """Whether only another node serves a small read in time. While none does, a duplicate would not help."""
-        for position, endpoint in enumerate(self._endpoints):
-            with closing(Client([endpoint], self._curve)) as client:
-                if self._socket.poll(0) or client._attempt(self._pack(EMPTY_READ), ATTEMPT_MS // 2)[0] == 0:  # noqa: SLF001
-                    return position > 0 and not self._socket.poll(0)
-        return False
+        """Whether another node serves a small read, and this client's does not. Otherwise a retry would not help."""
+        with ExitStack() as stack:
+            sockets = [stack.enter_context(self._create_socket(endpoint)) for endpoint in self._endpoints]
+            for socket, endpoint in zip(sockets, self._endpoints, strict=True):
+                socket.connect(f"tcp://{endpoint}")
+                with suppress(zmq.Again):
+                    socket.send(self._pack(EMPTY_READ), zmq.DONTWAIT)
+            has_response = self._socket.poll(PROBE_MS)
+            successes = [socket.poll(0) and msgpack.unpackb(socket.recv())[2] == 0 for socket in sockets]
+        return any(successes) and not successes[0] and not has_response
 
     def _await_response(self, timeout_ms: int) -> int:
         while (ready := zmq.zmq_poll(self._poll_items, timeout_ms)) and ready[0][0] is self._monitor:
@@ -147,18 +154,22 @@ class Client:
             return sum(BYTE_COUNTS.unpack(connection.getsockopt(IPPROTO_TCP, TCP_INFO, BYTE_COUNTS.size)))
         return 0
 
-    def _connect(self) -> None:
-        self.close()
+    def _create_socket(self, endpoint: str) -> zmq.Socket[bytes]:
         zmq.Context.instance().max_sockets |= 4_095  # type: ignore[operator]  # a monitor takes two more sockets
         socket: zmq.Socket[bytes] = zmq.Context.instance().socket(zmq.REQ)
-        socket.linger, socket.ipv6, socket.reconnect_ivl = 0, self._endpoints[0].startswith("["), 10**9  # no reconnect
+        socket.linger, socket.ipv6, socket.reconnect_ivl = 0, endpoint.startswith("["), 10**9  # no reconnect
         socket.tcp_keepalive = socket.tcp_keepalive_idle = socket.tcp_keepalive_intvl = 1
         socket.tcp_keepalive_cnt, socket.tcp_maxrt, socket.connect_timeout = 2, 3_000, 3_000
+        for name in ("CURVE_SERVERKEY", "CURVE_PUBLICKEY", "CURVE_SECRETKEY") if self._curve else ():
+            socket.set_string(getattr(zmq, name), self._curve[f"ZMQ_{name}"])
+        return socket
+
+    def _connect(self) -> None:
+        self.close()
+        socket = self._create_socket(self._endpoints[0])
         events = zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
         self._socket, self._monitor = socket, socket.get_monitor_socket(events, f"inproc://{os.urandom(16).hex()}")
         self._poll_items, self._fd, self._response_id = [(socket, zmq.POLLIN), (self._monitor, zmq.POLLIN)], -1, 0
-        for name in ("CURVE_SERVERKEY", "CURVE_PUBLICKEY", "CURVE_SECRETKEY") if self._curve else ():
-            socket.set_string(getattr(zmq, name), self._curve[f"ZMQ_{name}"])
         socket.connect(f"tcp://{self._endpoints[0]}")
         if self._pid != os.getpid():  # with its parent's client ID, a child's writes would be discarded as duplicates
             self._pid, self._client_id, self._serial = os.getpid(), random.SystemRandom().randrange(1, 2**53), 0

@@ -1,6 +1,6 @@
 """Slowness does not make the stores or the REQ example repeat their large messages."""
 
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 
 import pytest
@@ -43,18 +43,29 @@ def test_large_write_leaves_silent_node(node, other_node, open_store):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("are_reads_late", [False, True])
-def test_req_example_sends_large_write_once_to_slow_cluster(node, other_node, monkeypatch, are_reads_late):
-    monkeypatch.setattr(req_client, "ATTEMPT_MS", 1_000 if are_reads_late else TIMEOUT_MS)
-    node.script += [HOLD] + [DROP] * 100 * are_reads_late
-    other_node.script += [DROP] * 100 * are_reads_late
+@pytest.mark.parametrize("is_stalled", [False, True], ids=["slow writes", "stall that ends"])
+def test_req_example_sends_large_write_once_to_slow_cluster(node, other_node, monkeypatch, is_stalled):
+    monkeypatch.setattr(req_client, "PROBE_MS", 1_500)
+    node.script += [HOLD] + [DROP] * is_stalled
+    other_node.script += [DROP] * is_stalled
     with closing(req_client.Client([node.endpoint, other_node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
-        put = pool.submit(client.call, "put", "/a", LARGE_VALUE.encode())
+        put = pool.submit(client.call, "put", "/a", bytes(2_000))
         node.until(lambda: len(node.requests_for("range")) >= 2)
         node.release()
         assert put.result(TIMEOUT_S)[1] == 1
     assert len(node.requests_for("put") + other_node.requests_for("put")) == 1
-    assert are_reads_late or not other_node.connections
+
+
+def test_req_example_sends_no_probe_during_a_requested_wait(node, monkeypatch):
+    monkeypatch.setattr(req_client, "PROBE_MS", 10)
+    node.script.append(HOLD)
+    with closing(req_client.Client([node.endpoint])) as client, ThreadPoolExecutor(1) as pool:
+        put = pool.submit(client.call, "put", "/a", bytes(2_000), wait_ms=TIMEOUT_MS)
+        node.until(lambda: node.requests)
+        assert not wait([put], timeout=0.2).done
+        node.release()
+        assert put.result(TIMEOUT_S)[1] == 1
+    assert len(node.requests) == 1
 
 
 @pytest.mark.slow
@@ -77,7 +88,7 @@ def test_req_example_retries_a_request_that_a_healthy_node_lost(node, monkeypatc
         node.script.append(DROP)
         assert client.call("put", "/a", value.encode())[1] == 1
     assert len(node.requests_for("put")) == 2
-    assert len(node.requests_for("range")) <= (4 if value == LARGE_VALUE else 0)
+    assert len(node.requests_for("range")) <= (2 if value == LARGE_VALUE else 0)
 
 
 @pytest.mark.slow

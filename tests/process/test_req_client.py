@@ -47,8 +47,8 @@ class LossyClient(Client):
 
     lost_serial = 0
 
-    def _attempt(self, request, timeout_ms, is_large):
-        response = super()._attempt(request, timeout_ms, is_large)
+    def _attempt(self, request, timeout_ms, probe_after_ms):
+        response = super()._attempt(request, timeout_ms, probe_after_ms)
         if self._serial % 10 or self._serial == self.lost_serial:
             return response
         self.lost_serial = self._serial
@@ -114,15 +114,14 @@ def test_watch_leaves_partitioned_node(cluster, monkeypatch, poll_ms):
 
 
 def test_large_write_leaves_partitioned_node_before_its_timeout(cluster, monkeypatch):
-    monkeypatch.setattr(req_client, "ATTEMPT_MS", 2_000)
-    monkeypatch.setattr(req_client, "LARGE_ATTEMPT_MS", 20_000)
+    monkeypatch.setattr(req_client, "LARGE_ATTEMPT_MS", 30_000)
     cluster.await_converged()
     cluster.isolate(follower := cluster.follower())
     try:
         with connect(cluster, follower) as client:
             started_at = time.monotonic()
             assert client.call("put", "/partition/large", bytes(100_000))[1] == 1
-            assert time.monotonic() - started_at < 20
+            assert time.monotonic() - started_at < 30
     finally:
         cluster.heal()
 
@@ -278,7 +277,7 @@ class ScriptedClient(Client):
         super().__init__([f"127.0.0.1:{port}" for port in free_ports(1)])
         self._statuses, self._seen, self.sent_revisions = iter(statuses), [9, 1], []
 
-    def _attempt(self, request, timeout_ms, is_large):
+    def _attempt(self, request, timeout_ms, probe_after_ms):
         self.sent_revisions.append(codec.unpack(request)[MIN_REVISION][1])
         self._seen = [9, self._seen[1] + 1]
         return next(self._statuses), ["scripted"]
@@ -294,14 +293,14 @@ class TimedClient(Client):
     """Runs on a virtual clock. `respond` returns the duration, status and result of a request with these fields."""
 
     def __init__(self, monkeypatch, respond):
-        super().__init__([f"127.0.0.1:{port}" for port in free_ports(1)])
+        super().__init__([f"127.0.0.1:{port}" for port in free_ports(3)])
         self._respond, self.now_s, self.requests = respond, 0, []
         monkeypatch.setattr(req_client, "time", SimpleNamespace(monotonic=lambda: self.now_s, sleep=self._sleep))
 
     def _sleep(self, duration_s):
         self.now_s += duration_s
 
-    def _attempt(self, request, timeout_ms, is_large):
+    def _attempt(self, request, timeout_ms, probe_after_ms):
         self.requests.append(codec.unpack(request))
         duration_s, *response = self._respond(self.requests[-1])
         self._sleep(min(duration_s, timeout_ms / 1_000))
@@ -389,12 +388,13 @@ def test_only_polls_wait_for_their_turn_to_reconnect(monkeypatch, op, duration_s
     assert round(client.now_s) == duration_s
 
 
-def test_watch_of_a_large_fleet_tries_every_node(monkeypatch):
+def test_watch_of_a_large_fleet_pauses_once_per_round_of_the_nodes(monkeypatch):
     monkeypatch.setattr(req_client.random, "random", lambda: 0.99)
     event = (0, 0, [[[PUT, ["/a", b"1"], None]], 2, False, 60_000])
     responses = iter([event, *[(0, req_client.UNCERTAIN, ["closed"])] * 4, event])
     with closing(TimedClient(monkeypatch, lambda _: next(responses))) as client:
         assert len(list(islice(client.watch("/", 1), 2))) == 2
+    assert round(client.now_s / 60) == 2
 
 
 def test_watch_raises_if_an_outage_lasts(monkeypatch):

@@ -88,7 +88,7 @@ VALUES = {
     "Revisions in one `audit`": [limits.MAX_AUDIT_REVISIONS],
     "Watches per connection": [CONFIG.watches_per_connection_max],
     "Polls of up to 4 KiB per connection": [CONFIG.watches_per_connection_max, CONFIG.waiting_max_commands],
-    "Such polls per node": [CONFIG.waiting_max_commands],
+    "Polls of up to 4 KiB per node": [CONFIG.waiting_max_commands],
     "Prefixes per watch": [limits.MAX_WATCH_PREFIXES],
     "Credit of a watch": [CONFIG.watch_credit_max_bytes],
     "Clients that have written recently": [kv_limits.MAX_SESSIONS, kv_limits.MAX_SESSIONS_PER_ACCESS_KEY],

@@ -48,7 +48,7 @@ func integer(value any) int64 {
 func (c *client) call(op string, waitMs int64, consistency any, arguments ...any) ([]any, error) {
 	c.serial++
 	limitMs, backoffMs, seen, mayBeApplied := int64(attemptMs), int64(10), c.seen, false
-	var spreadMs int64
+	spreadMs, firstEndpoint := int64(0), c.endpoints[0]
 	if op == "watch_poll" {
 		spreadMs = c.spreadMs
 	}
@@ -64,7 +64,11 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 		}
 		canRetry := slices.Contains([]int64{noLeader, overloaded, timeout, uncertain, silent}, status) || status >= fatal
 		if canRetry {
-			time.Sleep(rand.N(time.Duration(max(backoffMs, spreadMs)) * time.Millisecond))
+			pauseMs := backoffMs
+			if c.endpoints[0] == firstEndpoint {
+				pauseMs = max(pauseMs, spreadMs)
+			}
+			time.Sleep(rand.N(time.Duration(pauseMs) * time.Millisecond))
 			if backoffMs = min(2*backoffMs, 750); status == silent {
 				limitMs *= 3
 			} else {

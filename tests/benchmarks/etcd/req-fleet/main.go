@@ -135,7 +135,8 @@ func loadKeys(path string) {
 	var keys struct{ ZMQ_CURVE_SERVERKEY, ZMQ_CURVE_SECRETKEY string }
 	show := exec.Command(os.Getenv("PYTHON"), "-m", "danube_raft_cli", "key", "show", path, "--zmq", "--output", "json")
 	must(0, json.Unmarshal(must(show.Output()), &keys))
-	serverKey, secretKey = decodeKey(keys.ZMQ_CURVE_SERVERKEY), must(ecdh.X25519().NewPrivateKey(decodeKey(keys.ZMQ_CURVE_SECRETKEY)))
+	serverKey = decodeKey(keys.ZMQ_CURVE_SERVERKEY)
+	secretKey = must(ecdh.X25519().NewPrivateKey(decodeKey(keys.ZMQ_CURVE_SECRETKEY)))
 	helloKey = deriveBoxKey(serverKey, transientKey)
 }
 
