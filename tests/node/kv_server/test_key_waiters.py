@@ -40,6 +40,7 @@ def test_watch_poll_ignores_compacted_events_of_other_keys(monkeypatch, max_even
 def test_watch_poll_fails_if_its_event_is_compacted_in_same_batch():
     node = SteppedNode()
     poll = start_poll(node, "/a")
+    node.call("put", "/other", b"")  # The first entry retries all polls, to check their permissions.
     node.send("put", "/a", b"")
     node.send("compact", node.kv.replica.machine.revision + 1)
     node.settle()
