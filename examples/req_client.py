@@ -118,13 +118,14 @@ class Client:
             self._connect()
         with suppress(zmq.Again):  # after a failed handshake, a blocking send would never return
             self._socket.send(request, zmq.DONTWAIT)
-        first_ms, waited_ms, count = 1 + (probe_after_ms or timeout_ms) // 2, 0, -1
+        first_ms, waited_ms, count = 1 + (probe_after_ms or timeout_ms) // 2, 0, 0
         while status := self._await_response(waited_ms or first_ms):  # a narrow link gets more time while bytes move
-            waited_ms, last_count, count = 2 * waited_ms or first_ms, count, self._read_byte_count() // 4_096
-            if status != SILENT or (count == last_count and (waited_ms > timeout_ms or self._is_node_sick())):
+            waited_ms, last_count, count = 2 * waited_ms or first_ms, count, self._read_byte_count()
+            is_stalled = waited_ms > first_ms and count - last_count < 2_048  # a handshake and a small request are less
+            if status != SILENT or (is_stalled and (waited_ms > timeout_ms or self._is_node_sick())):
                 message = f"no response from {self._endpoints[0]}; check the endpoints and the access key"
                 return status if waited_ms > timeout_ms else UNCERTAIN, [message]
-            waited_ms += PROBE_MS if count == last_count else 0
+            waited_ms += PROBE_MS if is_stalled else 0
         _, self._response_id, status, cluster_id, _, _, revision, *result = msgpack.unpackb(self._socket.recv())
         if status in (0, TIMEOUT) and (self._seen is None or revision > self._seen[1]):
             self._seen = [cluster_id, revision]

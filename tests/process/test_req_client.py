@@ -8,7 +8,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from itertools import islice, takewhile
+from itertools import count, islice, takewhile
 from types import SimpleNamespace
 
 import pytest
@@ -224,6 +224,16 @@ def test_request_without_response_is_uncertain(monkeypatch):
         for _ in range(2):
             with pytest.raises(Uncertain, match="put: no response from 127"):
                 client.call("put", "/a", b"1")
+
+
+@pytest.mark.parametrize("first_count", [0, 2_000, 4_000])
+def test_acknowledged_small_request_extends_no_timeout(monkeypatch, first_count):
+    waits, counts = [], count(first_count, 300)
+    monkeypatch.setattr(Client, "_await_response", lambda _, timeout_ms: waits.append(timeout_ms) or req_client.SILENT)
+    monkeypatch.setattr(Client, "_read_byte_count", lambda _: next(counts))
+    with closing(Client([f"127.0.0.1:{free_ports(1)[0]}"])) as client:
+        assert client._attempt(b"", 1_100, 0)[0] == req_client.SILENT
+    assert 1_100 <= sum(waits) < 1_110
 
 
 def test_request_after_failed_handshake_does_not_block(monkeypatch):
