@@ -20,12 +20,13 @@ import zmq
 
 PROTOCOL_VERSION = 1
 ATTEMPT_MS, LARGE_ATTEMPT_MS, PROBE_MS = 1_000, 10_000, 500  # from 1 KiB, a duplicate would prolong an overload
+RESPONSE_MS = 25  # a node times out this much earlier than the client, which can then tell its timeout from silence
 POLL_MS, SHORT_POLL_MS = 30_000, 2_000  # a watch needs a whole poll to notice a frozen node
 CURRENT = False, False, True, True, False, True  # the default options of a poll, and then `current`
 EMPTY_READ = [PROTOCOL_VERSION, "range", 1, None, "linearizable", *[None] * 4, "", *[None] * 3, *[False] * 3, "", ""]
 RETRY_S = 30.0  # must stay below 3 minutes, after which nodes may no longer recognize a write as a duplicate
 PUT, DELETE = 0, 1
-FINAL_STATUSES = range(2, 11)  # these rejections also apply to all earlier attempts
+INVALID_ARGUMENT, FINAL_STATUSES = 2, range(2, 11)  # these rejections also apply to all earlier attempts
 NO_LEADER, OVERLOADED, TIMEOUT, UNCERTAIN, SILENT, FIRST_FATAL = 12, 13, 14, 100, 149, 150  # no node sends SILENT
 TCP_INFO, BYTE_COUNTS = 11, struct.Struct("120x2Q")  # in Linux, the fields tcpi_bytes_acked and tcpi_bytes_received
 
@@ -50,6 +51,7 @@ class Client:
         self._pid = self._serial = self._response_id = self._spread_ms = 0
         self._endpoints, self._curve, self._pack = list(endpoints), curve or {}, msgpack.Packer().pack
         self._seen: list[int] | None = None  # the cluster ID and the highest revision: no response has an older state
+        self._is_node_old = False  # whether the node of this connection has rejected `current`
         self._connect()
 
     def close(self) -> None:
@@ -69,13 +71,13 @@ class Client:
         self._serial += 1  # every attempt has the same client ID and serial, so the cluster applies a write once
         body, size_kib = [self._client_id, self._serial, self._serial, *args], len(self._pack(args)) // 1_024
         first_ms, probe_after_ms = (LARGE_ATTEMPT_MS, wait_ms + PROBE_MS) if size_kib else (ATTEMPT_MS, 0)
-        attempt_ms, first_endpoint = first_ms, self._endpoints[0]
         sent_at, spread_s = time.monotonic(), self._spread_ms / 1_000 if op == "watch_poll" else 0
+        attempt_ms, extra_ms, first_endpoint = first_ms, round(1.1 * (wait_ms + 1_000 * spread_s)), self._endpoints[0]
         deadline, backoff_s, seen, may_be_applied = sent_at + RETRY_S + 3 * spread_s, 0.01, self._seen, False
         while True:
-            timeout_ms = wait_ms + round(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)) + 1_000 * spread_s)
-            request = self._pack([PROTOCOL_VERSION, op, self._serial, timeout_ms, consistency, seen, *body])
-            status, result = self._attempt(request, timeout_ms * 11 // 10, probe_after_ms)  # a node times out first
+            timeout_ms = extra_ms + round(min(attempt_ms, ATTEMPT_MS + 1_000 * (deadline - sent_at)))
+            header = [PROTOCOL_VERSION, op, self._serial, timeout_ms - RESPONSE_MS, consistency, seen]
+            status, result = self._attempt(self._pack(header + body), timeout_ms, probe_after_ms)
             if status == 0:
                 return result
             may_be_applied |= status >= UNCERTAIN
@@ -84,7 +86,8 @@ class Client:
                 upload_s = min(size_kib / 300, 1.5) if status in (OVERLOADED, TIMEOUT) else 0
                 pause_s = spread_s if self._endpoints[0] == first_endpoint else 0  # once per round of the endpoints
                 time.sleep(random.random() * max(backoff_s, upload_s, pause_s))
-                backoff_s, attempt_ms = min(2 * backoff_s, 0.75), 3 * attempt_ms if status == SILENT else first_ms
+                backoff_s = min(2 * backoff_s, 0.75)
+                attempt_ms = 3 * attempt_ms if status == SILENT else first_ms + RESPONSE_MS
                 self._endpoints.append(self._endpoints.pop(0))
                 self._connect()
             # The deadline is checked last, because the process may have been paused during the sleep.
@@ -104,25 +107,35 @@ class Client:
     def watch(self, prefix: str, revision: int) -> Iterator[tuple[int, str, bytes | None]]:
         """Yield (PUT or DELETE, key, value) for each change after `revision`, without gaps or duplicates."""
         while True:
-            poll, wait_ms = ("watch_poll", prefix, revision), POLL_MS if self._spread_ms else 0  # first get the spread
+            events, revision = self._poll(prefix, revision)
+            yield from [(kind, key, value) for kind, (key, value, *_), *_ in events]
+
+    def _poll(self, prefix: str, revision: int) -> tuple[list[Any], int]:
+        poll, wait_ms = ("watch_poll", prefix, revision), POLL_MS if self._spread_ms else 0  # first get the spread
+        if not self._is_node_old:
             try:
                 events, revision, _, self._spread_ms, *_ = self.call(*poll, wait_ms, *CURRENT, wait_ms=wait_ms)
-            except (Rejected, Uncertain):  # the node is older than 0.9.0, or the wait has used up the time for retries
-                events, revision, *_ = self.call(*poll, SHORT_POLL_MS, wait_ms=SHORT_POLL_MS)
-                if not events:  # this read fails over from a node that is partitioned or lags
-                    self.call("range", prefix, 1, consistency="linearizable")
-            yield from [(kind, key, value) for kind, (key, value, *_), *_ in events]
+            except (Rejected, Uncertain) as error:  # the node is older than 0.9.0, or the wait has used up the retries
+                self._is_node_old = isinstance(error, Rejected) and error.status == INVALID_ARGUMENT
+            else:
+                return events, revision
+        events, revision, *_ = self.call(*poll, SHORT_POLL_MS, wait_ms=SHORT_POLL_MS)
+        if not events:  # this read fails over from a node that is partitioned or lags
+            self.call("range", prefix, 1, consistency="linearizable")
+        return events, revision
 
     def _attempt(self, request: bytes, timeout_ms: int, probe_after_ms: int) -> tuple[int, Sequence[Any]]:
         if self._await_response(0) != SILENT:  # the connection has ended since the last request
             self._connect()
+        unsent_count = probe_after_ms and self._read_byte_count()
         with suppress(zmq.Again):  # after a failed handshake, a blocking send would never return
             self._socket.send(request, zmq.DONTWAIT)
         first_ms, waited_ms, count = 1 + (probe_after_ms or timeout_ms) // 2, 0, 0
         while status := self._await_response(waited_ms or first_ms):  # a narrow link gets more time while bytes move
             waited_ms, last_count, count = 2 * waited_ms or first_ms, count, self._read_byte_count()
             is_stalled = waited_ms > first_ms and count - last_count < 2_048  # a handshake and a small request are less
-            if status != SILENT or (is_stalled and (waited_ms > timeout_ms or self._is_node_sick())):
+            is_lost = 0 < count == unsent_count  # no byte has arrived, as when a NAT has forgotten the connection
+            if status != SILENT or (is_stalled and (waited_ms > timeout_ms or self._can_retry_help(is_lost))):
                 message = f"no response from {self._endpoints[0]}; check the endpoints and the access key"
                 return status if waited_ms > timeout_ms else UNCERTAIN, [message]
             waited_ms += PROBE_MS if is_stalled else 0
@@ -131,8 +144,8 @@ class Client:
             self._seen = [cluster_id, revision]
         return status, result
 
-    def _is_node_sick(self) -> bool:
-        """Whether another node serves a small read, and this client's does not. Otherwise a retry would not help."""
+    def _can_retry_help(self, is_lost: bool) -> bool:
+        """Whether some node serves a small read on a new connection, while this client's node or connection fails."""
         with ExitStack() as stack:
             sockets = [stack.enter_context(self._create_socket(endpoint)) for endpoint in self._endpoints]
             for socket, endpoint in zip(sockets, self._endpoints, strict=True):
@@ -141,7 +154,7 @@ class Client:
                     socket.send(self._pack(EMPTY_READ), zmq.DONTWAIT)
             has_response = self._socket.poll(PROBE_MS)
             successes = [socket.poll(0) and msgpack.unpackb(socket.recv())[2] == 0 for socket in sockets]
-        return any(successes) and not successes[0] and not has_response
+        return any(successes) and (is_lost or not successes[0]) and not has_response
 
     def _await_response(self, timeout_ms: int) -> int:
         while (ready := zmq.zmq_poll(self._poll_items, timeout_ms)) and ready[0][0] is self._monitor:
@@ -170,7 +183,8 @@ class Client:
         socket = self._create_socket(self._endpoints[0])
         events = zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
         self._socket, self._monitor = socket, socket.get_monitor_socket(events, f"inproc://{os.urandom(16).hex()}")
-        self._poll_items, self._fd, self._response_id = [(socket, zmq.POLLIN), (self._monitor, zmq.POLLIN)], -1, 0
+        self._poll_items = [(socket, zmq.POLLIN), (self._monitor, zmq.POLLIN)]
+        self._fd, self._response_id, self._is_node_old = -1, 0, False
         socket.connect(f"tcp://{self._endpoints[0]}")
         if self._pid != os.getpid():  # with its parent's client ID, a child's writes would be discarded as duplicates
             self._pid, self._client_id, self._serial = os.getpid(), random.SystemRandom().randrange(1, 2**53), 0

@@ -8,7 +8,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from itertools import count, islice, takewhile
+from itertools import chain, count, islice, repeat, takewhile
 from types import SimpleNamespace
 
 import pytest
@@ -236,6 +236,18 @@ def test_acknowledged_small_request_extends_no_timeout(monkeypatch, first_count)
     assert 1_100 <= sum(waits) < 1_110
 
 
+@pytest.mark.parametrize(("counts", "is_retried"), [([500], True), ([500, 100_500], False), ([0], False)])
+def test_large_request_leaves_a_working_node_only_if_nothing_has_arrived(monkeypatch, counts, is_retried):
+    waits, counts = [], chain(counts, repeat(counts[-1]))
+    monkeypatch.setattr(Client, "_await_response", lambda _, timeout_ms: waits.append(timeout_ms) or req_client.SILENT)
+    monkeypatch.setattr(Client, "_read_byte_count", lambda _: next(counts))
+    monkeypatch.setattr(zmq.Socket, "poll", lambda socket, _: socket is not client._socket)
+    monkeypatch.setattr(zmq.Socket, "recv", lambda _: codec.pack([1, 1, 0]))
+    with closing(Client([f"127.0.0.1:{port}" for port in free_ports(2)])) as client:
+        client._attempt(b"", 10_000, 500)
+    assert (sum(waits) < 1_000) == is_retried
+
+
 def test_request_after_failed_handshake_does_not_block(monkeypatch):
     """A real node may disconnect before the client has read its greeting, and ZeroMQ then keeps reconnecting."""
     monkeypatch.setattr(req_client, "RETRY_S", 0)
@@ -312,6 +324,7 @@ class TimedClient(Client):
 
     def _attempt(self, request, timeout_ms, probe_after_ms):
         self.requests.append(codec.unpack(request))
+        self._response_id = self._serial
         duration_s, *response = self._respond(self.requests[-1])
         self._sleep(min(duration_s, timeout_ms / 1_000))
         return response if duration_s <= timeout_ms / 1_000 else (req_client.SILENT, ["no response"])
@@ -324,11 +337,26 @@ def test_late_response_needs_few_attempts(monkeypatch, latency_s, attempt_count)
     assert len(client.requests) == attempt_count
 
 
-@pytest.mark.parametrize(("value_bytes", "timeout_ms"), [(1_000, 1_000), (1_024, 10_000)])
+@pytest.mark.parametrize(("value_bytes", "timeout_ms"), [(1_000, 975), (1_024, 9_975)])
 def test_large_request_has_a_longer_timeout(monkeypatch, value_bytes, timeout_ms):
     with closing(TimedClient(monkeypatch, lambda _: (0, 0, []))) as client:
         client.call("put", "/a", bytes(value_bytes))
     assert [request[TIMEOUT_MS] for request in client.requests] == [timeout_ms]
+
+
+def test_frozen_node_delays_a_call_for_one_second(monkeypatch):
+    with closing(TimedClient(monkeypatch, lambda _: (1_000 * (len(client.requests) == 1), 0, []))) as client:
+        client.call("put", "/a", b"")
+    assert 1 <= client.now_s <= 1.01
+
+
+def test_write_that_needs_almost_a_second_succeeds(monkeypatch):
+    def respond(request):
+        return (0.99, 0, []) if request[TIMEOUT_MS] > 990 else (request[TIMEOUT_MS] / 1_000, req_client.UNCERTAIN, [""])
+
+    with closing(TimedClient(monkeypatch, respond)) as client:
+        client.call("put", "/a", b"")
+    assert len(client.requests) == 2
 
 
 @pytest.mark.parametrize("outage_s", range(1, 12))
@@ -377,6 +405,7 @@ def test_watch_reads_after_an_empty_poll_only_at_an_old_node(monkeypatch, is_old
     with closing(TimedClient(monkeypatch, respond)) as client:
         assert next(client.watch("/", 1)) == (PUT, "/a", b"1")
     assert [request[OP] for request in client.requests].count("range") == 3 * is_old
+    assert len(client.requests) == 4 + 4 * is_old, "an old node rejects only one poll"
     assert client.requests[-1][ARGS + 2] == (2_000 if is_old else req_client.POLL_MS)
 
 

@@ -4,6 +4,7 @@ package main
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net"
@@ -14,8 +15,9 @@ import (
 )
 
 const (
-	attemptMs, pollMs, shortPollMs, retryTime               = 1_000, 30_000, 2_000, 30 * time.Second
+	attemptMs, responseMs, pollMs, shortPollMs, retryTime   = 1_000, 25, 30_000, 2_000, 30 * time.Second
 	noLeader, overloaded, timeout, uncertain, silent, fatal = 12, 13, 14, 100, 149, 150
+	invalidArgument                                         = 2
 )
 
 type client struct {
@@ -24,7 +26,12 @@ type client struct {
 	socket               *socket
 	id, serial, spreadMs int64
 	seen                 []int64
+	isNodeOld            bool
 }
+
+type statusError int64
+
+func (status statusError) Error() string { return fmt.Sprint("status ", int64(status)) }
 
 func newClient(source net.IP, endpoints []string) *client {
 	c := &client{source: source, endpoints: endpoints, id: 1 + rand.Int64N(1<<53)}
@@ -34,7 +41,7 @@ func newClient(source net.IP, endpoints []string) *client {
 
 func (c *client) reconnect() {
 	c.socket.close()
-	c.socket = connect(c.source, c.endpoints[0])
+	c.socket, c.isNodeOld = connect(c.source, c.endpoints[0]), false
 }
 
 // integer accepts both types that the decoder chooses by size.
@@ -53,9 +60,9 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 		spreadMs = c.spreadMs
 	}
 	for deadline := time.Now().Add(retryTime + time.Duration(3*spreadMs)*time.Millisecond); ; {
-		timeoutMs := waitMs + spreadMs + min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
-		header := []any{1, op, c.serial, timeoutMs, consistency, seen, c.id, c.serial, c.serial}
-		status, result := c.attempt(append(header, arguments...), time.Duration(timeoutMs*11/10)*time.Millisecond)
+		timeoutMs := (11*(waitMs+spreadMs)+5)/10 + min(limitMs, attemptMs+time.Until(deadline).Milliseconds())
+		header := []any{1, op, c.serial, timeoutMs - responseMs, consistency, seen, c.id, c.serial, c.serial}
+		status, result := c.attempt(append(header, arguments...), time.Duration(timeoutMs)*time.Millisecond)
 		if status == 0 {
 			return result, nil
 		}
@@ -72,13 +79,13 @@ func (c *client) call(op string, waitMs int64, consistency any, arguments ...any
 			if backoffMs = min(2*backoffMs, 750); status == silent {
 				limitMs *= 3
 			} else {
-				limitMs = attemptMs
+				limitMs = attemptMs + responseMs
 			}
 			c.endpoints = slices.Concat(c.endpoints[1:], c.endpoints[:1])
 			c.reconnect()
 		}
 		if !canRetry || time.Now().After(deadline) {
-			return nil, fmt.Errorf("%s: status %d %v", op, status, result)
+			return nil, fmt.Errorf("%s: %w %v", op, statusError(status), result)
 		}
 	}
 }
@@ -132,19 +139,7 @@ func (c *client) read(prefix string) (records []any, revision any, err error) {
 // watch passes the record of each event to observe.
 func (c *client) watch(prefix string, revision any, observe func(record any)) error {
 	for {
-		waitMs := int64(pollMs)
-		if c.spreadMs == 0 {
-			waitMs = 0
-		}
-		result, err := c.call("watch_poll", waitMs, nil, prefix, revision, waitMs, false, false, true, true, false, true)
-		if err == nil {
-			c.spreadMs = integer(result[3])
-		} else {
-			result, err = c.call("watch_poll", shortPollMs, nil, prefix, revision, shortPollMs)
-			if err == nil && len(result[0].([]any)) == 0 {
-				_, err = c.call("range", 0, "linearizable", prefix, 1)
-			}
-		}
+		result, err := c.poll(prefix, revision)
 		if err != nil {
 			return err
 		}
@@ -153,4 +148,24 @@ func (c *client) watch(prefix string, revision any, observe func(record any)) er
 			observe(event.([]any)[1])
 		}
 	}
+}
+
+func (c *client) poll(prefix string, revision any) ([]any, error) {
+	if !c.isNodeOld {
+		waitMs := int64(pollMs)
+		if c.spreadMs == 0 {
+			waitMs = 0
+		}
+		result, err := c.call("watch_poll", waitMs, nil, prefix, revision, waitMs, false, false, true, true, false, true)
+		if err == nil {
+			c.spreadMs = integer(result[3])
+			return result, nil
+		}
+		c.isNodeOld = errors.Is(err, statusError(invalidArgument))
+	}
+	result, err := c.call("watch_poll", shortPollMs, nil, prefix, revision, shortPollMs)
+	if err == nil && len(result[0].([]any)) == 0 {
+		_, err = c.call("range", 0, "linearizable", prefix, 1)
+	}
+	return result, err
 }
