@@ -113,6 +113,11 @@ class MembershipView(_View):
         return self._state.membership.configuration_entry_at(self._state.commit_index)
 
     @property
+    def latest_index(self) -> int:
+        """Index of the active configuration; 0 if there is none."""
+        return self._state.membership.index
+
+    @property
     def is_changing(self) -> bool:
         """Whether a membership change is in progress."""
         membership = self._state.membership

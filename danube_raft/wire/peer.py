@@ -339,6 +339,9 @@ class NodeInfo(NamedTuple):
     client_urls: tuple[str, ...] = ()
     conversion_offer: bytes = b""
     """Set by a node that has started on a data directory of etcd (`etcd/swap/offer.py`)."""
+    latest_configuration: bytes = b""
+    latest_configuration_index: int = 0
+    """The last configuration in the log (packed), committed or not, and its index; 0 up to release 0.8.0."""
 
 
 class PrepareInit(NamedTuple):
@@ -645,6 +648,8 @@ _MESSAGES_WITH_PACKED_FIELDS = frozenset(
 
 
 def _check_packed_fields(message: Message) -> None:
+    if isinstance(message, NodeInfo) and message.latest_configuration_index:
+        unpack_configuration(message.latest_configuration)
     if isinstance(message, NodeInfo | Invite) and message.configuration:
         unpack_configuration(message.configuration)
     elif isinstance(message, CompareLog | CompareLogReply):
