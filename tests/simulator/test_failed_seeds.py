@@ -7,7 +7,6 @@ own are in `test_simulation.py`, `test_reverted_disk.py` and `test_rolling_upgra
 
 import pytest
 
-from tests.simulator.checks.facts import Violation
 from tests.simulator.promise.campaign import run_combination
 from tests.simulator.run import simulate
 from tests.simulator.settings import Options
@@ -23,6 +22,7 @@ SEEDS = (
     Options(850089),
     Options(870564),
     Options(1798748461),
+    Options(1798852552),
 )
 OLDER_SEEDS = (
     *(Options(seed, nodes=2, seconds=15) for seed in (300, 1058)),
@@ -46,12 +46,6 @@ PROMISE_SEEDS = (
 @pytest.mark.parametrize("options", SEEDS, ids=lambda options: str(options.seed))
 def test_seed_that_has_failed_passes(options):
     simulate(options)
-
-
-@pytest.mark.nightly(pinned=True)
-@pytest.mark.xfail(raises=Violation, strict=True, reason="a voter ignores a candidate that its own log has not added")
-def test_leader_is_elected_while_a_new_voter_has_the_longest_log():
-    simulate(Options(1798852552))
 
 
 @pytest.mark.nightly

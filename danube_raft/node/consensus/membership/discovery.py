@@ -337,10 +337,8 @@ class Discovery(Collaborator):
             self._foreign_seeds.pop(address, None)
             if not self._boots.request_address(header, info.raft_addr, now):
                 return  # it may be a copy, whose configuration belongs to another history
+            self._nodes.record_remote_configurations(info, address)
             if info.configuration_index:
-                self._nodes.record_remote_configuration(
-                    info.configuration_index, unpack_configuration(info.configuration), address
-                )
                 self._warn_if_reservation_is_missing(core)
             self._nodes.record_probe_responder(info.node_id, address)
             self._nodes.record_unconfirmed_address(core, info.node_id, info.raft_addr, now)
@@ -414,6 +412,8 @@ class Discovery(Collaborator):
             pack_configuration(configuration),
             index,
             self._identity.key,
+            latest_configuration=b"" if core is None else pack_configuration(core.configuration),
+            latest_configuration_index=0 if core is None else core.membership.latest_index,
         )
 
     # ---------------------------------------------------------------- removed or replaced

@@ -10,6 +10,8 @@
   once. A follower waits for the configuration, unless its leader is the member that has moved.
 - A node that was offline for a long time learns the current members from the first node that responds
   (`discovery.py`). It connects to them and accepts their messages, but only its own log determines votes and quorums.
+- A leaderless node also accepts the nodes in a member's uncommitted configuration, because one of them may be the only
+  node that can be elected (§4.1 of the Raft dissertation). Once there is a leader, it drops all but the leader.
 - A leader also connects to joining nodes while they catch up (`member_changes.py`).
 - A leader tracks each member's match index and reachability. Any other node tracks only whether the leader is
   reachable. `members` reports None for values that this node does not have.
@@ -19,13 +21,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import NamedTuple
 
 from danube_raft.config import NEVER, is_same_address, normalize_address
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.peers.routes import Routes
 from danube_raft.node.handler import LINKS, FromPeer, SetPeers
 from danube_raft.raft.core import Core
+from danube_raft.raft.membership import ConfigurationEntry
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Configuration, Member, unpack_configuration
 from danube_raft.wire.status import ConsensusStatus, MemberStatus
@@ -47,13 +49,6 @@ def was_removed(node_id: int, configuration: Configuration) -> bool:
     return any(change.action == "removed" and change.node_id == node_id for change in configuration.history)
 
 
-class RemoteConfiguration(NamedTuple):
-    """A committed configuration that another node has reported, and the index of its entry."""
-
-    entry_index: int
-    configuration: Configuration
-
-
 class KnownNodes(Collaborator):
     """The members' addresses, public keys and liveness. Their role in Raft is in `raft/membership.py`."""
 
@@ -70,8 +65,11 @@ class KnownNodes(Collaborator):
         )
         self.configuration = self._bootstrap_configuration
         """The newest configuration in the log or, until there is one, the configuration at the time of joining."""
-        self.remote_configuration = RemoteConfiguration(0, Configuration())
+        self.remote_configuration = ConfigurationEntry(0, Configuration())
         """The newest committed configuration that another node has reported."""
+        self._reported_entries: dict[str, ConfigurationEntry] = {}
+        """By address: the last configuration in the log of the node that responded there."""
+        self._uncommitted_members: list[Member] = []
         self._changed_addresses: dict[int, str] = {}
         """The new addresses of members that respond from an address other than the one in the configuration."""
         self._ids_with_unconfirmed_address: set[int] = set()
@@ -103,8 +101,8 @@ class KnownNodes(Collaborator):
         self._have_peers_changed = True
         self.update_links(core, now)
 
-    def record_remote_configuration(self, index: int, configuration: Configuration, address: str) -> None:
-        """Record a committed configuration reported by the node at `address`.
+    def record_remote_configurations(self, info: peer.NodeInfo, address: str) -> None:
+        """Record the committed and the latest configuration reported by the node at `address`.
 
         With a cluster key, the address must belong to a member. Otherwise a removed node that is still listed as a seed
         could declare itself a member.
@@ -113,9 +111,11 @@ class KnownNodes(Collaborator):
             is_same_address(address, member.raft_addr) for member in self.configuration.members
         ):
             return
-        if index > self.remote_configuration.entry_index:
-            self.remote_configuration = RemoteConfiguration(index, configuration)
+        if (index := info.configuration_index) > self.remote_configuration.entry_index:
+            self.remote_configuration = ConfigurationEntry(index, unpack_configuration(info.configuration))
             self._have_peers_changed = True
+        if index := info.latest_configuration_index:
+            self._reported_entries[address] = ConfigurationEntry(index, unpack_configuration(info.latest_configuration))
 
     def record_unconfirmed_address(self, core: Core, node_id: int, address: str, now: int) -> None:
         """Record a probe reply that claims that member `node_id` has this address.
@@ -191,7 +191,7 @@ class KnownNodes(Collaborator):
         """Send the peers to the links if any address has changed."""
         committed_index, committed_configuration = core.membership.committed
         if 0 < self.remote_configuration.entry_index <= committed_index:
-            self.remote_configuration = RemoteConfiguration(0, Configuration())
+            self.remote_configuration = ConfigurationEntry(0, Configuration())
             self._have_peers_changed = True
         if core.leader_id:
             # Keep the leader's address: without it the node receives no entries, including the one with that address.
@@ -200,10 +200,19 @@ class KnownNodes(Collaborator):
             del self._changed_addresses[node_id]
             self._have_peers_changed = True
         expired_ids = [node_id for node_id, (_, expires_at) in self._former_members.items() if now >= expires_at]
-        if not self._have_peers_changed and not expired_ids:
+        newest_configurations = (self.remote_configuration.configuration, self.configuration)
+        uncommitted_members = [
+            member
+            for index, configuration in self._reported_entries.values()
+            if index > max(committed_index, self.remote_configuration.entry_index)
+            for member in configuration.members
+            if core.leader_id in (0, member.node_id)
+            and not any(was_removed(member.node_id, each) for each in newest_configurations)
+        ]
+        if not self._have_peers_changed and not expired_ids and uncommitted_members == self._uncommitted_members:
             return
-        self._have_peers_changed = False
-        members = (*self.remote_configuration.configuration.members, *self.configuration.members)
+        self._have_peers_changed, self._uncommitted_members = False, uncommitted_members
+        members = (*uncommitted_members, *self.remote_configuration.configuration.members, *self.configuration.members)
         known_addresses = {member.node_id: member.raft_addr for member in members}
         known_addresses |= {
             node_id: address for node_id, address in self._changed_addresses.items() if node_id in known_addresses
@@ -223,7 +232,6 @@ class KnownNodes(Collaborator):
         for node_id, _ in self.addresses.items() - addresses.items():
             self.admitted_boots.pop(node_id, None)
         self.addresses = addresses
-        newest_configurations = (self.remote_configuration.configuration, self.configuration)
         self.routes.update(addresses.values(), newest_configurations, committed_configuration)
         link_addresses = {node_id: self.routes.choose(address) for node_id, address in addresses.items()}
         if self.are_links_open and link_addresses != self._link_addresses:
