@@ -11,6 +11,7 @@
     scripts/bench peak-memory              peak memory and stalls of a large store during snapshots, digests and more
     scripts/bench put-rate [--release R]   one client's puts on this checkout and on a release, in alternating runs
     scripts/bench sick-node                what clients see while a disk, link or CPU is slow; has its own --help
+    scripts/bench spike                    successes and leases under more load than the CPUs serve; has its own --help
     scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
     scripts/bench upgrade [--release R]    rolling upgrades and downgrades while clients of both versions work
     scripts/bench --compare                danube-raft and etcd through real clients, for the performance page
@@ -49,7 +50,7 @@ from tests.benchmarks.peak_memory import MEMORY_ROWS, memory_limit, peak_memory
 from tests.benchmarks.results import Results
 from tests.benchmarks.scenarios import SCENARIOS, Measurement
 from tests.benchmarks.sick_node import command as sick_node
-from tests.benchmarks.sick_node import overload_report
+from tests.benchmarks.sick_node import overload_report, spike
 from tests.benchmarks.sick_node.availability_report import format_summary
 from tests.benchmarks.sick_node.combinations import is_combination
 from tests.benchmarks.sick_node.overload_cases import is_overload_case
@@ -194,6 +195,8 @@ def main() -> int:
     """Run the command, and return its exit code."""
     if sys.argv[1:2] == ["sick-node"]:
         return sick_node.main(sys.argv[2:])
+    if sys.argv[1:2] == ["spike"]:
+        return spike.main(sys.argv[2:])
     if sys.argv[1:2] == ["fleet"]:
         return fleet.main(sys.argv[2:])
     parser = _build_parser()
