@@ -8,6 +8,7 @@ skips a put while `CONCURRENCY` puts are in flight.
 
 import asyncio
 import itertools
+import math
 import os
 import queue
 import runpy
@@ -24,11 +25,12 @@ from danube_raft import AsyncMetadataStore, MetadataStore, State
 from danube_raft.errors import DanubeRaftError
 
 TIMEOUT_S, TTL_MS, CONCURRENCY, VALUE = 5, 10_000, 600, bytes(100)
-TICK_S = 0.01
+TICK_S, MAX_CATCH_UP_S = 0.01, 0.1
+"""A program that lags further skips puts, or its own backlog would stall the renewals."""
 
 
 def report(*fields):
-    sys.stdout.write(" ".join(map(str, fields)) + "\n")
+    sys.stdout.buffer.write(f"{' '.join(map(str, fields))}\n".encode())  # unlike the text stream, it is thread-safe
 
 
 def report_put(started_at, error):
@@ -49,7 +51,7 @@ def count_due_puts(rate, stopping):
     while not stopping.is_set():
         sys.stdout.flush()
         previous_count, count = count, int((time.monotonic() - started_at) * rate)
-        yield count - previous_count
+        yield min(count - previous_count, math.ceil(MAX_CATCH_UP_S * rate))
 
 
 async def run_asyncio(endpoint_lists, key, rate, stopping):
