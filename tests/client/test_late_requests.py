@@ -5,11 +5,13 @@ from contextlib import closing
 
 import pytest
 
-from danube_raft.client.core import probing
+from danube_raft.client.core import link
+from danube_raft.client.core.tcp_state import TcpState
 from danube_raft.wire import client as wire
 from examples import req_client
 from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, TIMEOUT_S
 from tests.support.faults.proxy import Proxy
+from tests.support.nodes.real_node import until
 
 LARGE_VALUE = "v" * 200_000
 TIMEOUT_MS = 60_000
@@ -20,17 +22,24 @@ def select_first_node(store, node):
     store._pool.session.select_cluster(node.cluster_id)
 
 
-def test_large_write_waits_at_node_that_completes_probes(node, other_node, open_store, monkeypatch):
-    monkeypatch.setattr(probing, "RESPONSE_TIME_FRACTION", 100)  # the test machine may delay one node
+def test_large_write_waits_at_the_only_node(node, open_store, monkeypatch):
+    check_times = []
+    monkeypatch.setattr(link.Link, "read_tcp_state", lambda _, now: check_times.append(now) or TcpState())
     node.script.append(HOLD)
-    with open_store([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store, ThreadPoolExecutor(1) as pool:
-        select_first_node(store, node)
+    with open_store([node.endpoint], TIMEOUT_MS) as store, ThreadPoolExecutor(1) as pool:
         put = pool.submit(store.put, "/a", LARGE_VALUE)
-        node.until(lambda: len(node.requests_for("range")) >= 4)
+        until(lambda: len(check_times) >= 3, "the write to be late")
         node.release()
         assert put.result(TIMEOUT_S).version == 1
-    assert len(node.requests_for("put") + other_node.requests_for("put")) == 1
-    assert len(node.connections) == 2
+    assert (len(node.requests_for("put")), len(node.connections)) == (1, 1)
+
+
+def test_write_on_a_dead_connection_is_retried_on_a_new_one(node, open_store, monkeypatch):
+    monkeypatch.setattr(link, "read_tcp_state", lambda _: TcpState(is_dead=len(node.connections) == 1))
+    node.script.append(DROP)
+    with open_store([node.endpoint], TIMEOUT_MS) as store:
+        assert store.put("/a", LARGE_VALUE).version == 1
+    assert (len(node.requests_for("put")), len(node.connections)) == (2, 2)
 
 
 def test_large_write_leaves_silent_node(node, other_node, open_store):
@@ -76,7 +85,7 @@ def test_req_example_takes_large_write_from_failed_node(node, other_node, script
         put = pool.submit(client.call, "put", "/a", LARGE_VALUE.encode())
         assert put.result(req_client.LARGE_ATTEMPT_MS / 1_000)[1] == 1
     (first,), (retry,) = node.requests_for("put"), other_node.requests_for("put")
-    assert first[wire.TIMEOUT_MS] == retry[wire.TIMEOUT_MS]
+    assert first[wire.TIMEOUT_MS] + req_client.RESPONSE_MS == retry[wire.TIMEOUT_MS]
 
 
 @pytest.mark.slow

@@ -63,7 +63,7 @@ class _LinkPoller:
         on_polled: Callable[[], None],
         on_lost: Callable[[Link], None],
     ) -> None:
-        self._link = link
+        self.link = link
         self._loop = loop
         self._multiplexer = multiplexer
         self._on_polled = on_polled
@@ -78,7 +78,7 @@ class _LinkPoller:
         self._closed = True
         for descriptor in self._file_descriptors:
             self._loop.remove_reader(descriptor)
-        self._link.close()
+        self.link.close()
 
     def schedule_poll(self) -> None:
         """Schedule `poll` to run after the tasks that are ready."""
@@ -92,14 +92,14 @@ class _LinkPoller:
         A poll must be scheduled, because sending may consume an event of the descriptor.
         """
         assert self._is_poll_scheduled
-        self._multiplexer.flush(self._link)
+        self._multiplexer.flush(self.link)
 
     def poll(self) -> None:
         """Send and receive."""
         self._is_poll_scheduled = False
         if self._closed:
             return
-        link, multiplexer = self._link, self._multiplexer
+        link, multiplexer = self.link, self._multiplexer
         is_lost = link.is_lost
         multiplexer.flush(link)
         if multiplexer.receive(link) and is_lost:
@@ -136,15 +136,17 @@ class AsyncChannel:
         elif len(pending_call.queue) == EARLY_FLUSH_QUEUE_LENGTH:
             self._link_pollers[pending_call.endpoint].flush()
 
-    def _ensure_link(self, endpoint: str) -> None:
-        poller = self._link_pollers.get(endpoint)
-        if poller is None:
+    def _ensure_link(self, endpoint: str, min_active_at: float) -> bool:
+        poller = old_poller = self._link_pollers.get(endpoint)
+        if poller is None or poller.link.active_at < min_active_at:
             assert self.loop is not None
-            poller = _LinkPoller(
+            poller = self._link_pollers[endpoint] = _LinkPoller(
                 self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._on_link_lost
             )
-            self._link_pollers[endpoint] = poller
+            if old_poller is not None:
+                old_poller.close()
         poller.schedule_poll()
+        return poller is not old_poller
 
     def set_timer(self) -> None:
         """Set the store's only timer, unless it already fires early enough."""

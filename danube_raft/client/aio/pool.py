@@ -2,9 +2,9 @@
 
 The client belongs to the event loop that first used it, as its timers and futures do.
 
-At most MAX_WRITE_PERMITS writes, MAX_LOCK_REQUESTS lock requests and MAX_OTHER_REQUESTS other requests are in flight.
-Lease renewals and confirmations each have that last limit for themselves. Further requests wait for a permit until
-their deadline, as does a write that is too far ahead of the oldest write in flight (see `ClientSession`).
+At most MAX_WRITE_PERMITS writes, MAX_LOCK_REQUESTS lock requests and MAX_OTHER_REQUESTS other requests are in flight,
+and fewer in an overload (`window.py`). Lease renewals and confirmations each have that last limit for themselves.
+Further requests wait for a permit, as does a write that is too far ahead of the oldest write in flight.
 
 The client, its watches and its handles refer to the pool, and the event loop refers only to the pool's channel. The
 pool is therefore garbage-collected as soon as the application cannot send another request, and then closes the channel.
@@ -23,7 +23,8 @@ from weakref import WeakSet
 
 from danube_raft.client.aio.channel import AsyncChannel, resolve_future, sleep_ms
 from danube_raft.client.aio.permits import AsyncPermits
-from danube_raft.client.core.call import SERIAL_WINDOW_FULL_MESSAGE, Call
+from danube_raft.client.aio.window import LIGHT_LOAD, Window
+from danube_raft.client.core.call import RENEWAL_OPS, SERIAL_WINDOW_FULL_MESSAGE, Call
 from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
@@ -85,15 +86,14 @@ class AsyncPool:
         """The writes in `prepare_write`, which a new write must not overtake."""
         self._preparation_permits = AsyncPermits(sys.maxsize)
         """A write takes all of them while it prepares, and one to wait for the preparation of an earlier write."""
-        self._write_permits = AsyncPermits(MAX_WRITE_PERMITS)
+        self._write_permits = Window(MAX_WRITE_PERMITS)
         self.serial_permits = AsyncPermits(limits.SESSION_SERIAL_WINDOW)
         self._permits_by_op = {
-            "lock": AsyncPermits(MAX_LOCK_REQUESTS),
-            "lease_keep_alive": AsyncPermits(MAX_OTHER_REQUESTS),
-            "lease_confirm": AsyncPermits(MAX_OTHER_REQUESTS),
+            "lock": Window(MAX_LOCK_REQUESTS, MAX_LOCK_REQUESTS),
+            **{op: Window(MAX_OTHER_REQUESTS, MAX_OTHER_REQUESTS) for op in RENEWAL_OPS},
         }
         """Renewals pile up while the disks are stalled, which is when leases depend on their confirmations."""
-        self._other_request_permits = AsyncPermits(MAX_OTHER_REQUESTS)
+        self._other_request_permits = Window(MAX_OTHER_REQUESTS)
 
     async def run_discovery(self, discover: Callable[[], Awaitable[None]], timeout_ms: float) -> bool:
         """Run `discover` while no other task does. Returns False if the wait for another task times out."""
@@ -167,19 +167,23 @@ class AsyncPool:
         cluster_id: int = 0,
     ) -> Call:
         """Send a request, and return its completed call. Raises the error of a failed request."""
-        started_at = now_ms()
+        started_at = admitted_at = now_ms()
         loop = self.check_usable()
         is_write = needs_deduplication_serial(op)
         if is_write:
-            semaphore, permit_count = (
+            window, permit_count = (
                 self._write_permits,
                 min(1 + estimate_size(args) // BYTES_PER_WRITE_PERMIT, MAX_PERMITS_PER_WRITE),
             )
         else:
-            semaphore, permit_count = self._permits_by_op.get(op, self._other_request_permits), 1
-        if not semaphore.try_acquire(permit_count) and not await semaphore.acquire(timeout_ms, permit_count):
-            raise Overloaded(f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight")
-        freed_serial_count = 0
+            window, permit_count = self._permits_by_op.get(op, self._other_request_permits), 1
+        if not window.try_acquire(permit_count):
+            if not await window.acquire_in_time(timeout_ms, permit_count):
+                raise Overloaded(
+                    f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight"
+                )
+            admitted_at = now_ms()
+        load, freed_serial_count = window.load, 0
         try:
             if is_write:
                 if not self.serial_permits.try_acquire() and not await self.serial_permits.acquire(
@@ -208,6 +212,8 @@ class AsyncPool:
             try:
                 self.channel.start(pending_call)
                 await completion
+                if (load >= LIGHT_LOAD or window.limit < window.max_limit) and not single_attempt:
+                    window.adapt(load, admitted_at, now_ms(), timeout_ms, pending_call.error is not None)
             finally:
                 self.channel.multiplexer.cancel(pending_call)
                 freed_serial_count = call.close()
@@ -215,7 +221,7 @@ class AsyncPool:
         finally:
             if freed_serial_count:
                 self.serial_permits.release(freed_serial_count)
-            semaphore.release(permit_count)
+            window.release(permit_count)
         if pending_call.error is not None:
             get_callback_timer().annotate_error(pending_call.error, started_at)
             raise pending_call.error

@@ -7,8 +7,10 @@ so they behave identically.
 
 - If a connection is refused or lost, the request fails over to the next endpoint immediately. Retries continue until
   the deadline.
-- After at most 1 s without a response, the request fails over if the budget covers that (`retry_budget.py`), or if its
-  node has failed (`probing.py`). Otherwise it keeps waiting. At `probe_at`, the caller sends `next_probes`.
+- After 1 s without a response, the request fails over if its connection is dead (`tcp_state.py`), or if the budget
+  covers that (`retry_budget.py`). Each such retry waits longer. Otherwise the request stays, unless its node is
+  *silent*: it has completed none of the client's similar requests in that time. One *scout* then fails over beyond the
+  budget. If the scout succeeds and the node stays silent, the node has *failed*, and the other requests follow.
 - A slow first attempt is hedged (`hedging.py`). At `hedge_at`, the caller calls `start_hedge`, and `on_hedge_sent` if
   it sends the hedge before the next attempt. A hedge may complete the call, but its failure causes no retry or error.
 - All attempts of a write carry the same serial, so the nodes deduplicate them. While an attempt is unsettled, the
@@ -24,15 +26,15 @@ so they behave identically.
 from __future__ import annotations
 
 import math
-from typing import NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from danube_raft import errors
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.hedging import MAX_HEDGED_REQUEST_BYTES, has_omitted_records
 from danube_raft.client.core.large_request import LIMIT_ERRORS, LargeRequest
-from danube_raft.client.core.probing import JUDGE_INTERVAL_FRACTION, ROUND_INTERVAL_FRACTION, Probe, ProbeRound
 from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES, RETRY_SHARE, RetryBudget
 from danube_raft.client.core.session import ClientSession, SessionToken
+from danube_raft.client.core.tcp_state import TcpState
 from danube_raft.client.runtime.claim import Claim
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire import client as wire
@@ -44,14 +46,21 @@ from danube_raft.wire.lease_operations import LockOp
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import TXN, longest_list_length, parse_nested_txn
 
+if TYPE_CHECKING:
+    from danube_raft.client.core.link import Link
+
 TIMEOUT_MS = 5_000
 """Default timeout of a request."""
 MAX_TIMEOUT_MS = 2**31 - 1
 """The maximum timeout: 24 days, the longest that all relevant system calls accept."""
 ATTEMPT_TIMEOUT_MS = 1_000
 """A request may fail over if its endpoint does not respond within this time, or within half of the timeout."""
-RECHECK_INTERVAL_FRACTION = 0.2
-"""A request that may not fail over yet checks again after this part of the attempt timeout."""
+ATTEMPT_TIMEOUT_GROWTH_FACTOR, MAX_ATTEMPT_TIMEOUT_MS = 1.5, 5_000
+LATENCY_FACTOR, MAX_LATENCY_FRACTION = 2, 0.6
+"""A request is late only after this multiple of the client's last latency, or after this part of its timeout."""
+RECHECK_INTERVAL_MS = 100
+"""A request that may not fail over yet checks again after this time, or once its node may be silent."""
+RENEWAL_OPS = ("lease_keep_alive", "lease_confirm")
 DEADLINE_SAFETY_MARGIN_MS = 50
 """The node must respond this long before the deadline, so that the client can learn that a write was not applied."""
 BACKOFF_MIN_MS = 10
@@ -108,6 +117,8 @@ class Attempt(NamedTuple):
     body: bytes
     connect_deadline: float
     request_id: int
+    min_active_at: float = -math.inf
+    """A link with an older `active_at` must be replaced, because what has killed one connection may have killed all."""
 
 
 class Call:
@@ -134,6 +145,7 @@ class Call:
         "_endpoint_index",
         "_endpoints",
         "_grace_ms",
+        "_has_reply",
         "_has_side_effects",
         "_has_started",
         "_hedge_endpoint_index",
@@ -142,27 +154,30 @@ class Call:
         "_large_request",
         "_last_error",
         "_last_progress_at",
+        "_late_endpoint_index",
         "_latency_class",
+        "_link",
         "_lock_wait_deadline",
+        "_min_link_active_at",
         "_node_specific_failovers",
         "_op",
         "_port_failure",
-        "_probe_round",
-        "_reserved_bytes",
         "_sent_at_by_request_id",
         "_serial",
         "_session",
         "_session_token",
         "_single_attempt",
         "_started_at",
+        "_timeout_count",
         "_timeout_ms",
         "_unsettled_request_ids",
         "cluster_id",
         "hedge_at",
         "is_movable",
+        "is_oldest",
+        "is_renewal",
         "is_write",
         "node_id",
-        "probe_at",
         "result",
         "revision",
         "wait_until",
@@ -194,13 +209,15 @@ class Call:
         self.wait_until = now
         self.hedge_at = math.inf
         """When to call `start_hedge`."""
-        self.probe_at = math.inf
-        """When to call `next_probes`."""
-        self._probe_round: ProbeRound | None = None
-        self._cost_bytes = self._reserved_bytes = 0
-        """What a retry costs, and what the call has taken from the retry budget for a retry that has not started."""
-        self.is_movable = True
-        """The caller clears this while the budget does not cover the other writes that a retry would take along."""
+        self._cost_bytes = 0
+        """What a duplicate costs."""
+        self.is_movable = self.is_oldest = True
+        """Set by the caller: whether the budget covers the other unfinished writes, and whether none is older."""
+        self._link: Link | None = None
+        self._late_endpoint_index = 0
+        """Where an attempt has first timed out."""
+        self._min_link_active_at = -math.inf
+        self.is_renewal = op in RENEWAL_OPS
         self.is_write = wire.needs_deduplication_serial(op)
         self._has_side_effects = self.is_write or OPERATIONS[op].kind == WRITE or op == "change_members"
         self._session, self._endpoints = session, endpoints
@@ -247,10 +264,10 @@ class Call:
         """The request ids of the attempts that were sent and not rejected."""
         self._current_request_id = 0
         """Request ID of the current attempt, which may not have been sent yet. 0 during a backoff."""
-        self._has_started = False
+        self._has_started = self._has_reply = False
         self._backoff_ms = BACKOFF_MIN_MS
-        self._node_specific_failovers = 0
-        """The number of failovers caused by rejections that may be specific to one node."""
+        self._timeout_count = self._node_specific_failovers = 0
+        """The failovers after a timeout, and after rejections that may be specific to one node."""
         self._auth_failed_endpoints: tuple[int, ...] = ()
         """The endpoint index of each rejection of the access key."""
         self._auth_failure = self._port_failure = ""
@@ -260,13 +277,10 @@ class Call:
     @property
     def wake_at(self) -> float:
         """When the call needs attention if no reply arrives."""
-        return min(self.wait_until, self.hedge_at, self.probe_at)
+        return min(self.wait_until, self.hedge_at)
 
     def close(self) -> int:
-        """Release the call's serial and its unused budget, and return the number of freed write permits."""
-        if self._reserved_bytes:
-            self._endpoints.retry_budget.deposit(self._reserved_bytes)
-            self._reserved_bytes = 0
+        """Release the call's serial, and return the number of freed write permits."""
         return 0 if self._serial is None else self._session.end_write(self._serial)
 
     @property
@@ -279,6 +293,16 @@ class Call:
         """The endpoint of the current attempt, or of the next attempt during a backoff."""
         return self._endpoints.addresses[self._endpoint_index]
 
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether two attempts have timed out without any response, as behind a proxy that drops them."""
+        return not self._has_reply and self._timeout_count >= 2
+
+    def on_link_replaced(self, now: float) -> None:
+        """Stop waiting for the current attempt, whose connection was closed."""
+        if self._current_request_id in self._endpoint_by_request_id:
+            self.wait_until = min(self.wait_until, now)
+
     def follow_write(self, endpoint: str, is_movable: bool, now: float) -> None:
         """Send the next attempt where an earlier write waits, unless the writes should and can leave that endpoint.
 
@@ -288,22 +312,23 @@ class Call:
         if self._current_request_id or endpoint not in endpoints.addresses:
             return
         index = endpoints.addresses.index(endpoint)
-        if endpoints.verdicts.find_replacement(index, now) is not None:
+        if self._has_node_failed(index, now):
             return
         if not is_movable or index == endpoints.select_initial_index(is_write=True, is_idle=True, now=now):
             self._endpoint_index = self._initial_endpoint_index = index
 
     def next_attempt(self, now: float) -> Attempt | None:
         """Return the attempt to send now, or None to wait until `wake_at`. Raises the error of a failed request."""
-        replacement_index = None
         if self._current_request_id in self._endpoint_by_request_id and now >= min(self.wait_until, self._deadline):
-            replacement_index = self._endpoints.verdicts.find_replacement(self._endpoint_index, now)
-            if replacement_index is None and now < self._deadline and not self._reserve_retry(now):
-                self.hedge_at = math.inf
-                self.wait_until = min(now + self._recheck_interval_ms, self._deadline)
-                self.probe_at = min(self.probe_at, self.wait_until)
+            if now < self._deadline and not self._try_leave_node(now):
+                recheck_at = max(now + RECHECK_INTERVAL_MS, self._silent_at(self._endpoint_index))
+                self.hedge_at, self.wait_until = math.inf, min(recheck_at, self._deadline)
                 return None
-            self._reserved_bytes = 0
+            if not self._timeout_count:
+                self._late_endpoint_index = self._endpoint_index
+            self._timeout_count += 1
+            longer_ms = min(round(ATTEMPT_TIMEOUT_GROWTH_FACTOR * self._attempt_timeout_ms), MAX_ATTEMPT_TIMEOUT_MS)
+            self._attempt_timeout_ms = max(self._attempt_timeout_ms, longer_ms)
             self._endpoints.deprioritize(self._endpoint_index)
         if now >= self._deadline:
             raise self._build_final_error()
@@ -315,9 +340,7 @@ class Call:
             self._check_cluster_id(self.cluster_id)
         if self._current_request_id:
             self._schedule_retry(now, 0)
-            self._rotate_endpoint()
-            if replacement_index is not None:
-                self._endpoint_index = replacement_index
+            self._rotate_endpoint(is_following=self._has_node_failed(self._endpoint_index, now))
         if (
             self.is_write
             and self._endpoint_by_request_id
@@ -342,10 +365,11 @@ class Call:
                 large_request.query_ids.append(self._current_request_id)
                 body = wire.pack_operation(StatusOp(), self._current_request_id)
             large_request.admitting_endpoint_index = None
-        return Attempt(self._endpoints.addresses[endpoint_index], body, connect_deadline, self._current_request_id)
+        return Attempt(self.endpoint, body, connect_deadline, self._current_request_id, self._min_link_active_at)
 
-    def on_sent(self, now: float) -> None:
+    def on_sent(self, now: float, link: Link | None = None) -> None:
         """Record that the last `Attempt` was sent."""
+        self._link = link
         self._endpoint_by_request_id[self._current_request_id] = self._endpoint_index
         timeout_ms: float = self._attempt_timeout_ms
         if self._large_request is None:
@@ -354,46 +378,37 @@ class Call:
             self._unsettled_request_ids += (self._current_request_id,)
             timeout_ms = self._large_attempt_timeout_ms(now)
         self.wait_until = min(max(now, self._lock_wait_deadline) + timeout_ms, self._deadline)
-        if self.wait_until < self._deadline:
-            self.probe_at = self.wait_until - self._attempt_timeout_ms / 2
         if self._latency_class is not None and not self._sent_at_by_request_id:
             self.hedge_at = now + self._grace_ms + self._endpoints.hedging.select_delay_ms(self._latency_class, now)
         self._sent_at_by_request_id[self._current_request_id] = now
 
-    def next_probes(self, now: float) -> list[Probe]:
-        """Return the probes to send. Requires `now` ≥ `probe_at`, and moves `probe_at` past `now`."""
-        addresses, verdicts, probes = self._endpoints.addresses, self._endpoints.verdicts, []
-        if self._probe_round is not None:
-            self._probe_round.judge(verdicts, now)
-            if now >= self._probe_round.ends_at:
-                self._probe_round = None
-        if self._probe_round is None:
-            if len(addresses) == 1 or self._reserve_retry(now):
-                self.probe_at = math.inf
-                return []
-            if now >= max(verdicts.next_round_at, self._started_at + 2 * self._grace_ms):
-                verdicts.next_round_at = now + ROUND_INTERVAL_FRACTION * self._attempt_timeout_ms
-                self._probe_round = ProbeRound(self._session, addresses, now, self._attempt_timeout_ms)
-                probes = self._probe_round.probes
-        self.probe_at = now + self._recheck_interval_ms
-        return probes
-
-    @property
-    def _recheck_interval_ms(self) -> float:
-        fraction = RECHECK_INTERVAL_FRACTION if self._probe_round is None else JUDGE_INTERVAL_FRACTION
-        return fraction * self._attempt_timeout_ms
-
-    def _reserve_retry(self, now: float) -> bool:
-        """Take the cost of a retry from the budget, and return whether the retry needs no evidence of a failure."""
-        if self._current_request_id not in self._unsettled_request_ids:
+    def _try_leave_node(self, now: float) -> bool:
+        """Whether to retry the current attempt, which has timed out. This spends what the retry needs."""
+        endpoints, index, has_side_effects = self._endpoints, self._endpoint_index, self._has_side_effects
+        sent_at = self._sent_at_by_request_id[self._current_request_id]
+        tcp_state = TcpState() if self._link is None else self._link.read_tcp_state(now)
+        if tcp_state.is_dead:
+            self._min_link_active_at = sent_at
             return True
-        # The size of a read's response is unknown, and a hedge is already fetching a second copy.
-        is_hedged_read = not self._has_side_effects and self._unsettled_request_ids[-1] in self._hedge_request_ids
-        if is_hedged_read or not self.is_movable:
+        if self._current_request_id not in self._unsettled_request_ids or self._has_node_failed(index, now):
+            return True
+        usual_ms = LATENCY_FACTOR * endpoints.estimate_latency_ms(has_side_effects)
+        if now < sent_at + min(usual_ms, MAX_LATENCY_FRACTION * self._timeout_ms):
             return False
-        if not self._reserved_bytes and self.retry_budget.try_spend(self._cost_bytes, now):
-            self._reserved_bytes = self._cost_bytes
-        return self._reserved_bytes > 0
+        # The size of a read's response is unknown, and a hedge is already fetching a second copy.
+        is_hedged_read = not has_side_effects and self._unsettled_request_ids[-1] in self._hedge_request_ids
+        if self.is_movable and not is_hedged_read and self.retry_budget.try_spend(self._cost_bytes, now):
+            return True
+        is_transferring = tcp_state.is_uploading or (tcp_state.is_downloading and not has_side_effects)
+        is_silent = not is_transferring and now >= self._silent_at(index)
+        return is_silent and self.is_oldest and len(endpoints.addresses) > 1 and endpoints.try_start_scout(now)
+
+    def _silent_at(self, index: int) -> float:
+        succeeded_at = self._endpoints.succeeded_at.get((index, self._has_side_effects), -math.inf)
+        return succeeded_at + min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS)
+
+    def _has_node_failed(self, index: int, now: float) -> bool:
+        return self._endpoints.is_overtaken(index, self._has_side_effects, now) and now >= self._silent_at(index)
 
     def start_hedge(self, now: float) -> Attempt | None:
         """Return the hedge to send, if any. Requires `now` ≥ `hedge_at`, and moves `hedge_at` past `now`."""
@@ -443,6 +458,7 @@ class Call:
         self._endpoint_by_request_id[request_id] = self._hedge_endpoint_index
         self._sent_at_by_request_id[request_id] = now
         self._unsettled_request_ids += (request_id,)
+        self.retry_budget.spend(self._cost_bytes, now)
 
     def _large_attempt_timeout_ms(self, now: float) -> float:
         """A large request can take seconds, and each retry would add as much work. Its node has just responded."""
@@ -497,9 +513,8 @@ class Call:
         """Process one reply. Ignores replies to other requests, and replies after the call has completed."""
         request_id = reply[wire.REPLY_REQUEST_ID]
         if request_id not in self._endpoint_by_request_id or self.result is not None:
-            if self._probe_round is not None:
-                self._probe_round.receive(reply, now)
             return
+        self._has_reply = True
         self._endpoints.mark_up(self._endpoint_by_request_id[request_id])
         if reply[wire.REPLY_STATUS] == wire.STATUS_OK:
             if self._large_request is not None and request_id in self._large_request.query_ids:
@@ -517,6 +532,9 @@ class Call:
             self._endpoints.record_success(
                 endpoint_index, self._initial_endpoint_index, self.is_write, now - self._started_at, now
             )
+            self._endpoints.succeeded_at[endpoint_index, self._has_side_effects] = now
+            if self._timeout_count and self._late_endpoint_index != endpoint_index:
+                self._endpoints.record_overtaking(self._late_endpoint_index, self._has_side_effects, now)
             self._endpoints.retry_budget.deposit(RETRY_SHARE * self._cost_bytes)
             if len(self._unsettled_request_ids) > 1 and not self.is_write:
                 self.retry_budget.spend((len(self._unsettled_request_ids) - 1) * len(codec.pack(self.result)), now)
@@ -578,6 +596,10 @@ class Call:
             remaining_ms = min(
                 remaining_ms - min(DEADLINE_SAFETY_MARGIN_MS, remaining_ms / 10), limits.MAX_REQUEST_DURATION_MS
             )
+        elif self.is_renewal:
+            # A late success counts too, but a working node must respond before `is_unanswered` holds.
+            usual_ms = max(self._attempt_timeout_ms, self._endpoints.estimate_latency_ms(is_write=True))
+            remaining_ms = min(remaining_ms, LATENCY_FACTOR * usual_ms)
         elif self._large_request is None:
             remaining_ms = min(remaining_ms, self._attempt_timeout_ms + lock_wait_ms)
         else:
@@ -661,7 +683,8 @@ class Call:
             self._rotate_endpoint()
             backoff_ms = self._backoff_ms + self._grace_ms
             if isinstance(error, BUSY_ERRORS):
-                backoff_ms += min(self._cost_bytes // BYTES_PER_BACKOFF_MS, MAX_UPLOAD_BACKOFF_MS)
+                upload_bytes = self._cost_bytes - REQUEST_OVERHEAD_BYTES
+                backoff_ms += min(upload_bytes // BYTES_PER_BACKOFF_MS, MAX_UPLOAD_BACKOFF_MS)
             self._schedule_retry(now, backoff_ms * self._session.random.uniform(0.5, 1.0))
             self._backoff_ms = min(2 * self._backoff_ms, MAX_BACKOFF_MS)
         elif self._op == "change_members" and self._unsettled_request_ids:
@@ -693,12 +716,12 @@ class Call:
         return self._endpoints.pacing.take_turn(self._session.random, now, max_delay_ms, self._deadline)
 
     def _schedule_retry(self, now: float, delay_ms: float) -> None:
-        self._current_request_id, self._probe_round = 0, None
-        self.hedge_at = self.probe_at = math.inf
+        self._current_request_id, self.hedge_at = 0, math.inf
         self.wait_until = min(now + delay_ms, self._deadline)
 
-    def _rotate_endpoint(self) -> None:
-        self._endpoint_index = (self._endpoint_index + 1) % len(self._endpoints.addresses)
+    def _rotate_endpoint(self, is_following: bool = False) -> None:
+        next_index = (self._endpoint_index + 1) % len(self._endpoints.addresses)
+        self._endpoint_index = self._endpoints.preferred_index if is_following else next_index
 
     def _build_final_error(self) -> errors.DanubeRaftError:
         timeout_text = f"within {round(self._deadline - self._started_at)} ms"

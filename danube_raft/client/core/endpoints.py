@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from danube_raft.client.core.hedging import Hedging
 from danube_raft.client.core.pacing import Pacing
-from danube_raft.client.core.probing import Verdicts
 from danube_raft.client.core.retry_budget import RetryBudget
 from danube_raft.client.core.watch_group import WatchGroup
 from danube_raft.errors import InvalidArgument
@@ -25,12 +24,16 @@ MAX_IDLE_WRITE_LATENCY_MS = 20
 READ_FROM_LEADER_WINDOW_MS = 20
 """For this long after a write at the leader, the other nodes may not have applied it."""
 
+SCOUT_INTERVAL_MS = 1_000
+OVERTAKING_GRACE_MS = 50
+"""A scout's success counts only after this time, because a stall ends everywhere at about the same time."""
+
 QUOTES_AND_WHITESPACE = " \t\r\n'\""
 """Characters to strip from an environment variable's value, because `docker --env-file` keeps quotes."""
 MEMBER_DISCOVERY_INTERVAL_MS = 10_000
 """Interval at which an active client discovers new members, and leaves a preferred node that has no leader."""
-DISCOVERY_SLACK_FACTOR = 25
-"""While the preferred node is known to be up to date, that interval grows by this multiple of the slack."""
+DISCOVERY_DELAY_MS, DISCOVERY_SLACK_FACTOR = 20_000, 25
+"""While the preferred node is known to be up to date, that interval grows by this time or multiple of the slack."""
 MAX_REVISION_AGE_MS = 60_000
 """A write first reads the current revision if no quorum has confirmed the client's revision for this long. An older
 revision may be behind the horizon (`kv/expired_sessions.py`), and an attempt without a response would commit the write
@@ -81,7 +84,10 @@ class Endpoints:
         self.hedging = Hedging()
         self.pacing = Pacing()
         self.retry_budget = RetryBudget()
-        self.verdicts = Verdicts()
+        self.succeeded_at: dict[tuple[int, bool], float] = {}
+        """By endpoint index, and by whether the request had side effects, because a partitioned node serves reads."""
+        self._overtaken_at: dict[tuple[int, bool], float] = {}
+        self._next_scout_at = -math.inf
         self.watch_groups: dict[str, WatchGroup] = {}
         """By address."""
 
@@ -98,7 +104,9 @@ class Endpoints:
         is_due = 0 < self._next_member_discovery_at <= now and self.pacing.outage is None
         if is_due or not self._next_member_discovery_at:
             self._next_member_discovery_at = due_at = now + MEMBER_DISCOVERY_INTERVAL_MS
-            self._discovery_deadline = due_at + DISCOVERY_SLACK_FACTOR * self.pacing.slack_ms(now)
+            self._discovery_deadline = due_at + max(
+                DISCOVERY_DELAY_MS, DISCOVERY_SLACK_FACTOR * self.pacing.slack_ms(now)
+            )
         return is_due
 
     def postpone_discovery(self, group: WatchGroup, up_to_date_at: float) -> None:
@@ -119,7 +127,11 @@ class Endpoints:
 
     def preparation_timeout_ms(self, is_write: bool, timeout_ms: float) -> float:
         """The time for updating the revision and members: half of what the request is not expected to need."""
-        return (timeout_ms - max(self._last_request_latency_ms, self._last_write_latency_ms if is_write else 0)) / 2
+        return (timeout_ms - self.estimate_latency_ms(is_write)) / 2
+
+    def estimate_latency_ms(self, is_write: bool) -> float:
+        """How long a request is expected to take."""
+        return max(self._last_request_latency_ms, self._last_write_latency_ms if is_write else 0)
 
     def add_members(self, addresses: Sequence[str]) -> None:
         """Add the endpoints of discovered members. A new member reuses the index of a removed member.
@@ -198,6 +210,21 @@ class Endpoints:
             self.preferred_index = index
         elif is_write and index == self.leader_index:
             self._read_from_leader_until = now + READ_FROM_LEADER_WINDOW_MS
+
+    def try_start_scout(self, now: float) -> bool:
+        """Whether a request may leave a silent node beyond the budget. One is enough to find a working node."""
+        if is_due := now >= self._next_scout_at:
+            self._next_scout_at = now + SCOUT_INTERVAL_MS
+        return is_due
+
+    def record_overtaking(self, index: int, has_side_effects: bool, now: float) -> None:
+        """Record that a request has succeeded elsewhere after it timed out at `index`."""
+        if now > self._overtaken_at.get((index, has_side_effects), -math.inf) + SCOUT_INTERVAL_MS:
+            self._overtaken_at[index, has_side_effects] = now + OVERTAKING_GRACE_MS
+
+    def is_overtaken(self, index: int, has_side_effects: bool, now: float) -> bool:
+        """Whether such a success is recent, and its grace has passed."""
+        return 0 <= now - self._overtaken_at.get((index, has_side_effects), math.inf) <= SCOUT_INTERVAL_MS
 
     def next_available_index(self, index: int, now: float) -> int | None:
         """Return the first endpoint from `index` on that is not down, or None to wait until `retry_at`."""

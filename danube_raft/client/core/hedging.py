@@ -4,8 +4,8 @@
   raise it.
 - Hedges are paced, because one hedge is enough to find a faster node. Only the requests that still wait at a node that
   the client has left are hedged without pacing.
-- A budget bounds the hedges: hedges ≤ MAX_BUDGET + responses / RESPONSES_PER_HEDGE + time / BUDGET_INTERVAL_MS. The
-  earlier writes that a write takes along (`write_order.py`) count towards `retry_budget.py`.
+- A budget bounds the hedges: hedges ≤ MAX_BUDGET + responses / RESPONSES_PER_HEDGE + time / BUDGET_INTERVAL_MS.
+  They also count towards `retry_budget.py`, as do the earlier writes that a write takes along (`write_order.py`).
 - A mean would also adapt to a slow node. The delay is therefore *held* for some seconds after a hedge, and an
   occasional *comparison* hedges a request after the minimum delay.
 

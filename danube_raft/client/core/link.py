@@ -36,7 +36,7 @@ import zmq.backend
 
 from danube_raft.client.core.keyring import HandshakeFailure, Keyring
 from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS, CurveKey
-from danube_raft.client.core.probing import PROBE_LINK_PREFIX
+from danube_raft.client.core.tcp_state import TcpState, read_tcp_state
 from danube_raft.client.runtime.poller import new_poller
 from danube_raft.client.runtime.shield import run_shielded
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
@@ -54,8 +54,11 @@ TCP_CONNECT_TIMEOUT_MS = 2_000
 system would keep trying for minutes, at increasing intervals."""
 MAX_RECONNECT_INTERVAL_MS = 2**31 - 1
 """The longest reconnect interval that ZeroMQ supports: 24 days."""
+RENEWAL_LINK_PREFIX = "renewals/"
+"""Precedes an address to name a second connection to it, on which lease renewals pass a backlog."""
+TCP_STATE_LIFETIME_MS = 50
 
-_CONNECTION_LOST_EVENTS = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
+_MONITORED_EVENTS = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 # ZeroMQ announces a retry after every failed attempt, so EVENT_CONNECT_RETRIED means that the connection was refused.
 
 _POLLIN, _POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)
@@ -228,15 +231,19 @@ class Link:
         self, context: zmq.Context[Any], endpoint: str, keyring: Keyring, registry: set[Link] | None = None
     ) -> None:
         self.endpoint = endpoint
-        """The name under which the owner keeps the link. The link of a probe has a prefix."""
-        self._target = endpoint = endpoint.removeprefix(PROBE_LINK_PREFIX)
+        """The name under which the owner keeps the link. It may have a prefix."""
+        self._target = endpoint = endpoint.removeprefix(RENEWAL_LINK_PREFIX)
+        self.active_at = now_ms()
+        """When the link was opened or, as its owner records, last received a response."""
+        self._descriptor: int | None = None
+        self._tcp_state, self._tcp_state_expires_at = TcpState(), 0.0
         self._keyring = keyring
         self._curve_key = keyring.key_for_endpoint(endpoint)
         self._is_resolving = not (is_ip_address(endpoint) or is_unix_endpoint(endpoint))
         self.has_slow_lookup = False
         """Whether name resolution has outlasted a wait for the connection."""
         self._address = endpoint
-        """The literal address, or an empty string if name resolution failed or a socket's directory is inaccessible."""
+        """The literal address, or an empty string if there is none, or if the connection was refused."""
         self.socket = _Socket()
         self.monitor = _Socket()
         """Receives the result of name resolution, and then the connection's events."""
@@ -256,7 +263,7 @@ class Link:
         self.monitor.open(context, zmq.PULL)
         monitor_address = f"inproc://link-{next(_link_id_counter)}"
         try:
-            retry_on_eintr(self.socket.monitor, monitor_address, _CONNECTION_LOST_EVENTS)
+            retry_on_eintr(self.socket.monitor, monitor_address, _MONITORED_EVENTS)
             self.monitor.connect(monitor_address)
         except zmq.ZMQError as error:
             raise _socket_limit_error(error) from None
@@ -297,16 +304,30 @@ class Link:
 
         The first read of this property after name resolution starts connecting.
         """
-        if self._is_resolving and _read_poll_flags(self.monitor) & _POLLIN:
-            self._is_resolving = False
-            self._address = self.monitor.recv_multipart()[-1].decode()
-            if self._address:
-                self._connect()
-        return not self._address or (not self._is_resolving and bool(_read_poll_flags(self.monitor) & _POLLIN))
+        while self._descriptor is None and self._address and _read_poll_flags(self.monitor) & _POLLIN:
+            frames = self.monitor.recv_multipart()
+            if self._is_resolving:
+                self._is_resolving, self._address = False, frames[-1].decode()
+                if self._address:
+                    self._connect()
+            elif (event := _MONITOR_EVENT_STRUCT.unpack(frames[0]))[0] == zmq.EVENT_CONNECTED:
+                self._descriptor = event[1]
+            else:
+                self._address = ""
+        return not self._address or (self._descriptor is not None and bool(_read_poll_flags(self.monitor) & _POLLIN))
+
+    def read_tcp_state(self, now: float) -> TcpState:
+        """Return the kernel's view of the connection. Late requests share one query."""
+        if self.socket.closed or self.is_lost:
+            return TcpState(is_dead=True)
+        if self._descriptor is not None and now >= self._tcp_state_expires_at:
+            self._tcp_state = run_shielded(read_tcp_state, self._descriptor)
+            self._tcp_state_expires_at = now + TCP_STATE_LIFETIME_MS
+        return self._tcp_state
 
     def prepare_diagnosis(self) -> HandshakeDiagnosis | None:
         """If the handshake failed, return a function that diagnoses it. Call once, before `close`."""
-        if self._is_resolving or not _read_poll_flags(self.monitor) & _POLLIN:
+        if self._descriptor is None or not _read_poll_flags(self.monitor) & _POLLIN:
             return None
         event, event_value = _MONITOR_EVENT_STRUCT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
         if not event & HANDSHAKE_FAILED_EVENTS or is_unix_endpoint(self._target):

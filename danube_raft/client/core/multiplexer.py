@@ -17,11 +17,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from heapq import heappop, heappush
 
-from danube_raft.client.core.call import BUSY_ERRORS, Call
-from danube_raft.client.core.hedging import MAX_HEDGED_REQUEST_BYTES
+from danube_raft.client.core.call import BUSY_ERRORS, TIMEOUT_MS, Attempt, Call
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
-from danube_raft.client.core.link import Link, now_ms
-from danube_raft.client.core.probing import Probe
+from danube_raft.client.core.link import RENEWAL_LINK_PREFIX, Link, now_ms
+from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES
 from danube_raft.client.core.write_order import WriteOrder
 from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
 from danube_raft.wire import codec
@@ -33,8 +32,8 @@ MAX_FRAME_REQUESTS = 1_000
 MAX_FRAMES_PER_RECEIVE = 64
 """Maximum number of frames per `receive`, so that other work is not starved."""
 
-MAX_SUCCESS_GAP_MS = 3_000
-"""While writes succeed this often, their node is merely overloaded, and moving the backlog would add to that."""
+MAX_LIGHT_CALLS, MAX_LIGHT_WRITE_BYTES = 16, 64 << 10
+"""With more in flight, or after two timeouts, lease renewals get a connection of their own."""
 _BUSY_STATUSES = [error.code for error in BUSY_ERRORS]
 
 
@@ -69,7 +68,7 @@ class PendingCall:
         self.request_ids: list[int] = []
         """The request ids of all attempts."""
         self.endpoint = ""
-        """The endpoint of the last attempt."""
+        """The name of the last attempt's link."""
         self.queue: dict[PendingCall, bytes] | None = None
         """The queue in which that attempt waits to be sent."""
         self.hedge_queue: dict[PendingCall, bytes] | None = None
@@ -85,10 +84,11 @@ class PendingCall:
 class Multiplexer:
     """Drives calls to their end.
 
-    `ensure_link(endpoint)` is called for each attempt: it opens a link if necessary, and may raise Rejected.
+    `ensure_link(endpoint, min_active_at)` is called for each attempt. It opens a link if necessary (see `Attempt`),
+    returns whether it did, and may raise Rejected.
     """
 
-    def __init__(self, ensure_link: Callable[[str], object]) -> None:
+    def __init__(self, ensure_link: Callable[[str, float], bool]) -> None:
         self.pending_calls: dict[int, PendingCall] = {}
         """By number, in starting order. The simulator needs a deterministic order."""
         self.queues: dict[str, dict[PendingCall, bytes]] = {}
@@ -99,31 +99,23 @@ class Multiplexer:
         """A heap of (time, call ID). Obsolete entries stay until they reach the top."""
         self._call_id_counter = itertools.count(1)
         self._write_order: WriteOrder[PendingCall] = WriteOrder()
-        self._has_write_expired = False
-        """Whether a write has missed its deadline since the last write started."""
-        self._write_succeeded_at = -math.inf
-        self._unsent_probe_by_link: dict[str, bytes] = {}
 
     def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
         pending.call_id = next(self._call_id_counter)
         self.pending_calls[pending.call_id] = pending
         call, write_order = pending.call, self._write_order
-        if call.is_write and (previous := write_order.newest) is not None:
-            if previous.call.endpoint != call.endpoint:
-                # Overlapping writes would otherwise stay forever at a node that completes probes but no writes.
-                is_stuck = self._has_write_expired and now - self._write_succeeded_at > MAX_SUCCESS_GAP_MS
-                may_borrow = is_stuck and call.retry_budget.read_balance(now) > 0
-                call.follow_write(previous.call.endpoint, may_borrow or self._is_movable(pending, now), now)
-            self._has_write_expired = False
+        if call.is_write and (previous := write_order.newest) is not None and previous.call.endpoint != call.endpoint:
+            call.follow_write(previous.call.endpoint, self._is_movable(pending, now), now)
         self._advance_call(pending, now)
         if call.is_write and pending.error is None:
-            pending.write_number = write_order.add(pending, len(pending.queue[pending]) if pending.queue else 0)
+            size_bytes = len(pending.queue[pending]) if pending.queue else 0
+            pending.write_number = write_order.add(pending, size_bytes + REQUEST_OVERHEAD_BYTES)
 
     def _is_movable(self, pending: PendingCall, now: float) -> bool:
-        """Whether the other unfinished writes may accompany a call to another node, only because it may be faster."""
+        """Whether the budget covers the other unfinished writes, which would accompany a write to another node."""
         size_bytes = self._write_order.count_other_bytes(pending.write_number) if pending.call.is_write else 0
-        return size_bytes <= MAX_HEDGED_REQUEST_BYTES or size_bytes <= pending.call.retry_budget.read_balance(now)
+        return not size_bytes or size_bytes <= pending.call.retry_budget.read_balance(now)
 
     def cancel(self, pending: PendingCall) -> None:
         """Forget a call, unless it has completed. A queued request is not sent, and a late reply is dropped."""
@@ -141,12 +133,10 @@ class Multiplexer:
 
     def has_unsent(self, endpoint: str) -> bool:
         """Whether `flush` has something to send on a link."""
-        return bool(self.queues.get(endpoint)) or endpoint in self._unsent_probe_by_link
+        return bool(self.queues.get(endpoint))
 
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
-        if link.endpoint in self._unsent_probe_by_link and link.is_connected:
-            link.send(self._unsent_probe_by_link.pop(link.endpoint))
         queue = self.queues.get(link.endpoint)
         sent_numbers = self._write_order.sent_number_by_endpoint
         while queue and link.is_connected:
@@ -171,7 +161,7 @@ class Multiplexer:
                 del queue[pending]
                 call = pending.call
                 if pending.hedge_queue is None:
-                    call.on_sent(now)
+                    call.on_sent(now, link)
                 else:
                     call.on_hedge_sent(now)
                 pending.queue = pending.hedge_queue = None
@@ -190,8 +180,8 @@ class Multiplexer:
                 if not link.send(hedge.body):
                     return False
                 earlier.call.on_hedge_sent(now)
-                earlier.call.retry_budget.spend(len(hedge.body), now)
-                self._register_attempt(earlier, hedge.request_id)
+                self._calls_by_request_id[hedge.request_id] = earlier
+                earlier.request_ids.append(hedge.request_id)
             sent_numbers[link.endpoint] = earlier.write_number
         return True
 
@@ -201,8 +191,9 @@ class Multiplexer:
             body = link.receive()
             if body is None:
                 return True
+            link.active_at = now_ms()
             try:
-                self._deliver_replies(body, now_ms())
+                self._deliver_replies(body, link.active_at)
             except codec.Malformed:
                 # No node is at this endpoint. The attempts time out, and the next endpoint gets them.
                 continue
@@ -268,8 +259,6 @@ class Multiplexer:
                 self._complete_call(pending, error)
                 continue
             if pending.call.result is not None:
-                if pending.write_number:
-                    self._write_succeeded_at = now
                 self._complete_call(pending, None)
             elif pending.queue is None and not pending.is_parked:
                 if pending.write_number and reply[REPLY_STATUS] in _BUSY_STATUSES:
@@ -285,13 +274,11 @@ class Multiplexer:
 
     def _advance_call(self, pending: PendingCall, now: float) -> None:
         call = pending.call
-        call.is_movable = not pending.write_number or self._is_movable(pending, now)
-        if now >= call.probe_at:
-            self._queue_probes(pending, call.next_probes(now))
+        if pending.write_number:
+            call.is_movable, call.is_oldest = self._is_movable(pending, now), pending is self._write_order.oldest
         try:
             attempt = call.next_attempt(now)
         except DanubeRaftError as error:
-            self._has_write_expired |= call.is_write
             self._complete_call(pending, error)
             return
         if attempt is None:
@@ -301,48 +288,45 @@ class Multiplexer:
             return
         if pending.hedge_queue is not None:
             self._dequeue(pending)
-        endpoint, body, connect_deadline, request_id = attempt
         try:
-            self._ensure_link(endpoint)
+            pending.queue, pending.endpoint = self._enqueue(pending, attempt, now)
         except Rejected as error:
             self._complete_call(pending, call.classify_local_error(error))
             return
-        pending.endpoint = endpoint
-        self._register_attempt(pending, request_id)
-        pending.queue = self.queues.setdefault(endpoint, {})
-        pending.queue[pending] = body
-        self._schedule_timer(pending, connect_deadline)
+        self._schedule_timer(pending, attempt.connect_deadline)
 
-    def _register_attempt(self, pending: PendingCall, request_id: int) -> None:
-        self._calls_by_request_id[request_id] = pending
-        pending.request_ids.append(request_id)
-
-    def _queue_probes(self, pending: PendingCall, probes: list[Probe]) -> None:
-        for probe in probes:
-            with suppress(Rejected):  # the process cannot open another socket
-                self._ensure_link(probe.link_name)
-                self._unsent_probe_by_link[probe.link_name] = probe.body
-                for request_id in probe.request_ids:
-                    self._register_attempt(pending, request_id)
+    def _enqueue(self, pending: PendingCall, attempt: Attempt, now: float) -> tuple[dict[PendingCall, bytes], str]:
+        """Queue an attempt or hedge, and return its queue and the name of its link. Raises Rejected."""
+        link_name, min_active_at, call = attempt.endpoint, attempt.min_active_at, pending.call
+        if call.is_renewal and (
+            call.is_unanswered
+            or len(self.pending_calls) > MAX_LIGHT_CALLS
+            or self._write_order.count_other_bytes(0) > MAX_LIGHT_WRITE_BYTES
+        ):
+            link_name = RENEWAL_LINK_PREFIX + link_name
+            min_active_at = now - TIMEOUT_MS if call.is_unanswered else min_active_at
+        if self._ensure_link(link_name, min_active_at):
+            self._write_order.sent_number_by_endpoint.pop(link_name, None)
+            for other in self.pending_calls.values():
+                if other.endpoint == link_name and other.queue is None:
+                    other.call.on_link_replaced(now)
+                    self._schedule_timer(other, other.call.wake_at)
+        self._calls_by_request_id[attempt.request_id] = pending
+        pending.request_ids.append(attempt.request_id)
+        queue = self.queues.setdefault(link_name, {})
+        queue[pending] = attempt.body
+        return queue, link_name
 
     def _queue_hedge(self, pending: PendingCall, now: float) -> None:
         if not pending.call.is_movable:
             pending.call.hedge_at = math.inf
-            return
-        hedge = pending.call.start_hedge(now)
-        if hedge is None:
-            return
-        try:
-            self._ensure_link(hedge.endpoint)
-        except Rejected:
-            return
-        self._register_attempt(pending, hedge.request_id)
-        pending.hedge_queue = self.queues.setdefault(hedge.endpoint, {})
-        pending.hedge_queue[pending] = hedge.body
+        elif (hedge := pending.call.start_hedge(now)) is not None:
+            with suppress(Rejected):  # the process cannot open another socket
+                pending.hedge_queue, _ = self._enqueue(pending, hedge, now)
 
     def _on_unreachable(self, pending: PendingCall, now: float, failure: HandshakeFailure) -> None:
         try:
-            pending.call.on_unreachable(pending.endpoint, now, *failure)
+            pending.call.on_unreachable(pending.endpoint.removeprefix(RENEWAL_LINK_PREFIX), now, *failure)
         except DanubeRaftError as error:
             self._complete_call(pending, error)
         else:

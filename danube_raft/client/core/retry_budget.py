@@ -1,23 +1,24 @@
-"""Bounds the bytes that a client sends again merely because a response is late. No I/O.
+"""Bounds the retries and hedges that a client sends merely because a response is late. No I/O.
 
 Like the retry budgets of Finagle and gRPC, it grows with successes, so duplicates remain a small share of the useful
 work. It counts bytes, and starts with only enough for small requests, because every new client brings a new budget.
 
-Some costs are known only afterwards, such as the size of a response, so the balance can be negative. Threads share the
-budget without a lock. A lost update costs or saves one retry.
+Some costs are known only afterwards, such as the size of a response, so the balance can be negative. The debt is
+bounded, because it keeps the client at a slow node. Threads share the budget without a lock. A lost update costs or
+saves one retry.
 """
 
 from __future__ import annotations
 
 import math
 
-INITIAL_BALANCE_BYTES = 16 << 10
+INITIAL_BALANCE_BYTES = 64 << 10
 MAX_BALANCE_BYTES = 2 << 20
 RETRY_SHARE = 1 / 20
 """The part of its cost that a successful request earns."""
-REQUEST_OVERHEAD_BYTES = 256
+REQUEST_OVERHEAD_BYTES = 512
 """A request costs this much more than its size, because even an empty request is work for a node."""
-RECOVERY_HALF_LIFE_MS = 20_000
+RECOVERY_HALF_LIFE_MS = 40_000
 """A balance below the initial balance recovers with time, for clients that send few requests."""
 
 
@@ -43,7 +44,7 @@ class RetryBudget:
 
     def spend(self, size_bytes: int, now: float) -> None:
         """Count a cost that cannot be avoided."""
-        self._balance_bytes = self.read_balance(now) - size_bytes
+        self._balance_bytes = max(self.read_balance(now) - size_bytes, -INITIAL_BALANCE_BYTES)
 
     def try_spend(self, size_bytes: int, now: float) -> bool:
         """Count a cost, if the balance covers it."""

@@ -23,7 +23,7 @@ from contextlib import suppress
 from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, decode_error
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.link import Connect, Link
-from danube_raft.client.core.watch_group import FasterNode, WatchGroup
+from danube_raft.client.core.watch_group import CHECK_INTERVAL_MS, FasterNode, WatchGroup
 from danube_raft.client.core.watch_protocol import MAX_TRANSFER_TIMEOUT_MS, WatchProtocol
 from danube_raft.errors import Compacted, Rejected
 from danube_raft.wire import client as wire
@@ -129,9 +129,15 @@ class WatchCheck:
             up_to_date_at = min(now, self._heartbeats_requested_at + (elapsed_ms or 0))
             self._group.postpone_check(up_to_date_at)
             if elapsed_ms is not None:
+                self._group.heartbeat_at = up_to_date_at
                 self._endpoints.postpone_discovery(self._group, up_to_date_at)
         else:
             self.heartbeat_request_id = 0
+
+    def is_node_current(self, now: float) -> bool:
+        """Whether a recent heartbeat shows that the watch's node is up to date."""
+        max_age_ms = 2 * CHECK_INTERVAL_MS + self._protocol.check_timeout_ms
+        return self._group is not None and now < self._group.heartbeat_at + max_age_ms
 
     def try_follow(self, now: float) -> str | None:
         """Return the address that the watch must reconnect to, if another watch has found a faster node."""

@@ -110,8 +110,10 @@ class WatchConnection:
 
     def send_due_requests(self) -> bool:
         """Send the credit and keep-alive requests that are due. Returns False if the connection is lost."""
-        body = self._protocol.due_requests(now_ms()) if self._link is not None and self._protocol.connected else None
-        return body is None or self._link is None or self._link.send(body)
+        if self._link is None or not self._protocol.connected:
+            return True
+        body = self._protocol.due_requests(now_ms(), self._check.is_node_current)
+        return body is None or self._link.send(body)
 
     def release(self) -> None:
         """Cancel the watch at its node and close the sockets. No steps may run any more."""

@@ -42,6 +42,7 @@ class WatchGroup:
         self.next_check_at = now
         self.postpone_check(now)
         self.next_heartbeat_request_at = now
+        self.heartbeat_at = -math.inf
         self.latency_ms = 0.0
         """How long the last successful check took."""
         self.hedge_count = 0

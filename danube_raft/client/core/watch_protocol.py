@@ -7,13 +7,14 @@ revision that spans several frames is buffered until it is complete, and is drop
 Flow control is credit-based. The node may send only as many bytes as it has credit for, and regains credit when the
 caller consumes a revision, so a slow reader slows only its own watch. Every PROBE_INTERVAL_MS the client requests a
 progress mark, which also keeps the watch alive on the node. If the node does not reply within PROBE_TIMEOUT_MS, the
-watch fails over. `now` is monotonic milliseconds.
+watch fails over. While heartbeats show that the node is current, an idle watch only keeps itself alive.
+`now` is monotonic milliseconds.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypedDict
 
 from danube_raft import errors
@@ -29,7 +30,7 @@ from danube_raft.client.value import Codec
 from danube_raft.wire import client as wire
 from danube_raft.wire.declarations import EmptyResult, Operation
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
-from danube_raft.wire.limits import WATCH_CREDIT_BYTES
+from danube_raft.wire.limits import MIN_WATCH_IDLE_TIMEOUT_MS, WATCH_CREDIT_BYTES
 from danube_raft.wire.records import EVENT_RECORD, KEY, MOD_REVISION, WireEvent
 from danube_raft.wire.watch_operations import (
     MAX_HEARTBEAT_INTERVAL_MS,
@@ -43,6 +44,7 @@ from danube_raft.wire.watch_operations import (
 
 PROBE_INTERVAL_MS = 5_000
 """Interval of the requests for a progress mark."""
+KEEP_ALIVE_INTERVAL_MS = MIN_WATCH_IDLE_TIMEOUT_MS - 4_000
 FAST_PROGRESS_POLL_INTERVAL_MS = 20
 """Interval of those requests while the caller is waiting for a progress mark."""
 PROBE_TIMEOUT_MS = 3_000
@@ -179,7 +181,7 @@ class WatchProtocol:
         """The events of a revision that is not complete yet, by key."""
         self._partial_revision = 0
         self._unacked_consumed_bytes = 0
-        self._next_probe_at = self._last_probe_at = now
+        self._next_probe_at = self._last_probe_at = self._keep_alive_at = now
         self._reply_deadline = now
         self._transfer_timeout_ms = PROBE_TIMEOUT_MS
         self._is_awaiting_events = False
@@ -196,16 +198,22 @@ class WatchProtocol:
         self._unacked_consumed_bytes = 0
         self.connected = True
         self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS + self.slack_ms, now
+        self._keep_alive_at = now + KEEP_ALIVE_INTERVAL_MS
         # There may be no events. The reply to the progress request then shows that the node is alive.
         self._reply_deadline = now + PROBE_TIMEOUT_MS
         return (
             self._pack(self._options.to_operation(self.next_revision), self._watch_id) + self._build_progress_request()
         )
 
-    def due_requests(self, now: float) -> bytes | None:
+    def due_requests(self, now: float, is_node_current: Callable[[float], bool] = lambda _: False) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""
         if now >= self._next_probe_at:
-            self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS + self.slack_ms, now
+            is_idle = not self._unacked_consumed_bytes and self._reply_deadline > self._next_probe_at
+            self._next_probe_at = now + PROBE_INTERVAL_MS + self.slack_ms
+            if is_idle and self._next_probe_at <= self._keep_alive_at and is_node_current(now):
+                self._reply_deadline = self._next_probe_at + PROBE_TIMEOUT_MS
+                return None
+            self._last_probe_at, self._keep_alive_at = now, now + KEEP_ALIVE_INTERVAL_MS
             self._reply_deadline = min(self._reply_deadline, now + PROBE_TIMEOUT_MS)
             if self.slack_ms and not self._unacked_consumed_bytes:
                 # A node that announces its interval takes the progress request as a keep-alive.
@@ -218,6 +226,7 @@ class WatchProtocol:
     def expedite_progress_request(self) -> None:
         """Request the next progress mark early, because the caller is waiting for it."""
         self._next_probe_at = min(self._next_probe_at, self._last_probe_at + FAST_PROGRESS_POLL_INTERVAL_MS)
+        self._keep_alive_at = self._last_probe_at
 
     @property
     def check_timeout_ms(self) -> int:

@@ -11,9 +11,9 @@ an interrupt, the state of its links is unknown, so its next user closes them fi
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Container, Iterable
-from contextlib import suppress
 from typing import Any, TypeAlias, TypeVar
 
 import zmq
@@ -23,7 +23,6 @@ from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import Connector, Link, now_ms, poll_timeout_ms
 from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.core.pipeline import Pipeline
-from danube_raft.client.core.probing import PROBE_LINK_PREFIX
 from danube_raft.client.runtime.claim_lock import ClaimLock
 from danube_raft.client.runtime.poller import new_poller
 from danube_raft.client.runtime.shield import run_shielded
@@ -56,7 +55,6 @@ class Channel:
         self._wake_fd = wake_fd
         self._needs_reset = False
         """Set during a call, and still set if an interrupt has ended the call."""
-        self._unsent_probe_by_link: dict[str, bytes] = {}
         self._set_links({})
 
     def run(self, call: Call, max_links: int = 1) -> None:
@@ -96,15 +94,15 @@ class Channel:
         """
         if len(self._links) > max_links:
             closable_links = [link for link in self._links.values() if not (has_failed and link.has_slow_lookup)]
-            closable_links.sort(key=lambda link: not link.endpoint.startswith(PROBE_LINK_PREFIX))
             for link in closable_links[:-max_links]:
                 self._close_link(link.endpoint)
         self._needs_reset = False
 
-    def ensure_link(self, endpoint: str) -> None:
-        """Open a link to an endpoint, unless there is one."""
-        if endpoint not in self._links:
+    def ensure_link(self, endpoint: str, min_active_at: float = -math.inf) -> bool:
+        """Open a link to an endpoint, unless there is one (see `Attempt`). Returns whether it did."""
+        if is_missing := endpoint not in self._links or self._links[endpoint].active_at < min_active_at:
             self._open_link(endpoint)
+        return is_missing
 
     def exchange(self, multiplexer: Multiplexer, should_wait: bool) -> bool:
         """Send and receive on all links.
@@ -122,7 +120,9 @@ class Channel:
             else:
                 sleep_ms(remaining_ms)
         now = now_ms()
-        for link in list(self._links.values()):
+        for endpoint in list(self._links):
+            if (link := self._links.get(endpoint)) is None:
+                continue  # a retry has closed it
             is_lost = link.is_lost
             multiplexer.flush(link)
             if multiplexer.receive(link) and is_lost:
@@ -140,7 +140,7 @@ class Channel:
                 except Rejected as error:
                     raise call.classify_local_error(error) from None
                 if is_sent:
-                    call.on_sent(now_ms())
+                    call.on_sent(now_ms(), self._links[attempt.endpoint])
                 else:
                     self._on_unreachable(attempt.endpoint, call)
             elif now_ms() >= call.hedge_at and (hedge := call.start_hedge(now_ms())) is not None:
@@ -163,9 +163,10 @@ class Channel:
     def _send(self, attempt: Attempt) -> bool:
         """Send a request. Returns False if the connection is refused, or not established in time."""
         link = self._links.get(attempt.endpoint)
-        if link is not None and link.send(attempt.body):
+        is_usable = link is not None and link.active_at >= attempt.min_active_at
+        if link is not None and is_usable and link.send(attempt.body):
             return True
-        if link is None or link.is_lost:
+        if link is None or not is_usable or link.is_lost:
             link = self._open_link(attempt.endpoint)
         return link.wait_connected(attempt.connect_deadline) and link.send(attempt.body)
 
@@ -205,25 +206,10 @@ class Channel:
             poller.register(link.monitor, zmq.POLLIN)
         return poller
 
-    def _send_probes(self, call: Call) -> None:
-        """Open the links of the probes that are due, and send the probes that have a connection."""
-        if now_ms() >= call.probe_at:
-            for probe in call.next_probes(now_ms()):
-                with suppress(Rejected):  # the process cannot open another socket
-                    self.ensure_link(probe.link_name)
-                    self._unsent_probe_by_link[probe.link_name] = probe.body
-        for link_name, body in list(self._unsent_probe_by_link.items()):
-            link = self._links.get(link_name)
-            if link is None or (link.is_connected and link.send(body)):
-                del self._unsent_probe_by_link[link_name]
-
     def _poll_replies(self, call: Call, hedge_endpoint: str = "") -> None:
         """Wait for replies, at most until the call has something else to do, and pass them to the call."""
-        poller, now = self._poller, now_ms()
-        if hedge_endpoint or self._unsent_probe_by_link or now >= call.probe_at:
-            self._send_probes(call)
-            poller = self._build_poller(self._links, [hedge_endpoint, *self._unsent_probe_by_link])
-        remaining_ms = poll_timeout_ms(call.wake_at - now)
+        poller = self._build_poller(self._links, [hedge_endpoint]) if hedge_endpoint else self._poller
+        remaining_ms = poll_timeout_ms(call.wake_at - now_ms())
         if not poller.sockets:
             # Without sockets, the poller would return at once.
             time.sleep(remaining_ms / 1000)
@@ -234,7 +220,7 @@ class Channel:
             # Replies that arrived before the connection was lost still count.
             if link.socket in ready_sockets or link.monitor in ready_sockets:
                 self._receive(link, call, ready_sockets.get(link.socket) == zmq.POLLIN)
-            if link.monitor in ready_sockets:
+            if link.monitor in ready_sockets and link.is_lost:
                 self._on_unreachable(link.endpoint, call)
 
     def _on_unreachable(self, endpoint: str, call: Call) -> None:
@@ -245,10 +231,10 @@ class Channel:
 
     def _receive(self, link: Link, call: Call, is_readable: bool) -> None:
         while call.result is None and (body := link.receive(is_readable)) is not None:
-            is_readable = False
+            is_readable, link.active_at = False, now_ms()
             try:
                 for reply in unpack_replies(body):
-                    call.receive(reply, now_ms())
+                    call.receive(reply, link.active_at)
             except codec.Malformed:
                 # No node is at this endpoint. The attempt times out, and the next endpoint gets the request.
                 continue

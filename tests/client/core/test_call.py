@@ -3,7 +3,14 @@
 import pytest
 
 from danube_raft import errors
-from danube_raft.client.core.call import ATTEMPT_TIMEOUT_MS, BACKOFF_MIN_MS, TIMEOUT_MS, Attempt, Call
+from danube_raft.client.core.call import (
+    ATTEMPT_TIMEOUT_MS,
+    BACKOFF_MIN_MS,
+    MAX_ATTEMPT_TIMEOUT_MS,
+    TIMEOUT_MS,
+    Attempt,
+    Call,
+)
 from danube_raft.client.core.endpoints import MAX_RETRY_BACKOFF_MS, RETRY_BACKOFF_MIN_MS, Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
@@ -342,7 +349,7 @@ def test_write_is_not_retried_beyond_session_retention():
     driver = CallDriver(timeout_ms=2 * WRITE_RETRY_WINDOW_MS)
     error = driver.run_until_error()
     assert isinstance(error, errors.Uncertain)
-    assert WRITE_RETRY_WINDOW_MS < driver.now <= WRITE_RETRY_WINDOW_MS + ATTEMPT_TIMEOUT_MS
+    assert WRITE_RETRY_WINDOW_MS < driver.now <= WRITE_RETRY_WINDOW_MS + MAX_ATTEMPT_TIMEOUT_MS
 
 
 def test_disconnect_fails_over_immediately_with_same_serial():

@@ -165,6 +165,7 @@ def test_hedged_writes_apply_once_and_rejected_writes_never(world, monkeypatch, 
     monkeypatch.setattr(hedging, "MAX_BUDGET", 1_000)
     monkeypatch.setattr(hedging, "HEDGE_INTERVAL_MS", 0)
     monkeypatch.setattr(hedging, "DELAY_FACTOR", 0)
+    world.endpoints.retry_budget.deposit(math.inf)
     rng, applied_keys, reply_by_serial = random.Random(seed), [], {}
 
     def draw_delay_ms():
@@ -230,7 +231,6 @@ def test_concurrent_writes_are_applied_in_starting_order(world, seed):
         world.after(rng.choice((1, 50, 400)), setattr, link, "is_connected", True)
 
     world.serve, start_at = serve, 0
-    world.probe_latency_ms = lambda endpoint, _: delay_ms[endpoint]
     for number in range(200):
         start_at += rng.choice((0, 0, 1, 10, 100))
         world.after(start_at, world.start, "put", (str(number), bytes(rng.choice([1] * 20 + [70_000]))), 30_000)

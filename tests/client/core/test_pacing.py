@@ -131,6 +131,8 @@ def test_discovery_is_rare_only_while_preferred_node_sends_heartbeats(interval_m
             endpoints.postpone_discovery(endpoints.watch_groups["a:1" if now < partitioned_at else "b:2"], now)
         if endpoints.is_discovery_due(now):
             discoveries.append(now)
-    assert {end - start for start, end in pairwise(discoveries) if end < partitioned_at} == {25 * interval_ms}
+    assert {end - start for start, end in pairwise(discoveries) if end < partitioned_at} == {
+        max(30_000, 25 * interval_ms)
+    }
     later = [partitioned_at, *(at for at in discoveries if at >= partitioned_at), now]
     assert max(end - start for start, end in pairwise(later)) <= 13_000

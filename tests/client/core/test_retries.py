@@ -7,11 +7,13 @@ import pytest
 
 from danube_raft import errors
 from danube_raft.client.core import multiplexer
+from danube_raft.client.core.link import RENEWAL_LINK_PREFIX
+from danube_raft.client.core.tcp_state import TcpState
 from danube_raft.wire import client as wire
-from tests.support.client.model_cluster import A, B, C, World
+from tests.support.client.model_cluster import ADDRESSES, A, B, C, World
 from tests.support.suite.seeds import series
 
-LARGE_PUT = "put", ("/k", bytes(500_000))
+LARGE_PUT, RENEWAL = ("put", ("/k", bytes(500_000))), ("lease_keep_alive", ((1,),))
 
 
 @pytest.fixture(autouse=True)
@@ -60,61 +62,119 @@ def test_busy_cluster_receives_few_duplicates(world, seed):
 
 
 @pytest.mark.slow
-def test_many_small_writes_are_sent_once_in_a_stall(world):
-    world.latency_ms = lambda _: 4_000
-    for _ in range(1_000):
-        world.start("put", ("/k", bytes(100)))
-    world.run()
-    assert len(world.sent_to) == 1_000
-
-
-@pytest.mark.parametrize("has_quorum", [True, False])
-def test_new_client_sends_large_write_once_in_a_stall(world, has_quorum):
-    world.latency_ms = lambda _: 3_200
-    world.probe_latency_ms = lambda endpoint, level: (
-        5 if has_quorum or level == wire.STALE else max(0, 3_000 - world.now) + (60 if endpoint == A else 5)
-    )
-    world.start(*LARGE_PUT)
-    world.run()
-    assert (world.sent_to, world.calls[0].error) == ([A], None)
-
-
-@pytest.mark.parametrize(("count", "size"), [(1, 500_000), (24, 500_000), (500, 200)])
-@pytest.mark.parametrize("is_paused", [True, False], ids=["paused", "partitioned"])
-@pytest.mark.parametrize("failed_endpoints", [[A], [A, B]])
-def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, is_paused, count, size):
-    world.latency_ms = lambda endpoint: math.inf if endpoint in failed_endpoints else 5
-    world.probe_latency_ms = lambda endpoint, level: (
-        world.latency_ms(endpoint) if is_paused or level == wire.LINEARIZABLE else 5
-    )
+@pytest.mark.parametrize(("count", "size"), [(1, 500_000), (24, 500_000), (1_000, 100)])
+@pytest.mark.parametrize("first_endpoint", ADDRESSES)
+def test_stall_duplicates_only_the_oldest_write(world, count, size, first_endpoint):
+    world.latency_ms = lambda endpoint: 4_000 - world.now + (5 if endpoint == first_endpoint else 40)
     for _ in range(count):
         world.start("put", ("/k", bytes(size)))
     world.run()
-    assert world.max_latency_ms() <= 1_005
+    assert world.sent_to == [A] * count + [B, C]
+    assert not world.replaced_links
 
 
-def test_probe_that_loses_a_packet_on_congested_link_causes_no_retry(world):
+@pytest.mark.parametrize(("count", "size"), [(1, 500_000), (24, 500_000), (500, 200)])
+@pytest.mark.parametrize(("failed_endpoints", "max_latency_ms"), [([A], 1_105), ([A, B], 2_605)])
+def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, max_latency_ms, count, size):
+    world.latency_ms = lambda endpoint: math.inf if endpoint in failed_endpoints else 5
+    for _ in range(count):
+        world.start("put", ("/k", bytes(size)))
+    world.run()
+    assert world.max_latency_ms() <= max_latency_ms
+
+
+def test_upload_on_narrow_link_is_not_duplicated(world):
     world.latency_ms = lambda _: 4_000
-    world.probe_latency_ms = lambda endpoint, _: 1_400 if endpoint == A else 400
+    world.links[A].tcp_state = TcpState(is_uploading=True)
     world.start(*LARGE_PUT)
     world.run()
     assert world.sent_to == [A]
 
 
-def test_writes_leave_node_that_completes_only_probes(world):
-    world.latency_ms = lambda endpoint: math.inf if endpoint == A else 5
+def test_usual_latency_causes_no_duplicate(world):
+    world.latency_ms = lambda _: 2_000
+    for number in range(10):
+        world.after(number * 2_001, world.start, *LARGE_PUT)
+    world.run()
+    assert len(world.sent_to) == 11
+
+
+def test_writes_leave_node_that_completes_only_reads(world):
+    world.serve = lambda endpoint, request: world.reply(
+        math.inf if (endpoint, request[wire.OP]) == (A, "put") else 5, endpoint, request, 0, 1, 1, None
+    )
     for number in range(40):
         world.after(number * 300, world.start, *LARGE_PUT)
+        world.after(number * 300 + 1, world.start, "get", ("/k",))
     world.run()
-    assert not any(pending.error for pending in world.calls[1:])
+    assert world.max_latency_ms() <= 1_105
 
 
 def test_writes_stay_at_overloaded_node_that_completes_some(world):
-    world.latency_ms = lambda _: 2_000 if len(world.sent_to) % 3 == 0 else math.inf
+    world.latency_ms = lambda _: 900 if len(world.sent_to) % 3 == 1 else math.inf
     for number in range(60):
         world.after(number * 200, world.start, *LARGE_PUT)
     world.run()
     assert world.sent_to[:60] == [A] * 60
+
+
+@pytest.mark.parametrize("request_fields", [RENEWAL, LARGE_PUT, ("get", ("/k",))], ids=lambda fields: fields[0])
+@pytest.mark.parametrize("endpoint_count", [1, 3])
+def test_retry_after_a_forgotten_connection_uses_a_new_one(world, request_fields, endpoint_count):
+    world.endpoints.addresses, world.latency_ms = ADDRESSES[:endpoint_count], lambda _: 5
+    for link in world.links.values():
+        link.tcp_state = TcpState(is_dead=True)
+    for number in range(1, 10):
+        world.after(number * 10, world.start, *request_fields)
+    world.run()
+    assert world.max_latency_ms() == 1_005
+    assert len(world.replaced_links) == 1
+
+
+@pytest.mark.parametrize("endpoint_count", [1, 3])
+@pytest.mark.parametrize(("latency_ms", "expected_ms"), [(math.inf, 2_505), (3_000, 3_000)])
+def test_unanswered_renewal_tries_a_new_connection_and_keeps_the_old(world, endpoint_count, latency_ms, expected_ms):
+    world.endpoints.addresses = ADDRESSES[:endpoint_count]
+    world.latency_ms = lambda name: 5 if latency_ms == math.inf and name in world.replaced_links else latency_ms
+    world.after(60_000, world.start, *RENEWAL)
+    world.run()
+    assert world.max_latency_ms() == expected_ms
+    assert world.replaced_links == [RENEWAL_LINK_PREFIX + world.endpoints.addresses[-1]]
+
+
+def test_renewal_succeeds_at_nodes_that_need_more_than_a_second(world):
+    def serve(endpoint, request):
+        if request[wire.TIMEOUT_MS] > 1_800:
+            world.reply(1_800, endpoint, request, 0, [1])
+        else:
+            world.reply(request[wire.TIMEOUT_MS], endpoint, request, errors.Uncertain.code, "", None)
+
+    world.serve = serve
+    world.start(*RENEWAL)
+    world.run()
+    assert (world.max_latency_ms(), world.calls[0].error) == (1_800, None)
+
+
+def test_waiting_lock_request_leaves_a_replaced_connection_at_once(world):
+    world.endpoints.addresses = (A,)
+    world.latency_ms = lambda _: 5 if world.replaced_links else math.inf
+    world.start("lock", ("/l", 1, 20_000))
+    world.after(100, setattr, world.links[A], "tcp_state", TcpState(is_dead=True))
+    world.after(200, world.start, *RENEWAL)
+    world.run()
+    assert world.max_latency_ms() == 1_205
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "prefix"), [(3, 100, ""), (100, 100, "renewals/"), (1, 100_000, "renewals/")]
+)
+def test_renewal_passes_a_backlog_on_its_own_connection(world, count, size, prefix):
+    world.latency_ms = lambda link_name: 5 if link_name.startswith(RENEWAL_LINK_PREFIX) else 40
+    for _ in range(count):
+        world.start("put", ("/k", bytes(size)))
+    world.start(*RENEWAL)
+    world.run()
+    assert world.sent_to == [A] * count + [prefix + A]
 
 
 def test_earned_budget_retries_large_write_without_evidence(world):
@@ -127,6 +187,7 @@ def test_earned_budget_retries_large_write_without_evidence(world):
 
 def test_small_write_behind_large_writes_is_not_duplicated(world):
     world.latency_ms = lambda _: 3_000
+    world.links[A].tcp_state = TcpState(is_uploading=True)
     for _ in range(4):
         world.start(*LARGE_PUT)
     world.run(1)
@@ -135,6 +196,7 @@ def test_small_write_behind_large_writes_is_not_duplicated(world):
 
 def test_slow_response_is_not_requested_again_after_its_hedge(world):
     world.latency_ms = lambda _: 4_000
+    world.links[A].tcp_state = TcpState(is_downloading=True)
     world.start("get", ("/k",))
     world.run()
     assert world.sent_to == [A, B]

@@ -3,6 +3,7 @@
 import math
 import random
 from collections import deque
+from itertools import pairwise
 
 import pytest
 
@@ -31,6 +32,7 @@ class ModelLink:
     def __init__(self, world, endpoint):
         self.world, self.endpoint, self.inbox, self.watch_id = world, endpoint, deque(), 0
         self._heartbeat_id = self._heartbeats_requested_at = 0
+        self.credit_times = []
         world.open_links.add(self)
         world.connect_count += 1
         world.close_times = [closed_at for closed_at in world.close_times if closed_at + RELEASE_MS > world.now]
@@ -61,6 +63,8 @@ class ModelLink:
                 self.watch_id = request[wire.REQUEST_ID]
                 world.subscriptions.append(self.endpoint)
                 self._reply(world.transfer_ms, self.watch_id, wire.FRAME_PROGRESS, 1)
+            elif request[wire.OP] == "watch_credit":
+                self.credit_times.append(world.now)
             elif request[wire.OP] == "watch_progress":
                 self._reply(0, self.watch_id, wire.FRAME_PROGRESS, 1)
             elif request[wire.OP] == "watch_heartbeat" and world.has_heartbeats:
@@ -337,3 +341,17 @@ def test_watches_share_one_backoff_during_outage(world, seed):
     world.is_down = False
     world.run(2_700)
     assert all(watch.connected for watch in watches)
+
+
+@pytest.mark.parametrize(("has_heartbeats", "max_gap_ms"), [(True, 26_000), (False, 5_010)])
+def test_idle_watches_only_keep_themselves_alive_while_heartbeats_arrive(world, has_heartbeats, max_gap_ms):
+    world.has_heartbeats = has_heartbeats
+    for _ in range(2):
+        world.watch()
+    world.run(1_000)
+    world.request_count = 0
+    world.run(300_000)
+    assert world.subscriptions == [A, A]
+    assert (world.request_count <= 5 * 14) == has_heartbeats
+    for link in world.open_links:
+        assert max(end - start for start, end in pairwise([0, *link.credit_times, world.now])) <= max_gap_ms

@@ -10,8 +10,9 @@ from functools import partial
 from danube_raft.client.core import multiplexer
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.client.core.probing import PROBE_LINK_PREFIX
+from danube_raft.client.core.link import RENEWAL_LINK_PREFIX
 from danube_raft.client.core.session import ClientSession
+from danube_raft.client.core.tcp_state import TcpState
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 
@@ -22,14 +23,16 @@ CLUSTER_ID = 9
 class ModelLink:
     def __init__(self, world, endpoint):
         self.world, self.endpoint, self.is_connected, self.inbox = world, endpoint, True, deque()
+        self.active_at, self.tcp_state = world.now, TcpState()
+
+    def read_tcp_state(self, _now):
+        return self.tcp_state
 
     def send(self, body):
         for fields in codec.unpack_stream(body):
-            if self.endpoint in ADDRESSES:
-                self.world.sent_to.append(self.endpoint)
+            self.world.sent_to.append(self.endpoint)
+            if not self.tcp_state.is_dead:
                 self.world.serve(self.endpoint, fields)
-            else:
-                self.world.serve_probe(self.endpoint, fields)
         return True
 
     def receive(self):
@@ -43,9 +46,10 @@ class World:
         self.now = 0.0
         self.session, self.endpoints = ClientSession(rng=random.Random(0)), Endpoints(ADDRESSES)
         self.session.select_cluster(CLUSTER_ID)
-        link_names = [*ADDRESSES, *(PROBE_LINK_PREFIX + address for address in ADDRESSES)]
+        link_names = [*ADDRESSES, *(RENEWAL_LINK_PREFIX + address for address in ADDRESSES)]
         self.links = {name: ModelLink(self, name) for name in link_names}
-        self.multiplexer = multiplexer.Multiplexer(lambda _: None)
+        self.multiplexer = multiplexer.Multiplexer(self._ensure_link)
+        self.replaced_links = []
         self.sent_to, self.calls, self.latency_by_start = [], [], {}
         self._events, self._order = [], itertools.count()
 
@@ -53,18 +57,18 @@ class World:
     def hedge_count(self):
         return self.endpoints.hedging.hedge_count
 
+    def _ensure_link(self, name, min_active_at):
+        if is_replaced := self.links[name].active_at < min_active_at:
+            self.links[name].tcp_state = TcpState(is_dead=True)
+            self.links[name] = ModelLink(self, name)
+            self.replaced_links.append(name)
+        return is_replaced
+
     def after(self, delay_ms, action, *args):
         heapq.heappush(self._events, (self.now + delay_ms, next(self._order), partial(action, *args)))
 
     def serve(self, endpoint, request):
         self.reply(self.latency_ms(endpoint), endpoint, request, 0, 1, 1, None)
-
-    def probe_latency_ms(self, endpoint, consistency):
-        return 5
-
-    def serve_probe(self, link_name, request):
-        endpoint = link_name.removeprefix(PROBE_LINK_PREFIX)
-        self.reply(self.probe_latency_ms(endpoint, request[wire.CONSISTENCY]), link_name, request, 0)
 
     def reply(self, delay_ms, endpoint, request, status, *result):
         body = codec.pack((wire.VERSION, request[wire.REQUEST_ID], status, CLUSTER_ID, 1, 1, 1, *result))

@@ -1,0 +1,68 @@
+"""Keeps in flight only the requests that complete well within their timeout.
+
+A request that has been sent cannot be withdrawn, and its deadline does not run in a socket buffer. The excess of an
+overload therefore waits in the client. As in a node's `proposal_window.py`, each request measures the limit:
+
+    permits in use when it was sent × target latency / its latency
+
+Fewer requests would not shorten the *base latency*: the lowest latency, or a pause between responses, as during an
+fsync. Unless requests fail, the target is therefore at least twice that. The window starts fully open, because a burst
+on slow disks has no time for a slow start.
+"""
+
+from __future__ import annotations
+
+import math
+
+from danube_raft.client.aio.permits import AsyncPermits
+from danube_raft.client.core.link import now_ms
+
+MIN_LIMIT = 16
+LIGHT_LOAD = MIN_LIMIT // 2
+"""A lower load says nothing about the capacity, and shows that an overload has ended."""
+TARGET_LATENCY_FRACTION, MIN_TARGET_LATENCY_MS, MAX_TARGET_LATENCY_MS = 0.4, 500, 3_000
+"""A part of the timeout, within bounds that keep one request's timeout from throttling or delaying the others."""
+MAX_GROWTH_FACTOR = 2
+LATENCY_MARGIN_FACTOR, MAX_MARGIN_FRACTION = 1.5, 0.75
+"""A request that has waited is sent only if it has this multiple of the latency left, or this part of its timeout."""
+
+
+class Window(AsyncPermits):
+    """Permits whose number adapts, between `min_limit` and `max_limit`."""
+
+    def __init__(self, max_limit: int, min_limit: int = MIN_LIMIT) -> None:
+        super().__init__(max_limit)
+        self.limit = self.max_limit = max_limit
+        self._min_limit = min(min_limit, max_limit)
+        self._latency_ms = self._ended_at = 0.0
+        self._base_latency_ms = math.inf
+
+    @property
+    def load(self) -> int:
+        """The permits in use."""
+        return self.limit - self._available_count
+
+    async def acquire_in_time(self, timeout_ms: int, count: int) -> bool:
+        """Take permits, unless the request would take the capacity of later requests and still miss its deadline."""
+        deadline = now_ms() + timeout_ms
+        has_permits = await self.acquire(timeout_ms, count)
+        margin_ms = min(LATENCY_MARGIN_FACTOR * self._latency_ms, MAX_MARGIN_FRACTION * timeout_ms)
+        if has_permits and now_ms() + margin_ms > deadline:
+            self.release(count)
+            return False
+        return has_permits
+
+    def adapt(self, load: int, sent_at: float, now: float, timeout_ms: int, has_failed: bool = False) -> None:
+        """Adapt to a request that has just ended, and that had brought the permits in use to `load`."""
+        latency_ms, pause_ms, self._ended_at = now - sent_at, now - max(sent_at, self._ended_at), now
+        self._latency_ms, self._base_latency_ms = latency_ms, min(latency_ms, max(self._base_latency_ms, pause_ms))
+        target_ms = min(max(TARGET_LATENCY_FRACTION * timeout_ms, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
+        if has_failed and latency_ms > target_ms:
+            self._base_latency_ms = 0
+        target_ms = max(target_ms, 2 * self._base_latency_ms)
+        limit = int(load * min(target_ms / max(latency_ms, 1), MAX_GROWTH_FACTOR))
+        if latency_ms <= target_ms or load < LIGHT_LOAD:
+            limit = self.max_limit if load < LIGHT_LOAD else max(limit, self.limit)
+        limit = min(max(limit, self._min_limit), self.max_limit)
+        self._available_count += limit - self.limit
+        self.limit = limit
