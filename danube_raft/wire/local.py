@@ -167,6 +167,12 @@ class Committed(NamedTuple):
     disk_latency_ms: int = 0
 
 
+class Received(NamedTuple):
+    """A quorum has received batch `seq`, but has yet to persist it. This serves only flow control."""
+
+    seq: int
+
+
 class ProposeRejected(NamedTuple):
     """Batch `seq` was rejected. `reason` is no-leader, not-leader, overloaded or transferring.
 
@@ -586,7 +592,7 @@ Message = (
     | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
     | FreeSpace | FileCheck | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
-    | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients | DiskProbe | Faults
+    | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients | DiskProbe | Faults | Received
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

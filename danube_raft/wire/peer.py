@@ -146,7 +146,7 @@ class Heartbeat(NamedTuple):
     `low_space` is then set too, for nodes of 0.3.0.
 
     `low_space_node_ids` lists the running members whose disk is nearly full. `supports_chunks` means that the sender
-    sends and receives large messages in chunks.
+    sends and receives large messages in chunks. `received_index` is the last receipt of a quorum, as in the reply.
     """
 
     round: int
@@ -159,6 +159,7 @@ class Heartbeat(NamedTuple):
     is_memory_full: bool = False
     low_space_node_ids: tuple[int, ...] = ()
     supports_chunks: bool = False
+    received_index: int = 0
 
 
 class HeartbeatReply(NamedTuple):

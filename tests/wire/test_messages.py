@@ -85,6 +85,7 @@ LOCAL_MESSAGES = [
     local.KeyRecipients(("a:1", "b:2")),
     local.DiskProbe(),
     local.Faults(((1, ("mark",)),), True),
+    local.Received(1),
 ]  # fmt: skip
 
 

@@ -12,6 +12,7 @@
   removed the node, and the state machine may forget the node's last seq once it has applied that change.
 - The leader also drops a batch whose seq is lower than the last one from the same kv-server. It could never be
   applied, and its kv-server detects that.
+- While slow disks delay a commit, the kv-server is told what a quorum has received, so that its window can grow.
 
 Batches are held until the end of the event-loop iteration, so that those that arrive together become one write.
 """
@@ -22,11 +23,13 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
+from danube_raft.config import NEVER
 from danube_raft.errors import NoLeader
 from danube_raft.node.consensus.backlog import Backlog
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import ReadId
+from danube_raft.raft.quorum import quorum_value
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.wire import codec, local, peer
 from danube_raft.wire.codec import WireArray
@@ -37,6 +40,8 @@ Origin = tuple[int, int, int]
 """(node ID, boot epoch, batch seq). A `ReadId` has the same layout. Both stay plain tuples, as on the wire."""
 
 MAX_REMEMBERED_WRITES = 8_192
+MIN_SLOW_WRITE_MS = 50
+"""A faster disk commits a batch about as soon as the next heartbeat could report its receipt."""
 
 
 class Forwarding(Collaborator):
@@ -52,6 +57,7 @@ class Forwarding(Collaborator):
         requests = (peer.ForwardBatch, peer.ForwardReadIndex, peer.AskLeader)
         replies = (peer.ForwardRejected, peer.ForwardReadReply, peer.LeaderReply)
         self.member_messages = dict.fromkeys((*requests, *replies), self._on_peer_message)
+        self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
         self._state = state
         self._node_id = state.identity.node_id
         self._own_id_and_epoch = (state.identity.node_id, state.identity.boot_epoch)
@@ -69,6 +75,9 @@ class Forwarding(Collaborator):
         """By node: the last (boot epoch, seq) that this leadership has appended."""
         self._write_ids: OrderedDict[str, None] = OrderedDict()
         """The newest writes that this node has forwarded or appended in this term."""
+        self._received_indexes: dict[int, int] = {}
+        """By node: how far it has received the log of this term."""
+        self._reported_index = 0
 
     def _on_kv_message(self, message: local.Message, now: int) -> None:
         """Process a batch, a read or a membership request from the local kv-server."""
@@ -132,6 +141,33 @@ class Forwarding(Collaborator):
         else:
             return False
         return True
+
+    # ---------------------------------------------------------------- receipts
+
+    def role_changed(self, core: Core, role: local.Role, now: int) -> None:  # noqa: ARG002
+        self._received_indexes.clear()
+        self._reported_index = self._state.heartbeats.received_index = 0
+
+    def run_housekeeping(self, core: Core, now: int) -> None:
+        if core.role == "follower" and self.forwarded_batches.stall_ms(now) >= MIN_SLOW_WRITE_MS:
+            self._record_receipt(core, core.leader_id, core.log.last_index)
+
+    def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:  # noqa: ARG002
+        if reply.received_index and reply.disk_latency_ms >= MIN_SLOW_WRITE_MS:
+            self._record_receipt(core, header.sender, reply.received_index)
+
+    def _record_receipt(self, core: Core, node_id: int, index: int) -> None:
+        """Report this node's newest batch that a quorum has received, once."""
+        configuration, heartbeats = core.configuration, self._state.heartbeats
+        self._received_indexes |= {self._node_id: core.log.last_index, node_id: index}
+        quorum_index = quorum_value(configuration.voters, configuration.outgoing, self._received_indexes)
+        heartbeats.received_index = max(heartbeats.received_index, quorum_index)
+        previous_index = max(core.commit_index, self._reported_index)
+        self._reported_index = max(previous_index, min(heartbeats.received_index, core.log.last_index))
+        if self._reported_index > previous_index:
+            entries = core.log.cached_entries(previous_index + 1, NEVER)[: self._reported_index - previous_index]
+            if origins := [each.origin for each in entries if each.origin[:ORIGIN_SEQ] == self._own_id_and_epoch]:
+                self._kv_outbox.append(local.Received(origins[-1][ORIGIN_SEQ]))
 
     # ---------------------------------------------------------------- core
 

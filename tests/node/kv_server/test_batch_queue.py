@@ -290,6 +290,20 @@ def test_slow_disk_does_not_limit_the_rate_once_the_window_has_grown(size, per_s
     assert sum(now >= 15_000 + delay_ms for now, _ in successes) >= 15 * per_s
 
 
+@pytest.mark.parametrize(
+    ("received_at", "is_measured", "has_grown"), [(100, False, True), (100, True, False), (3_000, False, False)]
+)
+def test_timely_receipt_grows_the_window_until_a_batch_is_applied(received_at, is_measured, has_grown):
+    batches = queue_with_leader()
+    for number in range(20):
+        add_put(batches, number, size=50_000)
+    first, *_, last = batches.tick(0)
+    if is_measured:
+        batches.pop_applied(first.seq, received_at)
+    batches.on_received(last.seq, received_at)
+    assert batches.window.limit_bytes == (900_000 if has_grown else INITIAL_WINDOW_BYTES)
+
+
 def test_lease_renewal_passes_a_backlog():
     batches = queue_with_leader()
     for number in range(3):

@@ -1,4 +1,4 @@
-"""The fields of heartbeats that are not Raft's: disk space, memory capacity and support for chunks."""
+"""The fields of heartbeats that are not Raft's: disk space, memory capacity, receipts and support for chunks."""
 
 from __future__ import annotations
 
@@ -32,6 +32,8 @@ class HeartbeatFields(Piggyback):
         self.memory_capacity_bytes = 0
         self.cluster_memory = UNKNOWN_CLUSTER_MEMORY
         """What this node sends as the leader, or has last received from a leader."""
+        self.received_index = 0
+        """How far a quorum has received the log, likewise."""
         self._leader_low_space = False
         self._low_space_ids: tuple[int, ...] = ()
         """As in the last heartbeat that this node has sent or received."""
@@ -54,11 +56,12 @@ class HeartbeatFields(Piggyback):
             is_memory_full=memory.is_full,
             low_space_node_ids=self._low_space_ids,
             supports_chunks=True,
+            received_index=self.received_index,
         )
 
     def exchange(self, heartbeat: Heartbeat, reply: HeartbeatReply) -> HeartbeatReply:
         self._leader_low_space = heartbeat.low_space and not heartbeat.is_memory_full
-        self._low_space_ids = heartbeat.low_space_node_ids
+        self._low_space_ids, self.received_index = heartbeat.low_space_node_ids, heartbeat.received_index
         memory = (heartbeat.memory_capacity_bytes, heartbeat.memory_node_id, heartbeat.is_memory_full)
         if memory != self.cluster_memory:
             self.cluster_memory = ClusterMemory(*memory)

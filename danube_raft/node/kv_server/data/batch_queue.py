@@ -324,6 +324,12 @@ class BatchQueue:
             self._awaited_seq = max(self._in_flight, default=0)
         self._has_leader = has_leader
 
+    def on_received(self, seq: int, now: int) -> None:
+        """Handle `local.Received`. The links have carried the batch's load since the oldest batch was proposed."""
+        if (batch := self._in_flight.get(seq)) and batch.timeout_ms <= MAX_REQUEST_DURATION_MS:
+            since = next(iter(self._in_flight.values())).proposed_at
+            self.window.adapt(batch.load_bytes, since, now, batch.timeout_ms, is_applied=False)
+
     def on_rejected(self, seq: int, by_other_node: bool, now: int) -> None:
         """Handle a rejected proposal. Another node's rejection proves no loss if the network repeats messages."""
         if seq in self._in_flight:
@@ -347,7 +353,7 @@ class BatchQueue:
         self._release_batch(batch)
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
         if has_deadline and batch.number != RENEWALS_NUMBER:
-            self.window.adapt(batch.load_bytes, now - batch.proposed_at, batch.timeout_ms)
+            self.window.adapt(batch.load_bytes, batch.proposed_at, now, batch.timeout_ms)
         return batch
 
     def requeue_unapplied(self, batch: Batch) -> None:

@@ -10,6 +10,8 @@ amount by Little's law, whether the bottleneck is a link, a disk or a CPU:
     bytes in flight when it was proposed × target latency / its latency
 
 A light load measures too little, so only a batch that has missed its target shrinks the window.
+
+On slow disks, the first measurement takes a whole fsync. Until then, the window grows by what a quorum has *received*.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ class ProposalWindow:
         """As in the last `local.Committed`."""
         self.peak_latency_ms = 0
         """The highest recent latency. It fades with each batch."""
+        self._measured_at = 0
 
     def has_space(self, remaining_ms: int) -> bool:
         """Whether a batch with this much time left may be proposed: the bytes before it must complete well within it.
@@ -51,13 +54,17 @@ class ProposalWindow:
         timely_bytes = self._bytes_per_ms * remaining_ms * REMAINING_TIME_FRACTION
         return self.used_bytes < max(LIGHT_LOAD_BYTES, min(self.limit_bytes, timely_bytes))
 
-    def adapt(self, load_bytes: int, latency_ms: int, timeout_ms: int) -> None:
-        """Adapt to a batch that was applied `latency_ms` after it had brought the window to `load_bytes`."""
+    def adapt(self, load_bytes: int, since: int, now: int, timeout_ms: int, *, is_applied: bool = True) -> None:
+        """Adapt to `load_bytes` that were applied, or only received, between these times."""
         if load_bytes < LIGHT_LOAD_BYTES:
             return
-        self.peak_latency_ms = max(latency_ms, self.peak_latency_ms * 15 // 16)
+        latency_ms = now - since
         target_ms = min(max(timeout_ms // 3, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
         target_ms += min(2 * self.disk_latency_ms, timeout_ms * 2 // 5)
+        if is_applied:
+            self._measured_at, self.peak_latency_ms = now, max(latency_ms, self.peak_latency_ms * 15 // 16)
+        elif self._measured_at > since or latency_ms > target_ms:
+            return
         capacity_bytes = load_bytes * target_ms // max(latency_ms, 1)
         if latency_ms <= target_ms:
             self.limit_bytes = max(self.limit_bytes, min(capacity_bytes, MAX_GROWTH_FACTOR * load_bytes))

@@ -38,7 +38,7 @@ from danube_raft.wire.declarations import Operation
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.lease_operations import LeaseListOp, LeaseListResult, LeaseRow
 from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE_ID, MAX_INTEGER
-from danube_raft.wire.local import ProposeRejected
+from danube_raft.wire.local import ProposeRejected, Received
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.transactions import TXN, TxnOp
 
@@ -77,7 +77,7 @@ class WriteService(Service):
     stage = Stage.FLUSH
 
     def __init__(self, replica: Replica, access: Access, read_queue: ReadQueue) -> None:
-        self.messages = {ProposeRejected: self._on_proposal_rejected}
+        self.messages = {ProposeRejected: self._on_proposal_rejected, Received: self._on_received}
         self.batches = BatchQueue(replica.config, replica.slow_log, replica.reject)
         self._replica = replica
         self._access = access
@@ -178,6 +178,10 @@ class WriteService(Service):
         if self._replica.condition.has(LOST_FILE):
             self.batches.expire_all(now)
             self.wake()
+
+    def _on_received(self, message: Received, now: int) -> None:
+        self.batches.on_received(message.seq, now)
+        self.wake()
 
     def _on_proposal_rejected(self, message: ProposeRejected, now: int) -> None:
         self.batches.on_rejected(message.seq, message.by_other_node, now)
