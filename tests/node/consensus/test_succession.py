@@ -19,6 +19,12 @@ def test_leader_behind_slow_link_transfers_and_logs_the_cause(caplog, release):
     assert "handed over leadership because it was slow: its network delays or loses packets" in caplog.text
 
 
+def test_leader_transfers_over_its_faster_link():
+    peers = lead({1: 700, 3: 300})
+    assert peers.run(3_000)
+    assert peers.node.handler._state.core.leadership.transfer_target == 3
+
+
 @pytest.mark.parametrize("pause_ms", [400, 1_050])
 def test_leader_transfers_after_repeated_pauses_but_not_after_one(pause_ms):
     peers, transfers = lead(), []
@@ -93,6 +99,19 @@ def test_short_stalls_of_all_links_add_up_only_if_frequent(healthy_ms, is_transf
         peers.round_trip_ms = {1: 0, 3: 0}
         transfers.append(peers.run(healthy_ms))
     assert any(transfers) == is_transferred
+
+
+@pytest.mark.parametrize(
+    ("late_ids", "count", "is_transferred"), [((1, 3), 6, True), ((1, 3), 1, False), ((3,), 20, False)]
+)
+def test_retransmissions_that_pings_miss_count_if_they_delay_a_quorum(late_ids, count, is_transferred):
+    peers, transfers = lead(), []
+    for _ in range(count):
+        sent_at = peers.node.handler._state.core.cluster_time(peers.node.now) - 200
+        for node_id in late_ids:
+            peers.node.receive_from_peer(node_id, peer.HeartbeatReply(0, 0, 0, True, time_ms=sent_at))
+        transfers.append(peers.run(400))
+    assert any([*transfers, peers.run(2_000)]) == is_transferred
 
 
 def test_distant_leader_stays_among_nodes_that_send_no_reports():

@@ -35,6 +35,8 @@ from danube_raft.wire import local, peer
 CONFIRMATION_ROUNDS = 20
 MAX_ROUNDS_PER_REPLY = 3
 QUORUM_SPEED_UP = 3
+LATE_HEARTBEAT_ROUNDS = 4
+"""A late heartbeat counts for this long after it was sent, which is too short to confirm a single stall."""
 MEMORY_MS = 10_000
 """Outages within this time add up, so that a flapping link counts too. A leader that serves this long has helped."""
 MIN_BACKOFF_MS = 2_000
@@ -172,6 +174,11 @@ class Succession(Collaborator):
                 # Only the other end notices if its large packets are lost.
                 inbound_ms = dict(zip(reply.voter_ids, reply.best_ms, strict=False)).get(self._node_id, 0)
                 states[node_id], link_ms[node_id] = reply, max(link_ms[node_id], inbound_ms)
+        # A ping may see only the end of a retransmission. Late heartbeats count too, as far as they delay a quorum.
+        since = now - LATE_HEARTBEAT_ROUNDS * self._pinger.urgent_interval_ms
+        late_ms = {each: max(link_ms[each], self._state.pings[each].late_heartbeat_ms(since)) for each in link_ms}
+        quorum_ms = commit_latency_ms(configuration, late_ms, {})
+        link_ms = {each: max(link_ms[each], min(late_ms[each], quorum_ms)) for each in link_ms}
         margin_ms = MIN_GAIN_MS
         if core.term == self._operator_chosen_term:
             if now - leadership.elected_at > config.election_max_ms:
@@ -215,7 +222,7 @@ class Succession(Collaborator):
         else:
             cause = peer.SLOW_CPU if running_ms < self._confirmation_ms else peer.SLOW_NETWORK
         successor_ids = successor_ids or ranking.better_ids * (not core.membership.is_changing)
-        successor_ids.sort(key=lambda voter: (ranking.count_served_voters(voter), match_indexes[voter]), reverse=True)
+        successor_ids.sort(key=lambda each: (-ranking.count_served_voters(each), -match_indexes[each], link_ms[each]))
         for successor_id in successor_ids:
             if core.transfer_leadership(successor_id, now, cause) is None:
                 self._log_transfer(ranking, successor_id, cause)

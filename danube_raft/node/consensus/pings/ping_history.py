@@ -41,6 +41,8 @@ class PingHistory:
         self.replied_at = self.disconnected_at = -NEVER
         self.response_ms: deque[int] = deque(maxlen=MAX_REPLIES)
         """Newest first."""
+        self._stall_started_at = self._stall_ended_at = -NEVER
+        """The round trip of the first heartbeat that the last stall of the link has delayed."""
         self._pending_pings: deque[int] = deque()
         self._pending_padded_pings: deque[int] = deque()
         self._verified_at = -NEVER
@@ -73,6 +75,14 @@ class PingHistory:
             self.response_ms.appendleft(now - due_at)
         if self.reply is None or reply.time_ms >= self.reply.time_ms:
             self.reply, self.replied_at = reply, now
+
+    def record_late_heartbeat(self, sent_at: int, now: int) -> None:
+        if sent_at >= self._stall_ended_at:
+            self._stall_started_at, self._stall_ended_at = sent_at, now
+
+    def late_heartbeat_ms(self, since: int) -> int:
+        """The duration of the last stall, or 0 if it started before this time."""
+        return self._stall_ended_at - self._stall_started_at if self._stall_started_at > since else 0
 
     def times(self, now: int) -> LinkTimes:
         """A peer that persists no entries counts as unreachable."""
