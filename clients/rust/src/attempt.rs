@@ -1,4 +1,4 @@
-//! One transmission of a request or of a probe.
+//! One transmission of a request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,8 @@ pub(crate) struct Attempt {
     pub connect_deadline: Instant,
     /// How long the attempt may wait in the send queue of an established connection.
     pub send_deadline: Instant,
+    /// The attempt needs a connection that was opened, or has received something, since this time.
+    pub alive_since: Option<Instant>,
 }
 
 pub(crate) fn milliseconds(duration: Duration) -> u64 {

@@ -21,6 +21,8 @@ pub(crate) struct CheckState {
 #[derive(Debug)]
 pub(crate) struct Schedule {
     pub last_check_at: Instant,
+    /// When the node was up to date, according to its last heartbeat.
+    pub heartbeat_at: Option<Instant>,
     pub hedge_delay: Duration,
 }
 

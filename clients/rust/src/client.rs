@@ -14,10 +14,9 @@ use crate::dispatcher::Dispatcher;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
 use crate::key::{KeySource, Keyring, Secret};
-use crate::probing::empty_range_arguments;
 use crate::record::{BinaryKeys, LeaseInfo, Listing, PutResult, Record, SwapResult};
 use crate::transaction::{Condition, Outcome, Output, Step, Transaction};
-use crate::wire::{nil_or, unexpected_response, Arguments};
+use crate::wire::{empty_range_arguments, nil_or, unexpected_response, Arguments};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const SESSION_CONSISTENCY: &str = "session";

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::select_ok;
@@ -23,6 +23,7 @@ use crate::io_thread::IoThread;
 use crate::key::Keyring;
 use crate::mutex::lock_mutex;
 use crate::pacing::jitter;
+use crate::tcp_state::{read_tcp_state, TcpState};
 use crate::wire::zmtp::{perform_handshake, Failure, Reader, Writer};
 use crate::wire::{Response, MAX_FRAME_BYTES, MAX_FRAME_REQUESTS};
 
@@ -127,18 +128,22 @@ impl HandshakeTimeout {
     }
 }
 
-/// A handle to a connection's send queue.
+/// A handle to a connection's send queue. The connection closes when its last handle is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     queue: UnboundedSender<Message>,
     opened_at: Instant,
-    progress: Arc<ConnectProgress>,
+    progress: Arc<Progress>,
 }
 
 #[derive(Debug, Default)]
-struct ConnectProgress {
+struct Progress {
     has_resolved: AtomicBool,
-    has_connected: AtomicBool,
+    /// The socket's file descriptor, once the handshake has completed.
+    descriptor: OnceLock<i32>,
+    received_at: Mutex<Option<Instant>>,
+    /// Each watch on the connection holds a clone.
+    watch_slot: Arc<()>,
 }
 
 impl Connection {
@@ -174,7 +179,7 @@ impl Connection {
     }
 
     pub fn is_connected(&self) -> bool {
-        self.progress.has_connected.load(Ordering::Relaxed) && !self.is_closed()
+        self.progress.descriptor.get().is_some() && !self.is_closed()
     }
 
     /// Whether the connection is still waiting for a slow DNS lookup.
@@ -183,9 +188,24 @@ impl Connection {
         is_resolving && self.opened_at.elapsed() >= SLOW_LOOKUP_DURATION
     }
 
-    /// The number of handles. The client and each watch hold one while they use the connection, a request only briefly.
-    pub fn handle_count(&self) -> usize {
-        self.queue.strong_count()
+    /// When the connection last received a frame, or else when it was opened.
+    pub fn alive_at(&self) -> Instant {
+        lock_mutex(&self.progress.received_at).unwrap_or(self.opened_at)
+    }
+
+    /// Only the I/O thread may call this, because the connection's task could otherwise close the descriptor.
+    pub fn tcp_state(&self) -> TcpState {
+        let descriptor = self.progress.descriptor.get().filter(|_| !self.is_closed());
+        descriptor.copied().and_then(read_tcp_state).unwrap_or_default()
+    }
+
+    /// Counts a watch until the returned guard is dropped.
+    pub fn count_watch(&self) -> Arc<()> {
+        self.progress.watch_slot.clone()
+    }
+
+    pub fn watch_count(&self) -> usize {
+        Arc::strong_count(&self.progress.watch_slot) - 1
     }
 }
 
@@ -195,19 +215,19 @@ async fn run_connection(
     handshake_timeout: HandshakeTimeout,
     batching: &Batching,
     mut messages: UnboundedReceiver<Message>,
-    progress: &ConnectProgress,
+    progress: &Progress,
 ) {
     let pending_requests = PendingRequests::default();
     // The first message of the next frame.
     let mut deferred_message = None;
     let failure = match connect(&endpoint, &keyring, &handshake_timeout, progress).await {
         Ok((writer, reader)) => {
-            progress.has_connected.store(true, Ordering::Relaxed);
+            progress.descriptor.get_or_init(|| writer.descriptor());
             tokio::select! {
                 failure = send_all(writer, batching, &mut messages, &mut deferred_message, &pending_requests) => {
                     failure
                 }
-                failure = receive_all(reader, &pending_requests) => failure,
+                failure = receive_all(reader, &pending_requests, progress) => failure,
             }
         }
         Err(failure) => failure,
@@ -233,7 +253,7 @@ async fn connect(
     endpoint: &Arc<str>,
     keyring: &Keyring,
     handshake_timeout: &HandshakeTimeout,
-    progress: &ConnectProgress,
+    progress: &Progress,
 ) -> Result<(Writer, Reader), Failure> {
     let addresses = lookup_host(&**endpoint).await.map_err(|error| {
         let host = endpoint.rsplit_once(':').map_or("", |(host, _)| host);
@@ -378,13 +398,14 @@ async fn send_all(
     }
 }
 
-async fn receive_all(mut reader: Reader, pending_requests: &PendingRequests) -> Failure {
+async fn receive_all(mut reader: Reader, pending_requests: &PendingRequests, progress: &Progress) -> Failure {
     let mut bytes_since_yield = 0;
     loop {
         let frame = match reader.receive().await {
             Ok(frame) => frame,
             Err(failure) => return failure,
         };
+        *lock_mutex(&progress.received_at) = Some(Instant::now());
         let mut undecoded_bytes = &*frame;
         while !undecoded_bytes.is_empty() {
             match Response::decode(&mut undecoded_bytes) {

@@ -23,16 +23,15 @@ use crate::inbox::Inbox;
 use crate::io_thread::{receive_until, IoThread};
 use crate::key::Keyring;
 use crate::mutex::lock_mutex;
-use crate::probing::{empty_range_arguments, PROBE_CONNECTION_PREFIX};
 use crate::session::{InFlightWrite, Session};
 use crate::state;
+use crate::window::{Permit, Window};
 use crate::wire::zmtp::Failure;
-use crate::wire::{payload_bytes, Arguments};
-use crate::write_order::{QueuePosition, WriteOrder, MAX_LIGHT_WRITE_BYTES};
+use crate::wire::{empty_range_arguments, payload_bytes, Arguments};
+use crate::write_order::{QueuePosition, WriteOrder};
 
-/// The total weight of the writes in flight. A node appends the writes that arrive together as one entry, so a wide
-/// window saves CPU time.
-const MAX_IN_FLIGHT_WRITE_WEIGHT: usize = 1_024;
+/// A write is large if its key and values together exceed this size.
+const MAX_LIGHT_WRITE_BYTES: usize = 1_024;
 /// The weight of a write that is large or may touch many keys. With more than 256 such writes in flight, attempts would
 /// time out while they wait in the node.
 const HEAVY_WRITE_WEIGHT: u32 = 4;
@@ -41,7 +40,6 @@ const MAX_IN_FLIGHT_LOCKS: usize = 16_384;
 /// Lease renewals have their own limit so that they do not wait behind a backlog of reads. Confirmations have the
 /// same limit again, because they are needed while the renewals are stalled.
 const MAX_IN_FLIGHT_RENEWALS: usize = 1_024;
-const MAX_IN_FLIGHT_OTHER_REQUESTS: usize = 1_024;
 /// The maximum number of watches per connection. A node accepts up to 1,000.
 const MAX_WATCHES_PER_CONNECTION: usize = 500;
 /// The maximum timeout, 24 days. Much longer deadlines could overflow the clock.
@@ -50,6 +48,23 @@ const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 24 * 60 * 60);
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before retrying a request that a node of another cluster rejected.
 const CLUSTER_MISMATCH_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A request's share of an adaptive window or of a fixed limit, and the serial of a write.
+type Permits<'a> = (
+    Option<Permit<'a>>,
+    Option<SemaphorePermit<'a>>,
+    Option<InFlightWrite<'a>>,
+);
+
+type ConnectionPool = HashMap<Arc<str>, Vec<(Lane, Connection)>>;
+
+/// The traffic of a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lane {
+    Main,
+    /// Renewals and confirmations, while they would wait behind a backlog. A node reads its connections in turn.
+    Leases,
+}
 
 /// The connections, the session and the settings of a client.
 pub(crate) struct Dispatcher {
@@ -61,16 +76,16 @@ pub(crate) struct Dispatcher {
     pub consistency: &'static str,
     keyring: Arc<Keyring>,
     batching: Arc<Batching>,
-    connections: Mutex<HashMap<Arc<str>, Vec<Connection>>>,
+    connections: Mutex<ConnectionPool>,
     handshake_timeouts: Mutex<HashMap<Arc<str>, HandshakeTimeout>>,
     /// Held during cluster discovery. Contains the time and the result of the last attempt.
     last_discovery: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
     write_order: WriteOrder,
-    write_permits: Semaphore,
+    write_window: Window,
+    read_window: Window,
     lock_permits: Semaphore,
     lease_renewal_permits: Semaphore,
     lease_confirmation_permits: Semaphore,
-    other_request_permits: Semaphore,
 }
 
 impl fmt::Debug for Dispatcher {
@@ -82,12 +97,13 @@ impl fmt::Debug for Dispatcher {
 
 impl Dispatcher {
     pub fn new(endpoints: Endpoints, keyring: Keyring, timeout: Duration, consistency: &'static str) -> Dispatcher {
+        let timeout = timeout.min(MAX_REQUEST_TIMEOUT);
         Dispatcher {
             io_thread: IoThread::default(),
             session: Session::new(),
             endpoints,
             watch_checks: WatchChecks::default(),
-            timeout: timeout.min(MAX_REQUEST_TIMEOUT),
+            timeout,
             consistency,
             keyring: Arc::new(keyring),
             batching: Arc::default(),
@@ -95,11 +111,11 @@ impl Dispatcher {
             handshake_timeouts: Mutex::default(),
             last_discovery: tokio::sync::Mutex::default(),
             write_order: WriteOrder::default(),
-            write_permits: Semaphore::new(MAX_IN_FLIGHT_WRITE_WEIGHT),
+            write_window: Window::new(timeout),
+            read_window: Window::new(timeout),
             lock_permits: Semaphore::new(MAX_IN_FLIGHT_LOCKS),
             lease_renewal_permits: Semaphore::new(MAX_IN_FLIGHT_RENEWALS),
             lease_confirmation_permits: Semaphore::new(MAX_IN_FLIGHT_RENEWALS),
-            other_request_permits: Semaphore::new(MAX_IN_FLIGHT_OTHER_REQUESTS),
         }
     }
 
@@ -117,38 +133,62 @@ impl Dispatcher {
 
     /// Returns a connection to the endpoint with capacity for another watch, opening one if necessary.
     pub fn connection(&self, endpoint: &Arc<str>) -> Connection {
+        self.select_connection(endpoint, Lane::Main)
+    }
+
+    fn select_connection(&self, endpoint: &Arc<str>, lane: Lane) -> Connection {
         let mut pool = lock_mutex(&self.connections);
         pool.retain(|_, connections| {
-            connections.retain(|connection| !connection.is_closed());
+            connections.retain(|(_, connection)| !connection.is_closed());
             !connections.is_empty()
         });
         let connections = pool.entry(endpoint.clone()).or_default();
-        if let Some(connection) = connections
+        if let Some((_, connection)) = connections
             .iter()
-            .find(|connection| connection.handle_count() <= MAX_WATCHES_PER_CONNECTION)
+            .find(|(other, connection)| *other == lane && connection.watch_count() < MAX_WATCHES_PER_CONNECTION)
         {
             return connection.clone();
         }
-        let address: Arc<str> = endpoint.trim_start_matches(PROBE_CONNECTION_PREFIX).into();
         let handshake_timeout = lock_mutex(&self.handshake_timeouts)
-            .entry(address.clone())
+            .entry(endpoint.clone())
             .or_default()
             .with_slack(self.endpoints.slack());
         let connection = Connection::open(
-            address,
+            endpoint.clone(),
             self.keyring.clone(),
             handshake_timeout,
             self.batching.clone(),
             self.io_thread.clone(),
         );
-        connections.push(connection.clone());
+        connections.push((lane, connection.clone()));
         connection
+    }
+
+    /// Stops using the connections to an endpoint that may be dead. They stay open for their requests and watches.
+    pub fn retire_connections(&self, endpoint: &str, endpoint_index: usize, alive_since: Instant) {
+        if let Some(connections) = lock_mutex(&self.connections).get_mut(endpoint) {
+            connections.retain(|(lane, connection)| {
+                let is_alive = connection.alive_at() >= alive_since;
+                if !is_alive && *lane == Lane::Main {
+                    self.write_order.reset_endpoint(endpoint_index);
+                }
+                is_alive
+            });
+        }
+    }
+
+    fn select_lane(&self, request: &Request) -> Lane {
+        if request.is_for_lease() && (self.write_window.has_backlog() || self.read_window.has_backlog()) {
+            Lane::Leases
+        } else {
+            Lane::Main
+        }
     }
 
     fn is_connected(&self, endpoint: &str) -> bool {
         let pool = lock_mutex(&self.connections);
         pool.get(endpoint)
-            .is_some_and(|connections| connections.iter().any(Connection::is_connected))
+            .is_some_and(|connections| connections.iter().any(|(_, connection)| connection.is_connected()))
     }
 
     /// Adds the pending DNS lookups to the error of a request that found no connection.
@@ -157,7 +197,8 @@ impl Dispatcher {
             return error;
         };
         let (mut names, pool) = (self.endpoints.names(), lock_mutex(&self.connections));
-        names.retain(|name| pool.get(name).into_iter().flatten().any(Connection::is_delayed_by_dns));
+        let is_delayed = |(_, connection): &(Lane, Connection)| connection.is_delayed_by_dns();
+        names.retain(|name| pool.get(name).into_iter().flatten().any(is_delayed));
         if names.is_empty() {
             return error;
         }
@@ -191,7 +232,8 @@ impl Dispatcher {
         if self.endpoints.is_revision_old(started_at) && request.is_write() && self.endpoints.is_cluster_known() {
             Box::pin(self.refresh_revision(preparation_deadline())).await;
         }
-        if self.endpoints.is_cluster_known() && self.endpoints.should_discover_members(started_at) {
+        let may_wait = self.select_lane(&request) == Lane::Main;
+        if may_wait && self.endpoints.is_cluster_known() && self.endpoints.should_discover_members(started_at) {
             // Refresh the members first, because the current node may be partitioned from the others.
             Box::pin(self.discover_members(time_left(preparation_deadline()))).await;
         }
@@ -325,20 +367,22 @@ impl Dispatcher {
     }
 
     /// Waits until the request is within the client's concurrency limits, and assigns the serial of a write.
-    async fn acquire_permits(&self, request: &Request) -> (SemaphorePermit<'_>, Option<InFlightWrite<'_>>) {
-        let permits = match request.op {
-            _ if request.is_write() => self.write_permits.acquire_many(write_weight(request)),
-            "lock" => self.lock_permits.acquire_many(1),
-            "lease_keep_alive" => self.lease_renewal_permits.acquire_many(1),
-            "lease_confirm" => self.lease_confirmation_permits.acquire_many(1),
-            _ => self.other_request_permits.acquire_many(1),
+    async fn acquire_permits(&self, request: &Request) -> Permits<'_> {
+        let semaphore = match request.op {
+            "lock" => &self.lock_permits,
+            "lease_keep_alive" => &self.lease_renewal_permits,
+            "lease_confirm" => &self.lease_confirmation_permits,
+            _ if request.is_write() => {
+                let size_bytes = payload_bytes(&request.arguments);
+                let permit = self
+                    .write_window
+                    .acquire(write_weight(request.op, size_bytes), size_bytes)
+                    .await;
+                return (Some(permit), None, Some(self.session.start_write().await));
+            }
+            _ => return (Some(self.read_window.acquire(1, 0).await), None, None),
         };
-        let permits = permits.await.expect("the semaphores are never closed");
-        if request.is_write() {
-            (permits, Some(self.session.start_write().await))
-        } else {
-            (permits, None)
-        }
+        (None, semaphore.acquire().await.ok(), None)
     }
 
     /// Runs a request against these endpoints. If the future is dropped, attempts already sent may still take effect.
@@ -350,28 +394,42 @@ impl Dispatcher {
         queue_position: Option<QueuePosition<'_>>,
     ) -> Result<Reply> {
         let (started_at, start_uptime) = (Instant::now(), state::uptime());
+        let deadline = started_at + request.timeout;
         let admission = async {
             match &queue_position {
                 Some(position) => position.admit(self.acquire_permits(request), endpoints).await,
                 None => self.acquire_permits(request).await,
             }
         };
-        let Ok((_permits, write)) = timeout_at(started_at + request.timeout, admission).await else {
+        let permits = timeout_at(deadline, admission).await.ok();
+        let is_in_time = |(permit, ..): &Permits| !permit.as_ref().is_some_and(|permit| permit.is_too_late(deadline));
+        let Some((permit, _fixed_permit, write)) = permits.filter(is_in_time) else {
             let message = "the request was not sent: this client has too many requests in flight".to_owned();
             return Err(Error::Rejected(Reason::Overloaded, message));
         };
         let mut call = Call::new(&self.session, endpoints, request, write, connect_timeout, started_at);
         call.queue_position = queue_position;
+        let admitted_at = Instant::now();
+        let result = self.drive_call(&mut call, request, started_at, start_uptime).await;
+        permit.inspect(|permit| permit.record_latency(admitted_at.elapsed()));
+        result
+    }
+
+    /// Performs the I/O of a call until it has an outcome.
+    async fn drive_call(
+        &self,
+        call: &mut Call<'_>,
+        request: &Request,
+        started_at: Instant,
+        start_uptime: Duration,
+    ) -> Result<Reply> {
         let mut inbox = Inbox::new();
         let mut queued_attempt: Option<QueuedAttempt> = None;
         let mut queued_hedges: Vec<QueuedAttempt> = Vec::new();
-        let mut queued_probes: Vec<QueuedAttempt> = Vec::new();
+        // The connection of the current attempt, and all others that may deliver a late response.
+        let (mut connection, mut other_connections) = (None::<Connection>, Vec::new());
         loop {
             let now = Instant::now();
-            if let Some(probes) = call.next_probes(now) {
-                queued_probes.clear();
-                queued_probes.extend(probes.into_iter().map(|probe| self.enqueue_attempt(probe, &inbox)));
-            }
             call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - started_at));
             // The call times out only here, after everything that has arrived was processed below.
             if queued_attempt.is_none() {
@@ -380,27 +438,29 @@ impl Dispatcher {
                         call.on_hedge_withdrawn(hedge.id);
                     }
                 }
-                queued_attempt = call
-                    .next_attempt(now)?
-                    .map(|attempt| self.enqueue_attempt(attempt, &inbox));
+                if let Some(connection) = connection.as_ref().filter(|_| call.is_late(now)) {
+                    call.tcp_state = connection.tcp_state();
+                }
+                if let Some(attempt) = call.next_attempt(now)? {
+                    if let Some(alive_since) = attempt.alive_since {
+                        self.retire_connections(&attempt.endpoint, call.endpoint_index, alive_since);
+                    }
+                    let next_connection = self.select_connection(&attempt.endpoint, self.select_lane(request));
+                    queued_attempt = Some(enqueue_attempt(attempt, &next_connection, &inbox));
+                    other_connections.retain(Connection::is_connected);
+                    other_connections.extend(connection.replace(next_connection));
+                }
             }
             if let Some(hedge) = call.next_hedge(now)? {
-                queued_hedges.push(self.enqueue_attempt(hedge, &inbox));
+                let hedge_connection = self.select_connection(&hedge.endpoint, self.select_lane(request));
+                queued_hedges.push(enqueue_attempt(hedge, &hedge_connection, &inbox));
+                other_connections.push(hedge_connection);
             }
             loop {
                 let wake_at = queued_attempt
                     .as_ref()
                     .map_or(call.wait_until, |queued_attempt| queued_attempt.next_check_at);
-                let wake_at = [call.hedge_at, call.probe_at]
-                    .into_iter()
-                    .flatten()
-                    .fold(wake_at, Instant::min);
-                // The notification of a send does not wake the request, which must start probing in time.
-                let wake_at = if queued_attempt.is_some() {
-                    wake_at.min(call.next_recheck_at(now))
-                } else {
-                    wake_at
-                };
+                let wake_at = call.hedge_at.map_or(wake_at, |hedge_at| hedge_at.min(wake_at));
                 let next_notification = async {
                     tokio::select! {
                         biased;
@@ -450,30 +510,30 @@ impl Dispatcher {
             }
         }
     }
+}
 
-    /// Puts an attempt into the send queue of its endpoint. The connection reports on it to `inbox`.
-    fn enqueue_attempt(&self, attempt: Attempt, inbox: &Inbox<Notification>) -> QueuedAttempt {
-        let (id, send_token) = (attempt.id, SendToken::default());
-        let message = Message {
-            id,
-            body: attempt.body,
-            expected_responses: ExpectedResponses::One,
-            send_token: send_token.clone(),
-            notifier: inbox.sender(),
-        };
-        if !self.connection(&attempt.endpoint).send(message) {
-            inbox
-                .sender()
-                .send(Notification::Lost(id, Failure::Lost(String::new())));
-        }
-        QueuedAttempt {
-            id,
-            endpoint: attempt.endpoint,
-            next_check_at: attempt.connect_deadline.min(attempt.send_deadline),
-            connect_deadline: attempt.connect_deadline,
-            send_deadline: attempt.send_deadline,
-            send_token,
-        }
+/// Puts an attempt into the send queue of a connection, which reports on it to `inbox`.
+fn enqueue_attempt(attempt: Attempt, connection: &Connection, inbox: &Inbox<Notification>) -> QueuedAttempt {
+    let (id, send_token) = (attempt.id, SendToken::default());
+    let message = Message {
+        id,
+        body: attempt.body,
+        expected_responses: ExpectedResponses::One,
+        send_token: send_token.clone(),
+        notifier: inbox.sender(),
+    };
+    if !connection.send(message) {
+        inbox
+            .sender()
+            .send(Notification::Lost(id, Failure::Lost(String::new())));
+    }
+    QueuedAttempt {
+        id,
+        endpoint: attempt.endpoint,
+        next_check_at: attempt.connect_deadline.min(attempt.send_deadline),
+        connect_deadline: attempt.connect_deadline,
+        send_deadline: attempt.send_deadline,
+        send_token,
     }
 }
 
@@ -494,13 +554,13 @@ impl Drop for QueuedAttempt {
     }
 }
 
-/// The share of `MAX_IN_FLIGHT_WRITE_WEIGHT` that a write takes.
-fn write_weight(write: &Request) -> u32 {
+/// The number of permits that a write takes.
+fn write_weight(op: &str, size_bytes: usize) -> u32 {
     let has_one_key = matches!(
-        write.op,
+        op,
         "put" | "put_with_ttl" | "delete" | "compare_and_swap" | "allocate_id"
     );
-    if has_one_key && payload_bytes(&write.arguments) <= MAX_LIGHT_WRITE_BYTES {
+    if has_one_key && size_bytes <= MAX_LIGHT_WRITE_BYTES {
         1
     } else {
         HEAVY_WRITE_WEIGHT
@@ -682,9 +742,8 @@ mod tests {
             .collect();
         assert!(writes.iter_mut().all(|write| write.now_or_never().is_none()));
         drop(writes);
-        assert_eq!(
-            dispatcher.write_permits.available_permits(),
-            MAX_IN_FLIGHT_WRITE_WEIGHT,
+        assert!(
+            !dispatcher.write_window.has_backlog(),
             "cancelled writes free the window"
         );
         dispatcher.session.low_water() - 1
@@ -891,12 +950,56 @@ mod tests {
         assert_eq!(error.reason(), Some(Reason::Overloaded), "{error}");
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn renewal_uses_a_second_connection_only_behind_a_backlog() {
+        let _clock_guard = hold_clock();
+        for (weight, size_bytes, has_backlog) in [(16, 64 << 10, false), (17, 0, true), (1, 65 << 10, true)] {
+            let (listener, endpoint) = listen().await;
+            let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+            dispatcher.connection(&endpoint.into());
+            let mut links = vec![accept(&listener).await];
+            let _writes = dispatcher.write_window.acquire(weight, size_bytes).await;
+            let node = async {
+                if has_backlog {
+                    links.push(accept(&listener).await);
+                }
+                let (writer, reader) = links.last_mut().unwrap();
+                let id = receive_requests(reader).await[0].1;
+                writer.send(&encode_response(id)).await.unwrap();
+            };
+            let renewal = dispatcher.execute(dispatcher.request("lease_keep_alive", Vec::new()));
+            tokio::join!(renewal, node).0.unwrap();
+        }
+    }
+
+    /// The node acknowledges the requests but never responds, like a proxy that has lost its other connection.
+    #[tokio::test(start_paused = true)]
+    async fn renewal_moves_to_a_new_connection_and_accepts_a_late_response() {
+        let _clock_guard = hold_clock();
+        let (listener, endpoint) = listen().await;
+        let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+        let node = async {
+            let (mut writer, mut reader) = accept(&listener).await;
+            let id = receive_requests(&mut reader).await[0].1;
+            advance(Duration::from_millis(1_010)).await;
+            receive_requests(&mut reader).await;
+            advance(Duration::from_millis(1_510)).await;
+            let mut new_link = accept(&listener).await;
+            receive_requests(&mut new_link.1).await;
+            writer.send(&encode_response(id)).await.unwrap();
+            (writer, new_link)
+        };
+        let renewal = dispatcher.execute(dispatcher.request("lease_keep_alive", Vec::new()));
+        tokio::join!(renewal, node).0.unwrap();
+    }
+
     #[tokio::test]
     async fn lease_renewal_does_not_wait_behind_reads() {
         let dispatcher = dispatcher(&["a:1"], WAIT_LIMIT);
-        dispatcher
-            .other_request_permits
-            .forget_permits(MAX_IN_FLIGHT_OTHER_REQUESTS);
+        let _reads = dispatcher
+            .read_window
+            .acquire(crate::window::MAX_WINDOW_PERMITS, 0)
+            .await;
         let is_admitted = |op| {
             dispatcher
                 .acquire_permits(&dispatcher.request(op, Vec::new()))

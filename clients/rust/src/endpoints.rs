@@ -19,9 +19,9 @@ use crate::error::{Error, Reason, Result};
 use crate::hedging::{Hedging, LatencyClass};
 use crate::mutex::lock_mutex;
 use crate::pacing::Pacing;
-use crate::probing::Verdicts;
 use crate::retry_budget::RetryBudget;
 use crate::session::Session;
+use crate::silence::Silence;
 
 /// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
 const PROBE_BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -32,6 +32,8 @@ const FIRST_DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 const MEMBER_DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 /// While the preferred node is known to be up to date, that interval grows by this multiple of the slack.
 const DISCOVERY_SLACK_FACTOR: u32 = 25;
+/// While that node sends heartbeats, the interval grows by this much more.
+const DISCOVERY_HEARTBEAT_EXTENSION: Duration = Duration::from_secs(20);
 /// A write first reads the current revision if no quorum has confirmed the client's revision for this long. Nodes may
 /// reject an older revision, and an attempt without a response would commit the write to it.
 const MAX_REVISION_AGE: Duration = Duration::from_secs(60);
@@ -66,16 +68,16 @@ struct EndpointsState {
     hedging: Hedging,
     pacing: Pacing,
     retry_budget: RetryBudget,
-    verdicts: Verdicts,
+    silence: Silence,
     /// The index of the endpoint that completed the last write, and when that write started.
     last_write: Option<(usize, Instant)>,
 }
 
 impl EndpointsState {
     /// Records that the preferred node was up to date, so that its session reads were recent.
-    fn postpone_discovery(&mut self, up_to_date_at: Instant) {
+    fn postpone_discovery(&mut self, up_to_date_at: Instant, extension: Duration) {
         let due_at = up_to_date_at + MEMBER_DISCOVERY_INTERVAL + self.pacing.grace(up_to_date_at);
-        let due_at = self.discovery_deadline.map(|deadline| deadline.min(due_at));
+        let due_at = self.discovery_deadline.map(|deadline| due_at.min(deadline + extension));
         self.next_discovery_at = self.next_discovery_at.max(due_at);
     }
 }
@@ -118,7 +120,7 @@ impl Endpoints {
             hedging: Hedging::default(),
             pacing: Pacing::default(),
             retry_budget: RetryBudget::default(),
-            verdicts: Verdicts::default(),
+            silence: Silence::default(),
             last_write: None,
             names,
         }))
@@ -173,7 +175,7 @@ impl Endpoints {
     pub fn postpone_discovery(&self, endpoint: &str, up_to_date_at: Instant) {
         let mut state = lock_mutex(&self.0);
         if *state.names[state.preferred_index] == *endpoint {
-            state.postpone_discovery(up_to_date_at);
+            state.postpone_discovery(up_to_date_at, DISCOVERY_HEARTBEAT_EXTENSION);
         }
     }
 
@@ -191,13 +193,15 @@ impl Endpoints {
 
     /// The time for updating the revision and members: half of what the request is not expected to need.
     pub fn preparation_timeout(&self, is_write: bool, timeout: Duration) -> Duration {
+        timeout.saturating_sub(self.estimate_latency(is_write)) / 2
+    }
+
+    /// How long a request is expected to take.
+    pub fn estimate_latency(&self, is_write: bool) -> Duration {
         let state = lock_mutex(&self.0);
-        let latency = if is_write {
-            state.last_request_latency.max(state.last_write_latency)
-        } else {
-            state.last_request_latency
-        };
-        timeout.saturating_sub(latency) / 2
+        state
+            .last_request_latency
+            .max(u32::from(is_write) * state.last_write_latency)
     }
 
     /// Adds the members' endpoints after the configured endpoints. A new member reuses the slot of a former member.
@@ -289,7 +293,7 @@ impl Endpoints {
         (state.last_write, state.revision_confirmed_at) = (Some((index, started_at)), Some(started_at));
         (state.last_write_latency, state.has_refreshed_since_write) = (started_at.elapsed(), false);
         if index == state.preferred_index {
-            state.postpone_discovery(started_at);
+            state.postpone_discovery(started_at, Duration::ZERO);
         }
     }
 
@@ -318,8 +322,8 @@ impl Endpoints {
         self.with_pacing(|pacing| pacing.grace(Instant::now()))
     }
 
-    pub fn with_verdicts<T>(&self, action: impl FnOnce(&mut Verdicts) -> T) -> T {
-        action(&mut lock_mutex(&self.0).verdicts)
+    pub fn with_silence<T>(&self, action: impl FnOnce(&mut Silence) -> T) -> T {
+        action(&mut lock_mutex(&self.0).silence)
     }
 
     /// Returns the hedge delay of a request that starts now, or `None` if there is no second endpoint.
@@ -544,7 +548,7 @@ mod tests {
                 endpoints.should_discover_members(now)
             })
             .collect();
-        assert_eq!(discovery_seconds, [1, 251, 303, 313]);
+        assert_eq!(discovery_seconds, [1, 271, 303, 313]);
     }
 
     #[test]

@@ -8,13 +8,14 @@
 //! - An operation whose steps must follow each other promptly, such as a grant and its first renewal, is one job.
 //! - The thread runs no application code. Long computations yield, because they would delay lease renewals.
 //!
-//! The thread exits when the last [`IoThread`] handle is dropped. A task that must finish first holds a handle.
+//! A process has at most one thread per CPU, or `SHARED_THREADS_MIN`, and further clients share them. A thread exits
+//! when the last [`IoThread`] handle of its clients is dropped. A task that must finish first holds a handle.
 //!
 //! The `danube` module is an application of the client. Its own tasks, except the election, run on the broker's
 //! runtime.
 
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::runtime::Runtime;
@@ -25,6 +26,13 @@ use tokio::time::{sleep_until, timeout, Instant};
 
 use crate::error::{Error, Reason, Result};
 use crate::hedging::HEDGE_DELAY_MIN;
+use crate::mutex::lock_mutex;
+
+/// The unit tests share no threads, because some block their thread.
+const SHARED_THREADS_MIN: usize = if cfg!(test) { 1_000 } else { 4 };
+static MAX_THREADS: LazyLock<usize> =
+    LazyLock::new(|| SHARED_THREADS_MIN.max(std::thread::available_parallelism().map_or(1, usize::from)));
+static THREADS: Mutex<Threads> = Mutex::new(Vec::new());
 
 /// How often a task yields to the connections before it times out. In each iteration a connection decodes up to a
 /// megabyte, so this covers the receive buffer of a socket.
@@ -37,11 +45,14 @@ const SENTINEL_TIMER_DURATION: Duration = HEDGE_DELAY_MIN.checked_div(2).unwrap(
 /// A function that spawns a task. The task's future is large, so it is cheaper to create on the thread than to send.
 type Job = Box<dyn FnOnce() + Send>;
 
+/// The job queue of each thread, with the ID of its process, because a thread does not survive `fork`.
+type Threads = Vec<(u32, Weak<UnboundedSender<Job>>)>;
+
 /// A handle to a client's I/O thread.
 ///
 /// The first job starts the thread, so that an application can create a client and then fork to become a daemon.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct IoThread(Arc<OnceLock<UnboundedSender<Job>>>);
+pub(crate) struct IoThread(Arc<OnceLock<Arc<UnboundedSender<Job>>>>);
 
 impl IoThread {
     /// Runs the future that `make_future` returns on the thread, starting at the first poll. Dropping the returned
@@ -81,13 +92,32 @@ impl IoThread {
         if let Some(job_sender) = self.0.get() {
             return Ok(job_sender);
         }
-        let job_sender = start_thread().map_err(|error| {
+        let job_sender = select_thread(&mut lock_mutex(&THREADS), *MAX_THREADS).map_err(|error| {
             let message = format!("cannot start the client's I/O thread: {error}; the request was not sent");
             Error::Rejected(Reason::NoConnection, message)
         })?;
-        // If two callers race, the queue of the loser is dropped here, and its thread exits.
+        // If two callers race, the queue of the loser is dropped here.
         Ok(self.0.get_or_init(|| job_sender))
     }
+}
+
+/// Returns the job queue of a new thread or, at the limit, of the thread with the fewest clients.
+fn select_thread(threads: &mut Threads, max_threads: usize) -> std::io::Result<Arc<UnboundedSender<Job>>> {
+    let process_id = std::process::id();
+    threads.retain(|(owner_id, queue)| *owner_id == process_id && queue.strong_count() > 0);
+    let least_used = threads
+        .iter()
+        .map(|(_, queue)| queue)
+        .min_by_key(|queue| queue.strong_count());
+    if let Some(queue) = least_used
+        .filter(|_| threads.len() >= max_threads)
+        .and_then(Weak::upgrade)
+    {
+        return Ok(queue);
+    }
+    let queue = Arc::new(start_thread()?);
+    threads.push((process_id, Arc::downgrade(&queue)));
+    Ok(queue)
 }
 
 /// Starts a thread that runs jobs until the returned queue is dropped. Does not wait for the thread to be scheduled.
@@ -176,6 +206,17 @@ pub(crate) mod tests {
     fn unused_client_starts_no_io_thread() {
         let store = Client::builder("127.0.0.1:1").key_file("").build().unwrap();
         assert!(store.0.io_thread.0.get().is_none());
+    }
+
+    #[test]
+    fn clients_share_the_threads_of_their_own_process_evenly() {
+        let parent_queue = Arc::new(unbounded_channel().0);
+        let mut threads = vec![(std::process::id() + 1, Arc::downgrade(&parent_queue))];
+        let queues: Vec<_> = (0..6).map(|_| select_thread(&mut threads, 2).unwrap()).collect();
+        assert!(queues.iter().all(|queue| Arc::strong_count(queue) == 3));
+        assert_eq!(Arc::strong_count(&parent_queue), 1);
+        drop(queues);
+        assert!(threads.iter().all(|(_, queue)| queue.upgrade().is_none()));
     }
 
     #[test]

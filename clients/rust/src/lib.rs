@@ -24,7 +24,7 @@
 //!
 //! # Runtime and logging
 //!
-//! Each client has its own I/O thread, which runs its requests, watches and lease renewals. A request starts when its
+//! A client runs its requests, watches and lease renewals on an I/O thread of this crate. A request starts when its
 //! future is first polled, and then completes even if the application's runtime is busy or the future is not polled
 //! again. Dropping the future cancels the request. The client logs through the `tracing` crate, to the global
 //! subscriber.
@@ -53,13 +53,15 @@ mod members;
 mod mirror;
 mod mutex;
 mod pacing;
-mod probing;
 mod record;
 mod retry_budget;
 mod session;
+mod silence;
 mod state;
+mod tcp_state;
 mod transaction;
 mod watch;
+mod window;
 mod wire;
 mod write_order;
 

@@ -2,20 +2,21 @@
 //!
 //! The budget grows with successes, so duplicates remain a small share of the useful work. It starts with only enough
 //! for small requests, because every new client brings a new budget. Some costs are known only afterwards, such as the
-//! size of a response, so the balance can be negative. The Python client has the same rules, in `retry_budget.py`.
+//! size of a response, so the balance can be negative. The debt is bounded, because it keeps the client at a slow node.
+//! The Python client has the same rules, in `retry_budget.py`.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-const INITIAL_BALANCE_BYTES: f64 = 16.0 * 1_024.0;
+const INITIAL_BALANCE_BYTES: f64 = 64.0 * 1_024.0;
 const MAX_BALANCE_BYTES: f64 = 2.0 * 1_024.0 * 1_024.0;
 /// This many successful requests earn one retry of the same cost.
 pub(crate) const SUCCESSES_PER_RETRY: usize = 20;
 /// A request costs this much more than its size, because even an empty request is work for a node.
 pub(crate) const BASE_COST_BYTES: usize = 256;
 /// A balance below the initial balance recovers with time, for clients that send few requests.
-const RECOVERY_HALF_LIFE: Duration = Duration::from_secs(20);
+const RECOVERY_HALF_LIFE: Duration = Duration::from_secs(40);
 
 /// The retry budget of one client.
 #[derive(Debug, Default)]
@@ -37,7 +38,7 @@ impl RetryBudget {
 
     pub fn spend(&mut self, size_bytes: usize, now: Instant) {
         self.recover(now);
-        self.surplus_bytes -= to_float(size_bytes);
+        self.surplus_bytes = (self.surplus_bytes - to_float(size_bytes)).max(-2.0 * INITIAL_BALANCE_BYTES);
     }
 
     fn recover(&mut self, now: Instant) {

@@ -19,24 +19,19 @@ use std::task::{Poll, Waker};
 use tokio::time::Instant;
 
 use crate::endpoints::Endpoints;
-use crate::hedging::MAX_HEDGED_REQUEST_BYTES;
 use crate::mutex::lock_mutex;
-
-/// A write is a *bulk* write if its key and values together exceed this size.
-pub(crate) const MAX_LIGHT_WRITE_BYTES: usize = 1_024;
+use crate::retry_budget::BASE_COST_BYTES;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteOrder(Mutex<Queue>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// The writes by sequence number, each with the waker of its task while it waits for its turn.
-    writes: BTreeMap<u64, Option<Waker>>,
+    /// The writes by sequence number, each with its size, and the waker of its task while it waits for its turn.
+    writes: BTreeMap<u64, (usize, Option<Waker>)>,
     next_number: u64,
     /// The writes below this number have requested their permits.
     permit_number: u64,
-    /// The total size of the bulk writes.
-    bulk_bytes: usize,
     progress_by_endpoint: BTreeMap<usize, Progress>,
 }
 
@@ -56,14 +51,17 @@ impl Queue {
 
     /// Asks all writes below `end_number` to go to the endpoint. They wake together, so that they share a frame.
     fn request_writes(&mut self, endpoint_index: usize, end_number: u64, endpoints: &Endpoints) {
-        let is_movable = self.bulk_bytes <= MAX_HEDGED_REQUEST_BYTES
-            || endpoints.with_retry_budget(|budget| budget.can_cover(self.bulk_bytes, Instant::now()));
         let progress = self.progress(endpoint_index);
-        let start_number = progress.sent_number.max(progress.requested_number);
-        if is_movable && start_number < end_number {
-            progress.requested_number = end_number;
-            let writes = self.writes.range_mut(start_number..end_number);
-            writes.filter_map(|(_, waker)| waker.take()).for_each(Waker::wake);
+        let numbers = progress.sent_number.max(progress.requested_number)..end_number;
+        if numbers.is_empty() {
+            return;
+        }
+        let writes = self.writes.range(numbers.clone());
+        let cost_bytes = writes.map(|(_, (size_bytes, _))| size_bytes + BASE_COST_BYTES).sum();
+        if endpoints.with_retry_budget(|budget| budget.can_cover(cost_bytes, Instant::now())) {
+            self.progress(endpoint_index).requested_number = end_number;
+            let writes = self.writes.range_mut(numbers);
+            writes.filter_map(|(_, (_, waker))| waker.take()).for_each(Waker::wake);
         }
     }
 
@@ -80,12 +78,8 @@ impl Queue {
     }
 
     fn wake_first_from(&mut self, number: u64) {
-        if let Some(waker) = self
-            .writes
-            .range_mut(number..)
-            .next()
-            .and_then(|(_, waker)| waker.take())
-        {
+        let first_write = self.writes.range_mut(number..).next();
+        if let Some(waker) = first_write.and_then(|(_, (_, waker))| waker.take()) {
             waker.wake();
         }
     }
@@ -97,18 +91,13 @@ impl WriteOrder {
         let mut queue = lock_mutex(&self.0);
         let number = queue.next_number;
         queue.next_number += 1;
-        queue.writes.insert(number, None);
-        let bulk_bytes = if size_bytes > MAX_LIGHT_WRITE_BYTES {
-            size_bytes
-        } else {
-            0
-        };
-        queue.bulk_bytes += bulk_bytes;
-        QueuePosition {
-            queue: &self.0,
-            number,
-            bulk_bytes,
-        }
+        queue.writes.insert(number, (size_bytes, None));
+        QueuePosition { queue: &self.0, number }
+    }
+
+    /// Records that the endpoint has a new connection, on which a write could overtake those on the old connection.
+    pub fn reset_endpoint(&self, endpoint_index: usize) {
+        lock_mutex(&self.0).progress_by_endpoint.remove(&endpoint_index);
     }
 }
 
@@ -117,7 +106,6 @@ impl WriteOrder {
 pub(crate) struct QueuePosition<'a> {
     queue: &'a Mutex<Queue>,
     number: u64,
-    bulk_bytes: usize,
 }
 
 impl QueuePosition<'_> {
@@ -181,7 +169,7 @@ impl QueuePosition<'_> {
             if let Some(result) = check(&mut queue) {
                 return Poll::Ready(result);
             }
-            queue.writes.insert(self.number, Some(context.waker().clone()));
+            queue.writes.entry(self.number).or_default().1 = Some(context.waker().clone());
             Poll::Pending
         })
         .await
@@ -192,7 +180,6 @@ impl Drop for QueuePosition<'_> {
     fn drop(&mut self) {
         let mut queue = lock_mutex(self.queue);
         queue.writes.remove(&self.number);
-        queue.bulk_bytes -= self.bulk_bytes;
         queue.wake_first_from(self.number);
     }
 }
@@ -299,10 +286,31 @@ mod tests {
         assert_eq!(drain_values(&mut node, &dispatcher).await, [0, 1, 2, 3]);
         for _ in 0..5 {
             assert!(other_node.drain(&dispatcher).await.is_empty());
+            // The node is busy, not silent.
+            let now = Instant::now();
+            dispatcher
+                .endpoints
+                .with_silence(|silence| silence.succeeded_at.insert((0, true), now));
             advance(Duration::from_millis(600)).await;
         }
         bulk_write.abort();
         assert_eq!(drain_values(&mut other_node, &dispatcher).await, [1, 2, 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_waits_for_small_writes_that_the_budget_does_not_cover() {
+        let _clock_guard = hold_clock();
+        let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+        let _writes: Vec<_> = (0..300).map(|value| start_write(&dispatcher, value)).collect();
+        let requests = node.drain_requests(&dispatcher).await;
+        dispatcher.endpoints.prefer(1);
+        start_write(&dispatcher, 300);
+        assert!(other_node.drain(&dispatcher).await.is_empty());
+        for request in requests {
+            node.respond(request.id, Vec::new()).await;
+        }
+        node.drain(&dispatcher).await;
+        assert_eq!(drain_values(&mut other_node, &dispatcher).await, [300]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,8 +8,9 @@ is empty, a directory of certificates (Go) or an access key file (Rust and REQ).
     list      every client lists the keys of all clients
     confirm   every client waits for a new renewal of its lease
 
-Each client has its own connections and loopback address. An attempt times out after 5 s (30 s with REQ), and is retried
-after 0.5 to 1.5 s. A client that considers its lease lost registers with a new lease.
+Each client has its own connections and loopback address, except that Rust clients take their shard's addresses in turn.
+An attempt times out after 5 s (30 s with REQ), and is retried after 0.5 to 1.5 s. A client that considers its lease
+lost registers with a new lease.
 """
 
 from __future__ import annotations

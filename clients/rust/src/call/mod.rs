@@ -5,8 +5,9 @@
 //! `wait_until`. The Python client follows the same rules:
 //!
 //! - A request fails over immediately if the connection is refused or lost.
-//! - After at most 1 s without a response, it fails over if the budget covers that (see `retry_budget`), or if its node
-//!   has failed (see `probing`). Otherwise it keeps waiting. The caller sends what `next_probes` returns at `probe_at`.
+//! - After at most 1 s without a response, it fails over if its connection is dead (see `tcp_state`), if its node has
+//!   failed or it is the scout (see `silence`), or if the budget covers that (see `retry_budget`). Otherwise it keeps
+//!   waiting. Each such retry waits longer. If the call `is_late`, the caller first updates `tcp_state`.
 //! - A slow first attempt is hedged (see `hedging`). The caller sends what `next_hedge` returns at `hedge_at`.
 //!   A hedge may complete the request, but its failure causes no retry and no error. It counts as sent until the caller
 //!   reports `on_hedge_withdrawn`, because the rejection of the first attempt can overtake the report of the send.
@@ -31,9 +32,9 @@ use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FU
 use crate::error::{REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use crate::hedging::{LatencyClass, MAX_HEDGED_REQUEST_BYTES};
 use crate::pacing::{jitter, Pacing};
-use crate::probing::{ProbeRound, JUDGE_INTERVAL_FRACTION};
 use crate::retry_budget::{BASE_COST_BYTES, SUCCESSES_PER_RETRY};
 use crate::session::{InFlightWrite, Session};
+use crate::tcp_state::TcpState;
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response};
 use crate::wire::{DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_OPS, MAX_REQUEST_BYTES};
@@ -44,7 +45,12 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// During an outage, a request connects at least this often within its timeout, unless others take its turns.
 const MIN_TURNS_PER_CALL: usize = 3;
 /// A request that may not fail over yet checks again after this part of the attempt timeout.
-const RECHECK_INTERVAL_FRACTION: f64 = 0.2;
+const RECHECK_INTERVAL_FRACTION: f64 = 0.1;
+/// The attempt timeout grows by this factor with each retry for lack of a response, at most this many times.
+const ATTEMPT_TIMEOUT_GROWTH_FACTOR: f64 = 1.5;
+const MAX_ATTEMPT_TIMEOUT_GROWTH_STEPS: i32 = 4;
+/// A request is late only after twice the client's last latency, or after this part of its timeout.
+const MAX_LATENCY_FRACTION: f64 = 0.6;
 /// If a connection is neither established nor refused within this time, the request tries the next endpoint.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The initial backoff after a transient error. It doubles with each retry, with jitter.
@@ -97,6 +103,11 @@ impl Request {
                 | "lease_revoke"
                 | "compact"
         )
+    }
+
+    /// Whether the request keeps a lease alive.
+    pub fn is_for_lease(&self) -> bool {
+        matches!(self.op, "lease_keep_alive" | "lease_confirm")
     }
 
     fn has_side_effect(&self) -> bool {
@@ -175,8 +186,6 @@ pub(crate) struct Call<'a> {
     pub wait_until: Instant,
     /// When to call `next_hedge`.
     pub hedge_at: Option<Instant>,
-    /// When to call `next_probes`.
-    pub probe_at: Option<Instant>,
     /// How long the machine was suspended during the call. The local clock stops then, but the nodes' clocks do not.
     pub suspended_time: Duration,
     /// The position of a write among the client's writes, until its first attempt is over.
@@ -200,7 +209,8 @@ pub(crate) struct Call<'a> {
     attempt_timeout: Duration,
     /// The grace (see `pacing`), limited so that the request can still fail over.
     grace: Duration,
-    endpoint_index: usize,
+    /// The endpoint of the current attempt.
+    pub endpoint_index: usize,
     /// The endpoint that was preferred when the call started.
     initial_endpoint_index: usize,
     /// `None` if the request is never hedged.
@@ -210,9 +220,14 @@ pub(crate) struct Call<'a> {
     has_refused_hedge: bool,
     /// Whether the write fails over as soon as no write is ahead of it.
     is_awaiting_turn: bool,
-    probe_round: Option<Box<ProbeRound>>,
-    /// What the call has taken from the retry budget for a retry that has not started.
-    reserved_bytes: usize,
+    /// The state of the late attempt's connection.
+    pub tcp_state: TcpState,
+    /// The number of retries for lack of a response.
+    timed_retry_count: i32,
+    /// The last silent endpoint that the request has left.
+    silent_endpoint_index: Option<usize>,
+    /// See `Attempt::alive_since`.
+    alive_since: Option<Instant>,
     attempts: Vec<SentAttempt>,
     /// The IDs of the attempts that may have taken effect.
     unsettled_attempt_ids: Vec<u64>,
@@ -270,7 +285,6 @@ impl<'a> Call<'a> {
         Call {
             wait_until: now,
             hedge_at: None,
-            probe_at: None,
             suspended_time: Duration::ZERO,
             queue_position: None,
             session,
@@ -290,8 +304,10 @@ impl<'a> Call<'a> {
             hedge_ids: Vec::new(),
             has_refused_hedge: false,
             is_awaiting_turn: false,
-            probe_round: None,
-            reserved_bytes: 0,
+            tcp_state: TcpState::default(),
+            timed_retry_count: 0,
+            silent_endpoint_index: None,
+            alive_since: None,
             attempts: Vec::new(),
             unsettled_attempt_ids: Vec::new(),
             current_attempt_id: 0,
@@ -315,22 +331,38 @@ impl<'a> Call<'a> {
 
     /// Returns the attempt to send now, or `None` if the caller should wait until `wait_until`.
     pub fn next_attempt(&mut self, now: Instant) -> Result<Option<Attempt>> {
-        if std::mem::take(&mut self.is_awaiting_turn) {
-            self.wait_until = now;
-        }
         let mut replacement_index = None;
-        if now >= self.wait_until.min(self.deadline) && self.find_attempt(self.current_attempt_id).is_some() {
-            replacement_index = self
-                .endpoints
-                .with_verdicts(|verdicts| verdicts.find_replacement(self.endpoint_index, now));
-            let may_leave = now >= self.deadline || replacement_index.is_some() || self.reserve_retry(now);
-            if !self.try_take_turn(now) || !may_leave {
-                (self.wait_until, self.hedge_at) = (self.next_recheck_at(now), None);
-                self.probe_at.get_or_insert(self.wait_until);
+        if self.is_late(now) {
+            if !self.try_take_turn(now) {
+                (self.wait_until, self.hedge_at) = (self.deadline, None);
                 return Ok(None);
             }
-            self.reserved_bytes = 0;
-            self.endpoints.deprioritize(self.endpoint_index);
+            let route = (self.endpoint_index, self.request.has_side_effect());
+            let (succeeded_at, replacement) = self.endpoints.with_silence(|silence| {
+                (
+                    silence.succeeded_at.get(&route).copied(),
+                    silence.find_replacement(route, now),
+                )
+            });
+            // The start of the attempt is no criterion, because a node may complete earlier requests just before it fails.
+            let is_silent = succeeded_at.is_none_or(|time| now >= time + self.attempt_timeout.min(ATTEMPT_TIMEOUT));
+            replacement_index = replacement.filter(|_| is_silent);
+            // A proxy may acknowledge what it no longer delivers, and not every kernel reports a dead connection.
+            let is_dead =
+                self.tcp_state.is_dead || (self.request.is_for_lease() && self.timed_retry_count > 0 && is_silent);
+            if is_dead {
+                // A NAT that has forgotten this connection has probably forgotten the others too.
+                self.alive_since = Some(self.current_attempt_started_at);
+            } else if now < self.deadline && replacement_index.is_none() && !self.try_spend_retry(is_silent, now) {
+                (self.wait_until, self.hedge_at) = (self.next_recheck_at(now), None);
+                return Ok(None);
+            }
+            (self.wait_until, self.timed_retry_count) = (now, self.timed_retry_count + 1);
+            // The client stays at a busy node, because a move would duplicate or delay its other writes.
+            if is_silent || is_dead {
+                self.silent_endpoint_index = Some(self.endpoint_index);
+                self.endpoints.deprioritize(self.endpoint_index);
+            }
         }
         if now >= self.deadline {
             return Err(self.final_error());
@@ -392,66 +424,48 @@ impl<'a> Call<'a> {
             body,
             connect_deadline: self.deadline.min(now + self.connect_timeout + self.grace),
             send_deadline: self.deadline.min(now + self.attempt_timeout),
+            alive_since: self.alive_since,
         }))
     }
 
-    /// Returns the reads of a new round of probes, if any. Afterwards, `probe_at` is later than `now` or `None`.
-    pub fn next_probes(&mut self, now: Instant) -> Option<Vec<Attempt>> {
-        self.probe_at.take_if(|probe_at| *probe_at <= now)?;
-        if let Some(round) = &self.probe_round {
-            self.endpoints.with_verdicts(|verdicts| round.judge(verdicts, now));
+    /// Whether the current attempt was sent, and has had no response in time.
+    pub fn is_late(&self, now: Instant) -> bool {
+        (self.is_awaiting_turn || now >= self.wait_until.min(self.deadline))
+            && self.find_attempt(self.current_attempt_id).is_some()
+    }
+
+    /// Whether a late attempt may be retried without evidence of a failure. If so, this charges the budget.
+    fn try_spend_retry(&self, is_silent: bool, now: Instant) -> bool {
+        if !self.unsettled_attempt_ids.contains(&self.current_attempt_id) {
+            return true;
         }
-        self.probe_round.take_if(|round| now >= round.ends_at);
-        let (mut probes, timeout) = (None, self.attempt_timeout);
-        if self.probe_round.is_none() {
-            if now >= self.deadline || self.endpoints.count() == 1 || self.reserve_retry(now) {
-                return None;
-            }
-            if now >= self.started_at + 2 * self.grace
-                && self
-                    .endpoints
-                    .with_verdicts(|verdicts| verdicts.try_reserve_round(timeout, now))
-            {
-                let (round, reads) = ProbeRound::start(self.session, &self.endpoints.names(), timeout, now);
-                (self.probe_round, probes) = (Some(Box::new(round)), Some(reads));
-            }
+        let (endpoints, is_read) = (self.endpoints, !self.request.has_side_effect());
+        let usual_latency =
+            (2 * endpoints.estimate_latency(!is_read)).min(self.request.timeout.mul_f64(MAX_LATENCY_FRACTION));
+        if now < self.current_attempt_started_at + usual_latency {
+            return false;
         }
-        self.probe_at = Some(self.next_recheck_at(now));
-        probes
+        // The size of a read's response is unknown, and a hedge is already fetching a second copy.
+        let is_open_hedge = |id: &u64| *id > self.current_attempt_id && self.unsettled_attempt_ids.contains(id);
+        let is_covered = !(is_read && self.hedge_ids.iter().any(is_open_hedge))
+            && endpoints.with_retry_budget(|budget| budget.can_cover(self.cost_bytes(), now));
+        let is_transferring = self.tcp_state.is_uploading || (is_read && self.tcp_state.is_downloading);
+        let may_scout = is_silent && !is_transferring && endpoints.count() > 1;
+        let is_allowed = is_covered || (may_scout && endpoints.with_silence(|silence| silence.try_start_scout(now)));
+        if is_allowed {
+            endpoints.with_retry_budget(|budget| budget.spend(self.cost_bytes(), now));
+        }
+        is_allowed
     }
 
     /// When a request that keeps waiting checks again whether it may fail over.
     pub fn next_recheck_at(&self, now: Instant) -> Instant {
-        let fraction = if self.probe_round.is_some() {
-            JUDGE_INTERVAL_FRACTION
-        } else {
-            RECHECK_INTERVAL_FRACTION
-        };
-        self.deadline.min(now + self.attempt_timeout.mul_f64(fraction))
+        self.deadline
+            .min(now + self.attempt_timeout.mul_f64(RECHECK_INTERVAL_FRACTION))
     }
 
     fn cost_bytes(&self) -> usize {
         self.request_bytes + BASE_COST_BYTES
-    }
-
-    /// Takes the cost of a retry from the budget, and returns whether the retry needs no evidence of a failure.
-    fn reserve_retry(&mut self, now: Instant) -> bool {
-        if !self.unsettled_attempt_ids.contains(&self.current_attempt_id) {
-            return true;
-        }
-        // The size of a read's response is unknown, and a hedge is already fetching a second copy.
-        let is_open_hedge = |id: &u64| *id > self.current_attempt_id && self.unsettled_attempt_ids.contains(id);
-        if !self.request.has_side_effect() && self.hedge_ids.iter().any(is_open_hedge) {
-            return false;
-        }
-        let cost_bytes = self.cost_bytes();
-        self.endpoints.with_retry_budget(|budget| {
-            if self.reserved_bytes == 0 && budget.can_cover(cost_bytes, now) {
-                budget.spend(cost_bytes, now);
-                self.reserved_bytes = cost_bytes;
-            }
-        });
-        self.reserved_bytes > 0
     }
 
     /// Whether a late attempt may end now. Otherwise its retry would overtake a write that is still waiting.
@@ -504,9 +518,8 @@ impl<'a> Call<'a> {
             consistency => consistency,
         };
         let body = self.encode_attempt(id, consistency, now)?;
-        if self.queue_position.is_some() {
-            self.endpoints.with_retry_budget(|budget| budget.spend(body.len(), now));
-        }
+        self.endpoints
+            .with_retry_budget(|budget| budget.spend(self.cost_bytes(), now));
         self.hedge_ids.push(id);
         self.unsettled_attempt_ids.push(id);
         self.attempts.push(SentAttempt {
@@ -520,6 +533,7 @@ impl<'a> Call<'a> {
             body,
             connect_deadline: send_deadline,
             send_deadline,
+            alive_since: None,
         }))
     }
 
@@ -574,7 +588,6 @@ impl<'a> Call<'a> {
             timeout = self.response_timeout(now);
         }
         self.wait_until = self.deadline.min(now.max(self.lock_wait_deadline) + timeout);
-        self.probe_at = (self.wait_until < self.deadline).then(|| self.wait_until - self.attempt_timeout / 2);
         self.is_awaiting_turn = false;
     }
 
@@ -586,11 +599,15 @@ impl<'a> Call<'a> {
 
     /// A large request can take seconds, and each retry would add as much work. Its node has just responded.
     fn response_timeout(&self, now: Instant) -> Duration {
+        let step_count = self.timed_retry_count.min(MAX_ATTEMPT_TIMEOUT_GROWTH_STEPS);
+        let timeout = self
+            .attempt_timeout
+            .mul_f64(ATTEMPT_TIMEOUT_GROWTH_FACTOR.powi(step_count));
         if !self.is_large() {
-            return self.attempt_timeout;
+            return timeout;
         }
         let remaining_time = self.deadline.saturating_duration_since(now);
-        self.attempt_timeout.max(remaining_time.min(MAX_SERVER_TIMEOUT) / 2)
+        timeout.max(remaining_time.min(MAX_SERVER_TIMEOUT) / 2)
     }
 
     /// Sends a large request to the node that has reported its limits, or rejects the attempt on the node's behalf.
@@ -656,9 +673,6 @@ impl<'a> Call<'a> {
     /// Processes a response. Returns the reply if it completes the request.
     pub fn receive(&mut self, response: Response, now: Instant) -> Result<Option<Reply>> {
         let Some(attempt) = self.find_attempt(response.id) else {
-            if let Some(round) = &mut self.probe_round {
-                round.receive(&response, now);
-            }
             return Ok(None);
         };
         self.endpoints.mark_up(attempt.endpoint_index);
@@ -678,19 +692,7 @@ impl<'a> Call<'a> {
                 if attempt.endpoint_index != self.initial_endpoint_index {
                     self.endpoints.prefer(attempt.endpoint_index);
                 }
-                self.endpoints.record_request_latency(now - self.started_at);
-                if self.write.is_some() {
-                    self.endpoints.record_write(attempt.endpoint_index, self.started_at);
-                }
-                self.endpoints.with_retry_budget(|budget| {
-                    budget.deposit(self.cost_bytes() / SUCCESSES_PER_RETRY);
-                    if self.write.is_none() && self.unsettled_attempt_ids.len() > 1 {
-                        budget.spend((self.unsettled_attempt_ids.len() - 1) * response.size, now);
-                    }
-                });
-                if let Some(class) = self.latency_class {
-                    self.endpoints.record_latency(class, now - attempt.started_at);
-                }
+                self.record_success(attempt, response.size, now);
                 if !self.request.is_cluster_independent() {
                     self.session.observe_revision(response.cluster_id, response.revision);
                 }
@@ -710,6 +712,30 @@ impl<'a> Call<'a> {
         }
         self.on_error_response(response.id, error_response, now)?;
         Ok(None)
+    }
+
+    fn record_success(&self, attempt: SentAttempt, response_bytes: usize, now: Instant) {
+        let (index, latency, is_write) = (attempt.endpoint_index, now - attempt.started_at, self.write.is_some());
+        self.endpoints.record_request_latency(now - self.started_at);
+        if is_write {
+            self.endpoints.record_write(index, self.started_at);
+        }
+        self.endpoints.with_silence(|silence| {
+            let has_side_effect = self.request.has_side_effect();
+            silence.succeeded_at.insert((index, has_side_effect), now);
+            if let Some(silent_index) = self.silent_endpoint_index.filter(|other| *other != index) {
+                silence.record_overtaking((silent_index, has_side_effect), index, now);
+            }
+        });
+        self.endpoints.with_retry_budget(|budget| {
+            budget.deposit(self.cost_bytes() / SUCCESSES_PER_RETRY);
+            if !is_write && self.unsettled_attempt_ids.len() > 1 {
+                budget.spend((self.unsettled_attempt_ids.len() - 1) * response_bytes, now);
+            }
+        });
+        if let Some(class) = self.latency_class {
+            self.endpoints.record_latency(class, latency);
+        }
     }
 
     fn find_attempt(&self, id: u64) -> Option<SentAttempt> {
@@ -771,8 +797,9 @@ impl<'a> Call<'a> {
 
     fn encode_attempt(&mut self, id: u64, consistency: Option<&'static str>, now: Instant) -> Result<Vec<u8>> {
         let lock_wait = self.lock_wait_deadline.saturating_duration_since(now);
-        // A read times out with its attempt. A write runs until the deadline, because a late success still counts.
-        let timeout_max = if self.write.is_some() {
+        // A read times out with its attempt. A write or a renewal runs until the deadline, because a late success
+        // still counts.
+        let timeout_max = if self.write.is_some() || self.request.op == "lease_keep_alive" {
             MAX_SERVER_TIMEOUT
         } else {
             self.response_timeout(now) + lock_wait
@@ -884,8 +911,7 @@ impl<'a> Call<'a> {
     }
 
     fn schedule_retry(&mut self, retry_at: Instant) {
-        (self.current_attempt_id, self.hedge_at) = (0, None);
-        (self.probe_at, self.probe_round, self.is_awaiting_turn) = (None, None, false);
+        (self.current_attempt_id, self.hedge_at, self.is_awaiting_turn) = (0, None, false);
         self.queue_position = None;
         self.wait_until = retry_at.min(self.deadline);
     }
@@ -936,15 +962,6 @@ impl<'a> Call<'a> {
             )
         };
         self.error.clone().unwrap_or_else(timeout_error)
-    }
-}
-
-impl Drop for Call<'_> {
-    fn drop(&mut self) {
-        if self.reserved_bytes > 0 {
-            self.endpoints
-                .with_retry_budget(|budget| budget.deposit(self.reserved_bytes));
-        }
     }
 }
 

@@ -189,7 +189,7 @@ fn write_fails_over_from_a_silent_endpoint_with_the_same_serial() {
         harness.wait();
         requests.push(harness.send());
     }
-    assert_eq!(harness.elapsed(), 2 * ATTEMPT_TIMEOUT);
+    assert_eq!(harness.elapsed(), ms(1_000 + 1_500), "each retry waits longer");
     assert_eq!(harness.attempted_endpoints, ["a:1", "b:2", "c:3"].map(Arc::from));
     assert!(requests.iter().all(|attempt| u64_field(attempt, SERIAL_INDEX) == 1));
     assert!(requests[0].id < requests[1].id && requests[1].id < requests[2].id);
@@ -333,7 +333,7 @@ fn write_with_stale_serial_is_uncertain_immediately() {
 fn write_is_not_retried_after_the_deduplication_window() {
     let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 600_000));
     assert!(is_uncertain(&harness.run_until_error()));
-    assert!(WRITE_RETRY_WINDOW < harness.elapsed() && harness.elapsed() <= WRITE_RETRY_WINDOW + ATTEMPT_TIMEOUT);
+    assert!(WRITE_RETRY_WINDOW < harness.elapsed() && harness.elapsed() <= WRITE_RETRY_WINDOW + 6 * ATTEMPT_TIMEOUT);
 }
 
 #[test]
@@ -902,44 +902,148 @@ fn start_bulk_put() -> Harness {
     start_call_in(leak(Session::new()), "a:1,b:2,c:3", put)
 }
 
-/// Returns when and where a bulk write is sent again, if each node completes this many reads of every probe.
-fn find_bulk_retry(completed_read_counts: [usize; 3]) -> Option<(Duration, Arc<str>)> {
+impl Harness {
+    /// Starts the same request again in the same client, and sends it at the start of the test.
+    fn send_another(&self) -> Harness {
+        let (session, endpoints, request) = (self.session, self.endpoints, self.call.request);
+        let write = request
+            .is_write()
+            .then(|| session.start_write().now_or_never().unwrap());
+        let mut other = Harness {
+            call: Call::new(session, endpoints, request, write, CONNECT_TIMEOUT, *START),
+            attempted_endpoints: Vec::new(),
+            now: *START,
+            ..*self
+        };
+        other.send();
+        other
+    }
+
+    /// Returns the retry that is due this long after the start, and reports it as sent.
+    fn retry_at(&mut self, elapsed_ms: u64) -> Option<Attempt> {
+        self.now = self.started_at + ms(elapsed_ms);
+        self.call
+            .next_attempt(self.now)
+            .unwrap()
+            .inspect(|_| self.call.on_sent(self.now))
+    }
+
+    /// Records that the first node has completed another write this long after the start.
+    fn complete_other_write(&self, elapsed_ms: u64) {
+        let time = self.started_at + ms(elapsed_ms);
+        self.endpoints
+            .with_silence(|silence| silence.succeeded_at.insert((0, true), time));
+    }
+}
+
+#[test]
+fn bulk_writes_follow_a_scout_only_if_their_node_stays_silent() {
+    for has_stall_ended in [false, true] {
+        let mut scout = start_bulk_put();
+        scout.send();
+        let mut follower = scout.send_another();
+        // The node has completed an earlier write after these were sent.
+        scout.complete_other_write(10);
+        assert!(scout.retry_at(1_000).is_none());
+        let retry = scout.retry_at(1_100).unwrap();
+        assert!(follower.retry_at(1_100).is_none(), "one scout is enough");
+        scout.now += ms(50);
+        assert!(scout.is_completed_by(retry.id, Vec::new()));
+        assert!(follower.retry_at(1_200).is_none(), "the node has 100 ms");
+        if has_stall_ended {
+            scout.complete_other_write(1_210);
+        }
+        let endpoint = follower.retry_at(1_300).map(|retry| retry.endpoint);
+        assert_eq!(endpoint, (!has_stall_ended).then(|| "b:2".into()));
+    }
+}
+
+#[test]
+fn bulk_write_at_a_busy_node_is_retried_only_within_the_budget() {
+    for deposit_bytes in [0, 600_000] {
+        let mut harness = start_bulk_put();
+        harness
+            .endpoints
+            .with_retry_budget(|budget| budget.deposit(deposit_bytes));
+        harness.send();
+        let mut other = harness.send_another();
+        harness.complete_other_write(900);
+        assert_eq!(harness.retry_at(1_000).is_some(), deposit_bytes > 0);
+        assert!(other.retry_at(1_000).is_none());
+        assert_eq!(harness.endpoints.preferred_index(), 0, "the client stays");
+    }
+}
+
+#[test]
+fn bulk_write_is_no_scout_on_a_narrow_link_or_with_one_endpoint() {
+    let mut uploading = start_bulk_put();
+    uploading.call.tcp_state.is_uploading = true;
+    let single_endpoint = start_call_in(leak(Session::new()), "a:1", uploading.call.request.clone());
+    for mut harness in [uploading, single_endpoint] {
+        harness.run_until_error();
+        assert_eq!(harness.call.attempts.len(), 1);
+    }
+}
+
+#[test]
+fn hedged_read_is_no_scout_while_data_arrives() {
+    let (mut harness, _) = start_slow_call(request("get", 5_000));
+    harness.hedge().unwrap();
+    harness.call.tcp_state.is_downloading = true;
+    assert!(harness.retry_at(1_000).is_none());
+    harness.call.tcp_state.is_downloading = false;
+    assert!(harness.retry_at(1_100).is_some());
+}
+
+#[test]
+fn write_is_not_late_at_the_usual_latency() {
+    let mut harness = start_call("put", "a:1,b:2");
+    harness.endpoints.record_request_latency(ms(900));
+    harness.send();
+    assert!(harness.retry_at(1_700).is_none() && harness.retry_at(1_800).is_some());
+}
+
+#[test]
+fn dead_connection_causes_a_retry_on_a_new_one_without_budget() {
+    let mut first = start_bulk_put();
+    first.send();
+    for mut harness in [first.send_another(), first] {
+        harness.call.tcp_state.is_dead = true;
+        assert_eq!(harness.retry_at(1_000).unwrap().alive_since, Some(*START));
+    }
+}
+
+#[test]
+fn second_retry_of_a_renewal_needs_a_live_connection() {
+    for (op, expected) in [("lease_keep_alive", Some(*START + ms(1_000))), ("put", None)] {
+        let mut harness = start_call(op, "a:1,b:2");
+        assert_eq!(u64_field(&harness.send(), 3), 5_000, "a late success counts");
+        assert_eq!(harness.retry_at(1_000).unwrap().alive_since, None);
+        assert_eq!(harness.retry_at(2_500).unwrap().alive_since, expected);
+    }
+}
+
+#[test]
+fn debt_of_a_scout_is_repaid_within_a_minute() {
     let mut harness = start_bulk_put();
     harness.send();
-    loop {
-        harness.now = harness
-            .call
-            .probe_at
-            .into_iter()
-            .fold(harness.call.wait_until, Instant::min);
-        let reads = harness.call.next_probes(harness.now).unwrap_or_default();
-        for (probe, count) in reads.chunks(2).zip(completed_read_counts) {
-            for read in &probe[..count] {
-                assert!(harness.respond(read.id, CLUSTER_ID, 4).unwrap().is_none());
-            }
-        }
-        if let Some(retry) = harness.call.next_attempt(harness.now).ok()? {
-            return Some((harness.elapsed(), retry.endpoint));
-        }
-    }
+    harness.retry_at(1_000).unwrap();
+    let can_cover = |delay_ms| {
+        harness
+            .endpoints
+            .with_retry_budget(|budget| budget.can_cover(1_000, harness.now + ms(delay_ms)))
+    };
+    assert!(!can_cover(0) && can_cover(60_000));
 }
 
 #[test]
-fn bulk_write_fails_over_only_to_a_node_with_better_probes() {
-    for combination in 0..27 {
-        let counts = [combination % 3, combination / 3 % 3, combination / 9];
-        let best_endpoint = if counts[1] >= counts[2] { "b:2" } else { "c:3" };
-        let expected_retry = (counts[0] < counts[1].max(counts[2])).then(|| (ATTEMPT_TIMEOUT, best_endpoint.into()));
-        assert_eq!(find_bulk_retry(counts), expected_retry, "{counts:?}");
-    }
-}
-
-#[test]
-fn bulk_write_is_retried_as_often_as_the_budget_covers() {
-    let mut harness = start_bulk_put();
-    harness.endpoints.with_retry_budget(|budget| budget.deposit(600_000));
-    harness.run_until_error();
-    assert_eq!(harness.call.attempts.len(), 2);
+fn hedge_is_charged_to_the_retry_budget() {
+    let (mut harness, _) = start_slow_call(request("get", 5_000));
+    harness.hedge().unwrap();
+    let size_bytes = (64 << 10) - BASE_COST_BYTES;
+    assert!(!harness
+        .endpoints
+        .with_retry_budget(|budget| budget.can_cover(size_bytes, harness.now)));
 }
 
 #[test]

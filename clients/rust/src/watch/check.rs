@@ -10,7 +10,7 @@
 //! - So does a *heartbeat*, for which the node checks itself on behalf of all its clients. It counts from the time at
 //!   which the node was up to date, so a delayed heartbeat hides no lag.
 //! - A late check is hedged at another node. The watches move only if that node responds first, so they stay in place
-//!   while the cluster has no quorum.
+//!   while the cluster has no quorum. If the check's connection is dead, the hedge uses a new connection.
 //! - Before it moves, each watch reads its own position at the faster node, which may have compacted that revision.
 
 use std::sync::{Arc, Mutex, Weak};
@@ -28,8 +28,7 @@ use crate::inbox::{Inbox, Sender};
 use crate::io_thread::receive_until;
 use crate::mutex::lock_mutex;
 use crate::pacing::MAX_HEARTBEAT_INTERVAL;
-use crate::probing::empty_range_arguments;
-use crate::wire::{encode, nil_or, Header, Response};
+use crate::wire::{empty_range_arguments, encode, nil_or, Header, Response};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time, a check is sent again, and hedged at the next node.
@@ -39,6 +38,12 @@ const HEDGE_DELAY_MIN: Duration = Duration::from_millis(150);
 const MOVE_BACKOFF_FACTOR: u32 = 4;
 /// A node sends heartbeats for this long after a request.
 const HEARTBEAT_STREAM_DURATION: Duration = Duration::from_secs(30);
+/// A heartbeat at this age of the stream, less the slack, renews it, so that no check becomes due in between.
+const HEARTBEAT_RENEWAL_AGE: Duration = Duration::from_secs(29);
+/// A delayed request makes all its heartbeats seem older. If they are too old to replace the checks, the stream is
+/// renewed early.
+const MAX_HEARTBEAT_DELAY: Duration = Duration::from_millis(90);
+const EARLY_RENEWAL_AGE: Duration = Duration::from_secs(3);
 /// The index of the revision in the arguments of `range`.
 const REVISION_ARGUMENT_INDEX: usize = 3;
 
@@ -50,19 +55,21 @@ struct NodeCheck {
     state: Arc<CheckState>,
 }
 
-/// Returns a channel that changes whenever `endpoint` lags. The node is checked while it has a receiver.
+/// Returns the state of the checks, and a channel that changes whenever `endpoint` lags. The node is checked while the
+/// channel has a receiver.
 ///
 /// `arrival` is set if the watch has moved here from a lagging node.
 pub(super) fn subscribe(
     dispatcher: &Arc<Dispatcher>,
     endpoint: &Arc<str>,
     arrival: Option<FasterNode>,
-) -> watch::Receiver<FasterNode> {
+) -> (Arc<CheckState>, watch::Receiver<FasterNode>) {
     let mut checks = lock_mutex(&dispatcher.watch_checks);
     let state = checks.get(endpoint).and_then(Weak::upgrade).unwrap_or_else(|| {
         let state = Arc::new(CheckState {
             schedule: Mutex::new(Schedule {
                 last_check_at: Instant::now(),
+                heartbeat_at: None,
                 hedge_delay: HEDGE_DELAY_MIN,
             }),
             faster_node: watch::Sender::default(),
@@ -83,7 +90,7 @@ pub(super) fn subscribe(
         schedule.last_check_at = Instant::now();
         schedule.hedge_delay = schedule.hedge_delay.max(arrival.hedge_delay);
     }
-    state.faster_node.subscribe()
+    (state.clone(), state.faster_node.subscribe())
 }
 
 /// Sends a check, and returns its request ID. With a `revision`, it also fails if the node has compacted that revision.
@@ -125,7 +132,7 @@ impl NodeCheck {
             loop {
                 // A client whose writes replace its checks needs no heartbeats.
                 check_signal.notified().await;
-                let _ = timeout(HEARTBEAT_STREAM_DURATION, self.receive_heartbeats()).await;
+                while timeout(HEARTBEAT_STREAM_DURATION, self.receive_heartbeats()).await == Ok(true) {}
             }
         };
         let check_periodically = async {
@@ -148,8 +155,9 @@ impl NodeCheck {
         }
     }
 
-    /// Postpones the checks until the connection is lost. If an older node rejects the request, they continue.
-    async fn receive_heartbeats(&self) {
+    /// Postpones the checks until the connection is lost or the stream is about to expire, and returns whether to renew
+    /// the stream. If an older node rejects the request, the checks continue.
+    async fn receive_heartbeats(&self) -> bool {
         let (mut inbox, id, requested_at) = (Inbox::new(), self.dispatcher.session.request_id(), Instant::now());
         let header = Header {
             id,
@@ -173,13 +181,21 @@ impl NodeCheck {
                         [0, 1].map(|index| Duration::from_millis(result.peek(index).as_u64().unwrap_or(0)));
                     let (endpoints, elapsed) = (&self.dispatcher.endpoints, elapsed.min(requested_at.elapsed()));
                     endpoints.with_pacing(|pacing| pacing.record_interval(interval, Instant::now()));
-                    if result.peek(0).as_u64().is_some() {
-                        endpoints.postpone_discovery(&self.endpoint, requested_at + elapsed);
-                    }
+                    let is_current = result.peek(0).as_u64().is_some();
                     let mut schedule = lock_mutex(&self.state.schedule);
                     schedule.last_check_at = schedule.last_check_at.max(requested_at + elapsed);
+                    if is_current {
+                        endpoints.postpone_discovery(&self.endpoint, requested_at + elapsed);
+                        schedule.heartbeat_at = Some(requested_at + elapsed);
+                    }
+                    let (age, slack) = (requested_at.elapsed(), endpoints.slack());
+                    let is_delayed = is_current && age > elapsed + MAX_HEARTBEAT_DELAY + slack;
+                    if age + slack >= HEARTBEAT_RENEWAL_AGE || (is_delayed && age >= EARLY_RENEWAL_AGE) {
+                        let written_at = endpoints.last_write_at(&self.endpoint);
+                        return written_at.is_none_or(|written_at| written_at.elapsed() > CHECK_INTERVAL);
+                    }
                 }
-                Notification::Lost(..) => return,
+                Notification::Lost(..) => return false,
                 _ => {}
             }
         }
@@ -210,7 +226,7 @@ impl NodeCheck {
             loop {
                 // The node may have rejected the check.
                 send_check(&self.dispatcher, &self.endpoint, None, notifier.clone());
-                if let Some(endpoint_index) = self.hedge(hedge_count).await {
+                if let Some(endpoint_index) = self.hedge(hedge_count, started_at).await {
                     return endpoint_index;
                 }
             }
@@ -232,12 +248,16 @@ impl NodeCheck {
     }
 
     /// Sends a check to the next of the other endpoints, and returns the endpoint's index if it succeeds in time.
-    async fn hedge(&self, hedge_count: &mut usize) -> Option<usize> {
+    async fn hedge(&self, hedge_count: &mut usize, check_started_at: Instant) -> Option<usize> {
         let (names, mut inbox) = (self.dispatcher.endpoints.names(), Inbox::new());
         let other_indexes = (0..names.len()).filter(|index| names[*index] != self.endpoint);
         let endpoint_index = other_indexes.cycle().nth(*hedge_count % (names.len() - 1));
         *hedge_count += 1;
         if let Some(index) = endpoint_index {
+            if self.dispatcher.connection(&self.endpoint).tcp_state().is_dead {
+                self.dispatcher
+                    .retire_connections(&names[index], index, check_started_at);
+            }
             send_check(&self.dispatcher, &names[index], None, inbox.sender());
         }
         let deadline = Instant::now() + CHECK_TIMEOUT + self.dispatcher.endpoints.slack();

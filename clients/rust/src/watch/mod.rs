@@ -23,24 +23,28 @@ use tokio::task::coop::poll_proceed;
 use tokio::time::{sleep_until, Instant};
 
 use crate::call::{CONNECT_TIMEOUT, MAX_AUTH_FAILURES};
-use crate::check_state::FasterNode;
+use crate::check_state::{CheckState, FasterNode};
 use crate::client::Client;
 use crate::connection::{Connection, ExpectedResponses, Message, Notification, SendToken};
 use crate::dispatcher::Dispatcher;
 use crate::error::{Error, ErrorResponse, Reason, Result};
 use crate::inbox::{Inbox, Sender};
 use crate::io_thread::{receive_until, task_panic_error};
+use crate::mutex::lock_mutex;
 use crate::pacing::{jitter, Pacing};
-use crate::probing::empty_range_arguments;
 use crate::record::{BinaryKeys, Event};
 use crate::wire::zmtp::Failure;
-use crate::wire::{encode, unexpected_response, Arguments, Fields, Header, Response};
+use crate::wire::{empty_range_arguments, encode, unexpected_response, Arguments, Fields, Header, Response};
 
 /// The flow-control window: how many bytes the node may send ahead of the consumer.
 const CREDIT_WINDOW_BYTES: u64 = 1 << 20;
 /// Progress marks are dropped once this many messages are queued, which bounds the memory of an unread watch.
 const MAX_QUEUED_PROGRESS_MARKS: u64 = 100;
-/// The interval between progress requests. They also keep the watch alive on the node.
+/// A node closes a watch after 30 s without credit.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(24);
+/// A heartbeat replaces the progress requests for this long.
+const HEARTBEAT_LIFETIME: Duration = Duration::from_millis(2_500);
+/// The interval between progress requests, while the node sends no heartbeats.
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between progress requests while the application is waiting for a revision.
 pub(crate) const URGENT_PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
@@ -547,12 +551,17 @@ impl WatchTask {
     /// Runs the watch on one node until it fails or lags there.
     async fn run_on_node(&mut self, endpoint: &Arc<str>, arrival: Option<FasterNode>) -> DisconnectReason {
         let mut inbox = Inbox::new();
+        let connection = self.dispatcher.connection(endpoint);
+        let (check_state, faster_node) = check::subscribe(&self.dispatcher, endpoint, arrival);
         let mut node_watch = NodeWatch {
-            connection: self.dispatcher.connection(endpoint),
+            _watch_slot: connection.count_watch(),
+            connection,
             id: self.dispatcher.session.request_id(),
             control_request_id: self.dispatcher.session.request_id(),
             notifier: inbox.sender(),
-            faster_node: check::subscribe(&self.dispatcher, endpoint, arrival),
+            check_state,
+            faster_node,
+            keep_alive_at: Instant::now() + KEEP_ALIVE_INTERVAL,
             credit_bytes: to_i64(
                 CREDIT_WINDOW_BYTES.saturating_sub(self.shared.unconsumed_bytes.load(Ordering::Relaxed)),
             ),
@@ -607,17 +616,12 @@ impl WatchTask {
         // The ID of the check of the watch's position at a faster node, and that node.
         let mut planned_move = (0, FasterNode::default());
         loop {
-            if self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2) && !self.grant_credit(node_watch) {
+            let (now, slack) = (Instant::now(), self.dispatcher.endpoints.slack());
+            let has_credit = self.available_credit(node_watch) >= to_i64(CREDIT_WINDOW_BYTES / 2);
+            if (has_credit || now >= node_watch.keep_alive_at) && !self.grant_credit(node_watch) {
                 return DisconnectReason::Lost;
             }
-            let slack = self.dispatcher.endpoints.slack();
-            let is_progress_urgent = self.shared.is_progress_urgent.load(Ordering::Relaxed);
-            let next_progress_request_at = progress_requested_at
-                + if is_progress_urgent {
-                    URGENT_PROGRESS_INTERVAL
-                } else {
-                    PROGRESS_REQUEST_INTERVAL + slack
-                };
+            let next_progress_request_at = self.next_progress_request_at(node_watch, progress_requested_at);
             let timeout = if is_awaiting_events {
                 self.transfer_timeout
             } else {
@@ -656,17 +660,17 @@ impl WatchTask {
                     let faster_node = *node_watch.faster_node.borrow();
                     planned_move = (self.check_position(faster_node.endpoint_index, inbox.sender()), faster_node);
                 }
-                () = sleep_until(next_progress_request_at) => {
+                () = sleep_until(next_progress_request_at.min(node_watch.keep_alive_at)) => {
+                    self.maybe_discover_members();
+                    if self.next_progress_request_at(node_watch, progress_requested_at) > Instant::now() {
+                        continue;
+                    }
                     self.shared.is_progress_urgent.store(false, Ordering::Relaxed);
                     progress_requested_at = Instant::now();
                     unanswered_since = unanswered_since.or(Some(progress_requested_at));
-                    // A node that announces its interval takes the progress request as a keep-alive.
-                    if (slack.is_zero() && !self.grant_credit(node_watch))
-                        || !node_watch.request_progress(ExpectedResponses::Nothing)
-                    {
+                    if !node_watch.request_progress(ExpectedResponses::Nothing) {
                         return DisconnectReason::Lost;
                     }
-                    self.maybe_discover_members();
                 }
                 () = sleep_until(unanswered_since.unwrap_or(next_progress_request_at) + timeout + slack) => {
                     if is_awaiting_events {
@@ -676,6 +680,19 @@ impl WatchTask {
                 }
             }
         }
+    }
+
+    fn next_progress_request_at(&self, node_watch: &NodeWatch, requested_at: Instant) -> Instant {
+        if self.shared.is_progress_urgent.load(Ordering::Relaxed) {
+            return requested_at + URGENT_PROGRESS_INTERVAL;
+        }
+        // The heartbeats may arrive on another connection, which says nothing about this one.
+        let heartbeat_at = lock_mutex(&node_watch.check_state.schedule).heartbeat_at;
+        let current_at = heartbeat_at
+            .unwrap_or(requested_at)
+            .min(node_watch.connection.alive_at());
+        (requested_at + PROGRESS_REQUEST_INTERVAL).max(current_at + HEARTBEAT_LIFETIME)
+            + self.dispatcher.endpoints.slack()
     }
 
     /// Sends a read that succeeds only if the watch can resume at this endpoint, and returns its request ID.
@@ -709,6 +726,7 @@ impl WatchTask {
     fn grant_credit(&self, node_watch: &mut NodeWatch) -> bool {
         let credit_bytes = self.available_credit(node_watch).max(0);
         node_watch.credit_bytes += credit_bytes;
+        node_watch.keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
         let arguments = [node_watch.id.into(), credit_bytes.into()];
         node_watch.send(
             node_watch.control_request_id,
@@ -814,9 +832,13 @@ fn to_i64(bytes: u64) -> i64 {
 /// A watch on one node. All its control requests use the request ID `control_request_id`.
 struct NodeWatch {
     connection: Connection,
+    _watch_slot: Arc<()>,
     id: u64,
     control_request_id: u64,
     notifier: Sender<Notification>,
+    check_state: Arc<CheckState>,
+    /// When the node must get credit again.
+    keep_alive_at: Instant,
     /// Changes whenever the node lags.
     faster_node: tokio::sync::watch::Receiver<FasterNode>,
     /// The node's remaining credit, in bytes.

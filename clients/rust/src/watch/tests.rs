@@ -574,6 +574,54 @@ async fn heartbeat_postpones_the_check_from_when_the_node_was_current() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn idle_watches_send_only_keep_alives_while_heartbeats_arrive() {
+    let _clock_guard = hold_clock();
+    let (dispatcher, mut node, _other_node) = start_two_nodes().await;
+    let _watches = start_watches(&dispatcher, &mut node, 2).await;
+    let check = await_check(&mut node, &dispatcher, 500).await;
+    let (mut stream_id, mut requested_at) = (node.expect_request("watch_heartbeat").await.id, Instant::now());
+    node.respond(check.id, Vec::new()).await;
+    let mut ops = Vec::new();
+    for _ in 0..150 {
+        let elapsed_ms = crate::attempt::milliseconds(requested_at.elapsed());
+        node.respond(stream_id, vec![elapsed_ms.into()]).await;
+        for request in node.drain_requests(&dispatcher).await {
+            match &*request.op {
+                "watch_heartbeat" => (stream_id, requested_at) = (request.id, Instant::now()),
+                "members" => {
+                    node.respond(request.id, vec![Value::Array(Vec::new()), true.into()])
+                        .await;
+                }
+                _ => {}
+            }
+            ops.push(request.op);
+        }
+        node.drain(&dispatcher).await;
+        advance(Duration::from_millis(400)).await;
+    }
+    let count = |op: &str| ops.iter().filter(|other| *other == op).count();
+    let counts = ["members", "watch_credit", "watch_heartbeat"].map(count);
+    assert_eq!((counts, ops.len()), ([2, 4, 2], 8), "{ops:?}");
+    advance(HEARTBEAT_LIFETIME).await;
+    assert!(node.drain(&dispatcher).await.contains(&"watch_progress".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_of_delayed_heartbeats_is_renewed_early() {
+    let _clock_guard = hold_clock();
+    let (dispatcher, mut node, _other_node) = start_two_nodes().await;
+    let _watches = start_watches(&dispatcher, &mut node, 1).await;
+    await_check(&mut node, &dispatcher, 500).await;
+    let stream_id = node.expect_request("watch_heartbeat").await.id;
+    for (elapsed_ms, is_renewed) in [(1_800, false), (3_950, false), (5_800, true)] {
+        advance(Duration::from_secs(2)).await;
+        node.respond(stream_id, vec![elapsed_ms.into()]).await;
+        let ops = node.drain(&dispatcher).await;
+        assert_eq!(ops.contains(&"watch_heartbeat".to_owned()), is_renewed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn announced_interval_postpones_the_check() {
     let _clock_guard = hold_clock();
     let (dispatcher, mut node, _other_node) = start_two_nodes().await;
@@ -653,6 +701,22 @@ async fn watch_stays_while_no_other_node_completes_its_check_first() {
     assert_eq!(node.drain(&dispatcher).await, ["range", "range"]);
     other_node.respond(hedge.id, Vec::new()).await;
     assert_eq!(other_node.drain(&dispatcher).await, [""; 0]);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn check_on_a_dead_connection_is_hedged_on_a_new_connection() {
+    let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+    other_node.drain(&dispatcher).await;
+    let _watches = start_watches(&dispatcher, &mut node, 1).await;
+    let old_connection = dispatcher.connection(&other_node.endpoint.as_str().into());
+    crate::wire::zmtp::tests::drop_packets(&node.connection.as_ref().unwrap().0);
+    other_node.connection = {
+        let new_link = timeout(WAIT_LIMIT, accept(&other_node.listener)).await.unwrap();
+        assert!(old_connection.is_connected());
+        Some(new_link)
+    };
+    other_node.expect_request("range").await;
 }
 
 #[tokio::test]

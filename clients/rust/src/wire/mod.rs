@@ -73,6 +73,13 @@ pub(crate) fn payload_bytes(arguments: &[Value]) -> usize {
     arguments.iter().filter_map(Value::as_slice).map(<[u8]>::len).sum()
 }
 
+/// The arguments of an empty range read, which needs no permission. The response carries the current revision and
+/// confirms that the node serves reads.
+pub(crate) fn empty_range_arguments() -> Arguments {
+    let (nil, no, empty) = (|| Value::Nil, || Value::from(false), || Value::from(""));
+    vec![empty(), nil(), nil(), nil(), no(), no(), no(), empty(), empty()]
+}
+
 /// Encodes an optional argument, using nil for `None`.
 pub(crate) fn nil_or(value: Option<impl Into<Value>>) -> Value {
     value.map_or(Value::Nil, Into::into)

@@ -68,6 +68,14 @@ pub(crate) struct Reader {
 }
 
 impl Writer {
+    /// The socket's file descriptor, or -1 on systems that have none.
+    pub fn descriptor(&self) -> i32 {
+        #[cfg(unix)]
+        return std::os::fd::AsRawFd::as_raw_fd(self.stream.as_ref());
+        #[cfg(not(unix))]
+        return -1;
+    }
+
     /// Sends a single-frame message.
     pub async fn send(&mut self, body: &[u8]) -> std::io::Result<()> {
         match &mut self.encryptor {
@@ -306,6 +314,15 @@ pub(crate) mod tests {
         };
         let client = async { perform_handshake(TcpStream::connect(address).await.unwrap(), key, "a.key").await };
         with_timeout(futures_util::future::join(client, peer)).await.0
+    }
+
+    /// Makes a socket ignore all further packets, as if a NAT had forgotten its connection.
+    #[cfg(target_os = "linux")]
+    pub fn drop_packets(writer: &Writer) {
+        let return_zero = socket2::SockFilter::new(6, 0, 0, 0);
+        socket2::SockRef::from(writer.stream.as_ref())
+            .attach_filter(&[return_zero])
+            .unwrap();
     }
 
     #[tokio::test]

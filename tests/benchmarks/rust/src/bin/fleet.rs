@@ -14,6 +14,7 @@ use tokio::time::sleep;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 const MEMBERS_PREFIX: &str = "/fleet/members/";
+const SOURCES_PER_SHARD: u32 = 1_000;
 
 static REGISTERED: AtomicI64 = AtomicI64::new(0);
 static WATCHES: AtomicI64 = AtomicI64::new(0);
@@ -22,21 +23,20 @@ static COMPLETED: AtomicI64 = AtomicI64::new(0);
 static ABANDONED: AtomicI64 = AtomicI64::new(0);
 static ERRORS: AtomicI64 = AtomicI64::new(0);
 static DIALS: AtomicI64 = AtomicI64::new(0);
-static NEXT_SOURCE: AtomicU32 = AtomicU32::new(Ipv4Addr::new(127, 1, 0, 0).to_bits());
+static FIRST_SOURCE: AtomicU32 = AtomicU32::new(Ipv4Addr::new(127, 1, 0, 0).to_bits());
 
-/// Replaces libc's `connect` in this program, because the client has no option for its source address. Each client
-/// connects from its own I/O thread, so each thread gets an address.
+/// Replaces libc's `connect` in this program, because the client has no option for its source address. Clients share
+/// their I/O threads, so the connections take the shard's addresses in turn.
 ///
 /// # Safety
 ///
 /// The arguments must be valid for `connect(2)`, and the socket must use IPv4.
 #[no_mangle]
 pub unsafe extern "C" fn connect(socket: c_int, address: *const sockaddr, length: socklen_t) -> c_int {
-    thread_local!(static SOURCE: u32 = NEXT_SOURCE.fetch_add(1, Relaxed));
-    DIALS.fetch_add(1, Relaxed);
+    let offset = DIALS.fetch_add(1, Relaxed) as u32 % SOURCES_PER_SHARD;
     let mut source: sockaddr_in = std::mem::zeroed();
     source.sin_family = libc::AF_INET as _;
-    source.sin_addr.s_addr = SOURCE.with(|bits| bits.to_be());
+    source.sin_addr.s_addr = (FIRST_SOURCE.load(Relaxed) + offset).to_be();
     // Without this option, a fleet would use up the machine's ephemeral ports.
     let (option, enabled) = (libc::IP_BIND_ADDRESS_NO_PORT, 1_i32.to_ne_bytes());
     if libc::setsockopt(socket, libc::IPPROTO_IP, option, enabled.as_ptr().cast(), 4) < 0
@@ -148,7 +148,7 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
         return Err("usage: fleet ENDPOINTS TTL_S FIRST KEY_FILE".into());
     };
     let (ttl, first) = (Duration::from_secs(ttl_s.parse()?), first.parse()?);
-    NEXT_SOURCE.fetch_add(first, Relaxed);
+    FIRST_SOURCE.fetch_add(first, Relaxed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let tasks = runtime.handle().clone();
     std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));

@@ -1,0 +1,187 @@
+//! Keeps in flight only the requests that complete well within their timeout. The others wait in the client, in order,
+//! where their deadline runs and they cost the nodes nothing.
+//!
+//! By Little's law, a request that was admitted at `load` and took `latency` shows that `load * target / latency`
+//! permits would take the target latency. The limit follows that estimate, and is reset when the client is idle.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::mutex::lock_mutex;
+
+/// A node appends the writes that arrive together as one entry, so a wide window saves CPU time.
+pub(crate) const MAX_WINDOW_PERMITS: u32 = 1_024;
+/// Below this load, the latency says nothing about the window, and the client has no backlog.
+const WINDOW_PERMITS_MIN: u32 = 16;
+const BACKLOG_BYTES: usize = 64 << 10;
+const TARGET_LATENCY_MIN: Duration = Duration::from_millis(500);
+const MAX_TARGET_LATENCY: Duration = Duration::from_secs(3);
+
+#[derive(Debug)]
+pub(crate) struct Window {
+    semaphore: Semaphore,
+    timeout: Duration,
+    state: Mutex<WindowState>,
+}
+
+#[derive(Debug, Default)]
+struct WindowState {
+    limit: u32,
+    /// The permits that are free or in use. This exceeds the limit until enough requests have completed.
+    issued_count: u32,
+    load: u32,
+    /// The permits and the bytes of all requests, including those that wait.
+    demand: (u32, usize),
+    recent_latency: Duration,
+}
+
+/// A request's share of a window.
+#[derive(Debug)]
+pub(crate) struct Permit<'a> {
+    window: &'a Window,
+    weight: u32,
+    size_bytes: usize,
+    /// The load including this request, or 0 while it waits.
+    load: u32,
+    has_waited: bool,
+}
+
+impl Window {
+    pub fn new(timeout: Duration) -> Window {
+        let (semaphore, mut state) = (Semaphore::new(MAX_WINDOW_PERMITS as usize), WindowState::default());
+        (state.limit, state.issued_count) = (MAX_WINDOW_PERMITS, MAX_WINDOW_PERMITS);
+        let state = Mutex::new(state);
+        Window {
+            semaphore,
+            timeout,
+            state,
+        }
+    }
+
+    pub fn has_backlog(&self) -> bool {
+        let (permit_count, size_bytes) = lock_mutex(&self.state).demand;
+        permit_count > WINDOW_PERMITS_MIN || size_bytes > BACKLOG_BYTES
+    }
+
+    pub async fn acquire(&self, weight: u32, size_bytes: usize) -> Permit<'_> {
+        let has_waited = self.semaphore.available_permits() < weight as usize;
+        let mut permit = Permit {
+            window: self,
+            weight,
+            size_bytes,
+            load: 0,
+            has_waited,
+        };
+        {
+            let demand = &mut lock_mutex(&self.state).demand;
+            *demand = (demand.0 + weight, demand.1 + size_bytes);
+        }
+        let permits = self.semaphore.acquire_many(weight).await;
+        permits.expect("the semaphore is never closed").forget();
+        let mut state = lock_mutex(&self.state);
+        state.load += weight;
+        permit.load = state.load;
+        permit
+    }
+}
+
+impl Permit<'_> {
+    /// Whether the request has waited so long that its response would probably miss the deadline.
+    pub fn is_too_late(&self, deadline: Instant) -> bool {
+        let latency = || {
+            lock_mutex(&self.window.state)
+                .recent_latency
+                .min(self.window.timeout / 2)
+        };
+        self.has_waited && deadline < Instant::now() + 3 * latency() / 2
+    }
+
+    /// Adapts the limit to the time from the request's first attempt to its outcome.
+    pub fn record_latency(&self, latency: Duration) {
+        let (timeout, mut state) = (self.window.timeout, lock_mutex(&self.window.state));
+        state.recent_latency = (7 * state.recent_latency + latency.min(timeout)) / 8;
+        if self.load >= WINDOW_PERMITS_MIN {
+            let target = (2 * timeout / 5).clamp(TARGET_LATENCY_MIN, MAX_TARGET_LATENCY);
+            let estimate = (self.load * target).as_micros() / latency.as_micros().max(1);
+            let estimate = u32::try_from(estimate).unwrap_or(u32::MAX).min(2 * self.load);
+            let floor = if latency > target {
+                WINDOW_PERMITS_MIN
+            } else {
+                state.limit
+            };
+            state.limit = estimate.clamp(floor, MAX_WINDOW_PERMITS);
+        }
+    }
+}
+
+impl Drop for Permit<'_> {
+    fn drop(&mut self) {
+        let (semaphore, mut state) = (&self.window.semaphore, lock_mutex(&self.window.state));
+        state.demand = (state.demand.0 - self.weight, state.demand.1 - self.size_bytes);
+        if self.load > 0 {
+            state.load -= self.weight;
+            state.issued_count -= self.weight;
+        }
+        if state.demand.0 == 0 {
+            (state.limit, state.recent_latency) = (MAX_WINDOW_PERMITS, Duration::ZERO);
+        }
+        let removed_count = semaphore.forget_permits(state.issued_count.saturating_sub(state.limit) as usize);
+        semaphore.add_permits(state.limit.saturating_sub(state.issued_count) as usize);
+        state.issued_count = state.issued_count.max(state.limit) - u32::try_from(removed_count).unwrap_or(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tokio::task::unconstrained;
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(5);
+
+    fn fill(window: &Window) -> Vec<Permit<'_>> {
+        std::iter::from_fn(|| unconstrained(window.acquire(1, 0)).now_or_never()).collect()
+    }
+
+    #[test]
+    fn limit_follows_the_latency_until_the_client_is_idle() {
+        let window = Window::new(TIMEOUT);
+        let other_request = window.acquire(1, 0).now_or_never();
+        for (limit, latency_ms) in [
+            (1_024, 4_000),
+            (512, 600_000),
+            (16, 1),
+            (32, 1_600),
+            (40, 4_000),
+            (20, 2_000),
+        ] {
+            let permits = fill(&window);
+            assert_eq!(permits.len() + 1, limit);
+            permits
+                .last()
+                .unwrap()
+                .record_latency(Duration::from_millis(latency_ms));
+        }
+        drop(other_request);
+        assert_eq!(fill(&window).len(), 1_024);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_request_that_has_waited_can_be_too_late() {
+        let (window, deadline) = (Window::new(TIMEOUT), |ms| Instant::now() + Duration::from_millis(ms));
+        let mut permits = fill(&window);
+        for permit in &permits {
+            permit.record_latency(Duration::from_secs(1));
+        }
+        assert!(!permits[0].is_too_late(deadline(1)));
+        let mut waiter = Box::pin(window.acquire(1, 0));
+        assert!((&mut waiter).now_or_never().is_none());
+        permits.pop();
+        let permit = waiter.await;
+        assert!(permit.is_too_late(deadline(1_400)) && !permit.is_too_late(deadline(1_600)));
+    }
+}
