@@ -165,10 +165,11 @@ impl Dispatcher {
     }
 
     /// Stops using the connections to an endpoint that may be dead. They stay open for their requests and watches.
+    /// A handshake has its own timeout, and starting another would only add to the load of a busy node.
     pub fn retire_connections(&self, endpoint: &str, endpoint_index: usize, alive_since: Instant) {
         if let Some(connections) = lock_mutex(&self.connections).get_mut(endpoint) {
             connections.retain(|(lane, connection)| {
-                let is_alive = connection.alive_at() >= alive_since;
+                let is_alive = !connection.is_connected() || connection.alive_at() >= alive_since;
                 if !is_alive && *lane == Lane::Main {
                     self.write_order.reset_endpoint(endpoint_index);
                 }
@@ -411,7 +412,7 @@ impl Dispatcher {
         call.queue_position = queue_position;
         let admitted_at = Instant::now();
         let result = self.drive_call(&mut call, request, started_at, start_uptime).await;
-        permit.inspect(|permit| permit.record_latency(admitted_at.elapsed()));
+        permit.inspect(|permit| permit.record_latency(admitted_at.elapsed(), result.is_err()));
         result
     }
 
@@ -991,6 +992,15 @@ mod tests {
         };
         let renewal = dispatcher.execute(dispatcher.request("lease_keep_alive", Vec::new()));
         tokio::join!(renewal, node).0.unwrap();
+    }
+
+    #[tokio::test]
+    async fn connection_is_not_retired_during_its_handshake() {
+        let (_listener, endpoint) = listen().await;
+        let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+        dispatcher.connection(&endpoint.as_str().into());
+        dispatcher.retire_connections(&endpoint, 0, Instant::now() + WAIT_LIMIT);
+        assert_eq!(lock_mutex(&dispatcher.connections)[&*endpoint].len(), 1);
     }
 
     #[tokio::test]

@@ -3,6 +3,9 @@
 //!
 //! By Little's law, a request that was admitted at `load` and took `latency` shows that `load * target / latency`
 //! permits would take the target latency. The limit follows that estimate, and is reset when the client is idle.
+//!
+//! Fewer requests would not shorten the *base latency*: the lowest latency, or a pause between responses, as during an
+//! fsync. Unless requests fail, the target is therefore at least twice the base latency.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -36,6 +39,8 @@ struct WindowState {
     /// The permits and the bytes of all requests, including those that wait.
     demand: (u32, usize),
     recent_latency: Duration,
+    base_latency: Duration,
+    last_outcome_at: Option<Instant>,
 }
 
 /// A request's share of a window.
@@ -100,11 +105,21 @@ impl Permit<'_> {
     }
 
     /// Adapts the limit to the time from the request's first attempt to its outcome.
-    pub fn record_latency(&self, latency: Duration) {
+    pub fn record_latency(&self, latency: Duration, has_failed: bool) {
         let (timeout, mut state) = (self.window.timeout, lock_mutex(&self.window.state));
         state.recent_latency = (7 * state.recent_latency + latency.min(timeout)) / 8;
+        let (now, target) = (
+            Instant::now(),
+            (2 * timeout / 5).clamp(TARGET_LATENCY_MIN, MAX_TARGET_LATENCY),
+        );
+        let pause = state.last_outcome_at.replace(now).map_or(latency, |time| now - time);
+        state.base_latency = if has_failed && latency > target {
+            Duration::ZERO
+        } else {
+            state.base_latency.max(pause).min(latency)
+        };
         if self.load >= WINDOW_PERMITS_MIN {
-            let target = (2 * timeout / 5).clamp(TARGET_LATENCY_MIN, MAX_TARGET_LATENCY);
+            let target = target.max(2 * state.base_latency);
             let estimate = (self.load * target).as_micros() / latency.as_micros().max(1);
             let estimate = u32::try_from(estimate).unwrap_or(u32::MAX).min(2 * self.load);
             let floor = if latency > target {
@@ -164,10 +179,38 @@ mod tests {
             permits
                 .last()
                 .unwrap()
-                .record_latency(Duration::from_millis(latency_ms));
+                .record_latency(Duration::from_millis(latency_ms), true);
         }
         drop(other_request);
         assert_eq!(fill(&window).len(), 1_024);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn latency_that_is_independent_of_the_load_leaves_the_window_open() {
+        for (timeout_ms, latency_ms, fast_count) in [(5_000, 2_600, 0), (5_000, 2_600, 5), (1_200, 700, 5)] {
+            let window = Window::new(Duration::from_millis(timeout_ms));
+            let write_in_a_loop = async || {
+                for round in 0..20 {
+                    let latency = Duration::from_millis(if round < fast_count { 5 } else { latency_ms });
+                    let permit = window.acquire(1, 0).await;
+                    assert!(!permit.has_waited);
+                    tokio::time::sleep(latency).await;
+                    permit.record_latency(latency, false);
+                }
+            };
+            futures_util::future::join_all((0..100).map(|_| write_in_a_loop())).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn latency_of_a_queue_narrows_the_window_without_failures() {
+        let (window, started_at) = (Window::new(TIMEOUT), Instant::now());
+        let permits = fill(&window);
+        for permit in &permits {
+            tokio::time::advance(Duration::from_millis(4)).await;
+            permit.record_latency(started_at.elapsed(), false);
+        }
+        assert_eq!(lock_mutex(&window.state).limit, 500);
     }
 
     #[tokio::test(start_paused = true)]
@@ -175,7 +218,7 @@ mod tests {
         let (window, deadline) = (Window::new(TIMEOUT), |ms| Instant::now() + Duration::from_millis(ms));
         let mut permits = fill(&window);
         for permit in &permits {
-            permit.record_latency(Duration::from_secs(1));
+            permit.record_latency(Duration::from_secs(1), false);
         }
         assert!(!permits[0].is_too_late(deadline(1)));
         let mut waiter = Box::pin(window.acquire(1, 0));

@@ -224,6 +224,8 @@ pub(crate) struct Call<'a> {
     pub tcp_state: TcpState,
     /// The number of retries for lack of a response.
     timed_retry_count: i32,
+    /// Whether any attempt has had a response, even an error.
+    has_response: bool,
     /// The last silent endpoint that the request has left.
     silent_endpoint_index: Option<usize>,
     /// See `Attempt::alive_since`.
@@ -306,6 +308,7 @@ impl<'a> Call<'a> {
             is_awaiting_turn: false,
             tcp_state: TcpState::default(),
             timed_retry_count: 0,
+            has_response: false,
             silent_endpoint_index: None,
             alive_since: None,
             attempts: Vec::new(),
@@ -348,8 +351,8 @@ impl<'a> Call<'a> {
             let is_silent = succeeded_at.is_none_or(|time| now >= time + self.attempt_timeout.min(ATTEMPT_TIMEOUT));
             replacement_index = replacement.filter(|_| is_silent);
             // A proxy may acknowledge what it no longer delivers, and not every kernel reports a dead connection.
-            let is_dead =
-                self.tcp_state.is_dead || (self.request.is_for_lease() && self.timed_retry_count > 0 && is_silent);
+            let is_unanswered = self.timed_retry_count > 0 && is_silent && !self.has_response;
+            let is_dead = self.tcp_state.is_dead || (self.request.is_for_lease() && is_unanswered);
             if is_dead {
                 // A NAT that has forgotten this connection has probably forgotten the others too.
                 self.alive_since = Some(self.current_attempt_started_at);
@@ -676,6 +679,7 @@ impl<'a> Call<'a> {
             return Ok(None);
         };
         self.endpoints.mark_up(attempt.endpoint_index);
+        self.has_response = true;
         let error_response = match response.result {
             Ok(mut result) if self.limit_query_ids.contains(&response.id) => {
                 if response.id == self.current_attempt_id {
@@ -797,10 +801,12 @@ impl<'a> Call<'a> {
 
     fn encode_attempt(&mut self, id: u64, consistency: Option<&'static str>, now: Instant) -> Result<Vec<u8>> {
         let lock_wait = self.lock_wait_deadline.saturating_duration_since(now);
-        // A read times out with its attempt. A write or a renewal runs until the deadline, because a late success
-        // still counts.
-        let timeout_max = if self.write.is_some() || self.request.op == "lease_keep_alive" {
+        // A read times out with its attempt. A write runs until the deadline, because a late success still counts.
+        let timeout_max = if self.write.is_some() {
             MAX_SERVER_TIMEOUT
+        } else if self.request.op == "lease_keep_alive" {
+            // A late success counts too, but a stalled node must respond before the second retry replaces a connection.
+            2 * self.attempt_timeout.max(self.endpoints.estimate_latency(true))
         } else {
             self.response_timeout(now) + lock_wait
         };

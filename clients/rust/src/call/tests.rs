@@ -1015,12 +1015,26 @@ fn dead_connection_causes_a_retry_on_a_new_one_without_budget() {
 
 #[test]
 fn second_retry_of_a_renewal_needs_a_live_connection() {
-    for (op, expected) in [("lease_keep_alive", Some(*START + ms(1_000))), ("put", None)] {
+    for (op, timeout_ms, expected) in [
+        ("lease_keep_alive", 2_000, Some(*START + ms(1_000))),
+        ("put", 5_000, None),
+    ] {
         let mut harness = start_call(op, "a:1,b:2");
-        assert_eq!(u64_field(&harness.send(), 3), 5_000, "a late success counts");
+        assert_eq!(u64_field(&harness.send(), 3), timeout_ms, "a late success counts");
         assert_eq!(harness.retry_at(1_000).unwrap().alive_since, None);
         assert_eq!(harness.retry_at(2_500).unwrap().alive_since, expected);
     }
+}
+
+#[test]
+fn renewal_keeps_the_connections_of_a_stalled_cluster() {
+    let mut harness = start_call("lease_keep_alive", "a:1,b:2");
+    let first_attempt = harness.send();
+    harness.retry_at(1_000).unwrap();
+    harness.now += ms(1_000);
+    let timeout_status = 14;
+    harness.reject(first_attempt.id, timeout_status).unwrap();
+    assert_eq!(harness.retry_at(2_500).unwrap().alive_since, None);
 }
 
 #[test]
