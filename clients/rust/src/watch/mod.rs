@@ -44,7 +44,8 @@ const MAX_QUEUED_PROGRESS_MARKS: u64 = 100;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(24);
 /// A heartbeat replaces the progress requests for this long.
 const HEARTBEAT_LIFETIME: Duration = Duration::from_millis(2_500);
-/// The interval between progress requests, while the node sends no heartbeats.
+/// The interval between progress marks. While the node sends heartbeats, the watch repeats its last mark instead of
+/// sending a request.
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between progress requests while the application is waiting for a revision.
 pub(crate) const URGENT_PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
@@ -612,7 +613,7 @@ impl WatchTask {
         let mut progress_requested_at = Instant::now();
         // When the oldest request without a response was sent.
         let mut unanswered_since = Some(progress_requested_at);
-        let mut is_awaiting_events = false;
+        let (mut marked_at, mut is_awaiting_events) = (progress_requested_at, false);
         // The ID of the check of the watch's position at a faster node, and that node.
         let mut planned_move = (0, FasterNode::default());
         loop {
@@ -667,10 +668,16 @@ impl WatchTask {
                     }
                     self.shared.is_progress_urgent.store(false, Ordering::Relaxed);
                     progress_requested_at = Instant::now();
+                    marked_at = progress_requested_at;
                     unanswered_since = unanswered_since.or(Some(progress_requested_at));
                     if !node_watch.request_progress(ExpectedResponses::Nothing) {
                         return DisconnectReason::Lost;
                     }
+                }
+                // Heartbeats have replaced the request, but the application may rely on the periodic empty batch.
+                () = sleep_until(marked_at + PROGRESS_REQUEST_INTERVAL + slack), if unanswered_since.is_none() => {
+                    marked_at = Instant::now();
+                    let _ = self.deliver_events(Vec::new(), 0);
                 }
                 () = sleep_until(unanswered_since.unwrap_or(next_progress_request_at) + timeout + slack) => {
                     if is_awaiting_events {

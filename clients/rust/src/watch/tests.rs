@@ -577,7 +577,7 @@ async fn heartbeat_postpones_the_check_from_when_the_node_was_current() {
 async fn idle_watches_send_only_keep_alives_while_heartbeats_arrive() {
     let _clock_guard = hold_clock();
     let (dispatcher, mut node, _other_node) = start_two_nodes().await;
-    let _watches = start_watches(&dispatcher, &mut node, 2).await;
+    let watches = start_watches(&dispatcher, &mut node, 2).await;
     let check = await_check(&mut node, &dispatcher, 500).await;
     let (mut stream_id, mut requested_at) = (node.expect_request("watch_heartbeat").await.id, Instant::now());
     node.respond(check.id, Vec::new()).await;
@@ -602,6 +602,9 @@ async fn idle_watches_send_only_keep_alives_while_heartbeats_arrive() {
     let count = |op: &str| ops.iter().filter(|other| *other == op).count();
     let counts = ["members", "watch_credit", "watch_heartbeat"].map(count);
     assert_eq!((counts, ops.len()), ([2, 4, 2], 8), "{ops:?}");
+    for watch in &watches {
+        assert_eq!(watch.receiver.len(), 11, "an empty batch every 5 s");
+    }
     advance(HEARTBEAT_LIFETIME).await;
     assert!(node.drain(&dispatcher).await.contains(&"watch_progress".to_owned()));
 }
