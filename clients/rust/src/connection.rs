@@ -14,7 +14,7 @@ use futures_util::future::select_ok;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{lookup_host, TcpStream};
 use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
-use tokio::task::yield_now;
+use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{timeout, Instant};
 
 use crate::batching::Batching;
@@ -251,7 +251,7 @@ async fn run_connection(
 /// Connects to all addresses of the endpoint concurrently, and keeps the first that completes the handshake.
 async fn connect(
     endpoint: &Arc<str>,
-    keyring: &Keyring,
+    keyring: &Arc<Keyring>,
     handshake_timeout: &HandshakeTimeout,
     progress: &Progress,
 ) -> Result<(Writer, Reader), Failure> {
@@ -287,7 +287,9 @@ async fn connect(
     };
     match (failure, key) {
         (Failure::AuthFailed(cause), Some(key)) => {
-            keyring.record_rejection(endpoint, &key);
+            // Reading the key file may block, and other clients share this thread.
+            let (keyring, name) = (keyring.clone(), endpoint.clone());
+            let _ = spawn_blocking(move || keyring.record_rejection(&name, &key)).await;
             Err(Failure::AuthFailed(format!("{endpoint} {cause}")))
         }
         (Failure::AuthFailed(cause), None) => Err(Failure::AuthFailed(format!("{endpoint} {cause}"))),

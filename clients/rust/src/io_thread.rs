@@ -15,6 +15,7 @@
 //! runtime.
 
 use std::future::Future;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -33,6 +34,8 @@ const SHARED_THREADS_MIN: usize = if cfg!(test) { 1_000 } else { 4 };
 static MAX_THREADS: LazyLock<usize> =
     LazyLock::new(|| SHARED_THREADS_MIN.max(std::thread::available_parallelism().map_or(1, usize::from)));
 static THREADS: Mutex<Threads> = Mutex::new(Vec::new());
+/// The ID of the process that uses `THREADS`, or 0. After `fork`, the threads are gone and the mutex may stay locked.
+static OWNER_PROCESS_ID: AtomicU32 = AtomicU32::new(0);
 
 /// How often a task yields to the connections before it times out. In each iteration a connection decodes up to a
 /// megabyte, so this covers the receive buffer of a socket.
@@ -45,8 +48,8 @@ const SENTINEL_TIMER_DURATION: Duration = HEDGE_DELAY_MIN.checked_div(2).unwrap(
 /// A function that spawns a task. The task's future is large, so it is cheaper to create on the thread than to send.
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The job queue of each thread, with the ID of its process, because a thread does not survive `fork`.
-type Threads = Vec<(u32, Weak<UnboundedSender<Job>>)>;
+/// The job queue of each shared thread.
+type Threads = Vec<Weak<UnboundedSender<Job>>>;
 
 /// A handle to a client's I/O thread.
 ///
@@ -92,7 +95,7 @@ impl IoThread {
         if let Some(job_sender) = self.0.get() {
             return Ok(job_sender);
         }
-        let job_sender = select_thread(&mut lock_mutex(&THREADS), *MAX_THREADS).map_err(|error| {
+        let job_sender = acquire_thread(std::process::id()).map_err(|error| {
             let message = format!("cannot start the client's I/O thread: {error}; the request was not sent");
             Error::Rejected(Reason::NoConnection, message)
         })?;
@@ -101,14 +104,18 @@ impl IoThread {
     }
 }
 
+/// Returns the job queue for a new client. In a child of the process that owns the shared threads, it is not shared.
+fn acquire_thread(process_id: u32) -> std::io::Result<Arc<UnboundedSender<Job>>> {
+    match OWNER_PROCESS_ID.compare_exchange(0, process_id, Ordering::SeqCst, Ordering::SeqCst) {
+        Err(owner_id) if owner_id != process_id => start_thread().map(Arc::new),
+        _ => select_thread(&mut lock_mutex(&THREADS), *MAX_THREADS),
+    }
+}
+
 /// Returns the job queue of a new thread or, at the limit, of the thread with the fewest clients.
 fn select_thread(threads: &mut Threads, max_threads: usize) -> std::io::Result<Arc<UnboundedSender<Job>>> {
-    let process_id = std::process::id();
-    threads.retain(|(owner_id, queue)| *owner_id == process_id && queue.strong_count() > 0);
-    let least_used = threads
-        .iter()
-        .map(|(_, queue)| queue)
-        .min_by_key(|queue| queue.strong_count());
+    threads.retain(|queue| queue.strong_count() > 0);
+    let least_used = threads.iter().min_by_key(|queue| queue.strong_count());
     if let Some(queue) = least_used
         .filter(|_| threads.len() >= max_threads)
         .and_then(Weak::upgrade)
@@ -116,7 +123,7 @@ fn select_thread(threads: &mut Threads, max_threads: usize) -> std::io::Result<A
         return Ok(queue);
     }
     let queue = Arc::new(start_thread()?);
-    threads.push((process_id, Arc::downgrade(&queue)));
+    threads.push(Arc::downgrade(&queue));
     Ok(queue)
 }
 
@@ -209,14 +216,20 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn clients_share_the_threads_of_their_own_process_evenly() {
-        let parent_queue = Arc::new(unbounded_channel().0);
-        let mut threads = vec![(std::process::id() + 1, Arc::downgrade(&parent_queue))];
+    fn forked_child_ignores_the_threads_and_the_mutex_of_its_parent() {
+        let parent_queue = acquire_thread(std::process::id()).unwrap();
+        let _guard = lock_mutex(&THREADS);
+        let child_queue = acquire_thread(std::process::id() + 1).unwrap();
+        assert!(!child_queue.same_channel(&parent_queue));
+    }
+
+    #[test]
+    fn clients_share_the_threads_evenly() {
+        let mut threads = Vec::new();
         let queues: Vec<_> = (0..6).map(|_| select_thread(&mut threads, 2).unwrap()).collect();
         assert!(queues.iter().all(|queue| Arc::strong_count(queue) == 3));
-        assert_eq!(Arc::strong_count(&parent_queue), 1);
         drop(queues);
-        assert!(threads.iter().all(|(_, queue)| queue.upgrade().is_none()));
+        assert!(threads.iter().all(|queue| queue.upgrade().is_none()));
     }
 
     #[test]

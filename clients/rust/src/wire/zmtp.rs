@@ -297,7 +297,7 @@ pub(crate) mod tests {
     /// A read limit at which the peer never disconnects.
     const NO_READ_LIMIT: u64 = u64::MAX;
     /// The number of bytes that a client has sent by the time a node detects a wrong access key.
-    const HELLO_BYTES: u64 = 64 + 2 + 200;
+    pub const HELLO_BYTES: u64 = 64 + 2 + 200;
 
     /// Runs a handshake against a peer that sends `peer_bytes` and disconnects after reading `read_limit` bytes.
     async fn handshake_with_fake_peer(
