@@ -96,12 +96,11 @@ impl Window {
 impl Permit<'_> {
     /// Whether the request has waited so long that its response would probably miss the deadline.
     pub fn is_too_late(&self, deadline: Instant) -> bool {
-        let latency = || {
-            lock_mutex(&self.window.state)
-                .recent_latency
-                .min(self.window.timeout / 2)
-        };
-        self.has_waited && deadline < Instant::now() + 3 * latency() / 2
+        self.has_waited && {
+            let state = lock_mutex(&self.window.state);
+            let latency = state.recent_latency.min(self.window.timeout / 2);
+            deadline < Instant::now() + latency + latency.saturating_sub(state.base_latency) / 2
+        }
     }
 
     /// Adapts the limit to the time from the request's first attempt to its outcome.
@@ -217,6 +216,7 @@ mod tests {
     async fn only_request_that_has_waited_can_be_too_late() {
         let (window, deadline) = (Window::new(TIMEOUT), |ms| Instant::now() + Duration::from_millis(ms));
         let mut permits = fill(&window);
+        permits[0].record_latency(Duration::ZERO, false);
         for permit in &permits {
             permit.record_latency(Duration::from_secs(1), false);
         }
@@ -226,5 +226,7 @@ mod tests {
         permits.pop();
         let permit = waiter.await;
         assert!(permit.is_too_late(deadline(1_400)) && !permit.is_too_late(deadline(1_600)));
+        lock_mutex(&window.state).base_latency = Duration::from_secs(1);
+        assert!(permit.is_too_late(deadline(900)) && !permit.is_too_late(deadline(1_100)));
     }
 }

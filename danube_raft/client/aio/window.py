@@ -23,8 +23,8 @@ LIGHT_LOAD = MIN_LIMIT // 2
 TARGET_LATENCY_FRACTION, MIN_TARGET_LATENCY_MS, MAX_TARGET_LATENCY_MS = 0.4, 500, 3_000
 """A part of the timeout, within bounds that keep one request's timeout from throttling or delaying the others."""
 MAX_GROWTH_FACTOR = 2
-LATENCY_MARGIN_FACTOR, MAX_MARGIN_FRACTION = 1.5, 0.75
-"""A request that has waited is sent only if it has this multiple of the latency left, or this part of its timeout."""
+MAX_MARGIN_FRACTION = 0.75
+"""A request that has waited needs the latency plus half of its queueing delay, or this part of its timeout."""
 
 
 class Window(AsyncPermits):
@@ -46,7 +46,8 @@ class Window(AsyncPermits):
         """Take permits, unless the request would take the capacity of later requests and still miss its deadline."""
         deadline = now_ms() + timeout_ms
         has_permits = await self.acquire(timeout_ms, count)
-        margin_ms = min(LATENCY_MARGIN_FACTOR * self._latency_ms, MAX_MARGIN_FRACTION * timeout_ms)
+        queueing_ms = max(0, self._latency_ms - self._base_latency_ms)
+        margin_ms = min(self._latency_ms + queueing_ms / 2, MAX_MARGIN_FRACTION * timeout_ms)
         if has_permits and now_ms() + margin_ms > deadline:
             self.release(count)
             return False

@@ -59,10 +59,13 @@ def test_window_opens_after_an_overload(is_load_light):
     assert window.limit == MAX_LIMIT
 
 
-@pytest.mark.parametrize(("waited_ms", "is_admitted"), [(1_000, True), (2_500, False)])
-def test_request_without_time_for_its_response_is_not_sent(monkeypatch, waited_ms, is_admitted):
+@pytest.mark.parametrize(
+    ("base_ms", "waited_ms", "is_admitted"), [(5, 1_000, True), (5, 2_500, False), (2_000, 2_500, True)]
+)
+def test_request_without_time_for_its_response_is_not_sent(monkeypatch, base_ms, waited_ms, is_admitted):
     monkeypatch.setattr(window_module, "now_ms", iter([0, waited_ms]).__next__)
     window = Window(MAX_LIMIT)
-    window.adapt(MAX_LIMIT, 0, 2_000, TIMEOUT_MS)
+    for sent_at in (2_000 - base_ms, 0):
+        window.adapt(MAX_LIMIT, sent_at, 2_000, TIMEOUT_MS)
     assert asyncio.run(window.acquire_in_time(TIMEOUT_MS, 1)) == is_admitted
     assert window.load == is_admitted

@@ -347,7 +347,7 @@ impl<'a> Call<'a> {
                     silence.find_replacement(route, now),
                 )
             });
-            // The start of the attempt is no criterion, because a node may complete earlier requests just before it fails.
+            // The attempt's start is no criterion, because a node may complete earlier requests just before it fails.
             let is_silent = succeeded_at.is_none_or(|time| now >= time + self.attempt_timeout.min(ATTEMPT_TIMEOUT));
             replacement_index = replacement.filter(|_| is_silent);
             // A proxy may acknowledge what it no longer delivers, and not every kernel reports a dead connection.
