@@ -28,9 +28,18 @@ PYTHON_TESTS = (
     "tests/test_readme.py::test_guide_examples_run_and_print_documented_output",
     "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster",
 )
-TEST_REWRITES = {r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n"}
+TEST_REWRITES = {
+    r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
+    r"from danube_raft.client.core(.probing import .*| import probing)\n": "",
+}
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
-EXCEPTIONS = {}
+EXCEPTIONS = {
+    ("0.8.0", "python"): {
+        "tests/client/test_late_requests.py::test_large_write_waits_at_node_that_completes_probes": (
+            "it patches and awaits the client's internal probes, which no longer exist"
+        ),
+    },
+}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
 
