@@ -58,6 +58,8 @@ ATTEMPT_TIMEOUT_MS = 1_000
 ATTEMPT_TIMEOUT_GROWTH_FACTOR, MAX_ATTEMPT_TIMEOUT_MS = 1.5, 5_000
 LATENCY_FACTOR, MAX_LATENCY_FRACTION = 2, 0.6
 """A request is late only after this multiple of the client's last latency, or after this part of its timeout."""
+SCOUT_LATENCY_FACTOR, MAX_SCOUT_DELAY_MS = 8, 3_000
+"""A scout may be large, so it waits longer in a slow cluster, and for a new client, whose node has just responded."""
 RECHECK_INTERVAL_MS = 100
 """A request that may not fail over yet checks again after this time, or once its node may be silent."""
 RENEWAL_OPS = ("lease_keep_alive", "lease_confirm")
@@ -392,15 +394,16 @@ class Call:
             return True
         if self._current_request_id not in self._unsettled_request_ids or self._has_node_failed(index, now):
             return True
-        usual_ms = LATENCY_FACTOR * endpoints.estimate_latency_ms(has_side_effects)
-        if now < sent_at + min(usual_ms, MAX_LATENCY_FRACTION * self._timeout_ms):
+        usual_ms, max_wait_ms = endpoints.estimate_latency_ms(has_side_effects), MAX_LATENCY_FRACTION * self._timeout_ms
+        if now < sent_at + min(LATENCY_FACTOR * usual_ms, max_wait_ms):
             return False
         # The size of a read's response is unknown, and a hedge is already fetching a second copy.
         is_hedged_read = not has_side_effects and self._unsettled_request_ids[-1] in self._hedge_request_ids
         if self.is_movable and not is_hedged_read and self.retry_budget.try_spend(self._cost_bytes, now):
             return True
         is_transferring = tcp_state.is_uploading or (tcp_state.is_downloading and not has_side_effects)
-        is_silent = not is_transferring and now >= self._silent_at(index)
+        scout_at = self._started_at + min(SCOUT_LATENCY_FACTOR * usual_ms or math.inf, max_wait_ms, MAX_SCOUT_DELAY_MS)
+        is_silent = not is_transferring and now >= max(self._silent_at(index), scout_at)
         return is_silent and self.is_oldest and len(endpoints.addresses) > 1 and endpoints.try_start_scout(now)
 
     def _silent_at(self, index: int) -> float:

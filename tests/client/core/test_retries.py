@@ -28,6 +28,13 @@ def world(monkeypatch):
     return world
 
 
+@pytest.fixture
+def warm_world(world):
+    """The client has seen a healthy cluster."""
+    world.endpoints.record_success(0, 0, True, 5, 0)
+    return world
+
+
 @pytest.mark.parametrize("seed", series(6, long=300))
 def test_busy_cluster_receives_few_duplicates(world, seed):
     """All nodes share one queue, in which a duplicate costs as much as a new write. The queue stalls once."""
@@ -64,6 +71,7 @@ def test_busy_cluster_receives_few_duplicates(world, seed):
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(1, 500_000), (24, 500_000), (1_000, 100)])
 @pytest.mark.parametrize("first_endpoint", ADDRESSES)
+@pytest.mark.usefixtures("warm_world")
 def test_stall_duplicates_only_the_oldest_write(world, count, size, first_endpoint):
     world.latency_ms = lambda endpoint: 4_000 - world.now + (5 if endpoint == first_endpoint else 40)
     for _ in range(count):
@@ -75,6 +83,7 @@ def test_stall_duplicates_only_the_oldest_write(world, count, size, first_endpoi
 
 @pytest.mark.parametrize(("count", "size"), [(1, 500_000), (24, 500_000), (500, 200)])
 @pytest.mark.parametrize(("failed_endpoints", "max_latency_ms"), [([A], 1_105), ([A, B], 2_605)])
+@pytest.mark.usefixtures("warm_world")
 def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, max_latency_ms, count, size):
     world.latency_ms = lambda endpoint: math.inf if endpoint in failed_endpoints else 5
     for _ in range(count):
@@ -83,6 +92,7 @@ def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, max_
     assert world.max_latency_ms() <= max_latency_ms
 
 
+@pytest.mark.usefixtures("warm_world")
 def test_upload_on_narrow_link_is_not_duplicated(world):
     world.latency_ms = lambda _: 4_000
     world.links[A].tcp_state = TcpState(is_uploading=True)
@@ -91,12 +101,19 @@ def test_upload_on_narrow_link_is_not_duplicated(world):
     assert world.sent_to == [A]
 
 
-def test_usual_latency_causes_no_duplicate(world):
-    world.latency_ms = lambda _: 2_000
+def test_large_writes_of_a_new_client_in_a_slow_cluster_are_sent_once(world):
+    world.latency_ms = lambda _: (2_500, 400)[len(world.sent_to) % 2 == 0]
     for number in range(10):
-        world.after(number * 2_001, world.start, *LARGE_PUT)
+        world.after(number * 3_000, world.start, *LARGE_PUT)
     world.run()
-    assert len(world.sent_to) == 11
+    assert world.sent_to == [A] * 10
+
+
+def test_first_large_write_leaves_failed_node_before_its_deadline(world):
+    world.latency_ms = lambda endpoint: math.inf if endpoint == A else 5
+    world.start(*LARGE_PUT)
+    world.run()
+    assert world.max_latency_ms() == 3_005
 
 
 def test_writes_leave_node_that_completes_only_reads(world):

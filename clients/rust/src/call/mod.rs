@@ -51,6 +51,9 @@ const ATTEMPT_TIMEOUT_GROWTH_FACTOR: f64 = 1.5;
 const MAX_ATTEMPT_TIMEOUT_GROWTH_STEPS: i32 = 4;
 /// A request is late only after twice the client's last latency, or after this part of its timeout.
 const MAX_LATENCY_FRACTION: f64 = 0.6;
+/// A scout may be large, so it waits longer in a slow cluster, and for a new client, whose node has just responded.
+const SCOUT_LATENCY_FACTOR: u32 = 8;
+const MAX_SCOUT_DELAY: Duration = Duration::from_secs(3);
 /// If a connection is neither established nor refused within this time, the request tries the next endpoint.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The initial backoff after a transient error. It doubles with each retry, with jitter.
@@ -443,9 +446,9 @@ impl<'a> Call<'a> {
             return true;
         }
         let (endpoints, is_read) = (self.endpoints, !self.request.has_side_effect());
-        let usual_latency =
-            (2 * endpoints.estimate_latency(!is_read)).min(self.request.timeout.mul_f64(MAX_LATENCY_FRACTION));
-        if now < self.current_attempt_started_at + usual_latency {
+        let latency = endpoints.estimate_latency(!is_read);
+        let max_wait = self.request.timeout.mul_f64(MAX_LATENCY_FRACTION);
+        if now < self.current_attempt_started_at + max_wait.min(2 * latency) {
             return false;
         }
         // The size of a read's response is unknown, and a hedge is already fetching a second copy.
@@ -453,7 +456,13 @@ impl<'a> Call<'a> {
         let is_covered = !(is_read && self.hedge_ids.iter().any(is_open_hedge))
             && endpoints.with_retry_budget(|budget| budget.can_cover(self.cost_bytes(), now));
         let is_transferring = self.tcp_state.is_uploading || (is_read && self.tcp_state.is_downloading);
-        let may_scout = is_silent && !is_transferring && endpoints.count() > 1;
+        let scout_delay = if latency.is_zero() {
+            max_wait
+        } else {
+            max_wait.min(SCOUT_LATENCY_FACTOR * latency)
+        };
+        let is_scout_due = now >= self.started_at + scout_delay.min(MAX_SCOUT_DELAY);
+        let may_scout = is_silent && is_scout_due && !is_transferring && endpoints.count() > 1;
         let is_allowed = is_covered || (may_scout && endpoints.with_silence(|silence| silence.try_start_scout(now)));
         if is_allowed {
             endpoints.with_retry_budget(|budget| budget.spend(self.cost_bytes(), now));

@@ -899,7 +899,9 @@ fn hedged_write_waits_for_the_records_that_a_duplicate_lacks() {
 fn start_bulk_put() -> Harness {
     let mut put = request("put", 5_000);
     put.arguments[1] = Value::Binary(vec![0; 500_000]);
-    start_call_in(leak(Session::new()), "a:1,b:2,c:3", put)
+    let harness = start_call_in(leak(Session::new()), "a:1,b:2,c:3", put);
+    harness.endpoints.record_request_latency(ms(5));
+    harness
 }
 
 impl Harness {
@@ -975,6 +977,16 @@ fn bulk_write_at_a_busy_node_is_retried_only_within_the_budget() {
 }
 
 #[test]
+fn scout_waits_longer_for_a_new_client_or_a_slow_cluster() {
+    for (latency_ms, delay_ms) in [(0, 3_000), (300, 2_400)] {
+        let mut harness = start_bulk_put();
+        harness.endpoints.record_request_latency(ms(latency_ms));
+        harness.send();
+        assert!(harness.retry_at(delay_ms - 100).is_none() && harness.retry_at(delay_ms).is_some());
+    }
+}
+
+#[test]
 fn bulk_write_is_no_scout_on_a_narrow_link_or_with_one_endpoint() {
     let mut uploading = start_bulk_put();
     uploading.call.tcp_state.is_uploading = true;
@@ -989,6 +1001,7 @@ fn bulk_write_is_no_scout_on_a_narrow_link_or_with_one_endpoint() {
 fn hedged_read_is_no_scout_while_data_arrives() {
     let (mut harness, _) = start_slow_call(request("get", 5_000));
     harness.hedge().unwrap();
+    harness.endpoints.record_request_latency(ms(5));
     harness.call.tcp_state.is_downloading = true;
     assert!(harness.retry_at(1_000).is_none());
     harness.call.tcp_state.is_downloading = false;
