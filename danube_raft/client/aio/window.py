@@ -57,6 +57,8 @@ class Window(AsyncPermits):
         """Adapt to a request that has just ended, and that had brought the permits in use to `load`."""
         latency_ms, pause_ms, self._ended_at = now - sent_at, now - max(sent_at, self._ended_at), now
         self._latency_ms, self._base_latency_ms = latency_ms, min(latency_ms, max(self._base_latency_ms, pause_ms))
+        if latency_ms <= MIN_TARGET_LATENCY_MS and self.limit == self.max_limit:
+            return
         target_ms = min(max(TARGET_LATENCY_FRACTION * timeout_ms, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
         if has_failed and latency_ms > target_ms:
             self._base_latency_ms = 0
