@@ -5,8 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from danube_raft.client.core import link
-from danube_raft.client.core.tcp_state import TcpState
+from danube_raft.client.core import link, silence
 from danube_raft.wire import client as wire
 from examples import req_client
 from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, TIMEOUT_S
@@ -22,9 +21,22 @@ def select_first_node(store, node):
     store._pool.session.select_cluster(node.cluster_id)
 
 
+def test_large_write_waits_at_node_that_completes_probes(node, other_node, open_store, monkeypatch):
+    monkeypatch.setattr(silence, "RESPONSE_TIME_FRACTION", 100)  # the test machine may delay one node
+    node.script.append(HOLD)
+    with open_store([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store, ThreadPoolExecutor(1) as pool:
+        select_first_node(store, node)
+        put = pool.submit(store.put, "/a", LARGE_VALUE)
+        node.until(lambda: len(node.requests_for("range")) >= 4)
+        node.release()
+        assert put.result(TIMEOUT_S).version == 1
+    assert len(node.requests_for("put") + other_node.requests_for("put")) == 1
+    assert len(node.connections) == 2
+
+
 def test_large_write_waits_at_the_only_node(node, open_store, monkeypatch):
     check_times = []
-    monkeypatch.setattr(link.Link, "read_tcp_state", lambda _, now: check_times.append(now) or TcpState())
+    monkeypatch.setattr(link.Link, "is_dead", lambda _, now: check_times.append(now))
     node.script.append(HOLD)
     with open_store([node.endpoint], TIMEOUT_MS) as store, ThreadPoolExecutor(1) as pool:
         put = pool.submit(store.put, "/a", LARGE_VALUE)
@@ -35,7 +47,7 @@ def test_large_write_waits_at_the_only_node(node, open_store, monkeypatch):
 
 
 def test_write_on_a_dead_connection_is_retried_on_a_new_one(node, open_store, monkeypatch):
-    monkeypatch.setattr(link, "read_tcp_state", lambda _: TcpState(is_dead=len(node.connections) == 1))
+    monkeypatch.setattr(link, "is_connection_dead", lambda _: len(node.connections) == 1)
     node.script.append(DROP)
     with open_store([node.endpoint], TIMEOUT_MS) as store:
         assert store.put("/a", LARGE_VALUE).version == 1

@@ -8,6 +8,7 @@ unreachable endpoint, passes on every reply, and waits as long as the call speci
 from danube_raft import errors
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.link import BYPASS_LINK_PREFIX
 from danube_raft.wire.client import REPLY_REVISION, REPLY_STATUS, SESSION, unpack_replies
 from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation
 from tests.simulator.schedule import MS
@@ -125,6 +126,9 @@ class Client:
         call = self._call
         if call is None or timer_generation != self._timer_generation:
             return
+        if self._now_ms() >= call.probe_at:
+            for link_name, body in call.next_probes(self._now_ms()).items():
+                self._send_request(self.number, link_name.removeprefix(BYPASS_LINK_PREFIX), body)
         try:
             attempt = call.next_attempt(self._now_ms())
         except errors.DanubeRaftError as error:

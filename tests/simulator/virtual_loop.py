@@ -13,7 +13,6 @@ import zmq
 
 from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.core import link
-from danube_raft.client.core.tcp_state import TcpState
 from tests.simulator.schedule import MS, SECOND
 
 MAX_KEEPALIVE_FAILED_PROBES = 2
@@ -156,7 +155,7 @@ class SimulatedLink(link.Link):
         self._descriptor = loop.new_descriptor()
         self._wake_reader = partial(loop.notify_readable, self._descriptor)
         self.active_at = link.now_ms()
-        address = endpoint.removeprefix(link.RENEWAL_LINK_PREFIX)
+        address = endpoint.removeprefix(link.BYPASS_LINK_PREFIX)
         self._connection = connections.open(client_host, address, self._wake_reader)
         self._failed_keepalive_count = 0
         """The number of consecutive unanswered probes."""
@@ -182,8 +181,8 @@ class SimulatedLink(link.Link):
     def is_lost(self):
         return self._connection.lost or self._failed_keepalive_count > MAX_KEEPALIVE_FAILED_PROBES
 
-    def read_tcp_state(self, _now):
-        return TcpState(is_dead=not self._is_open or self.is_lost or self._connection.is_cut)
+    def is_dead(self, _now):
+        return not self._is_open or self.is_lost or self._connection.is_cut
 
     def prepare_diagnosis(self):
         """Do nothing, because simulated connections never reject an access key."""

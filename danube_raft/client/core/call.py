@@ -7,10 +7,9 @@ so they behave identically.
 
 - If a connection is refused or lost, the request fails over to the next endpoint immediately. Retries continue until
   the deadline.
-- After 1 s without a response, the request fails over if its connection is dead (`tcp_state.py`), or if the budget
-  covers that (`retry_budget.py`). Each such retry waits longer. Otherwise the request stays, unless its node is
-  *silent*: it has completed none of the client's similar requests in that time. One *scout* then fails over beyond the
-  budget. If the scout succeeds and the node stays silent, the node has *failed*, and the other requests follow.
+- After 1 s without a response, the request fails over if its connection is dead (`tcp_state.py`), if the budget covers
+  that (`retry_budget.py`), or if its node has failed (`silence.py`). Each such retry waits longer. Otherwise the
+  request stays. At `probe_at`, the caller sends `next_probes`.
 - A slow first attempt is hedged (`hedging.py`). At `hedge_at`, the caller calls `start_hedge`, and `on_hedge_sent` if
   it sends the hedge before the next attempt. A hedge may complete the call, but its failure causes no retry or error.
 - All attempts of a write carry the same serial, so the nodes deduplicate them. While an attempt is unsettled, the
@@ -26,15 +25,16 @@ so they behave identically.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
 from danube_raft import errors
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.hedging import MAX_HEDGED_REQUEST_BYTES, has_omitted_records
 from danube_raft.client.core.large_request import LIMIT_ERRORS, LargeRequest
+from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link
 from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES, RETRY_SHARE, RetryBudget
 from danube_raft.client.core.session import ClientSession, SessionToken
-from danube_raft.client.core.tcp_state import TcpState
+from danube_raft.client.core.silence import PROBE_DELAY_FRACTION, PROBE_LEVELS, ProbeRead
 from danube_raft.client.runtime.claim import Claim
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire import client as wire
@@ -42,12 +42,10 @@ from danube_raft.wire import codec, limits
 from danube_raft.wire.cluster_operations import StatusOp
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.lease_operations import LockOp
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.transactions import TXN, longest_list_length, parse_nested_txn
-
-if TYPE_CHECKING:
-    from danube_raft.client.core.link import Link
 
 TIMEOUT_MS = 5_000
 """Default timeout of a request."""
@@ -58,10 +56,10 @@ ATTEMPT_TIMEOUT_MS = 1_000
 ATTEMPT_TIMEOUT_GROWTH_FACTOR, MAX_ATTEMPT_TIMEOUT_MS = 1.5, 5_000
 LATENCY_FACTOR, MAX_LATENCY_FRACTION = 2, 0.6
 """A request is late only after this multiple of the client's last latency, or after this part of its timeout."""
-SCOUT_LATENCY_FACTOR, MAX_SCOUT_DELAY_MS = 8, 3_000
-"""A scout may be large, so it waits longer in a slow cluster, and for a new client, whose node has just responded."""
 RECHECK_INTERVAL_MS = 100
 """A request that may not fail over yet checks again after this time, or once its node may be silent."""
+MAX_SILENCE_MS = 3_000
+"""While writes succeed this often, their node is merely overloaded, and moving the backlog would add to that."""
 RENEWAL_OPS = ("lease_keep_alive", "lease_confirm")
 DEADLINE_SAFETY_MARGIN_MS = 50
 """The node must respond this long before the deadline, so that the client can learn that a write was not applied."""
@@ -176,10 +174,11 @@ class Call:
         "cluster_id",
         "hedge_at",
         "is_movable",
-        "is_oldest",
         "is_renewal",
         "is_write",
         "node_id",
+        "probe_at",
+        "probe_reads",
         "result",
         "revision",
         "wait_until",
@@ -209,12 +208,14 @@ class Call:
         self.cluster_id = cluster_id
         """The cluster that the request is for, or 0 if it is not known yet."""
         self.wait_until = now
-        self.hedge_at = math.inf
-        """When to call `start_hedge`."""
+        self.hedge_at = self.probe_at = math.inf
+        """When to call `start_hedge` and `next_probes`."""
+        self.probe_reads: dict[int, ProbeRead] = {}
+        """The reads without a response, by request ID."""
         self._cost_bytes = 0
         """What a duplicate costs."""
-        self.is_movable = self.is_oldest = True
-        """Set by the caller: whether the budget covers the other unfinished writes, and whether none is older."""
+        self.is_movable = True
+        """Set by the caller: whether the budget covers the other unfinished writes."""
         self._link: Link | None = None
         self._late_endpoint_index = 0
         """Where an attempt has first timed out."""
@@ -279,7 +280,7 @@ class Call:
     @property
     def wake_at(self) -> float:
         """When the call needs attention if no reply arrives."""
-        return min(self.wait_until, self.hedge_at)
+        return min(self.wait_until, self.hedge_at, self.probe_at)
 
     def close(self) -> int:
         """Release the call's serial, and return the number of freed write permits."""
@@ -300,6 +301,10 @@ class Call:
         """Whether two attempts have timed out without any response, as behind a proxy that drops them."""
         return not self._has_reply and self._timeout_count >= 2
 
+    def is_stuck_write(self, now: float) -> bool:
+        """Whether this is a write whose node has completed no write for a long time."""
+        return self.is_write and now > self._endpoints.silence.succeeded_at[self._endpoint_index, True] + MAX_SILENCE_MS
+
     def on_link_replaced(self, now: float) -> None:
         """Stop waiting for the current attempt, whose connection was closed."""
         if self._current_request_id in self._endpoint_by_request_id:
@@ -314,7 +319,7 @@ class Call:
         if self._current_request_id or endpoint not in endpoints.addresses:
             return
         index = endpoints.addresses.index(endpoint)
-        if self._has_node_failed(index, now):
+        if self._find_replacement(index, now) is not None:
             return
         if not is_movable or index == endpoints.select_initial_index(is_write=True, is_idle=True, now=now):
             self._endpoint_index = self._initial_endpoint_index = index
@@ -342,7 +347,7 @@ class Call:
             self._check_cluster_id(self.cluster_id)
         if self._current_request_id:
             self._schedule_retry(now, 0)
-            self._rotate_endpoint(is_following=self._has_node_failed(self._endpoint_index, now))
+            self._rotate_endpoint(self._find_replacement(self._endpoint_index, now))
         if (
             self.is_write
             and self._endpoint_by_request_id
@@ -380,38 +385,60 @@ class Call:
             self._unsettled_request_ids += (self._current_request_id,)
             timeout_ms = self._large_attempt_timeout_ms(now)
         self.wait_until = min(max(now, self._lock_wait_deadline) + timeout_ms, self._deadline)
+        if self.wait_until < self._deadline and len(self._endpoints.addresses) > 1:
+            self.probe_at = self.wait_until - (1 - PROBE_DELAY_FRACTION) * self._attempt_timeout_ms
         if self._latency_class is not None and not self._sent_at_by_request_id:
             self.hedge_at = now + self._grace_ms + self._endpoints.hedging.select_delay_ms(self._latency_class, now)
         self._sent_at_by_request_id[self._current_request_id] = now
 
     def _try_leave_node(self, now: float) -> bool:
         """Whether to retry the current attempt, which has timed out. This spends what the retry needs."""
-        endpoints, index, has_side_effects = self._endpoints, self._endpoint_index, self._has_side_effects
         sent_at = self._sent_at_by_request_id[self._current_request_id]
-        tcp_state = TcpState() if self._link is None else self._link.read_tcp_state(now)
-        if tcp_state.is_dead:
+        if self._link is not None and self._link.is_dead(now):
             self._min_link_active_at = sent_at
             return True
-        if self._current_request_id not in self._unsettled_request_ids or self._has_node_failed(index, now):
+        has_node_failed = self._find_replacement(self._endpoint_index, now) is not None
+        if has_node_failed or self._current_request_id not in self._unsettled_request_ids:
             return True
-        usual_ms, max_wait_ms = endpoints.estimate_latency_ms(has_side_effects), MAX_LATENCY_FRACTION * self._timeout_ms
-        if now < sent_at + min(LATENCY_FACTOR * usual_ms, max_wait_ms):
-            return False
+        usual_ms = self._endpoints.estimate_latency_ms(self._has_side_effects)
+        is_late = now >= sent_at + min(LATENCY_FACTOR * usual_ms, MAX_LATENCY_FRACTION * self._timeout_ms)
+        if may_retry := is_late and self._is_retry_covered(now):
+            self.retry_budget.spend(self._cost_bytes, now)
+        return may_retry
+
+    def _is_retry_covered(self, now: float) -> bool:
         # The size of a read's response is unknown, and a hedge is already fetching a second copy.
-        is_hedged_read = not has_side_effects and self._unsettled_request_ids[-1] in self._hedge_request_ids
-        if self.is_movable and not is_hedged_read and self.retry_budget.try_spend(self._cost_bytes, now):
-            return True
-        is_transferring = tcp_state.is_uploading or (tcp_state.is_downloading and not has_side_effects)
-        scout_at = self._started_at + min(SCOUT_LATENCY_FACTOR * usual_ms or math.inf, max_wait_ms, MAX_SCOUT_DELAY_MS)
-        is_silent = not is_transferring and now >= max(self._silent_at(index), scout_at)
-        return is_silent and self.is_oldest and len(endpoints.addresses) > 1 and endpoints.try_start_scout(now)
+        is_hedged = max(self._unsettled_request_ids, default=0) in self._hedge_request_ids
+        is_hedged_read = is_hedged and not self._has_side_effects
+        return self.is_movable and not is_hedged_read and self._cost_bytes <= self.retry_budget.read_balance(now)
 
-    def _silent_at(self, index: int) -> float:
-        succeeded_at = self._endpoints.succeeded_at.get((index, self._has_side_effects), -math.inf)
-        return succeeded_at + min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS)
+    def _silent_at(self, index: int, fraction: float = 1) -> float:
+        succeeded_at = self._endpoints.silence.succeeded_at[index, self._has_side_effects]
+        return succeeded_at + fraction * min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS)
 
-    def _has_node_failed(self, index: int, now: float) -> bool:
-        return self._endpoints.is_overtaken(index, self._has_side_effects, now) and now >= self._silent_at(index)
+    def _find_replacement(self, index: int, now: float) -> int | None:
+        return self._endpoints.silence.find_replacement(index, now) if now >= self._silent_at(index) else None
+
+    def next_probes(self, now: float) -> dict[str, bytes]:
+        """Return the probes to send once each link is connected, by link name. Moves `probe_at` past `now`."""
+        silence, silent_index, timeout_ms = self._endpoints.silence, self._endpoint_index, self._attempt_timeout_ms
+        # Without the grace, a slow moment would multiply the connections of a fleet.
+        due_at = max(self._silent_at(silent_index, PROBE_DELAY_FRACTION), self._started_at + 2 * self._grace_ms)
+        self.probe_at = max(due_at, silence.next_probe_at[silent_index])
+        if now < self.probe_at:
+            return {}
+        self.probe_at = now + PROBE_DELAY_FRACTION * timeout_ms
+        if self._cost_bytes <= MAX_HEDGED_REQUEST_BYTES and self._is_retry_covered(now):
+            return {}
+        silence.next_probe_at[silent_index], self.probe_at, probes = self.probe_at, now + timeout_ms, {}
+        for index, address in enumerate(self._endpoints.addresses):
+            body = b""
+            for level in PROBE_LEVELS:
+                request_id = self._session.next_request_id()
+                self.probe_reads[request_id] = ProbeRead(silent_index, index, level, now)
+                body += wire.pack_operation(EMPTY_RANGE_READ, request_id, timeout_ms, level)
+            probes[BYPASS_LINK_PREFIX + address if index == silent_index else address] = body
+        return probes
 
     def start_hedge(self, now: float) -> Attempt | None:
         """Return the hedge to send, if any. Requires `now` ≥ `hedge_at`, and moves `hedge_at` past `now`."""
@@ -516,6 +543,11 @@ class Call:
         """Process one reply. Ignores replies to other requests, and replies after the call has completed."""
         request_id = reply[wire.REPLY_REQUEST_ID]
         if request_id not in self._endpoint_by_request_id or self.result is not None:
+            read = self.probe_reads.pop(request_id, None)
+            # A node whose read queue is full is busy, and has not failed.
+            is_serving = reply[wire.REPLY_STATUS] in (wire.STATUS_OK, errors.Overloaded.code)
+            if read is not None and is_serving and self._session.cluster_id in (0, reply[wire.REPLY_CLUSTER_ID]):
+                self._endpoints.silence.record_response(read, now, self._attempt_timeout_ms)
             return
         self._has_reply = True
         self._endpoints.mark_up(self._endpoint_by_request_id[request_id])
@@ -535,9 +567,11 @@ class Call:
             self._endpoints.record_success(
                 endpoint_index, self._initial_endpoint_index, self.is_write, now - self._started_at, now
             )
-            self._endpoints.succeeded_at[endpoint_index, self._has_side_effects] = now
+            self._endpoints.silence.succeeded_at[endpoint_index, self._has_side_effects] = now
             if self._timeout_count and self._late_endpoint_index != endpoint_index:
-                self._endpoints.record_overtaking(self._late_endpoint_index, self._has_side_effects, now)
+                # The retry has served as a probe for the requests that it has left without a budget.
+                read = ProbeRead(self._late_endpoint_index, endpoint_index, wire.LINEARIZABLE, self._started_at)
+                self._endpoints.silence.record_response(read, now, min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS))
             self._endpoints.retry_budget.deposit(RETRY_SHARE * self._cost_bytes)
             if len(self._unsettled_request_ids) > 1 and not self.is_write:
                 self.retry_budget.spend((len(self._unsettled_request_ids) - 1) * len(codec.pack(self.result)), now)
@@ -719,12 +753,12 @@ class Call:
         return self._endpoints.pacing.take_turn(self._session.random, now, max_delay_ms, self._deadline)
 
     def _schedule_retry(self, now: float, delay_ms: float) -> None:
-        self._current_request_id, self.hedge_at = 0, math.inf
+        self._current_request_id, self.hedge_at, self.probe_at = 0, math.inf, math.inf
         self.wait_until = min(now + delay_ms, self._deadline)
 
-    def _rotate_endpoint(self, is_following: bool = False) -> None:
+    def _rotate_endpoint(self, replacement_index: int | None = None) -> None:
         next_index = (self._endpoint_index + 1) % len(self._endpoints.addresses)
-        self._endpoint_index = self._endpoints.preferred_index if is_following else next_index
+        self._endpoint_index = next_index if replacement_index is None else replacement_index
 
     def _build_final_error(self) -> errors.DanubeRaftError:
         timeout_text = f"within {round(self._deadline - self._started_at)} ms"

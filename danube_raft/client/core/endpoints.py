@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from danube_raft.client.core.hedging import Hedging
 from danube_raft.client.core.pacing import Pacing
 from danube_raft.client.core.retry_budget import RetryBudget
+from danube_raft.client.core.silence import Silence
 from danube_raft.client.core.watch_group import WatchGroup
 from danube_raft.errors import InvalidArgument
 from danube_raft.net import is_unix_endpoint
@@ -23,10 +24,6 @@ MAX_IDLE_WRITE_LATENCY_MS = 20
 """A slower write indicates a busy cluster. Writes then use the preferred endpoint, like reads, to spread the load."""
 READ_FROM_LEADER_WINDOW_MS = 20
 """For this long after a write at the leader, the other nodes may not have applied it."""
-
-SCOUT_INTERVAL_MS = 1_000
-OVERTAKING_GRACE_MS = 50
-"""A scout's success counts only after this time, because a stall ends everywhere at about the same time."""
 
 QUOTES_AND_WHITESPACE = " \t\r\n'\""
 """Characters to strip from an environment variable's value, because `docker --env-file` keeps quotes."""
@@ -84,10 +81,7 @@ class Endpoints:
         self.hedging = Hedging()
         self.pacing = Pacing()
         self.retry_budget = RetryBudget()
-        self.succeeded_at: dict[tuple[int, bool], float] = {}
-        """By endpoint index, and by whether the request had side effects, because a partitioned node serves reads."""
-        self._overtaken_at: dict[tuple[int, bool], float] = {}
-        self._next_scout_at = -math.inf
+        self.silence = Silence()
         self.watch_groups: dict[str, WatchGroup] = {}
         """By address."""
 
@@ -210,21 +204,6 @@ class Endpoints:
             self.preferred_index = index
         elif is_write and index == self.leader_index:
             self._read_from_leader_until = now + READ_FROM_LEADER_WINDOW_MS
-
-    def try_start_scout(self, now: float) -> bool:
-        """Whether a request may leave a silent node beyond the budget. One is enough to find a working node."""
-        if is_due := now >= self._next_scout_at:
-            self._next_scout_at = now + SCOUT_INTERVAL_MS
-        return is_due
-
-    def record_overtaking(self, index: int, has_side_effects: bool, now: float) -> None:
-        """Record that a request has succeeded elsewhere after it timed out at `index`."""
-        if now > self._overtaken_at.get((index, has_side_effects), -math.inf) + SCOUT_INTERVAL_MS:
-            self._overtaken_at[index, has_side_effects] = now + OVERTAKING_GRACE_MS
-
-    def is_overtaken(self, index: int, has_side_effects: bool, now: float) -> bool:
-        """Whether such a success is recent, and its grace has passed."""
-        return 0 <= now - self._overtaken_at.get((index, has_side_effects), math.inf) <= SCOUT_INTERVAL_MS
 
     def next_available_index(self, index: int, now: float) -> int | None:
         """Return the first endpoint from `index` on that is not down, or None to wait until `retry_at`."""

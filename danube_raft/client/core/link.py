@@ -36,7 +36,7 @@ import zmq.backend
 
 from danube_raft.client.core.keyring import HandshakeFailure, Keyring
 from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS, CurveKey
-from danube_raft.client.core.tcp_state import TcpState, read_tcp_state
+from danube_raft.client.core.tcp_state import is_connection_dead
 from danube_raft.client.runtime.poller import new_poller
 from danube_raft.client.runtime.shield import run_shielded
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
@@ -54,8 +54,8 @@ TCP_CONNECT_TIMEOUT_MS = 2_000
 system would keep trying for minutes, at increasing intervals."""
 MAX_RECONNECT_INTERVAL_MS = 2**31 - 1
 """The longest reconnect interval that ZeroMQ supports: 24 days."""
-RENEWAL_LINK_PREFIX = "renewals/"
-"""Precedes an address to name a second connection to it, on which lease renewals pass a backlog."""
+BYPASS_LINK_PREFIX = "bypass/"
+"""Precedes an address to name a second connection to it, on which lease renewals and probes pass a backlog."""
 TCP_STATE_LIFETIME_MS = 50
 
 _MONITORED_EVENTS = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
@@ -232,11 +232,11 @@ class Link:
     ) -> None:
         self.endpoint = endpoint
         """The name under which the owner keeps the link. It may have a prefix."""
-        self._target = endpoint = endpoint.removeprefix(RENEWAL_LINK_PREFIX)
+        self._target = endpoint = endpoint.removeprefix(BYPASS_LINK_PREFIX)
         self.active_at = now_ms()
         """When the link was opened or, as its owner records, last received a response."""
         self._descriptor: int | None = None
-        self._tcp_state, self._tcp_state_expires_at = TcpState(), 0.0
+        self._is_dead, self._tcp_state_expires_at = False, 0.0
         self._keyring = keyring
         self._curve_key = keyring.key_for_endpoint(endpoint)
         self._is_resolving = not (is_ip_address(endpoint) or is_unix_endpoint(endpoint))
@@ -316,14 +316,14 @@ class Link:
                 self._address = ""
         return not self._address or (self._descriptor is not None and bool(_read_poll_flags(self.monitor) & _POLLIN))
 
-    def read_tcp_state(self, now: float) -> TcpState:
-        """Return the kernel's view of the connection. Late requests share one query."""
+    def is_dead(self, now: float) -> bool:
+        """Whether the connection is closed, lost or unacknowledged. Late requests share one query."""
         if self.socket.closed or self.is_lost:
-            return TcpState(is_dead=True)
+            return True
         if self._descriptor is not None and now >= self._tcp_state_expires_at:
-            self._tcp_state = run_shielded(read_tcp_state, self._descriptor)
+            self._is_dead = run_shielded(is_connection_dead, self._descriptor)
             self._tcp_state_expires_at = now + TCP_STATE_LIFETIME_MS
-        return self._tcp_state
+        return self._is_dead
 
     def prepare_diagnosis(self) -> HandshakeDiagnosis | None:
         """If the handshake failed, return a function that diagnoses it. Call once, before `close`."""

@@ -19,7 +19,7 @@ from heapq import heappop, heappush
 
 from danube_raft.client.core.call import BUSY_ERRORS, TIMEOUT_MS, Attempt, Call
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
-from danube_raft.client.core.link import RENEWAL_LINK_PREFIX, Link, now_ms
+from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link, now_ms
 from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES
 from danube_raft.client.core.write_order import WriteOrder
 from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
@@ -99,6 +99,9 @@ class Multiplexer:
         """A heap of (time, call ID). Obsolete entries stay until they reach the top."""
         self._call_id_counter = itertools.count(1)
         self._write_order: WriteOrder[PendingCall] = WriteOrder()
+        self._is_write_stuck = False
+        """Whether a write has missed its deadline at a node that completes none, since the last write started."""
+        self._unsent_probe_by_link: dict[str, bytes] = {}
 
     def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
@@ -106,9 +109,12 @@ class Multiplexer:
         self.pending_calls[pending.call_id] = pending
         call, write_order = pending.call, self._write_order
         if call.is_write and (previous := write_order.newest) is not None and previous.call.endpoint != call.endpoint:
-            call.follow_write(previous.call.endpoint, self._is_movable(pending, now), now)
+            # Overlapping writes would otherwise stay forever at a node that completes probes but no writes.
+            may_borrow = self._is_write_stuck and call.retry_budget.read_balance(now) > 0
+            call.follow_write(previous.call.endpoint, may_borrow or self._is_movable(pending, now), now)
         self._advance_call(pending, now)
         if call.is_write and pending.error is None:
+            self._is_write_stuck = False
             size_bytes = len(pending.queue[pending]) if pending.queue else 0
             pending.write_number = write_order.add(pending, size_bytes + REQUEST_OVERHEAD_BYTES)
 
@@ -133,10 +139,12 @@ class Multiplexer:
 
     def has_unsent(self, endpoint: str) -> bool:
         """Whether `flush` has something to send on a link."""
-        return bool(self.queues.get(endpoint))
+        return bool(self.queues.get(endpoint)) or endpoint in self._unsent_probe_by_link
 
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
+        if link.endpoint in self._unsent_probe_by_link and link.is_connected:
+            link.send(self._unsent_probe_by_link.pop(link.endpoint))
         queue = self.queues.get(link.endpoint)
         sent_numbers = self._write_order.sent_number_by_endpoint
         while queue and link.is_connected:
@@ -180,8 +188,7 @@ class Multiplexer:
                 if not link.send(hedge.body):
                     return False
                 earlier.call.on_hedge_sent(now)
-                self._calls_by_request_id[hedge.request_id] = earlier
-                earlier.request_ids.append(hedge.request_id)
+                self._register_request(earlier, hedge.request_id)
             sent_numbers[link.endpoint] = earlier.write_number
         return True
 
@@ -275,10 +282,13 @@ class Multiplexer:
     def _advance_call(self, pending: PendingCall, now: float) -> None:
         call = pending.call
         if pending.write_number:
-            call.is_movable, call.is_oldest = self._is_movable(pending, now), pending is self._write_order.oldest
+            call.is_movable = self._is_movable(pending, now)
+        if now >= call.probe_at:
+            self._queue_probes(pending, now)
         try:
             attempt = call.next_attempt(now)
         except DanubeRaftError as error:
+            self._is_write_stuck |= call.is_stuck_write(now)
             self._complete_call(pending, error)
             return
         if attempt is None:
@@ -303,7 +313,7 @@ class Multiplexer:
             or len(self.pending_calls) > MAX_LIGHT_CALLS
             or self._write_order.count_other_bytes(0) > MAX_LIGHT_WRITE_BYTES
         ):
-            link_name = RENEWAL_LINK_PREFIX + link_name
+            link_name = BYPASS_LINK_PREFIX + link_name
             min_active_at = now - TIMEOUT_MS if call.is_unanswered else min_active_at
         if self._ensure_link(link_name, min_active_at):
             self._write_order.sent_number_by_endpoint.pop(link_name, None)
@@ -311,11 +321,23 @@ class Multiplexer:
                 if other.endpoint == link_name and other.queue is None:
                     other.call.on_link_replaced(now)
                     self._schedule_timer(other, other.call.wake_at)
-        self._calls_by_request_id[attempt.request_id] = pending
-        pending.request_ids.append(attempt.request_id)
+        self._register_request(pending, attempt.request_id)
         queue = self.queues.setdefault(link_name, {})
         queue[pending] = attempt.body
         return queue, link_name
+
+    def _queue_probes(self, pending: PendingCall, now: float) -> None:
+        for link_name, body in pending.call.next_probes(now).items():
+            with suppress(Rejected):  # the process cannot open another socket
+                self._ensure_link(link_name, -math.inf)
+                self._unsent_probe_by_link[link_name] = body
+        for request_id in pending.call.probe_reads:
+            if request_id not in self._calls_by_request_id:
+                self._register_request(pending, request_id)
+
+    def _register_request(self, pending: PendingCall, request_id: int) -> None:
+        self._calls_by_request_id[request_id] = pending
+        pending.request_ids.append(request_id)
 
     def _queue_hedge(self, pending: PendingCall, now: float) -> None:
         if not pending.call.is_movable:
@@ -326,7 +348,7 @@ class Multiplexer:
 
     def _on_unreachable(self, pending: PendingCall, now: float, failure: HandshakeFailure) -> None:
         try:
-            pending.call.on_unreachable(pending.endpoint.removeprefix(RENEWAL_LINK_PREFIX), now, *failure)
+            pending.call.on_unreachable(pending.endpoint.removeprefix(BYPASS_LINK_PREFIX), now, *failure)
         except DanubeRaftError as error:
             self._complete_call(pending, error)
         else:

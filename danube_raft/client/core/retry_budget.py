@@ -43,12 +43,5 @@ class RetryBudget:
         return balance
 
     def spend(self, size_bytes: int, now: float) -> None:
-        """Count a cost that cannot be avoided."""
+        """Count a cost, even if the balance does not cover it."""
         self._balance_bytes = max(self.read_balance(now) - size_bytes, -INITIAL_BALANCE_BYTES)
-
-    def try_spend(self, size_bytes: int, now: float) -> bool:
-        """Count a cost, if the balance covers it."""
-        is_covered = size_bytes <= self.read_balance(now)
-        if is_covered:
-            self._balance_bytes -= size_bytes
-        return is_covered

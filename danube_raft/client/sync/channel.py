@@ -14,13 +14,14 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Container, Iterable
+from contextlib import suppress
 from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
 from danube_raft.client.core.call import Attempt, Call
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
-from danube_raft.client.core.link import Connector, Link, now_ms, poll_timeout_ms
+from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Connector, Link, now_ms, poll_timeout_ms
 from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.runtime.claim_lock import ClaimLock
@@ -55,6 +56,7 @@ class Channel:
         self._wake_fd = wake_fd
         self._needs_reset = False
         """Set during a call, and still set if an interrupt has ended the call."""
+        self._unsent_probe_by_link: dict[str, bytes] = {}
         self._set_links({})
 
     def run(self, call: Call, max_links: int = 1) -> None:
@@ -94,6 +96,7 @@ class Channel:
         """
         if len(self._links) > max_links:
             closable_links = [link for link in self._links.values() if not (has_failed and link.has_slow_lookup)]
+            closable_links.sort(key=lambda link: not link.endpoint.startswith(BYPASS_LINK_PREFIX))
             for link in closable_links[:-max_links]:
                 self._close_link(link.endpoint)
         self._needs_reset = False
@@ -206,10 +209,25 @@ class Channel:
             poller.register(link.monitor, zmq.POLLIN)
         return poller
 
+    def _send_probes(self, call: Call) -> None:
+        """Open the links of the probes that are due, and send the probes that have a connection."""
+        if now_ms() >= call.probe_at:
+            for link_name, body in call.next_probes(now_ms()).items():
+                with suppress(Rejected):  # the process cannot open another socket
+                    self.ensure_link(link_name)
+                    self._unsent_probe_by_link[link_name] = body
+        for link_name, body in list(self._unsent_probe_by_link.items()):
+            link = self._links.get(link_name)
+            if link is None or (link.is_connected and link.send(body)):
+                del self._unsent_probe_by_link[link_name]
+
     def _poll_replies(self, call: Call, hedge_endpoint: str = "") -> None:
         """Wait for replies, at most until the call has something else to do, and pass them to the call."""
-        poller = self._build_poller(self._links, [hedge_endpoint]) if hedge_endpoint else self._poller
-        remaining_ms = poll_timeout_ms(call.wake_at - now_ms())
+        poller, now = self._poller, now_ms()
+        if hedge_endpoint or self._unsent_probe_by_link or now >= call.probe_at:
+            self._send_probes(call)
+            poller = self._build_poller(self._links, [hedge_endpoint, *self._unsent_probe_by_link])
+        remaining_ms = poll_timeout_ms(call.wake_at - now)
         if not poller.sockets:
             # Without sockets, the poller would return at once.
             time.sleep(remaining_ms / 1000)

@@ -1,4 +1,4 @@
-"""Every shipped client under every single fault of `scripts/bench sick-node`, and a burst of puts on slow disks.
+"""Every shipped client under every single fault of `scripts/bench sick-node`, and bursts of large puts.
 
 Both versions run a case at the same time, each with its own nodes and clients, so they meet the same noise.
 """
@@ -6,6 +6,7 @@ Both versions run a case at the same time, each with its own nodes and clients, 
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
@@ -24,6 +25,7 @@ from tests.benchmarks.sick_node.scenarios import KINDS, parse_scenarios
 from tests.benchmarks.systems import DANUBE
 from tests.support.compatibility.release import CHECKOUT, Release
 from tests.support.histories.history import OK
+from tests.support.nodes.real_node import send_signal
 
 NODE_COUNT = 3
 REQUESTS_PER_S, WARM_UP_S, DURATION_S = 5, 1, 10
@@ -43,19 +45,20 @@ ACCEPTED_LOSSES = {("leader-frozen", REQ, "watch_lag_s"): Tolerance(1, 35)}
 
 
 class Burst(NamedTuple):
-    """Large puts that one client starts at once."""
+    """Large puts that one client starts at once: on slow disks, or else at the first of several frozen followers."""
 
     client: str
+    frozen_count: int = 0
 
     @property
     def name(self) -> str:
         """The name on the command line."""
-        return f"burst:{self.client}"
+        return "burst:frozen" if self.frozen_count else f"burst:{self.client}"
 
 
 CASES = {
     **{case.name: case for name, kind in KINDS.items() if not kind.worker_count for case in parse_scenarios(name)},
-    **{case.name: case for case in (Burst("asyncio"), Burst(REQ))},
+    **{case.name: case for case in (Burst("asyncio"), Burst(REQ), Burst("asyncio", frozen_count=2))},
 }
 """The closed loops are left out, because they measure throughput, and would starve the other cases of a batch."""
 
@@ -75,14 +78,15 @@ def measure_faults(release: Release, plan: Plan) -> Iterator[Round]:
 
 
 def _prepare_job(name: str, clients: Collection[str], system: str, version: Release) -> Job:
-    case = CASES[name]
+    case, node_count = CASES[name], NODE_COUNT
     if isinstance(case, Burst):
+        node_count = max(node_count, 2 * case.frozen_count + 1)
         arguments = case.client, find_req_example(version), str(BURST_VALUE_BYTES)
         command = [sys.executable, BENCH_DIR / "python" / "burst.py", *arguments]
         measure_case, loads = _measure_burst, [LoadProgram(case.client, command, NATIVE_PORT, version.variables)]
     else:
         measure_case, loads = measure, [prepare_load(each, version) for each in CLIENTS if each in (clients or CLIENTS)]
-    return Job(measure_case, Setup(system, [version] * NODE_COUNT, loads, REQUESTS_PER_S, WARM_UP_S, DURATION_S), case)
+    return Job(measure_case, Setup(system, [version] * node_count, loads, REQUESTS_PER_S, WARM_UP_S, DURATION_S), case)
 
 
 def _measure_burst(setup: Setup, burst: Burst, log_dir: Path, await_batch: Callable[[], object]) -> list[Run]:
@@ -90,10 +94,13 @@ def _measure_burst(setup: Setup, burst: Burst, log_dir: Path, await_batch: Calla
         cluster.await_leader(BATCH_START_WAIT_S)
         await_batch()
         leader = cluster.await_leader()
-        nodes = sorted(cluster.nodes, key=lambda node: node != leader)
+        nodes = sorted(cluster.nodes, key=lambda node: node != leader, reverse=burst.frozen_count > 0)
         with run_loads(cluster, setup, nodes, BURST_PUT_COUNT, log_dir):
             for disk in cluster.disks:
-                disk.latency_s = BURST_FSYNC_S
+                disk.latency_s = 0 if burst.frozen_count else BURST_FSYNC_S
+            for node in nodes[: burst.frozen_count]:
+                send_signal(cluster.list_processes(node), signal.SIGSTOP)
+                cluster.disruption_count += 1
         assert cluster.has_met_fault, "the fault did not act"
     puts = parse_log((log_dir / f"{burst.client}.out").read_text()).operations
     assert len(puts) == BURST_PUT_COUNT, f"the client reported {len(puts)} of {BURST_PUT_COUNT} puts"

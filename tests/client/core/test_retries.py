@@ -7,8 +7,7 @@ import pytest
 
 from danube_raft import errors
 from danube_raft.client.core import multiplexer
-from danube_raft.client.core.link import RENEWAL_LINK_PREFIX
-from danube_raft.client.core.tcp_state import TcpState
+from danube_raft.client.core.link import BYPASS_LINK_PREFIX
 from danube_raft.wire import client as wire
 from tests.support.client.model_cluster import ADDRESSES, A, B, C, World
 from tests.support.suite.seeds import series
@@ -25,13 +24,6 @@ def short_attempt_timeout():
 def world(monkeypatch):
     world = World()
     monkeypatch.setattr(multiplexer, "now_ms", lambda: world.now)
-    return world
-
-
-@pytest.fixture
-def warm_world(world):
-    """The client has seen a healthy cluster."""
-    world.endpoints.record_success(0, 0, True, 5, 0)
     return world
 
 
@@ -68,37 +60,61 @@ def test_busy_cluster_receives_few_duplicates(world, seed):
     assert received_bytes <= 1.2 * useful_bytes
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("count", "size"), [(1, 500_000), (24, 500_000), (1_000, 100)])
-@pytest.mark.parametrize("first_endpoint", ADDRESSES)
-@pytest.mark.usefixtures("warm_world")
-def test_stall_duplicates_only_the_oldest_write(world, count, size, first_endpoint):
-    world.latency_ms = lambda endpoint: 4_000 - world.now + (5 if endpoint == first_endpoint else 40)
-    for _ in range(count):
-        world.start("put", ("/k", bytes(size)))
+def test_many_small_writes_are_sent_once_in_a_stall(world):
+    world.latency_ms = lambda _: 4_000
+    for _ in range(1_000):
+        world.start("put", ("/k", bytes(100)))
     world.run()
-    assert world.sent_to == [A] * count + [B, C]
-    assert not world.replaced_links
+    assert len(world.sent_to) == 1_000
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_new_client_sends_large_write_once_in_a_stall(world, has_quorum):
+    world.latency_ms = lambda _: 3_200
+    world.probe_latency_ms = lambda endpoint, level: (
+        5 if has_quorum or level == wire.STALE else max(0, 3_000 - world.now) + (60 if endpoint == A else 5)
+    )
+    world.start(*LARGE_PUT)
+    world.run()
+    assert (world.sent_to, world.calls[0].error) == ([A], None)
 
 
 @pytest.mark.parametrize(("count", "size"), [(1, 500_000), (24, 500_000), (500, 200)])
-@pytest.mark.parametrize(("failed_endpoints", "max_latency_ms"), [([A], 1_105), ([A, B], 2_605)])
-@pytest.mark.usefixtures("warm_world")
-def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, max_latency_ms, count, size):
+@pytest.mark.parametrize("is_paused", [True, False], ids=["paused", "partitioned"])
+@pytest.mark.parametrize("failed_endpoints", [[A], [A, B]])
+def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, is_paused, count, size):
     world.latency_ms = lambda endpoint: math.inf if endpoint in failed_endpoints else 5
+    world.probe_latency_ms = lambda endpoint, level: (
+        world.latency_ms(endpoint) if is_paused or level == wire.LINEARIZABLE else 5
+    )
     for _ in range(count):
         world.start("put", ("/k", bytes(size)))
     world.run()
-    assert world.max_latency_ms() <= max_latency_ms
+    assert world.max_latency_ms() <= 1_005
 
 
-@pytest.mark.usefixtures("warm_world")
-def test_upload_on_narrow_link_is_not_duplicated(world):
+def test_probe_that_loses_a_packet_on_congested_link_causes_no_retry(world):
     world.latency_ms = lambda _: 4_000
-    world.links[A].tcp_state = TcpState(is_uploading=True)
+    world.probe_latency_ms = lambda endpoint, _: 1_400 if endpoint == A else 400
     world.start(*LARGE_PUT)
     world.run()
     assert world.sent_to == [A]
+
+
+def test_writes_leave_node_that_completes_only_probes(world):
+    world.latency_ms = lambda endpoint: math.inf if endpoint == A else 5
+    for number in range(40):
+        world.after(number * 300, world.start, *LARGE_PUT)
+    world.run()
+    assert not any(pending.error for pending in world.calls[1:])
+
+
+def test_writes_stay_at_overloaded_node_that_completes_some(world):
+    world.latency_ms = lambda _: 2_000 if len(world.sent_to) % 3 == 0 else math.inf
+    for number in range(60):
+        world.after(number * 200, world.start, *LARGE_PUT)
+    world.run()
+    assert world.sent_to[:60] == [A] * 60
 
 
 def test_large_writes_of_a_new_client_in_a_slow_cluster_are_sent_once(world):
@@ -109,30 +125,32 @@ def test_large_writes_of_a_new_client_in_a_slow_cluster_are_sent_once(world):
     assert world.sent_to == [A] * 10
 
 
-def test_first_large_write_leaves_failed_node_before_its_deadline(world):
-    world.latency_ms = lambda endpoint: math.inf if endpoint == A else 5
+def test_node_that_completes_writes_is_neither_probed_nor_left(world):
+    world.latency_ms = lambda _: 100 * len(world.sent_to)
+    world.probe_latency_ms = lambda endpoint, _: math.inf if endpoint == A else 5
+    world.endpoints.retry_budget.deposit(-math.inf)
+    for _ in range(40):
+        world.start(*LARGE_PUT)
+    world.run()
+    assert (world.sent_to, world.probed) == ([A] * 40, [])
+
+
+@pytest.mark.parametrize("request_fields", [RENEWAL, ("put", ("/k", b"v"))], ids=lambda fields: fields[0])
+def test_request_within_the_budget_sends_no_probe(world, request_fields):
+    world.latency_ms = lambda _: 4_000
+    world.start(*request_fields)
+    world.run()
+    assert (world.calls[0].error, world.probed) == (None, [])
+
+
+@pytest.mark.parametrize("balance_bytes", [0, math.inf])
+def test_large_write_leaves_failed_node_as_soon_after_a_slow_write(world, balance_bytes):
+    world.endpoints.record_success(0, 0, True, 2_000, 0)
+    world.endpoints.retry_budget.deposit(balance_bytes)
+    world.latency_ms = world.probe_latency_ms = lambda endpoint, *_: math.inf if endpoint == A else 5
     world.start(*LARGE_PUT)
     world.run()
-    assert world.max_latency_ms() == 3_005
-
-
-def test_writes_leave_node_that_completes_only_reads(world):
-    world.serve = lambda endpoint, request: world.reply(
-        math.inf if (endpoint, request[wire.OP]) == (A, "put") else 5, endpoint, request, 0, 1, 1, None
-    )
-    for number in range(40):
-        world.after(number * 300, world.start, *LARGE_PUT)
-        world.after(number * 300 + 1, world.start, "get", ("/k",))
-    world.run()
-    assert world.max_latency_ms() <= 1_105
-
-
-def test_writes_stay_at_overloaded_node_that_completes_some(world):
-    world.latency_ms = lambda _: 900 if len(world.sent_to) % 3 == 1 else math.inf
-    for number in range(60):
-        world.after(number * 200, world.start, *LARGE_PUT)
-    world.run()
-    assert world.sent_to[:60] == [A] * 60
+    assert world.max_latency_ms() == 1_005
 
 
 @pytest.mark.parametrize("request_fields", [RENEWAL, LARGE_PUT, ("get", ("/k",))], ids=lambda fields: fields[0])
@@ -140,7 +158,7 @@ def test_writes_stay_at_overloaded_node_that_completes_some(world):
 def test_retry_after_a_forgotten_connection_uses_a_new_one(world, request_fields, endpoint_count):
     world.endpoints.addresses, world.latency_ms = ADDRESSES[:endpoint_count], lambda _: 5
     for link in world.links.values():
-        link.tcp_state = TcpState(is_dead=True)
+        link.is_forgotten = True
     for number in range(1, 10):
         world.after(number * 10, world.start, *request_fields)
     world.run()
@@ -156,7 +174,7 @@ def test_unanswered_renewal_tries_a_new_connection_and_keeps_the_old(world, endp
     world.after(60_000, world.start, *RENEWAL)
     world.run()
     assert world.max_latency_ms() == expected_ms
-    assert world.replaced_links == [RENEWAL_LINK_PREFIX + world.endpoints.addresses[-1]]
+    assert world.replaced_links == [BYPASS_LINK_PREFIX + world.endpoints.addresses[-1]]
 
 
 def test_renewal_succeeds_at_nodes_that_need_more_than_a_second(world):
@@ -176,17 +194,17 @@ def test_waiting_lock_request_leaves_a_replaced_connection_at_once(world):
     world.endpoints.addresses = (A,)
     world.latency_ms = lambda _: 5 if world.replaced_links else math.inf
     world.start("lock", ("/l", 1, 20_000))
-    world.after(100, setattr, world.links[A], "tcp_state", TcpState(is_dead=True))
+    world.after(100, setattr, world.links[A], "is_forgotten", True)
     world.after(200, world.start, *RENEWAL)
     world.run()
     assert world.max_latency_ms() == 1_205
 
 
 @pytest.mark.parametrize(
-    ("count", "size", "prefix"), [(3, 100, ""), (100, 100, "renewals/"), (1, 100_000, "renewals/")]
+    ("count", "size", "prefix"), [(3, 100, ""), (100, 100, BYPASS_LINK_PREFIX), (1, 100_000, BYPASS_LINK_PREFIX)]
 )
 def test_renewal_passes_a_backlog_on_its_own_connection(world, count, size, prefix):
-    world.latency_ms = lambda link_name: 5 if link_name.startswith(RENEWAL_LINK_PREFIX) else 40
+    world.latency_ms = lambda link_name: 5 if link_name.startswith(BYPASS_LINK_PREFIX) else 40
     for _ in range(count):
         world.start("put", ("/k", bytes(size)))
     world.start(*RENEWAL)
@@ -204,7 +222,6 @@ def test_earned_budget_retries_large_write_without_evidence(world):
 
 def test_small_write_behind_large_writes_is_not_duplicated(world):
     world.latency_ms = lambda _: 3_000
-    world.links[A].tcp_state = TcpState(is_uploading=True)
     for _ in range(4):
         world.start(*LARGE_PUT)
     world.run(1)
@@ -213,7 +230,6 @@ def test_small_write_behind_large_writes_is_not_duplicated(world):
 
 def test_slow_response_is_not_requested_again_after_its_hedge(world):
     world.latency_ms = lambda _: 4_000
-    world.links[A].tcp_state = TcpState(is_downloading=True)
     world.start("get", ("/k",))
     world.run()
     assert world.sent_to == [A, B]

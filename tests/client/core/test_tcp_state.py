@@ -1,13 +1,17 @@
-"""The kernel's view of real connections. The release check's case `forgotten` covers a dead connection."""
+"""The kernel's view of real connections."""
 
+import ctypes
 import socket
+import struct
 import sys
 from contextlib import suppress
 
 import pytest
 
-from danube_raft.client.core.tcp_state import TcpState, read_tcp_state
+from danube_raft.client.core.tcp_state import is_connection_dead
 from tests.support.nodes.real_node import until
+
+SO_ATTACH_FILTER, BPF_RETURN = 26, 6
 
 
 @pytest.fixture
@@ -20,22 +24,24 @@ def connection_pair():
         yield client, node
 
 
-def test_connection_that_has_received_bytes_is_downloading(connection_pair, monkeypatch):
-    monkeypatch.setattr("danube_raft.client.core.tcp_state.MAX_PACKET_GAP_MS", 60_000)
+@pytest.mark.slow
+def test_connection_whose_packets_are_dropped_is_dead(connection_pair):
     client, node = connection_pair
-    assert read_tcp_state(client.fileno()) == TcpState()
-    node.sendall(b"x")
-    client.recv(1)
-    assert read_tcp_state(client.fileno()) == TcpState(is_downloading=True)
+    assert not is_connection_dead(client.fileno())
+    drop_all = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
+    node.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all)))
+    client.sendall(b"x")
+    until(lambda: is_connection_dead(client.fileno()), "the connection to be dead")
 
 
-def test_upload_to_a_node_that_does_not_read_is_neither_moving_nor_dead(connection_pair):
+def test_connection_to_a_node_that_does_not_read_is_not_dead(connection_pair, monkeypatch):
+    monkeypatch.setattr("danube_raft.client.core.tcp_state.MAX_PACKET_GAP_MS", -1)
     client, _ = connection_pair
     client.setblocking(False)
     with suppress(BlockingIOError):
         while True:
             client.send(bytes(1 << 20))
-    until(lambda: read_tcp_state(client.fileno()) == TcpState(), "the node's window to close")
+    until(lambda: not is_connection_dead(client.fileno()), "the node's window to close")
 
 
 @pytest.mark.parametrize("platform", ["linux", "darwin"])
@@ -43,5 +49,5 @@ def test_other_descriptors_and_systems_report_nothing(monkeypatch, platform):
     monkeypatch.setattr(sys, "platform", platform)
     first, second = socket.socketpair()
     with first, second:
-        assert read_tcp_state(first.fileno()) == read_tcp_state(2**20) == TcpState()
+        assert not any(map(is_connection_dead, (first.fileno(), 2**20)))
         first.sendall(b"x")

@@ -10,29 +10,31 @@ from functools import partial
 from danube_raft.client.core import multiplexer
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.client.core.link import RENEWAL_LINK_PREFIX
+from danube_raft.client.core.link import BYPASS_LINK_PREFIX
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.tcp_state import TcpState
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
+from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 
 ADDRESSES = A, B, C = "a:1", "b:1", "c:1"
 CLUSTER_ID = 9
+PROBE_ARGS = list(codec.unpack(wire.pack_operation(EMPTY_RANGE_READ, 1))[wire.ARGS :])
 
 
 class ModelLink:
     def __init__(self, world, endpoint):
         self.world, self.endpoint, self.is_connected, self.inbox = world, endpoint, True, deque()
-        self.active_at, self.tcp_state = world.now, TcpState()
+        self.active_at, self.is_forgotten = world.now, False
 
-    def read_tcp_state(self, _now):
-        return self.tcp_state
+    def is_dead(self, _now):
+        return self.is_forgotten
 
     def send(self, body):
         for fields in codec.unpack_stream(body):
-            self.world.sent_to.append(self.endpoint)
-            if not self.tcp_state.is_dead:
-                self.world.serve(self.endpoint, fields)
+            is_probe = list(fields[wire.ARGS :]) == PROBE_ARGS
+            (self.world.probed if is_probe else self.world.sent_to).append(self.endpoint)
+            if not self.is_forgotten:
+                (self.world.serve_probe if is_probe else self.world.serve)(self.endpoint, fields)
         return True
 
     def receive(self):
@@ -46,10 +48,10 @@ class World:
         self.now = 0.0
         self.session, self.endpoints = ClientSession(rng=random.Random(0)), Endpoints(ADDRESSES)
         self.session.select_cluster(CLUSTER_ID)
-        link_names = [*ADDRESSES, *(RENEWAL_LINK_PREFIX + address for address in ADDRESSES)]
+        link_names = [*ADDRESSES, *(BYPASS_LINK_PREFIX + address for address in ADDRESSES)]
         self.links = {name: ModelLink(self, name) for name in link_names}
         self.multiplexer = multiplexer.Multiplexer(self._ensure_link)
-        self.replaced_links = []
+        self.replaced_links, self.probed = [], []
         self.sent_to, self.calls, self.latency_by_start = [], [], {}
         self._events, self._order = [], itertools.count()
 
@@ -59,7 +61,7 @@ class World:
 
     def _ensure_link(self, name, min_active_at):
         if is_replaced := self.links[name].active_at < min_active_at:
-            self.links[name].tcp_state = TcpState(is_dead=True)
+            self.links[name].is_forgotten = True
             self.links[name] = ModelLink(self, name)
             self.replaced_links.append(name)
         return is_replaced
@@ -69,6 +71,13 @@ class World:
 
     def serve(self, endpoint, request):
         self.reply(self.latency_ms(endpoint), endpoint, request, 0, 1, 1, None)
+
+    def probe_latency_ms(self, endpoint, consistency):
+        return 5
+
+    def serve_probe(self, link_name, request):
+        endpoint = link_name.removeprefix(BYPASS_LINK_PREFIX)
+        self.reply(self.probe_latency_ms(endpoint, request[wire.CONSISTENCY]), link_name, request, 0)
 
     def reply(self, delay_ms, endpoint, request, status, *result):
         body = codec.pack((wire.VERSION, request[wire.REQUEST_ID], status, CLUSTER_ID, 1, 1, 1, *result))

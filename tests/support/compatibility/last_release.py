@@ -30,16 +30,11 @@ PYTHON_TESTS = (
 )
 TEST_REWRITES = {
     r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
-    r"from danube_raft.client.core(.probing import .*| import probing)\n": "",
+    r"from danube_raft.client.core.probing import .*\n": "",
+    r"(from danube_raft.client.core import) probing\n": r"\1 silence as probing\n",
 }
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
-EXCEPTIONS = {
-    ("0.8.0", "python"): {
-        "tests/client/test_late_requests.py::test_large_write_waits_at_node_that_completes_probes": (
-            "it patches and awaits the client's internal probes, which no longer exist"
-        ),
-    },
-}
+EXCEPTIONS = {}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
 or the path of a Python file."""
 

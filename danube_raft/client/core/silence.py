@@ -1,0 +1,67 @@
+"""Distinguishes a failed node from a busy cluster or a narrow link, without sending a payload again. No I/O.
+
+A node that completes requests has not failed. A *silent* node has recently completed none of the client's similar
+requests, which proves nothing, because all nodes are silent while their disks stall. A request that is too expensive to
+retry therefore sends each node a *probe* of two empty reads: a stale read shows that the node runs, and a linearizable
+read that it is up to date. The silent node has *failed* if it does not complete a read that another node has completed.
+
+Durations are fractions of the attempt timeout. Threads share this state without a lock, like the retry budget.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from typing import NamedTuple
+
+from danube_raft.wire.client import LINEARIZABLE, STALE
+
+PROBE_LEVELS = (STALE, LINEARIZABLE)
+PROBE_DELAY_FRACTION = 0.5
+"""Probes start halfway through an attempt, so that their result is ready when the attempt times out."""
+RESPONSE_TIME_FRACTION, GRACE_FRACTION, GRACE_LATENCY_FACTOR = 0.4, 0.1, 4
+"""The silent node has the response time from the probe, and the grace period from another node's response. That period
+grows with the other node's latency, because a congested link also loses packets of the probes."""
+
+
+class ProbeRead(NamedTuple):
+    """A read that was sent to `endpoint_index`, because `silent_index` was silent."""
+
+    silent_index: int
+    endpoint_index: int
+    level: str
+    sent_at: float
+
+
+class Silence:
+    """What one client knows about its nodes' responses."""
+
+    def __init__(self) -> None:
+        self.succeeded_at: dict[tuple[int, bool | str], float] = defaultdict(lambda: -math.inf)
+        """By endpoint index and kind of request: whether it had side effects, or the level of a probe's read."""
+        self.next_probe_at: dict[int, float] = defaultdict(lambda: -math.inf)
+        self._latency_ms: dict[int, float] = defaultdict(float)
+        self._replacements: dict[tuple[int, str], tuple[int, float, float]] = {}
+        """By silent index and level: the endpoint that has responded, and the period in which that counts."""
+
+    def record_response(self, read: ProbeRead, now: float, timeout_ms: int) -> None:
+        """Record that a node has completed a read."""
+        key, index = (read.silent_index, read.level), read.endpoint_index
+        self.succeeded_at[index, read.level] = now
+        self._replacements.pop((index, read.level), None)
+        if read.level == STALE:
+            self._latency_ms[index] = now - read.sent_at
+        if self.succeeded_at[key] < read.sent_at:
+            grace_ms = max(GRACE_FRACTION * timeout_ms, GRACE_LATENCY_FACTOR * self._latency_ms[index])
+            starts_at = max(read.sent_at + RESPONSE_TIME_FRACTION * timeout_ms, now + grace_ms)
+            _, old_starts_at, old_ends_at = self._replacements.get(key, (0, now, now))
+            if now >= old_ends_at or starts_at < old_starts_at:
+                self._replacements[key] = index, starts_at, starts_at + timeout_ms
+
+    def find_replacement(self, silent_index: int, now: float) -> int | None:
+        """Return the endpoint to use instead of a silent node, or None if that node has not failed."""
+        for level in reversed(PROBE_LEVELS):
+            index, starts_at, ends_at = self._replacements.get((silent_index, level), (0, now, now))
+            if starts_at <= now < ends_at:
+                return index
+        return None
