@@ -1,4 +1,4 @@
-//! One transmission of a request.
+//! One transmission of a request or of a probe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,20 @@ pub(crate) struct Attempt {
     pub send_deadline: Instant,
     /// The attempt needs a connection that was opened, or has received something, since this time.
     pub alive_since: Option<Instant>,
+}
+
+impl Attempt {
+    /// Creates a hedge or a probe, which has one deadline and accepts any connection.
+    pub fn new(id: u64, endpoint: Arc<str>, body: Vec<u8>, deadline: Instant) -> Attempt {
+        Attempt {
+            id,
+            endpoint,
+            body,
+            connect_deadline: deadline,
+            send_deadline: deadline,
+            alive_since: None,
+        }
+    }
 }
 
 pub(crate) fn milliseconds(duration: Duration) -> u64 {

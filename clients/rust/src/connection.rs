@@ -23,7 +23,7 @@ use crate::io_thread::IoThread;
 use crate::key::Keyring;
 use crate::mutex::lock_mutex;
 use crate::pacing::jitter;
-use crate::tcp_state::{read_tcp_state, TcpState};
+use crate::tcp_state;
 use crate::wire::zmtp::{perform_handshake, Failure, Reader, Writer};
 use crate::wire::{Response, MAX_FRAME_BYTES, MAX_FRAME_REQUESTS};
 
@@ -194,9 +194,9 @@ impl Connection {
     }
 
     /// Only the I/O thread may call this, because the connection's task could otherwise close the descriptor.
-    pub fn tcp_state(&self) -> TcpState {
+    pub fn is_dead(&self) -> bool {
         let descriptor = self.progress.descriptor.get().filter(|_| !self.is_closed());
-        descriptor.copied().and_then(read_tcp_state).unwrap_or_default()
+        descriptor.copied().is_some_and(tcp_state::is_dead)
     }
 
     /// Counts a watch until the returned guard is dropped.

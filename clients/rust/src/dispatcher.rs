@@ -62,8 +62,8 @@ type ConnectionPool = HashMap<Arc<str>, Vec<(Lane, Connection)>>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lane {
     Main,
-    /// Renewals and confirmations, while they would wait behind a backlog. A node reads its connections in turn.
-    Leases,
+    /// Renewals, confirmations and probes that would wait behind a backlog. A node reads its connections in turn.
+    Bypass,
 }
 
 /// The connections, the session and the settings of a client.
@@ -180,7 +180,7 @@ impl Dispatcher {
 
     fn select_lane(&self, request: &Request) -> Lane {
         if request.is_for_lease() && (self.write_window.has_backlog() || self.read_window.has_backlog()) {
-            Lane::Leases
+            Lane::Bypass
         } else {
             Lane::Main
         }
@@ -427,6 +427,7 @@ impl Dispatcher {
         let mut inbox = Inbox::new();
         let mut queued_attempt: Option<QueuedAttempt> = None;
         let mut queued_hedges: Vec<QueuedAttempt> = Vec::new();
+        let mut queued_probes: Vec<QueuedAttempt> = Vec::new();
         // The connection of the current attempt, and all others that may deliver a late response.
         let (mut connection, mut other_connections) = (None::<Connection>, Vec::new());
         loop {
@@ -440,7 +441,7 @@ impl Dispatcher {
                     }
                 }
                 if let Some(connection) = connection.as_ref().filter(|_| call.is_late(now)) {
-                    call.tcp_state = connection.tcp_state();
+                    call.is_connection_dead = connection.is_dead();
                 }
                 if let Some(attempt) = call.next_attempt(now)? {
                     if let Some(alive_since) = attempt.alive_since {
@@ -457,11 +458,20 @@ impl Dispatcher {
                 queued_hedges.push(enqueue_attempt(hedge, &hedge_connection, &inbox));
                 other_connections.push(hedge_connection);
             }
+            if let Some(probes) = call.next_probes(now) {
+                queued_probes.clear();
+                for (probe, is_for_suspect) in probes {
+                    let lane = if is_for_suspect { Lane::Bypass } else { Lane::Main };
+                    let probe_connection = self.select_connection(&probe.endpoint, lane);
+                    queued_probes.push(enqueue_attempt(probe, &probe_connection, &inbox));
+                }
+            }
             loop {
                 let wake_at = queued_attempt
                     .as_ref()
                     .map_or(call.wait_until, |queued_attempt| queued_attempt.next_check_at);
-                let wake_at = call.hedge_at.map_or(wake_at, |hedge_at| hedge_at.min(wake_at));
+                let timers = [call.hedge_at, call.probe_at];
+                let wake_at = timers.into_iter().flatten().fold(wake_at, Instant::min);
                 let next_notification = async {
                     tokio::select! {
                         biased;

@@ -1,49 +1,103 @@
-//! Distinguishes a failed node from a busy cluster, with at most one duplicate per second. It performs no I/O.
+//! Distinguishes a failed node from a busy cluster or a narrow link, without sending a payload again. It performs no
+//! I/O. The Python client has the same rules, in `silence.py`.
 //!
 //! A node is *silent* if it has recently completed none of the client's similar requests. That proves no failure,
-//! because all nodes are silent while their disks stall. So one late request, the *scout*, is retried beyond the
-//! budget. The node has *failed* if a retry succeeds elsewhere and the node stays silent.
+//! because all nodes are silent while their disks stall. So a request that is expensive to retry *probes* every node
+//! with two empty reads. The stale read shows that a node runs, and the linearizable read that it reaches a quorum.
+//! A silent node has *failed* if another node *overtakes* it, by completing a probe or a retry that it does not.
+//!
+//! Every `timeout` is the attempt timeout of a call, and the fractions refer to it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-const SCOUT_INTERVAL: Duration = Duration::from_secs(1);
-/// At the end of a stall, the nodes respond within this time of each other.
-const OVERTAKING_GRACE: Duration = Duration::from_millis(100);
+/// A suspect has the response time from the sending of a probe, and the margin from another node's response.
+const RESPONSE_TIME_FRACTION: f64 = 0.4;
+const MARGIN_FRACTION: f64 = 0.1;
+/// The margin grows with the stale read's latency, because a congested link also loses packets of the probes.
+const MARGIN_LATENCY_FACTOR: u32 = 4;
 
-/// An endpoint index, and whether the requests have side effects, because a partitioned node still serves reads.
-pub(crate) type Route = (usize, bool);
+/// Requests that a node completes or fails alike. For example, a partitioned node still serves reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Traffic {
+    Read,
+    SideEffect,
+    StaleProbe,
+    LinearizableProbe,
+}
+
+/// An endpoint index, and a part of its traffic.
+pub(crate) type Route = (usize, Traffic);
+
+/// A probe or a retry, whose completion on `route` is evidence against the suspect endpoint.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Trial {
+    pub route: Route,
+    pub suspect_index: usize,
+    pub sent_at: Instant,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
-    pub succeeded_at: BTreeMap<Route, Instant>,
-    next_scout_at: Option<Instant>,
-    /// The endpoint at which a retry has succeeded, and the period in which that success counts.
-    overtakings: BTreeMap<Route, (usize, Instant, Instant)>,
+    completed_at: BTreeMap<Route, Instant>,
+    probed_at: BTreeMap<usize, Instant>,
+    stale_latencies: BTreeMap<usize, Duration>,
+    /// For a suspect's route: the trial that has overtaken it, and the period in which that counts.
+    overtakings: BTreeMap<Route, (Trial, Range<Instant>)>,
 }
 
 impl Silence {
-    pub fn try_start_scout(&mut self, now: Instant) -> bool {
-        let is_due = self.next_scout_at <= Some(now);
-        if is_due {
-            self.next_scout_at = Some(now + SCOUT_INTERVAL);
-        }
-        is_due
+    pub fn is_silent(&self, route: Route, duration: Duration, now: Instant) -> bool {
+        self.completed_at.get(&route).is_none_or(|time| now >= *time + duration)
     }
 
-    /// Records that a request has left a silent node, and has succeeded at the endpoint `index`.
-    pub fn record_overtaking(&mut self, route: Route, index: usize, now: Instant) {
-        let current = self.overtakings.get(&route).filter(|(.., end)| now < *end);
-        let start = current.map_or(now + OVERTAKING_GRACE, |(_, start, _)| *start);
-        self.overtakings
-            .insert(route, (index, start, now + OVERTAKING_GRACE + SCOUT_INTERVAL));
+    /// Allows the caller to probe a suspect, or returns when to call again.
+    pub fn start_probe(&mut self, route: Route, timeout: Duration, now: Instant) -> Result<(), Instant> {
+        let last_event_at = self.completed_at.get(&route).max(self.probed_at.get(&route.0));
+        let due_at = last_event_at.map_or(now, |time| *time + timeout / 2);
+        if now < due_at {
+            return Err(due_at);
+        }
+        self.probed_at.insert(route.0, now);
+        Ok(())
+    }
+
+    pub fn record_completion(&mut self, route: Route, now: Instant) {
+        self.completed_at.insert(route, now);
+        self.overtakings.remove(&route);
+    }
+
+    /// Records that a trial has completed, which may be at the suspect itself.
+    pub fn record_trial(&mut self, trial: Trial, timeout: Duration, now: Instant) {
+        self.record_completion(trial.route, now);
+        let (index, traffic) = trial.route;
+        let stale_latency = self.stale_latencies.entry(index).or_default();
+        if traffic == Traffic::StaleProbe {
+            *stale_latency = now - trial.sent_at;
+        }
+        let mut start = now + timeout.mul_f64(MARGIN_FRACTION);
+        if matches!(traffic, Traffic::StaleProbe | Traffic::LinearizableProbe) {
+            let response_due_at = trial.sent_at + timeout.mul_f64(RESPONSE_TIME_FRACTION);
+            start = start.max(response_due_at.max(now + MARGIN_LATENCY_FACTOR * *stale_latency));
+        }
+        let (route, end) = ((trial.suspect_index, traffic), start + timeout);
+        let current = self.overtakings.get(&route).filter(|(_, period)| now < period.end);
+        // Of the nodes that complete the same probe, the fastest replaces the suspect.
+        let is_first = current.is_none_or(|(other, _)| other.sent_at < trial.sent_at);
+        if is_first && self.completed_at.get(&route) < Some(&trial.sent_at) {
+            let start = current.map_or(start, |(_, period)| period.start.min(start));
+            self.overtakings.insert(route, (trial, start..end));
+        }
     }
 
     /// Returns the endpoint to use instead of a silent node, or `None` if that node has not failed.
-    pub fn find_replacement(&self, route: Route, now: Instant) -> Option<usize> {
-        let (index, start, end) = *self.overtakings.get(&route)?;
-        (start..end).contains(&now).then_some(index)
+    pub fn find_replacement(&self, (index, traffic): Route, now: Instant) -> Option<usize> {
+        [Traffic::LinearizableProbe, traffic, Traffic::StaleProbe]
+            .into_iter()
+            .filter_map(|traffic| self.overtakings.get(&(index, traffic)))
+            .find_map(|(trial, period)| period.contains(&now).then_some(trial.route.0))
     }
 }

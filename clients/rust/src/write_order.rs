@@ -285,13 +285,9 @@ mod tests {
         let _writes: Vec<_> = (1..4).map(|value| start_write(&dispatcher, value)).collect();
         assert_eq!(drain_values(&mut node, &dispatcher).await, [0, 1, 2, 3]);
         for _ in 0..5 {
-            assert!(other_node.drain(&dispatcher).await.is_empty());
-            // The node is busy, not silent.
-            let now = Instant::now();
-            dispatcher
-                .endpoints
-                .with_silence(|silence| silence.succeeded_at.insert((0, true), now));
             advance(Duration::from_millis(600)).await;
+            let ops = other_node.drain(&dispatcher).await;
+            assert!(ops.iter().all(|op| op == "range"), "only probes: {ops:?}");
         }
         bulk_write.abort();
         assert_eq!(drain_values(&mut other_node, &dispatcher).await, [1, 2, 3]);

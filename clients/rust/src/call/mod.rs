@@ -6,8 +6,9 @@
 //!
 //! - A request fails over immediately if the connection is refused or lost.
 //! - After at most 1 s without a response, it fails over if its connection is dead (see `tcp_state`), if its node has
-//!   failed or it is the scout (see `silence`), or if the budget covers that (see `retry_budget`). Otherwise it keeps
-//!   waiting. Each such retry waits longer. If the call `is_late`, the caller first updates `tcp_state`.
+//!   failed (see `silence`), or if the budget covers that (see `retry_budget`). Otherwise it keeps waiting. Each such
+//!   retry waits longer. If the call `is_late`, the caller first updates `is_connection_dead`. The caller sends what
+//!   `next_probes` returns at `probe_at`.
 //! - A slow first attempt is hedged (see `hedging`). The caller sends what `next_hedge` returns at `hedge_at`.
 //!   A hedge may complete the request, but its failure causes no retry and no error. It counts as sent until the caller
 //!   reports `on_hedge_withdrawn`, because the rejection of the first attempt can overtake the report of the send.
@@ -29,14 +30,14 @@ use tokio::time::Instant;
 use crate::attempt::{milliseconds, Attempt};
 use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
-use crate::error::{REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
+use crate::error::{OVERLOADED, REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
 use crate::hedging::{LatencyClass, MAX_HEDGED_REQUEST_BYTES};
 use crate::pacing::{jitter, Pacing};
 use crate::retry_budget::{BASE_COST_BYTES, SUCCESSES_PER_RETRY};
 use crate::session::{InFlightWrite, Session};
-use crate::tcp_state::TcpState;
+use crate::silence::{Route, Traffic, Trial};
 use crate::wire::zmtp::Failure;
-use crate::wire::{encode, payload_bytes, Arguments, Fields, Header, Response};
+use crate::wire::{empty_range_arguments, encode, payload_bytes, Arguments, Fields, Header, Response};
 use crate::wire::{DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_OPS, MAX_REQUEST_BYTES};
 use crate::write_order::QueuePosition;
 
@@ -51,9 +52,8 @@ const ATTEMPT_TIMEOUT_GROWTH_FACTOR: f64 = 1.5;
 const MAX_ATTEMPT_TIMEOUT_GROWTH_STEPS: i32 = 4;
 /// A request is late only after twice the client's last latency, or after this part of its timeout.
 const MAX_LATENCY_FRACTION: f64 = 0.6;
-/// A scout may be large, so it waits longer in a slow cluster, and for a new client, whose node has just responded.
-const SCOUT_LATENCY_FACTOR: u32 = 8;
-const MAX_SCOUT_DELAY: Duration = Duration::from_secs(3);
+/// A larger request probes even if the budget covers its retry, because that retry may reach another failed node.
+const MAX_UNPROBED_REQUEST_BYTES: usize = 64 * 1_024;
 /// If a connection is neither established nor refused within this time, the request tries the next endpoint.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The initial backoff after a transient error. It doubles with each retry, with jitter.
@@ -189,6 +189,8 @@ pub(crate) struct Call<'a> {
     pub wait_until: Instant,
     /// When to call `next_hedge`.
     pub hedge_at: Option<Instant>,
+    /// When to call `next_probes`.
+    pub probe_at: Option<Instant>,
     /// How long the machine was suspended during the call. The local clock stops then, but the nodes' clocks do not.
     pub suspended_time: Duration,
     /// The position of a write among the client's writes, until its first attempt is over.
@@ -223,8 +225,10 @@ pub(crate) struct Call<'a> {
     has_refused_hedge: bool,
     /// Whether the write fails over as soon as no write is ahead of it.
     is_awaiting_turn: bool,
-    /// The state of the late attempt's connection.
-    pub tcp_state: TcpState,
+    /// Whether the kernel reports the late attempt's connection as dead.
+    pub is_connection_dead: bool,
+    /// The probes that may get a response, by request ID.
+    probes: HashMap<u64, Trial>,
     /// The number of retries for lack of a response.
     timed_retry_count: i32,
     /// Whether any attempt has had a response, even an error.
@@ -290,6 +294,7 @@ impl<'a> Call<'a> {
         Call {
             wait_until: now,
             hedge_at: None,
+            probe_at: None,
             suspended_time: Duration::ZERO,
             queue_position: None,
             session,
@@ -309,7 +314,8 @@ impl<'a> Call<'a> {
             hedge_ids: Vec::new(),
             has_refused_hedge: false,
             is_awaiting_turn: false,
-            tcp_state: TcpState::default(),
+            is_connection_dead: false,
+            probes: HashMap::new(),
             timed_retry_count: 0,
             has_response: false,
             silent_endpoint_index: None,
@@ -343,23 +349,20 @@ impl<'a> Call<'a> {
                 (self.wait_until, self.hedge_at) = (self.deadline, None);
                 return Ok(None);
             }
-            let route = (self.endpoint_index, self.request.has_side_effect());
-            let (succeeded_at, replacement) = self.endpoints.with_silence(|silence| {
-                (
-                    silence.succeeded_at.get(&route).copied(),
-                    silence.find_replacement(route, now),
-                )
-            });
+            let (endpoints, route) = (self.endpoints, self.route(self.endpoint_index));
             // The attempt's start is no criterion, because a node may complete earlier requests just before it fails.
-            let is_silent = succeeded_at.is_none_or(|time| now >= time + self.attempt_timeout.min(ATTEMPT_TIMEOUT));
-            replacement_index = replacement.filter(|_| is_silent);
+            let duration = self.attempt_timeout.min(ATTEMPT_TIMEOUT);
+            let is_silent = endpoints.with_silence(|silence| silence.is_silent(route, duration, now));
+            if is_silent {
+                replacement_index = endpoints.with_silence(|silence| silence.find_replacement(route, now));
+            }
             // A proxy may acknowledge what it no longer delivers, and not every kernel reports a dead connection.
             let is_unanswered = self.timed_retry_count > 0 && is_silent && !self.has_response;
-            let is_dead = self.tcp_state.is_dead || (self.request.is_for_lease() && is_unanswered);
+            let is_dead = self.is_connection_dead || (self.request.is_for_lease() && is_unanswered);
             if is_dead {
                 // A NAT that has forgotten this connection has probably forgotten the others too.
                 self.alive_since = Some(self.current_attempt_started_at);
-            } else if now < self.deadline && replacement_index.is_none() && !self.try_spend_retry(is_silent, now) {
+            } else if now < self.deadline && replacement_index.is_none() && !self.try_spend_retry(now) {
                 (self.wait_until, self.hedge_at) = (self.next_recheck_at(now), None);
                 return Ok(None);
             }
@@ -367,7 +370,10 @@ impl<'a> Call<'a> {
             // The client stays at a busy node, because a move would duplicate or delay its other writes.
             if is_silent || is_dead {
                 self.silent_endpoint_index = Some(self.endpoint_index);
-                self.endpoints.deprioritize(self.endpoint_index);
+                match replacement_index {
+                    Some(index) if endpoints.preferred_index() == self.endpoint_index => endpoints.prefer(index),
+                    _ => endpoints.deprioritize(self.endpoint_index),
+                }
             }
         }
         if now >= self.deadline {
@@ -441,33 +447,74 @@ impl<'a> Call<'a> {
     }
 
     /// Whether a late attempt may be retried without evidence of a failure. If so, this charges the budget.
-    fn try_spend_retry(&self, is_silent: bool, now: Instant) -> bool {
+    fn try_spend_retry(&self, now: Instant) -> bool {
         if !self.unsettled_attempt_ids.contains(&self.current_attempt_id) {
             return true;
         }
-        let (endpoints, is_read) = (self.endpoints, !self.request.has_side_effect());
-        let latency = endpoints.estimate_latency(!is_read);
-        let max_wait = self.request.timeout.mul_f64(MAX_LATENCY_FRACTION);
-        if now < self.current_attempt_started_at + max_wait.min(2 * latency) {
-            return false;
-        }
-        // The size of a read's response is unknown, and a hedge is already fetching a second copy.
-        let is_open_hedge = |id: &u64| *id > self.current_attempt_id && self.unsettled_attempt_ids.contains(id);
-        let is_covered = !(is_read && self.hedge_ids.iter().any(is_open_hedge))
-            && endpoints.with_retry_budget(|budget| budget.can_cover(self.cost_bytes(), now));
-        let is_transferring = self.tcp_state.is_uploading || (is_read && self.tcp_state.is_downloading);
-        let scout_delay = if latency.is_zero() {
-            max_wait
-        } else {
-            max_wait.min(SCOUT_LATENCY_FACTOR * latency)
-        };
-        let is_scout_due = now >= self.started_at + scout_delay.min(MAX_SCOUT_DELAY);
-        let may_scout = is_silent && is_scout_due && !is_transferring && endpoints.count() > 1;
-        let is_allowed = is_covered || (may_scout && endpoints.with_silence(|silence| silence.try_start_scout(now)));
+        let latency = self.endpoints.estimate_latency(self.request.has_side_effect());
+        let min_wait = self.request.timeout.mul_f64(MAX_LATENCY_FRACTION).min(2 * latency);
+        let is_allowed = now >= self.current_attempt_started_at + min_wait && self.is_retry_covered(now);
         if is_allowed {
-            endpoints.with_retry_budget(|budget| budget.spend(self.cost_bytes(), now));
+            self.endpoints
+                .with_retry_budget(|budget| budget.spend(self.cost_bytes(), now));
         }
         is_allowed
+    }
+
+    fn is_retry_covered(&self, now: Instant) -> bool {
+        // The size of a read's response is unknown, and a hedge is already fetching a second copy.
+        let is_open_hedge = |id: &u64| *id > self.current_attempt_id && self.unsettled_attempt_ids.contains(id);
+        (self.request.has_side_effect() || !self.hedge_ids.iter().any(is_open_hedge))
+            && self
+                .endpoints
+                .with_retry_budget(|budget| budget.can_cover(self.cost_bytes(), now))
+    }
+
+    /// Returns the probes to send now, each with whether it goes to the suspect node, where it must not wait behind
+    /// this request. Their failures need no report. Afterwards, `probe_at` is later than `now` or `None`.
+    pub fn next_probes(&mut self, now: Instant) -> Option<Vec<(Attempt, bool)>> {
+        self.probe_at.take_if(|probe_at| *probe_at <= now)?;
+        let (suspect_index, timeout) = (self.endpoint_index, self.attempt_timeout);
+        let turn = if self.request_bytes <= MAX_UNPROBED_REQUEST_BYTES && self.is_retry_covered(now) {
+            Err(now + timeout / 2)
+        } else {
+            self.endpoints
+                .with_silence(|silence| silence.start_probe(self.route(suspect_index), timeout, now))
+        };
+        self.probe_at = Some(turn.err().unwrap_or(now + timeout));
+        turn.ok()?;
+        self.probes.retain(|_, probe| now < probe.sent_at + MAX_SERVER_TIMEOUT);
+        let mut reads = Vec::new();
+        for (index, name) in self.endpoints.names().into_iter().enumerate() {
+            for (traffic, level) in [
+                (Traffic::StaleProbe, "stale"),
+                (Traffic::LinearizableProbe, "linearizable"),
+            ] {
+                let (id, mut body) = (self.session.request_id(), Vec::new());
+                let header = Header {
+                    id,
+                    timeout_ms: milliseconds(timeout).max(1),
+                    consistency: Some(level),
+                    ..Header::default()
+                };
+                encode(&mut body, "range", &header, &empty_range_arguments());
+                let trial = Trial {
+                    route: (index, traffic),
+                    suspect_index,
+                    sent_at: now,
+                };
+                self.probes.insert(id, trial);
+                let read = Attempt::new(id, name.clone(), body, now + timeout);
+                reads.push((read, index == suspect_index));
+            }
+        }
+        Some(reads)
+    }
+
+    fn route(&self, endpoint_index: usize) -> Route {
+        let is_read = !self.request.has_side_effect();
+        let traffic = if is_read { Traffic::Read } else { Traffic::SideEffect };
+        (endpoint_index, traffic)
     }
 
     /// When a request that keeps waiting checks again whether it may fail over.
@@ -539,14 +586,7 @@ impl<'a> Call<'a> {
             endpoint_index,
             started_at: now,
         });
-        Ok(Some(Attempt {
-            id,
-            endpoint,
-            body,
-            connect_deadline: send_deadline,
-            send_deadline,
-            alive_since: None,
-        }))
+        Ok(Some(Attempt::new(id, endpoint, body, send_deadline)))
     }
 
     /// Reserves a hedge if the attempt is slow, and returns the endpoint whose hedge may be sent now.
@@ -600,6 +640,9 @@ impl<'a> Call<'a> {
             timeout = self.response_timeout(now);
         }
         self.wait_until = self.deadline.min(now.max(self.lock_wait_deadline) + timeout);
+        // The probes have a result when the attempt times out. The grace keeps a fleet from probing in a slow moment.
+        let probe_at = || (self.wait_until - self.attempt_timeout / 2).max(self.started_at + 2 * self.grace);
+        self.probe_at = (self.wait_until < self.deadline && self.endpoints.count() > 1).then(probe_at);
         self.is_awaiting_turn = false;
     }
 
@@ -685,6 +728,13 @@ impl<'a> Call<'a> {
     /// Processes a response. Returns the reply if it completes the request.
     pub fn receive(&mut self, response: Response, now: Instant) -> Result<Option<Reply>> {
         let Some(attempt) = self.find_attempt(response.id) else {
+            // A node whose read queue is full is busy, and has not failed.
+            let is_completed = !matches!(&response.result, Err(error) if error.status != OVERLOADED)
+                && [0, response.cluster_id].contains(&self.session.cluster_id());
+            if let Some(probe) = self.probes.remove(&response.id).filter(|_| is_completed) {
+                self.endpoints
+                    .with_silence(|silence| silence.record_trial(probe, self.attempt_timeout, now));
+            }
             return Ok(None);
         };
         self.endpoints.mark_up(attempt.endpoint_index);
@@ -733,12 +783,14 @@ impl<'a> Call<'a> {
         if is_write {
             self.endpoints.record_write(index, self.started_at);
         }
-        self.endpoints.with_silence(|silence| {
-            let has_side_effect = self.request.has_side_effect();
-            silence.succeeded_at.insert((index, has_side_effect), now);
-            if let Some(silent_index) = self.silent_endpoint_index.filter(|other| *other != index) {
-                silence.record_overtaking((silent_index, has_side_effect), index, now);
-            }
+        let retry = self.silent_endpoint_index.map(|suspect_index| Trial {
+            route: self.route(index),
+            suspect_index,
+            sent_at: attempt.started_at,
+        });
+        self.endpoints.with_silence(|silence| match retry {
+            Some(retry) => silence.record_trial(retry, self.attempt_timeout, now),
+            None => silence.record_completion(self.route(index), now),
         });
         self.endpoints.with_retry_budget(|budget| {
             budget.deposit(self.cost_bytes() / SUCCESSES_PER_RETRY);
@@ -927,7 +979,7 @@ impl<'a> Call<'a> {
 
     fn schedule_retry(&mut self, retry_at: Instant) {
         (self.current_attempt_id, self.hedge_at, self.is_awaiting_turn) = (0, None, false);
-        self.queue_position = None;
+        (self.queue_position, self.probe_at) = (None, None);
         self.wait_until = retry_at.min(self.deadline);
     }
 

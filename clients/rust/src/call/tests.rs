@@ -334,6 +334,7 @@ fn write_is_not_retried_after_the_deduplication_window() {
     let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 600_000));
     assert!(is_uncertain(&harness.run_until_error()));
     assert!(WRITE_RETRY_WINDOW < harness.elapsed() && harness.elapsed() <= WRITE_RETRY_WINDOW + 6 * ATTEMPT_TIMEOUT);
+    assert!(harness.call.current_attempt_started_at <= *START + WRITE_RETRY_WINDOW);
 }
 
 #[test]
@@ -899,9 +900,7 @@ fn hedged_write_waits_for_the_records_that_a_duplicate_lacks() {
 fn start_bulk_put() -> Harness {
     let mut put = request("put", 5_000);
     put.arguments[1] = Value::Binary(vec![0; 500_000]);
-    let harness = start_call_in(leak(Session::new()), "a:1,b:2,c:3", put);
-    harness.endpoints.record_request_latency(ms(5));
-    harness
+    start_call_in(leak(Session::new()), "a:1,b:2,c:3", put)
 }
 
 impl Harness {
@@ -934,26 +933,44 @@ impl Harness {
     fn complete_other_write(&self, elapsed_ms: u64) {
         let time = self.started_at + ms(elapsed_ms);
         self.endpoints
-            .with_silence(|silence| silence.succeeded_at.insert((0, true), time));
+            .with_silence(|silence| silence.record_completion(self.call.route(0), time));
+    }
+
+    /// Returns when and where the request is sent again, if each node completes this many reads of every probe.
+    fn find_retry(&mut self, completed_read_counts: [usize; 3]) -> Option<(Duration, Arc<str>)> {
+        loop {
+            self.now = self.call.probe_at.into_iter().fold(self.call.wait_until, Instant::min);
+            let reads = self.call.next_probes(self.now).unwrap_or_default();
+            for (probe, count) in reads.chunks(2).zip(completed_read_counts) {
+                for (read, is_for_suspect) in &probe[..count] {
+                    assert_eq!(*is_for_suspect, &*read.endpoint == "a:1");
+                    assert!(!self.is_completed_by(read.id, Vec::new()));
+                }
+            }
+            if let Some(retry) = self.call.next_attempt(self.now).ok()? {
+                return Some((self.elapsed(), retry.endpoint));
+            }
+        }
     }
 }
 
 #[test]
-fn bulk_writes_follow_a_scout_only_if_their_node_stays_silent() {
+fn bulk_writes_follow_a_retry_only_if_their_node_stays_silent() {
     for has_stall_ended in [false, true] {
-        let mut scout = start_bulk_put();
-        scout.send();
-        let mut follower = scout.send_another();
+        let mut first = start_bulk_put();
+        first.endpoints.with_retry_budget(|budget| budget.deposit(600_000));
+        first.send();
+        let mut follower = first.send_another();
         // The node has completed an earlier write after these were sent.
-        scout.complete_other_write(10);
-        assert!(scout.retry_at(1_000).is_none());
-        let retry = scout.retry_at(1_100).unwrap();
-        assert!(follower.retry_at(1_100).is_none(), "one scout is enough");
-        scout.now += ms(50);
-        assert!(scout.is_completed_by(retry.id, Vec::new()));
+        first.complete_other_write(10);
+        assert!(first.call.next_probes(*START + ms(500)).is_none());
+        let retry = first.retry_at(1_100).unwrap();
+        assert!(follower.retry_at(1_100).is_none(), "the budget covers one retry");
+        first.now += ms(50);
+        assert!(first.is_completed_by(retry.id, Vec::new()));
         assert!(follower.retry_at(1_200).is_none(), "the node has 100 ms");
         if has_stall_ended {
-            scout.complete_other_write(1_210);
+            first.complete_other_write(1_210);
         }
         let endpoint = follower.retry_at(1_300).map(|retry| retry.endpoint);
         assert_eq!(endpoint, (!has_stall_ended).then(|| "b:2".into()));
@@ -977,35 +994,48 @@ fn bulk_write_at_a_busy_node_is_retried_only_within_the_budget() {
 }
 
 #[test]
-fn scout_waits_longer_for_a_new_client_or_a_slow_cluster() {
-    for (latency_ms, delay_ms) in [(0, 3_000), (300, 2_400)] {
+fn bulk_write_is_retried_as_often_as_the_budget_covers() {
+    let mut harness = start_bulk_put();
+    harness.endpoints.with_retry_budget(|budget| budget.deposit(600_000));
+    harness.run_until_error();
+    assert_eq!(harness.call.attempts.len(), 2);
+}
+
+#[test]
+fn bulk_write_fails_over_only_to_a_node_with_better_probes() {
+    for combination in 0..27 {
+        let counts = [combination % 3, combination / 3 % 3, combination / 9];
+        let best_endpoint = if counts[1] >= counts[2] { "b:2" } else { "c:3" };
+        let expected_retry = (counts[0] < counts[1].max(counts[2])).then(|| (ATTEMPT_TIMEOUT, best_endpoint.into()));
         let mut harness = start_bulk_put();
-        harness.endpoints.record_request_latency(ms(latency_ms));
         harness.send();
-        assert!(harness.retry_at(delay_ms - 100).is_none() && harness.retry_at(delay_ms).is_some());
+        assert_eq!(harness.find_retry(counts), expected_retry, "{counts:?}");
     }
 }
 
 #[test]
-fn bulk_write_is_no_scout_on_a_narrow_link_or_with_one_endpoint() {
-    let mut uploading = start_bulk_put();
-    uploading.call.tcp_state.is_uploading = true;
-    let single_endpoint = start_call_in(leak(Session::new()), "a:1", uploading.call.request.clone());
-    for mut harness in [uploading, single_endpoint] {
-        harness.run_until_error();
-        assert_eq!(harness.call.attempts.len(), 1);
+fn calls_share_probes_and_a_late_overloaded_clears_the_suspect() {
+    for (status, has_failed) in [(OVERLOADED, false), (12, true)] {
+        let mut harness = start_bulk_put();
+        harness.send();
+        let mut other = harness.send_another();
+        harness.now += ms(500);
+        let reads = harness.call.next_probes(harness.now).unwrap();
+        assert!(other.call.next_probes(harness.now).is_none());
+        harness.respond(reads[3].0.id, CLUSTER_ID, 4).unwrap();
+        harness.now += ms(450);
+        harness.reject(reads[1].0.id, status).unwrap();
+        assert_eq!(other.retry_at(1_000).is_some(), has_failed);
     }
 }
 
 #[test]
-fn hedged_read_is_no_scout_while_data_arrives() {
-    let (mut harness, _) = start_slow_call(request("get", 5_000));
-    harness.hedge().unwrap();
-    harness.endpoints.record_request_latency(ms(5));
-    harness.call.tcp_state.is_downloading = true;
-    assert!(harness.retry_at(1_000).is_none());
-    harness.call.tcp_state.is_downloading = false;
-    assert!(harness.retry_at(1_100).is_some());
+fn hedged_read_is_retried_only_if_its_node_has_failed() {
+    for count in [0, 2] {
+        let (mut harness, _) = start_slow_call(request("get", 5_000));
+        harness.hedge().unwrap();
+        assert_eq!(harness.find_retry([count, 2, 0]).is_some(), count == 0);
+    }
 }
 
 #[test]
@@ -1021,7 +1051,7 @@ fn dead_connection_causes_a_retry_on_a_new_one_without_budget() {
     let mut first = start_bulk_put();
     first.send();
     for mut harness in [first.send_another(), first] {
-        harness.call.tcp_state.is_dead = true;
+        harness.call.is_connection_dead = true;
         assert_eq!(harness.retry_at(1_000).unwrap().alive_since, Some(*START));
     }
 }
@@ -1051,16 +1081,10 @@ fn renewal_keeps_the_connections_of_a_stalled_cluster() {
 }
 
 #[test]
-fn debt_of_a_scout_is_repaid_within_a_minute() {
-    let mut harness = start_bulk_put();
-    harness.send();
-    harness.retry_at(1_000).unwrap();
-    let can_cover = |delay_ms| {
-        harness
-            .endpoints
-            .with_retry_budget(|budget| budget.can_cover(1_000, harness.now + ms(delay_ms)))
-    };
-    assert!(!can_cover(0) && can_cover(60_000));
+fn debt_is_repaid_within_a_minute() {
+    let mut budget = crate::retry_budget::RetryBudget::default();
+    budget.spend(500_000, *START);
+    assert!(!budget.can_cover(1_000, *START) && budget.can_cover(1_000, *START + ms(60_000)));
 }
 
 #[test]
@@ -1077,7 +1101,7 @@ fn hedge_is_charged_to_the_retry_budget() {
 fn overloaded_bulk_write_backs_off_longer() {
     let mut harness = start_bulk_put();
     let attempt = harness.send();
-    harness.reject(attempt.id, crate::error::OVERLOADED).unwrap();
+    harness.reject(attempt.id, OVERLOADED).unwrap();
     harness.wait();
     assert!(harness.elapsed() >= MAX_UPLOAD_BACKOFF / 2);
 }

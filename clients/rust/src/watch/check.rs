@@ -254,7 +254,7 @@ impl NodeCheck {
         let endpoint_index = other_indexes.cycle().nth(*hedge_count % (names.len() - 1));
         *hedge_count += 1;
         if let Some(index) = endpoint_index {
-            if self.dispatcher.connection(&self.endpoint).tcp_state().is_dead {
+            if self.dispatcher.connection(&self.endpoint).is_dead() {
                 self.dispatcher
                     .retire_connections(&names[index], index, check_started_at);
             }
