@@ -34,7 +34,14 @@ from danube_raft.client.core.large_request import LIMIT_ERRORS, LargeRequest
 from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link
 from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES, RETRY_SHARE, RetryBudget
 from danube_raft.client.core.session import ClientSession, SessionToken
-from danube_raft.client.core.silence import PROBE_DELAY_FRACTION, PROBE_LEVELS, ProbeRead
+from danube_raft.client.core.silence import (
+    LOCAL_READS,
+    PROBE_DELAY_FRACTION,
+    PROBE_LEVELS,
+    QUORUM_READS,
+    WRITES,
+    ProbeRead,
+)
 from danube_raft.client.runtime.claim import Claim
 from danube_raft.net import describe_dns_failures
 from danube_raft.wire import client as wire
@@ -55,7 +62,7 @@ ATTEMPT_TIMEOUT_MS = 1_000
 """A request may fail over if its endpoint does not respond within this time, or within half of the timeout."""
 ATTEMPT_TIMEOUT_GROWTH_FACTOR, MAX_ATTEMPT_TIMEOUT_MS = 1.5, 5_000
 LATENCY_FACTOR, MAX_LATENCY_FRACTION = 2, 0.6
-"""A request is late only after this multiple of the client's last latency, or after this part of its timeout."""
+"""At a node that completes others, a request is late after this multiple of the last latency or part of its timeout."""
 RECHECK_INTERVAL_MS = 100
 """A request that may not fail over yet checks again after this time, or once its node may be silent."""
 MAX_SILENCE_MS = 3_000
@@ -151,6 +158,7 @@ class Call:
         "_hedge_endpoint_index",
         "_hedge_request_ids",
         "_initial_endpoint_index",
+        "_kind",
         "_large_request",
         "_last_error",
         "_last_progress_at",
@@ -223,6 +231,8 @@ class Call:
         self.is_renewal = op in RENEWAL_OPS
         self.is_write = wire.needs_deduplication_serial(op)
         self._has_side_effects = self.is_write or OPERATIONS[op].kind == WRITE or op == "change_members"
+        read_kind = QUORUM_READS if consistency == wire.LINEARIZABLE else LOCAL_READS
+        self._kind = WRITES if self._has_side_effects else read_kind
         self._session, self._endpoints = session, endpoints
         self._session_token: SessionToken | None = None
         """The `min_revision` of the last attempt."""
@@ -303,7 +313,8 @@ class Call:
 
     def is_stuck_write(self, now: float) -> bool:
         """Whether this is a write whose node has completed no write for a long time."""
-        return self.is_write and now > self._endpoints.silence.succeeded_at[self._endpoint_index, True] + MAX_SILENCE_MS
+        succeeded_at = self._endpoints.silence.succeeded_at[self._endpoint_index, WRITES]
+        return self.is_write and now > succeeded_at + MAX_SILENCE_MS
 
     def on_link_replaced(self, now: float) -> None:
         """Stop waiting for the current attempt, whose connection was closed."""
@@ -402,7 +413,8 @@ class Call:
             return True
         usual_ms = self._endpoints.estimate_latency_ms(self._has_side_effects)
         is_late = now >= sent_at + min(LATENCY_FACTOR * usual_ms, MAX_LATENCY_FRACTION * self._timeout_ms)
-        if may_retry := is_late and self._is_retry_covered(now):
+        succeeded_at = self._endpoints.silence.succeeded_at[self._endpoint_index, self._kind]
+        if may_retry := (is_late or now >= succeeded_at + self._attempt_timeout_ms) and self._is_retry_covered(now):
             self.retry_budget.spend(self._cost_bytes, now)
         return may_retry
 
@@ -413,8 +425,8 @@ class Call:
         return self.is_movable and not is_hedged_read and self._cost_bytes <= self.retry_budget.read_balance(now)
 
     def _silent_at(self, index: int, fraction: float = 1) -> float:
-        succeeded_at = self._endpoints.silence.succeeded_at[index, self._has_side_effects]
-        return succeeded_at + fraction * min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS)
+        sent_at = self._endpoints.silence.last_success_sent_at[index, self._kind]
+        return sent_at + fraction * min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS)
 
     def _find_replacement(self, index: int, now: float) -> int | None:
         return self._endpoints.silence.find_replacement(index, now) if now >= self._silent_at(index) else None
@@ -567,17 +579,18 @@ class Call:
             self._endpoints.record_success(
                 endpoint_index, self._initial_endpoint_index, self.is_write, now - self._started_at, now
             )
-            self._endpoints.silence.succeeded_at[endpoint_index, self._has_side_effects] = now
-            if self._timeout_count and self._late_endpoint_index != endpoint_index:
+            silence, key = self._endpoints.silence, (endpoint_index, self._kind)
+            silence.succeeded_at[key] = now
+            silence.last_success_sent_at[key] = sent_at = self._sent_at_by_request_id[request_id]
+            if self._timeout_count and self._kind != LOCAL_READS and self._late_endpoint_index != endpoint_index:
                 # The retry has served as a probe for the requests that it has left without a budget.
                 read = ProbeRead(self._late_endpoint_index, endpoint_index, wire.LINEARIZABLE, self._started_at)
-                self._endpoints.silence.record_response(read, now, min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS))
+                silence.record_response(read, now, min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS))
             self._endpoints.retry_budget.deposit(RETRY_SHARE * self._cost_bytes)
             if len(self._unsettled_request_ids) > 1 and not self.is_write:
                 self.retry_budget.spend((len(self._unsettled_request_ids) - 1) * len(codec.pack(self.result)), now)
             if self._latency_class is not None:
-                latency_ms = now - self._sent_at_by_request_id[request_id]
-                self._endpoints.hedging.record_latency(self._latency_class, latency_ms)
+                self._endpoints.hedging.record_latency(self._latency_class, now - sent_at)
             if self._op not in _CLUSTER_AGNOSTIC_OPS:
                 self._session.revisions.observe(self.cluster_id, self.revision)
             return

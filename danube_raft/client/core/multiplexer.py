@@ -20,7 +20,6 @@ from heapq import heappop, heappush
 from danube_raft.client.core.call import BUSY_ERRORS, TIMEOUT_MS, Attempt, Call
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link, now_ms
-from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES
 from danube_raft.client.core.write_order import WriteOrder
 from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
 from danube_raft.wire import codec
@@ -34,6 +33,8 @@ MAX_FRAMES_PER_RECEIVE = 64
 
 MAX_LIGHT_CALLS, MAX_LIGHT_WRITE_BYTES = 16, 64 << 10
 """With more in flight, or after two timeouts, lease renewals get a connection of their own."""
+MAX_UNCOVERED_BYTES = 8 << 10
+"""Writes of this total size may follow a hedge even in debt, or one large response would pin them to a slow node."""
 _BUSY_STATUSES = [error.code for error in BUSY_ERRORS]
 
 
@@ -115,13 +116,12 @@ class Multiplexer:
         self._advance_call(pending, now)
         if call.is_write and pending.error is None:
             self._is_write_stuck = False
-            size_bytes = len(pending.queue[pending]) if pending.queue else 0
-            pending.write_number = write_order.add(pending, size_bytes + REQUEST_OVERHEAD_BYTES)
+            pending.write_number = write_order.add(pending, len(pending.queue[pending]) if pending.queue else 0)
 
     def _is_movable(self, pending: PendingCall, now: float) -> bool:
         """Whether the budget covers the other unfinished writes, which would accompany a write to another node."""
         size_bytes = self._write_order.count_other_bytes(pending.write_number) if pending.call.is_write else 0
-        return not size_bytes or size_bytes <= pending.call.retry_budget.read_balance(now)
+        return size_bytes <= MAX_UNCOVERED_BYTES or size_bytes <= pending.call.retry_budget.read_balance(now)
 
     def cancel(self, pending: PendingCall) -> None:
         """Forget a call, unless it has completed. A queued request is not sent, and a late reply is dropped."""

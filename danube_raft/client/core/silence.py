@@ -1,9 +1,9 @@
 """Distinguishes a failed node from a busy cluster or a narrow link, without sending a payload again. No I/O.
 
-A node that completes requests has not failed. A *silent* node has recently completed none of the client's similar
-requests, which proves nothing, because all nodes are silent while their disks stall. A request that is too expensive to
-retry therefore sends each node a *probe* of two empty reads: a stale read shows that the node runs, and a linearizable
-read that it is up to date. The silent node has *failed* if it does not complete a read that another node has completed.
+A *silent* node has completed none of the similar requests that the client has sent in the last second. That proves
+nothing, because all nodes are silent while their disks stall. A request that is too expensive to retry therefore sends
+each node a *probe* of two empty reads: a stale read shows that the node runs, and a linearizable read that it is up to
+date. The silent node has *failed* if it does not complete a read that another node has completed.
 
 Durations are fractions of the attempt timeout. Threads share this state without a lock, like the retry budget.
 """
@@ -16,6 +16,8 @@ from typing import NamedTuple
 
 from danube_raft.wire.client import LINEARIZABLE, STALE
 
+WRITES, QUORUM_READS, LOCAL_READS = "writes", "quorum reads", "local reads"
+"""The kinds of similar requests. A partitioned node still serves the last."""
 PROBE_LEVELS = (STALE, LINEARIZABLE)
 PROBE_DELAY_FRACTION = 0.5
 """Probes start halfway through an attempt, so that their result is ready when the attempt times out."""
@@ -37,8 +39,10 @@ class Silence:
     """What one client knows about its nodes' responses."""
 
     def __init__(self) -> None:
-        self.succeeded_at: dict[tuple[int, bool | str], float] = defaultdict(lambda: -math.inf)
-        """By endpoint index and kind of request: whether it had side effects, or the level of a probe's read."""
+        self.succeeded_at: dict[tuple[int, str], float] = defaultdict(lambda: -math.inf)
+        """By endpoint index, and by kind of request or level of a probe's read."""
+        self.last_success_sent_at: dict[tuple[int, str], float] = defaultdict(lambda: -math.inf)
+        """When that request was sent, because a node that falls ever further behind keeps completing old requests."""
         self.next_probe_at: dict[int, float] = defaultdict(lambda: -math.inf)
         self._latency_ms: dict[int, float] = defaultdict(float)
         self._replacements: dict[tuple[int, str], tuple[int, float, float]] = {}

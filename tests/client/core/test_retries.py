@@ -125,14 +125,31 @@ def test_large_writes_of_a_new_client_in_a_slow_cluster_are_sent_once(world):
     assert world.sent_to == [A] * 10
 
 
-def test_node_that_completes_writes_is_neither_probed_nor_left(world):
-    world.latency_ms = lambda _: 100 * len(world.sent_to)
+def test_node_that_completes_recent_writes_is_neither_probed_nor_left(world):
+    world.latency_ms = lambda _: 3_000 if len(world.sent_to) == 1 else 100
     world.probe_latency_ms = lambda endpoint, _: math.inf if endpoint == A else 5
-    world.endpoints.retry_budget.deposit(-math.inf)
-    for _ in range(40):
-        world.start(*LARGE_PUT)
+    for number in range(15):
+        world.after(number * 200, world.start, *LARGE_PUT)
     world.run()
-    assert (world.sent_to, world.probed) == ([A] * 40, [])
+    assert (world.sent_to, world.probed) == ([A] * 15, [])
+
+
+@pytest.mark.parametrize(("size", "interval_ms"), [(10, 4), (2_000, 10), (30_000, 33), (100_000, 100)])
+@pytest.mark.parametrize("lag_factor", [0.5, 2])
+def test_writes_leave_node_that_falls_ever_further_behind(world, size, interval_ms, lag_factor):
+    world.latency_ms = lambda endpoint: 5 + lag_factor * world.now * (endpoint == A)
+    world.probe_latency_ms = lambda endpoint, level: 5 if level == wire.STALE else world.latency_ms(endpoint)
+    for start_ms in range(0, 5_000, interval_ms):
+        world.after(start_ms, world.start, "put", ("/k", bytes(size)))
+    world.run()
+    assert world.max_latency_ms() < 1_500
+
+
+def test_small_writes_leave_slow_node_despite_a_debt(world):
+    world.endpoints.retry_budget.spend(1 << 20, 0)
+    world.latency_ms = lambda endpoint: 800 if endpoint == A and world.now > 500 else 5
+    world.run(60)
+    assert world.max_latency_ms() < 200
 
 
 @pytest.mark.parametrize("request_fields", [RENEWAL, ("put", ("/k", b"v"))], ids=lambda fields: fields[0])
@@ -144,11 +161,12 @@ def test_request_within_the_budget_sends_no_probe(world, request_fields):
 
 
 @pytest.mark.parametrize("balance_bytes", [0, math.inf])
-def test_large_write_leaves_failed_node_as_soon_after_a_slow_write(world, balance_bytes):
+@pytest.mark.parametrize("request_fields", [LARGE_PUT, ("lease_revoke", (1,))], ids=lambda fields: fields[0])
+def test_earlier_slow_write_does_not_delay_a_failover(world, request_fields, balance_bytes):
     world.endpoints.record_success(0, 0, True, 2_000, 0)
     world.endpoints.retry_budget.deposit(balance_bytes)
     world.latency_ms = world.probe_latency_ms = lambda endpoint, *_: math.inf if endpoint == A else 5
-    world.start(*LARGE_PUT)
+    world.start(*request_fields)
     world.run()
     assert world.max_latency_ms() == 1_005
 
