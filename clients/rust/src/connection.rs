@@ -75,6 +75,18 @@ pub(crate) struct Message {
     pub notifier: Sender<Notification>,
 }
 
+impl Message {
+    pub fn new(id: u64, body: Vec<u8>, expected_responses: ExpectedResponses, notifier: Sender<Notification>) -> Self {
+        Message {
+            id,
+            body,
+            expected_responses,
+            send_token: SendToken::default(),
+            notifier,
+        }
+    }
+}
+
 /// The handshake timeout of one endpoint. It starts short, because a load balancer may have picked a frozen node. It
 /// doubles after each timeout, because a handshake may wait behind those of a whole fleet.
 ///
@@ -445,13 +457,7 @@ pub(crate) mod tests {
     }
 
     fn message(id: u64, size: usize, inbox: &Inbox<Notification>) -> Message {
-        Message {
-            id,
-            body: vec![0xc0; size],
-            expected_responses: ExpectedResponses::One,
-            send_token: SendToken::default(),
-            notifier: inbox.sender(),
-        }
+        Message::new(id, vec![0xc0; size], ExpectedResponses::One, inbox.sender())
     }
 
     pub async fn next(inbox: &mut Inbox<Notification>) -> Notification {

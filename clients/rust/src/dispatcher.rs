@@ -525,14 +525,8 @@ impl Dispatcher {
 
 /// Puts an attempt into the send queue of a connection, which reports on it to `inbox`.
 fn enqueue_attempt(attempt: Attempt, connection: &Connection, inbox: &Inbox<Notification>) -> QueuedAttempt {
-    let (id, send_token) = (attempt.id, SendToken::default());
-    let message = Message {
-        id,
-        body: attempt.body,
-        expected_responses: ExpectedResponses::One,
-        send_token: send_token.clone(),
-        notifier: inbox.sender(),
-    };
+    let message = Message::new(attempt.id, attempt.body, ExpectedResponses::One, inbox.sender());
+    let (id, send_token) = (message.id, message.send_token.clone());
     if !connection.send(message) {
         inbox
             .sender()
@@ -945,13 +939,8 @@ mod tests {
         let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(500));
         let (connection, mut inbox) = (dispatcher.connection(&endpoint.into()), Inbox::new());
         // More data than the kernel buffers for a node that does not read.
-        assert!(connection.send(Message {
-            id: 0,
-            body: vec![0; 64 << 20],
-            expected_responses: ExpectedResponses::Nothing,
-            send_token: SendToken::default(),
-            notifier: inbox.sender(),
-        }));
+        let message = Message::new(0, vec![0; 64 << 20], ExpectedResponses::Nothing, inbox.sender());
+        assert!(connection.send(message));
         let _node = accept(&listener).await;
         assert!(matches!(
             crate::connection::tests::next(&mut inbox).await,

@@ -37,7 +37,7 @@ use crate::retry_budget::{BASE_COST_BYTES, SUCCESSES_PER_RETRY};
 use crate::session::{InFlightWrite, Session};
 use crate::silence::{Route, Traffic, Trial};
 use crate::wire::zmtp::Failure;
-use crate::wire::{empty_range_arguments, encode, payload_bytes, Arguments, Fields, Header, Response};
+use crate::wire::{empty_range_arguments, encode, Arguments, Fields, Header, Response};
 use crate::wire::{DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_OPS, MAX_REQUEST_BYTES};
 use crate::write_order::QueuePosition;
 
@@ -72,8 +72,6 @@ const WRITE_RETRY_WINDOW: Duration = Duration::from_secs(180);
 /// A node that is still deleting a very large prefix reports its progress after this time. The deadline is extended as
 /// long as the number of deleted keys grows.
 const DELETE_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// A typical request needs at most this many bytes besides its key and value.
-const REQUEST_OVERHEAD_BYTES: usize = 96;
 /// The index of the wait time in the arguments of `lock`.
 const LOCK_WAIT_ARGUMENT_INDEX: usize = 2;
 
@@ -423,12 +421,7 @@ impl<'a> Call<'a> {
         if self.is_large() && self.admitting_endpoint_index.take() != Some(self.endpoint_index) {
             self.queue_position = None;
             self.limit_query_ids.push(self.current_attempt_id);
-            let header = Header {
-                id: self.current_attempt_id,
-                ..Header::default()
-            };
-            body = Vec::new();
-            encode(&mut body, "status", &header, &[]);
+            body = encode("status", &Header::new(self.current_attempt_id, 0, None), &[]);
         }
         Ok(Some(Attempt {
             id: self.current_attempt_id,
@@ -490,14 +483,9 @@ impl<'a> Call<'a> {
                 (Traffic::StaleProbe, "stale"),
                 (Traffic::LinearizableProbe, "linearizable"),
             ] {
-                let (id, mut body) = (self.session.request_id(), Vec::new());
-                let header = Header {
-                    id,
-                    timeout_ms: milliseconds(timeout).max(1),
-                    consistency: Some(level),
-                    ..Header::default()
-                };
-                encode(&mut body, "range", &header, &empty_range_arguments());
+                let id = self.session.request_id();
+                let header = Header::new(id, milliseconds(timeout).max(1), Some(level));
+                let body = encode("range", &header, &empty_range_arguments());
                 let trial = Trial {
                     route: (index, traffic),
                     suspect_index,
@@ -803,6 +791,10 @@ impl<'a> Call<'a> {
         }
     }
 
+    fn may_have_applied(&self) -> bool {
+        self.request.has_side_effect() && !self.unsettled_attempt_ids.is_empty()
+    }
+
     fn find_attempt(&self, id: u64) -> Option<SentAttempt> {
         self.attempts.iter().rfind(|attempt| attempt.id == id).copied()
     }
@@ -833,7 +825,7 @@ impl<'a> Call<'a> {
         if self.endpoints.has_responded() && !is_rejected_by_all {
             return Ok(true);
         }
-        if self.request.has_side_effect() && !self.unsettled_attempt_ids.is_empty() {
+        if self.may_have_applied() {
             return Err(self.final_error());
         }
         Err(Error::Rejected(Reason::Unauthenticated, self.auth_error.clone()))
@@ -852,7 +844,7 @@ impl<'a> Call<'a> {
         let op = self.request.op;
         let message =
             format!("{op} was for cluster {cluster_id}, but the client has switched to cluster {current_cluster_id}");
-        if self.request.has_side_effect() && !self.unsettled_attempt_ids.is_empty() {
+        if self.may_have_applied() {
             return Err(Error::Uncertain(format!(
                 "{message}; it may have been applied in the old cluster"
             )));
@@ -900,14 +892,13 @@ impl<'a> Call<'a> {
             min_revision,
             session,
         };
-        let mut body = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + payload_bytes(&arguments));
-        encode(&mut body, self.request.op, &header, &arguments);
+        let body = encode(self.request.op, &header, &arguments);
         self.request_bytes = body.len();
         if body.len() <= MAX_REQUEST_BYTES {
             return Ok(body);
         }
         // An earlier attempt may have fit and been sent, because a lower request ID can encode to fewer bytes.
-        if self.request.has_side_effect() && !self.unsettled_attempt_ids.is_empty() {
+        if self.may_have_applied() {
             return Err(self.final_error());
         }
         let message = format!(
@@ -1017,7 +1008,7 @@ impl<'a> Call<'a> {
         } else {
             "; check that the cluster has a leader and that the endpoints are client ports"
         };
-        if self.request.has_side_effect() && !self.unsettled_attempt_ids.is_empty() {
+        if self.may_have_applied() {
             return Error::Uncertain(format!(
                 "no response to {op} from {endpoint_names} {time_limit_text}; it may have been applied{hint}"
             ));

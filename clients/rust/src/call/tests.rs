@@ -14,6 +14,8 @@ const ARGUMENTS_OFFSET: usize = 9;
 /// Every call starts at this time, so that the calls of one test do not depend on how long the test runs.
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
+type NodeResult = std::result::Result<Fields, ErrorResponse>;
+
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
@@ -94,11 +96,15 @@ impl Harness {
     }
 
     fn respond(&mut self, id: u64, cluster_id: u64, revision: u64) -> Result<Option<Reply>> {
+        self.deliver(id, cluster_id, revision, Ok(Fields::from_values(vec![4.into()])))
+    }
+
+    fn deliver(&mut self, id: u64, cluster_id: u64, revision: u64, result: NodeResult) -> Result<Option<Reply>> {
         let response = Response {
             id,
             cluster_id,
             revision,
-            result: Ok(Fields::from_values(vec![4.into()])),
+            result,
             size: 1,
         };
         self.call.receive(response, self.now)
@@ -109,14 +115,8 @@ impl Harness {
         let query = self.send();
         assert_eq!(query.fields[1].as_str(), Some("status"));
         let limits = max_request_bytes.map(|limit| ("max_request_bytes".into(), limit.into()));
-        let response = Response {
-            id: query.id,
-            cluster_id: CLUSTER_ID,
-            revision: 4,
-            result: Ok(Fields::from_values(vec![Value::Map(limits.into_iter().collect())])),
-            size: 1,
-        };
-        assert!(self.call.receive(response, self.now)?.is_none());
+        let result = Fields::from_values(vec![Value::Map(limits.into_iter().collect())]);
+        assert!(self.deliver(query.id, CLUSTER_ID, 4, Ok(result))?.is_none());
         Ok(())
     }
 
@@ -130,16 +130,14 @@ impl Harness {
             message: format!("status {status}"),
             details,
         };
-        let response = Response {
-            id,
-            cluster_id: CLUSTER_ID,
-            revision,
-            result: Err(error_response),
-            size: 1,
-        };
-        let reply = self.call.receive(response, self.now)?;
+        let reply = self.deliver(id, CLUSTER_ID, revision, Err(error_response))?;
         assert!(reply.is_none(), "an error response completed the call");
         Ok(())
+    }
+
+    fn lose_connection(&mut self, id: u64) {
+        let failure = Failure::Lost(String::new());
+        self.call.on_connection_failure(id, failure, self.now).unwrap();
     }
 
     fn wait(&mut self) {
@@ -292,10 +290,7 @@ fn transient_error_is_retried_with_exponential_backoff() {
         );
         assert!(harness.call.next_attempt(harness.now).unwrap().is_none());
         // A lost connection does not shorten the backoff.
-        harness
-            .call
-            .on_connection_failure(attempt.id, Failure::Lost(String::new()), harness.now)
-            .unwrap();
+        harness.lose_connection(attempt.id);
         assert!(harness.call.next_attempt(harness.now).unwrap().is_none());
         harness.wait();
         backoff_max *= 2;
@@ -360,10 +355,7 @@ fn call_in_an_outage_tries_every_endpoint_shortly_before_its_deadline() {
             if harness.elapsed() >= ms(4_500) {
                 untried_names.retain(|name| *name != attempt.endpoint);
             }
-            harness
-                .call
-                .on_connection_failure(attempt.id, Failure::Lost(String::new()), harness.now)
-                .unwrap();
+            harness.lose_connection(attempt.id);
         }
         assert!(untried_names.is_empty(), "{untried_names:?}");
     }
@@ -373,18 +365,12 @@ fn call_in_an_outage_tries_every_endpoint_shortly_before_its_deadline() {
 fn lost_connection_fails_over_immediately() {
     let mut harness = start_call("put", "a:1,b:2");
     let first = harness.send();
-    harness
-        .call
-        .on_connection_failure(first.id + 1, Failure::Lost(String::new()), harness.now)
-        .unwrap();
+    harness.lose_connection(first.id + 1);
     assert!(
         harness.call.next_attempt(harness.now).unwrap().is_none(),
         "another attempt's failure is ignored"
     );
-    harness
-        .call
-        .on_connection_failure(first.id, Failure::Lost(String::new()), harness.now)
-        .unwrap();
+    harness.lose_connection(first.id);
     let second = harness.send();
     assert_eq!(
         (&*harness.attempted_endpoints[1], u64_field(&second, SERIAL_INDEX)),
@@ -421,11 +407,7 @@ fn unreachable_endpoints_fail_with_no_connection() {
             Ok(Some(attempt)) => {
                 ids.push(attempt.id);
                 harness.now = attempt.connect_deadline;
-                let timeout = Failure::Lost(String::new());
-                harness
-                    .call
-                    .on_connection_failure(attempt.id, timeout, harness.now)
-                    .unwrap();
+                harness.lose_connection(attempt.id);
             }
             Ok(None) => harness.wait(),
             Err(error) => break error,
@@ -474,10 +456,7 @@ fn single_attempt_request_gets_the_full_timeout() {
         (u64_field(&attempt, 3), harness.call.wait_until),
         (3_000, harness.started_at + ms(3_000))
     );
-    harness
-        .call
-        .on_connection_failure(attempt.id, Failure::Lost(String::new()), harness.now)
-        .unwrap();
+    harness.lose_connection(attempt.id);
     assert_eq!(
         harness.call.next_attempt(harness.now).unwrap_err().reason(),
         Some(Reason::Timeout)
@@ -502,10 +481,7 @@ fn lock_retry_carries_the_remaining_wait_time() {
     let first = harness.send();
     assert_eq!(u64_field(&first, ARGUMENTS_OFFSET + LOCK_WAIT_ARGUMENT_INDEX), 20_000);
     harness.now += ms(15_000);
-    harness
-        .call
-        .on_connection_failure(first.id, Failure::Lost(String::new()), harness.now)
-        .unwrap();
+    harness.lose_connection(first.id);
     assert_eq!(
         u64_field(&harness.send(), ARGUMENTS_OFFSET + LOCK_WAIT_ARGUMENT_INDEX),
         5_000
@@ -641,14 +617,7 @@ fn lower_limit_of_another_node_leaves_a_large_write_uncertain() {
     assert_eq!(harness.send().fields[1].as_str(), Some("put"));
     harness.wait();
     assert_eq!(harness.elapsed(), ms(2_500));
-    harness
-        .call
-        .on_connection_failure(
-            harness.call.current_attempt_id,
-            Failure::Lost(String::new()),
-            harness.now,
-        )
-        .unwrap();
+    harness.lose_connection(harness.call.current_attempt_id);
     harness.report_limits(None).unwrap();
     assert!(is_uncertain(&harness.run_until_error()));
 }
@@ -659,26 +628,18 @@ fn oversized_retry_of_a_sent_write_is_uncertain() {
     while session.request_id() < 125 {}
     let mut put = request("put", 5_000);
     put.arguments[1] = Value::Binary(vec![0; 70_000]);
-    let mut sample_body = Vec::new();
     let header = Header {
         id: 127,
         timeout_ms: 5_000,
         session: Some((session.client_id, 1, 1)),
         ..Header::default()
     };
-    encode(&mut sample_body, "put", &header, &put.arguments);
+    let sample_body = encode("put", &header, &put.arguments);
     put.arguments[1] = Value::Binary(vec![0; MAX_REQUEST_BYTES - (sample_body.len() - 70_000)]);
     let mut harness = start_call_in(session, "a:1,b:2", put.clone());
     harness.report_limits(Some(MAX_REQUEST_BYTES)).unwrap();
     harness.send();
-    harness
-        .call
-        .on_connection_failure(
-            harness.call.current_attempt_id,
-            Failure::Lost(String::new()),
-            harness.now,
-        )
-        .unwrap();
+    harness.lose_connection(harness.call.current_attempt_id);
     assert!(is_uncertain(&harness.run_until_error()));
     let error = start_call_in(session, "a:1,b:2", put)
         .call
@@ -774,14 +735,8 @@ impl Harness {
 
     /// Responds with success, and returns whether that completes the call.
     fn is_completed_by(&mut self, id: u64, result: Vec<Value>) -> bool {
-        let response = Response {
-            id,
-            cluster_id: CLUSTER_ID,
-            revision: 4,
-            result: Ok(Fields::from_values(result)),
-            size: 1,
-        };
-        self.call.receive(response, self.now).unwrap().is_some()
+        let result = Ok(Fields::from_values(result));
+        self.deliver(id, CLUSTER_ID, 4, result).unwrap().is_some()
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::time::{sleep, sleep_until, timeout, Instant};
 use super::MAX_TRANSFER_TIMEOUT;
 use crate::attempt::milliseconds;
 use crate::check_state::{CheckState, FasterNode, Schedule};
-use crate::connection::{ExpectedResponses, Message, Notification, SendToken};
+use crate::connection::{ExpectedResponses, Message, Notification};
 use crate::dispatcher::Dispatcher;
 use crate::inbox::{Inbox, Sender};
 use crate::io_thread::receive_until;
@@ -100,23 +100,14 @@ pub(super) fn send_check(
     revision: Option<u64>,
     notifier: Sender<Notification>,
 ) -> u64 {
-    let header = Header {
-        id: dispatcher.session.request_id(),
-        timeout_ms: milliseconds(CHECK_TIMEOUT + dispatcher.endpoints.slack()),
-        consistency: Some("linearizable"),
-        ..Header::default()
-    };
-    let (mut arguments, mut body) = (empty_range_arguments(), Vec::new());
+    let timeout_ms = milliseconds(CHECK_TIMEOUT + dispatcher.endpoints.slack());
+    let header = Header::new(dispatcher.session.request_id(), timeout_ms, Some("linearizable"));
+    let mut arguments = empty_range_arguments();
     arguments[REVISION_ARGUMENT_INDEX] = nil_or(revision);
-    encode(&mut body, "range", &header, &arguments);
+    let body = encode("range", &header, &arguments);
+    let message = Message::new(header.id, body, ExpectedResponses::One, notifier);
     // A closed connection counts as no response.
-    dispatcher.connection(endpoint).send(Message {
-        id: header.id,
-        body,
-        expected_responses: ExpectedResponses::One,
-        send_token: SendToken::default(),
-        notifier,
-    });
+    dispatcher.connection(endpoint).send(message);
     header.id
 }
 
@@ -159,20 +150,10 @@ impl NodeCheck {
     /// the stream. If an older node rejects the request, the checks continue.
     async fn receive_heartbeats(&self) -> bool {
         let (mut inbox, id, requested_at) = (Inbox::new(), self.dispatcher.session.request_id(), Instant::now());
-        let header = Header {
-            id,
-            timeout_ms: milliseconds(MAX_HEARTBEAT_INTERVAL),
-            ..Header::default()
-        };
-        let mut body = Vec::new();
-        encode(&mut body, "watch_heartbeat", &header, &[]);
-        self.dispatcher.connection(&self.endpoint).send(Message {
-            id,
-            body,
-            expected_responses: ExpectedResponses::Stream,
-            send_token: SendToken::default(),
-            notifier: inbox.sender(),
-        });
+        let header = Header::new(id, milliseconds(MAX_HEARTBEAT_INTERVAL), None);
+        let body = encode("watch_heartbeat", &header, &[]);
+        let message = Message::new(id, body, ExpectedResponses::Stream, inbox.sender());
+        self.dispatcher.connection(&self.endpoint).send(message);
         loop {
             match inbox.receive().await {
                 Notification::Response(response) if is_success(&response, self.dispatcher.session.cluster_id()) => {

@@ -25,7 +25,7 @@ use tokio::time::{sleep_until, Instant};
 use crate::call::{CONNECT_TIMEOUT, MAX_AUTH_FAILURES};
 use crate::check_state::{CheckState, FasterNode};
 use crate::client::Client;
-use crate::connection::{Connection, ExpectedResponses, Message, Notification, SendToken};
+use crate::connection::{Connection, ExpectedResponses, Message, Notification};
 use crate::dispatcher::Dispatcher;
 use crate::error::{Error, ErrorResponse, Reason, Result};
 use crate::inbox::{Inbox, Sender};
@@ -570,11 +570,10 @@ impl WatchTask {
         self.position.partial_revision_events.clear();
         self.arguments[1] = self.position.next_revision.into();
         self.arguments[2] = node_watch.credit_bytes.into();
-        let send_token = SendToken::default();
-        let watch_request = encode_request("watch", node_watch.id, &self.arguments);
-        if !node_watch.send(node_watch.id, watch_request, ExpectedResponses::Stream, &send_token)
-            || !node_watch.request_progress(ExpectedResponses::Stream)
-        {
+        let body = encode("watch", &Header::new(node_watch.id, 0, None), &self.arguments);
+        let message = Message::new(node_watch.id, body, ExpectedResponses::Stream, inbox.sender());
+        let send_token = message.send_token.clone();
+        if !node_watch.connection.send(message) || !node_watch.request_progress(ExpectedResponses::Stream) {
             return DisconnectReason::Lost;
         }
         // Wait for the connection.
@@ -599,13 +598,7 @@ impl WatchTask {
         }
         let disconnect_reason = self.receive_all(&mut node_watch, &mut inbox).await;
         // Cancel the watch explicitly, because the connection may outlive it.
-        let cancel_request = encode_request("watch_cancel", node_watch.control_request_id, &[node_watch.id.into()]);
-        node_watch.send(
-            node_watch.control_request_id,
-            cancel_request,
-            ExpectedResponses::Nothing,
-            &SendToken::default(),
-        );
+        node_watch.send_control("watch_cancel", &[node_watch.id.into()], ExpectedResponses::Nothing);
         disconnect_reason
     }
 
@@ -735,12 +728,7 @@ impl WatchTask {
         node_watch.credit_bytes += credit_bytes;
         node_watch.keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
         let arguments = [node_watch.id.into(), credit_bytes.into()];
-        node_watch.send(
-            node_watch.control_request_id,
-            encode_request("watch_credit", node_watch.control_request_id, &arguments),
-            ExpectedResponses::Nothing,
-            &SendToken::default(),
-        )
+        node_watch.send_control("watch_credit", &arguments, ExpectedResponses::Nothing)
     }
 
     async fn receive(
@@ -857,39 +845,16 @@ impl NodeWatch {
         id == self.id || id == self.control_request_id
     }
 
-    fn send(&self, id: u64, body: Vec<u8>, expected_responses: ExpectedResponses, send_token: &SendToken) -> bool {
-        self.connection.send(Message {
-            id,
-            body,
-            expected_responses,
-            send_token: send_token.clone(),
-            notifier: self.notifier.clone(),
-        })
+    fn send_control(&self, op: &str, arguments: &[Value], expected_responses: ExpectedResponses) -> bool {
+        let body = encode(op, &Header::new(self.control_request_id, 0, None), arguments);
+        let message = Message::new(self.control_request_id, body, expected_responses, self.notifier.clone());
+        self.connection.send(message)
     }
 
     /// Requests a progress mark.
     fn request_progress(&self, expected_responses: ExpectedResponses) -> bool {
-        self.send(
-            self.control_request_id,
-            encode_request("watch_progress", self.control_request_id, &[self.id.into()]),
-            expected_responses,
-            &SendToken::default(),
-        )
+        self.send_control("watch_progress", &[self.id.into()], expected_responses)
     }
-}
-
-fn encode_request(op: &str, id: u64, arguments: &[Value]) -> Vec<u8> {
-    let mut body = Vec::new();
-    encode(
-        &mut body,
-        op,
-        &Header {
-            id,
-            ..Header::default()
-        },
-        arguments,
-    );
-    body
 }
 
 #[cfg(test)]

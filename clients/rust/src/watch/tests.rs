@@ -486,13 +486,9 @@ impl FakeNode {
             for _ in 0..100 {
                 tokio::task::yield_now().await;
             }
-            dispatcher.connection(&self.endpoint.as_str().into()).send(Message {
-                id: 0,
-                body: encode_request("end", 0, &[]),
-                expected_responses: ExpectedResponses::One,
-                send_token: SendToken::default(),
-                notifier: inbox.sender(),
-            });
+            let body = encode("end", &Header::default(), &[]);
+            let message = Message::new(0, body, ExpectedResponses::One, inbox.sender());
+            dispatcher.connection(&self.endpoint.as_str().into()).send(message);
             loop {
                 match timeout(WAIT_LIMIT, self.next()).await.unwrap() {
                     request if request.op == "end" => break,

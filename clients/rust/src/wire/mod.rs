@@ -24,6 +24,8 @@ pub(crate) const SERIAL_WINDOW_SIZE: usize = 4_096;
 
 /// The nesting limit for decoding, which prevents a stack overflow. Each array level counts twice.
 const MAX_NESTING_DEPTH: usize = 64;
+/// A typical request needs at most this many bytes besides its key and value.
+const REQUEST_OVERHEAD_BYTES: usize = 96;
 
 /// The arguments of an operation.
 pub(crate) type Arguments = Vec<Value>;
@@ -40,8 +42,21 @@ pub(crate) struct Header {
     pub session: Option<(u64, u64, u64)>,
 }
 
-/// Appends an encoded request to a buffer.
-pub(crate) fn encode(buffer: &mut Vec<u8>, op: &str, header: &Header, arguments: &[Value]) {
+impl Header {
+    /// Creates the header of a request outside the session. A timeout of 0 is omitted.
+    pub fn new(id: u64, timeout_ms: u64, consistency: Option<&'static str>) -> Header {
+        Header {
+            id,
+            timeout_ms,
+            consistency,
+            ..Header::default()
+        }
+    }
+}
+
+/// Encodes a request.
+pub(crate) fn encode(op: &str, header: &Header, arguments: &[Value]) -> Vec<u8> {
+    let mut buffer = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + payload_bytes(arguments));
     let (client_id, serial, low_water) = header
         .session
         .map_or((None, None, None), |(client_id, serial, low_water)| {
@@ -62,10 +77,11 @@ pub(crate) fn encode(buffer: &mut Vec<u8>, op: &str, header: &Header, arguments:
         nil_or(low_water),
     ];
     let field_count = u32::try_from(fields.len() + arguments.len()).expect("a request has few arguments");
-    rmp::encode::write_array_len(buffer, field_count).expect("writing to a Vec cannot fail");
+    rmp::encode::write_array_len(&mut buffer, field_count).expect("writing to a Vec cannot fail");
     for field in fields.iter().chain(arguments) {
-        write_value(buffer, field).expect("writing to a Vec cannot fail");
+        write_value(&mut buffer, field).expect("writing to a Vec cannot fail");
     }
+    buffer
 }
 
 /// The total size of the string and binary arguments, excluding nested ones.
@@ -223,19 +239,13 @@ mod tests {
 
     #[test]
     fn encoding_matches_the_protocol_documentation() {
-        let mut request = Vec::new();
         let header = Header {
             id: 1,
             timeout_ms: 5_000,
             session: Some((77, 1, 1)),
             ..Header::default()
         };
-        encode(
-            &mut request,
-            "put",
-            &header,
-            &["/a".into(), Value::Binary(b"v".to_vec())],
-        );
+        let request = encode("put", &header, &["/a".into(), Value::Binary(b"v".to_vec())]);
         assert_eq!(request, from_hex("9b01a370757401cd1388c0c04d0101a22f61c40176"));
         let frame = from_hex(
             "98010200cf001f6966da0ed808cf00075200bb436133020297a22f61c4017602020100cf000001a2a3c1d932\
