@@ -189,6 +189,7 @@ class Call:
         "probe_reads",
         "result",
         "revision",
+        "unanswered_since",
         "wait_until",
     )  # fmt: skip
 
@@ -228,6 +229,8 @@ class Call:
         self._late_endpoint_index = 0
         """Where an attempt has first timed out."""
         self._min_link_active_at = -math.inf
+        self.unanswered_since: float | None = None
+        """When the call started, if two attempts and two seconds have passed without any response."""
         self.is_renewal = op in RENEWAL_OPS
         self.is_write = wire.needs_deduplication_serial(op)
         self._has_side_effects = self.is_write or OPERATIONS[op].kind == WRITE or op == "change_members"
@@ -342,12 +345,7 @@ class Call:
                 recheck_at = max(now + RECHECK_INTERVAL_MS, self._silent_at(self._endpoint_index))
                 self.hedge_at, self.wait_until = math.inf, min(recheck_at, self._deadline)
                 return None
-            if not self._timeout_count:
-                self._late_endpoint_index = self._endpoint_index
-            self._timeout_count += 1
-            longer_ms = min(round(ATTEMPT_TIMEOUT_GROWTH_FACTOR * self._attempt_timeout_ms), MAX_ATTEMPT_TIMEOUT_MS)
-            self._attempt_timeout_ms = max(self._attempt_timeout_ms, longer_ms)
-            self._endpoints.deprioritize(self._endpoint_index)
+            self._on_attempt_timeout(now)
         if now >= self._deadline:
             raise self._build_final_error()
         if now < self.wait_until:
@@ -384,6 +382,16 @@ class Call:
                 body = wire.pack_operation(StatusOp(), self._current_request_id)
             large_request.admitting_endpoint_index = None
         return Attempt(self.endpoint, body, connect_deadline, self._current_request_id, self._min_link_active_at)
+
+    def _on_attempt_timeout(self, now: float) -> None:
+        if not self._timeout_count:
+            self._late_endpoint_index = self._endpoint_index
+        self._timeout_count += 1
+        if self.is_unanswered and now >= self._started_at + 2 * ATTEMPT_TIMEOUT_MS:
+            self.unanswered_since = self._started_at
+        longer_ms = min(round(ATTEMPT_TIMEOUT_GROWTH_FACTOR * self._attempt_timeout_ms), MAX_ATTEMPT_TIMEOUT_MS)
+        self._attempt_timeout_ms = max(self._attempt_timeout_ms, longer_ms)
+        self._endpoints.deprioritize(self._endpoint_index)
 
     def on_sent(self, now: float, link: Link | None = None) -> None:
         """Record that the last `Attempt` was sent."""

@@ -102,6 +102,7 @@ class Multiplexer:
         self._write_order: WriteOrder[PendingCall] = WriteOrder()
         self._is_write_stuck = False
         """Whether a write has missed its deadline at a node that completes none, since the last write started."""
+        self._min_link_active_at = -math.inf
         self._unsent_probe_by_link: dict[str, bytes] = {}
 
     def start(self, pending: PendingCall, now: float) -> None:
@@ -308,11 +309,9 @@ class Multiplexer:
     def _enqueue(self, pending: PendingCall, attempt: Attempt, now: float) -> tuple[dict[PendingCall, bytes], str]:
         """Queue an attempt or hedge, and return its queue and the name of its link. Raises Rejected."""
         link_name, min_active_at, call = attempt.endpoint, attempt.min_active_at, pending.call
-        if call.is_renewal and (
-            call.is_unanswered
-            or len(self.pending_calls) > MAX_LIGHT_CALLS
-            or self._write_order.count_other_bytes(0) > MAX_LIGHT_WRITE_BYTES
-        ):
+        if self._min_link_active_at > min_active_at:  # noqa: PLR1730 -- saves a call per request
+            min_active_at = self._min_link_active_at
+        if call.is_renewal and (call.is_unanswered or self._has_backlog()):
             link_name = BYPASS_LINK_PREFIX + link_name
             min_active_at = now - TIMEOUT_MS if call.is_unanswered else min_active_at
         if self._ensure_link(link_name, min_active_at):
@@ -325,6 +324,10 @@ class Multiplexer:
         queue = self.queues.setdefault(link_name, {})
         queue[pending] = attempt.body
         return queue, link_name
+
+    def _has_backlog(self) -> bool:
+        write_bytes = self._write_order.count_other_bytes(0)
+        return len(self.pending_calls) > MAX_LIGHT_CALLS or write_bytes > MAX_LIGHT_WRITE_BYTES
 
     def _queue_probes(self, pending: PendingCall, now: float) -> None:
         for link_name, body in pending.call.next_probes(now).items():
@@ -369,6 +372,11 @@ class Multiplexer:
             pending.hedge_queue = None
 
     def _complete_call(self, pending: PendingCall, error: DanubeRaftError | None) -> None:
+        # A proxy may acknowledge what it no longer delivers. Unless other calls explain their silence, the links that
+        # have delivered nothing during this call are replaced at their next use.
+        started_at = pending.call.unanswered_since
+        if started_at is not None and not self._has_backlog() and next(iter(self.pending_calls), 0) == pending.call_id:
+            self._min_link_active_at = started_at
         self.cancel(pending)
         pending.error = error
         pending.on_done(pending)

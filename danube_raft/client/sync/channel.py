@@ -66,6 +66,7 @@ class Channel:
             self._run_call_to_completion(call)
         except DanubeRaftError:
             self._mark_idle_and_trim_links(max_links, has_failed=True)
+            self._needs_reset = call.unanswered_since is not None  # a proxy may have stopped delivering
             raise
         self._mark_idle_and_trim_links(max_links)
 

@@ -195,6 +195,20 @@ def test_unanswered_renewal_tries_a_new_connection_and_keeps_the_old(world, endp
     assert world.replaced_links == [BYPASS_LINK_PREFIX + world.endpoints.addresses[-1]]
 
 
+@pytest.mark.parametrize("request_fields", [RENEWAL, ("put", ("/k", b"v"))], ids=lambda fields: fields[0])
+@pytest.mark.parametrize("has_download", [False, True])
+def test_links_that_deliver_nothing_are_replaced_unless_an_older_call_waits(world, request_fields, has_download):
+    world.latency_ms = lambda name: 5 if name in world.replaced_links else math.inf
+    world.probe_latency_ms = lambda *_: math.inf
+    if has_download:
+        world.after(59_000, world.start, "get", ("/k",), 20_000)
+    for start_ms in (60_000, 66_000):
+        world.after(start_ms, world.start, *request_fields)
+    world.run()
+    assert (world.latency_by_start[66_000] == 5) != has_download
+    assert set(world.replaced_links).isdisjoint(ADDRESSES) == has_download
+
+
 def test_renewal_succeeds_at_nodes_that_need_more_than_a_second(world):
     def serve(endpoint, request):
         if request[wire.TIMEOUT_MS] > 1_800:
