@@ -33,16 +33,11 @@ class Burst(PromiseSimulation):
         return puts, self._network.sent_bytes[self._nodes[LEADER].node_id, self._nodes[1].node_id] // PUT_BYTES
 
 
-@pytest.mark.parametrize(("position", "fsync_ms"), [(LEADER, 600), (1, 1_000)])
-def test_burst_on_slow_disks_takes_two_fsyncs(position, fsync_ms):
-    puts, _ = Burst(3, fsync_ms).put_at_once(position, 3)
+@pytest.mark.parametrize(("voter_count", "position", "fsync_ms"), [(3, LEADER, 600), (3, 1, 1_000), (5, 1, 1_000)])
+def test_burst_on_slow_disks_takes_two_fsyncs(voter_count, position, fsync_ms):
+    puts, _ = Burst(voter_count, fsync_ms).put_at_once(position, 3)
     assert {put.outcome for put in puts} == {OK}
     assert max(put.returned_at - put.invoked_at for put in puts) < 2.5 * fsync_ms * MS
-
-
-def test_burst_at_a_follower_of_five_voters_succeeds():
-    puts, _ = Burst(5, 1_000).put_at_once(1, 5)
-    assert {put.outcome for put in puts} == {OK}
 
 
 @pytest.mark.parametrize("position", [LEADER, 1])

@@ -57,7 +57,10 @@ class Forwarding(Collaborator):
         requests = (peer.ForwardBatch, peer.ForwardReadIndex, peer.AskLeader)
         replies = (peer.ForwardRejected, peer.ForwardReadReply, peer.LeaderReply)
         self.member_messages = dict.fromkeys((*requests, *replies), self._on_peer_message)
-        self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
+        self.observed_raft_messages = {
+            peer.Heartbeat: self._on_heartbeat,
+            peer.HeartbeatReply: self._on_heartbeat_reply,
+        }
         self._state = state
         self._node_id = state.identity.node_id
         self._own_id_and_epoch = (state.identity.node_id, state.identity.boot_epoch)
@@ -148,9 +151,10 @@ class Forwarding(Collaborator):
         self._received_indexes.clear()
         self._reported_index = self._state.heartbeats.received_index = 0
 
-    def run_housekeeping(self, core: Core, now: int) -> None:
-        if core.role == "follower" and self.forwarded_batches.stall_ms(now) >= MIN_SLOW_WRITE_MS:
-            self._record_receipt(core, core.leader_id, core.log.last_index)
+    def _on_heartbeat(self, core: Core, header: peer.Header, heartbeat: peer.Heartbeat, now: int) -> None:
+        if header.term == core.term and self.forwarded_batches.stall_ms(now) >= MIN_SLOW_WRITE_MS:
+            self._state.heartbeats.received_index = heartbeat.received_index
+            self._record_receipt(core, header.sender, core.log.last_index)
 
     def _on_heartbeat_reply(self, core: Core, header: peer.Header, reply: peer.HeartbeatReply, now: int) -> None:  # noqa: ARG002
         if reply.received_index and reply.disk_latency_ms >= MIN_SLOW_WRITE_MS:

@@ -33,7 +33,7 @@ class HeartbeatFields(Piggyback):
         self.cluster_memory = UNKNOWN_CLUSTER_MEMORY
         """What this node sends as the leader, or has last received from a leader."""
         self.received_index = 0
-        """How far a quorum has received the log, likewise."""
+        """How far a quorum has received the log. `forwarding.py` maintains it."""
         self._leader_low_space = False
         self._low_space_ids: tuple[int, ...] = ()
         """As in the last heartbeat that this node has sent or received."""
@@ -61,7 +61,7 @@ class HeartbeatFields(Piggyback):
 
     def exchange(self, heartbeat: Heartbeat, reply: HeartbeatReply) -> HeartbeatReply:
         self._leader_low_space = heartbeat.low_space and not heartbeat.is_memory_full
-        self._low_space_ids, self.received_index = heartbeat.low_space_node_ids, heartbeat.received_index
+        self._low_space_ids = heartbeat.low_space_node_ids
         memory = (heartbeat.memory_capacity_bytes, heartbeat.memory_node_id, heartbeat.is_memory_full)
         if memory != self.cluster_memory:
             self.cluster_memory = ClusterMemory(*memory)
