@@ -247,7 +247,9 @@ class Consensus(Handler):
             return
         if self._forwarding.batches:
             self._forwarding.flush(core, now)
-        if now >= core.next_tick_at():
+        if (late_ms := now - core.next_tick_at()) >= 0:
+            if late_ms > self._pinger.urgent_interval_ms // 3:
+                state.resumed_at, state.pause_ms = now, late_ms
             core.tick(now)
         if now >= state.housekeeping_due_at:
             for collaborator in self._collaborators:

@@ -32,8 +32,29 @@ def test_leader_transfers_after_repeated_pauses_but_not_after_one(pause_ms):
         peers.node.now += pause_ms
         peers.node.tick()
         transfers.append(peers.run(100))
-    assert transfers[:2] == [None, None]
+    assert transfers[0] is None
     assert peer.TimeoutNow(peer.SLOW_CPU) in transfers
+
+
+@pytest.mark.parametrize("pauses_ms", [(400, 400, 400), (450, 700)], ids=str)
+@pytest.mark.parametrize(("between_ms", "transfer"), [(1, peer.TimeoutNow(peer.SLOW_CPU)), (500, None)])
+def test_starved_leader_decides_without_further_replies(pauses_ms, between_ms, transfer):
+    peers = lead(between_ms=between_ms)
+    peers.round_trip_ms = {}
+    for pause_ms in pauses_ms:
+        peers.node.now += pause_ms
+        peers.node.tick()
+    assert peers.run(25) == transfer
+
+
+@pytest.mark.parametrize("pause_ms", [400, 1_400])
+@pytest.mark.parametrize("phase_ms", [0, 200, 400])
+def test_leader_stays_after_one_pause(pause_ms, phase_ms):
+    peers = lead()
+    peers.run(phase_ms)
+    peers.node.now += pause_ms
+    peers.node.tick()
+    assert peers.run(4_000) is None
 
 
 def test_paused_leader_does_not_take_its_pending_write_for_a_stalled_disk():

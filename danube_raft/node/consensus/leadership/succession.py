@@ -5,6 +5,7 @@ Promise: if a quorum of voters is healthy and connected among itself, writes at 
 1. If a voter that has caught up outranks the leader (`leader_ranking.py`), and its replies keep showing that, the
    leadership moves to it. That takes three seconds, because TCP restores the links of a follower at different times.
    If a quorum would gain, one second suffices, as do a few short stalls that are less than three seconds apart.
+   Repeated pauses of the leader count without further replies.
 2. If that did not help, the next leader first waits for a backoff, which doubles each time. During an outage, no leader
    waits for long. If its load may be the cause, even the first leader waits, and ten times as long unless its traffic
    has dropped (`traffic.py`).
@@ -50,7 +51,7 @@ log = logging.getLogger("danube_raft.consensus")
 
 
 class _Timer(NamedTuple):
-    """For how long the replies of a rival have shown that it outranks the leader."""
+    """For how long a rival has outranked the leader."""
 
     elapsed_ms: int
     updated_at: int
@@ -140,7 +141,7 @@ class Succession(Collaborator):
             return
         self._pinger.mark_urgent(now)
         for rival_id in better_ids:
-            self._advance_timer(leadership, ranking, rival_id, now + is_outage * MEMORY_MS)
+            self._advance_timer(leadership, ranking, rival_id, now + is_outage * MEMORY_MS, now)
         if any(leadership.timers[rival_id].elapsed_ms >= self._confirmation_ms for rival_id in better_ids):
             leadership.outranked_since, leadership.backoff_ms, leadership.timers = now, state.successor_backoff_ms, {}
             self._transfer(core, ranking, now)
@@ -199,21 +200,30 @@ class Succession(Collaborator):
         overdue_ms = write_ms if write_ms > config.propose_retry_ms else 0
         return rank(margin_ms, measured_commit_ms=overdue_ms, ignores_load=True)
 
-    def _advance_timer(self, leadership: _Leadership, ranking: LeaderRanking, rival_id: int, expires_at: int) -> None:
-        """A timer runs only while replies arrive, so neither an outdated promise nor a single pause completes it."""
-        timer, replied_at = leadership.timers.get(rival_id, _Timer(0, NEVER, 0)), self._state.pings[rival_id].replied_at
-        step_ms = min(max(0, replied_at - timer.updated_at), MAX_ROUNDS_PER_REPLY * self._pinger.urgent_interval_ms)
+    def _advance_timer(
+        self, leadership: _Leadership, ranking: LeaderRanking, rival_id: int, expires_at: int, now: int
+    ) -> None:
+        """A timer runs only while replies arrive or this process pauses. A single stall does not complete it."""
+        state, round_ms = self._state, self._pinger.urgent_interval_ms
+        timer, replied_at = leadership.timers.get(rival_id, _Timer(0, -NEVER, 0)), state.pings[rival_id].replied_at
+        updated_at, max_step_ms = max(replied_at, timer.updated_at), MAX_ROUNDS_PER_REPLY * round_ms
+        step_ms = min(updated_at - timer.updated_at, max_step_ms) if rival_id in leadership.timers else 0
+        if state.resumed_at == now and state.pause_ms > round_ms:
+            # A starved leader reads the replies seconds late. A pause right after the last step counts in full.
+            updated_at, step_ms = now, now - timer.updated_at
+            if step_ms > state.pause_ms + round_ms:
+                step_ms = min(state.pause_ms + round_ms, max_step_ms)
         if ranking.commits_faster(rival_id):
             step_ms *= QUORUM_SPEED_UP
             # A leader that loses packets looks healthy whenever a few pings in a row pass.
             expires_at = max(expires_at, replied_at + self._confirmation_ms)
-        leadership.timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, replied_at, max(timer.expires_at, expires_at))
+        leadership.timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, updated_at, max(timer.expires_at, expires_at))
 
     def _transfer(self, core: Core, ranking: LeaderRanking, now: int) -> None:
         link_ms, match_indexes = ranking.leader_link_ms, core.leadership.match_indexes
         successor_ids = list(filter(ranking.commits_faster, ranking.better_ids))
         are_links_fast = commit_latency_ms(core.configuration, link_ms, {}) <= MIN_GAIN_MS
-        running_ms = now - self._pinger.last_pause_at(now)
+        running_ms = now - self._state.resumed_at
         # A pause of the whole node looks like a stalled disk, until the log-writer has run again.
         if _log_stall_ms(core, now) and running_ms > self._pinger.urgent_interval_ms:
             cause = peer.STALLED_DISK

@@ -57,7 +57,6 @@ class Pinger(Collaborator):
         self._next_round_at, self._round_deadline = 0, NEVER
         """Between these times, a round waits for another reason to wake the process."""
         self._is_urgent = False
-        self._paused_at = -NEVER
         self._leading_since = NEVER
         self._unresponsive_ids: set[int] = set()
         self._heartbeat_round_trips = Histogram()
@@ -109,13 +108,9 @@ class Pinger(Collaborator):
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
         return self._round_deadline
 
-    def last_pause_at(self, now: int) -> int:
-        """When a round was last late, which it may be right now."""
-        return now if now - self._round_deadline > self.urgent_interval_ms // 3 else self._paused_at
-
     def _run_round(self, core: Core, now: int) -> None:
         state, due_at = self._state, min(now, self._round_deadline)
-        self._last_round_at, self._paused_at = now, self.last_pause_at(now)
+        self._last_round_at = now
         if now < self._fast_until:
             self._next_round_at = self._round_deadline = now + self.urgent_interval_ms
             padding_interval_ms = URGENT_ROUNDS_PER_PADDED_PING * self.urgent_interval_ms
