@@ -5,6 +5,7 @@
 //! because all nodes are silent while their disks stall. So a request that is expensive to retry *probes* every node
 //! with two empty reads. The stale read shows that a node runs, and the linearizable read that it reaches a quorum.
 //! A silent node has *failed* if another node *overtakes* it, by completing a probe or a retry that it does not.
+//! A *busy* node completes only old requests. It fails only against a *prompt* node, which an overload does not leave.
 //!
 //! Every `timeout` is the attempt timeout of a call, and the fractions refer to it.
 
@@ -19,11 +20,14 @@ const RESPONSE_TIME_FRACTION: f64 = 0.4;
 const MARGIN_FRACTION: f64 = 0.1;
 /// The margin grows with the stale read's latency, because a congested link also loses packets of the probes.
 const MARGIN_LATENCY_FACTOR: u32 = 4;
+/// A prompt node completes the linearizable read within this time.
+const PROMPT_FRACTION: f64 = 0.05;
 
 /// Requests that a node completes or fails alike. For example, a partitioned node still serves reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Traffic {
     Read,
+    LinearizableRead,
     SideEffect,
     StaleProbe,
     LinearizableProbe,
@@ -43,8 +47,11 @@ pub(crate) struct Trial {
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
     completed_at: BTreeMap<Route, Instant>,
+    /// When that request was sent, because a node that falls ever further behind keeps completing old requests.
+    sent_at: BTreeMap<Route, Instant>,
     probed_at: BTreeMap<usize, Instant>,
     stale_latencies: BTreeMap<usize, Duration>,
+    is_prompt: BTreeMap<usize, bool>,
     /// For a suspect's route: the trial that has overtaken it, and the period in which that counts.
     overtakings: BTreeMap<Route, (Trial, Range<Instant>)>,
 }
@@ -56,7 +63,7 @@ impl Silence {
 
     /// Allows the caller to probe a suspect, or returns when to call again.
     pub fn start_probe(&mut self, route: Route, timeout: Duration, now: Instant) -> Result<(), Instant> {
-        let last_event_at = self.completed_at.get(&route).max(self.probed_at.get(&route.0));
+        let last_event_at = self.sent_at.get(&route).max(self.probed_at.get(&route.0));
         let due_at = last_event_at.map_or(now, |time| *time + timeout / 2);
         if now < due_at {
             return Err(due_at);
@@ -65,18 +72,22 @@ impl Silence {
         Ok(())
     }
 
-    pub fn record_completion(&mut self, route: Route, now: Instant) {
+    pub fn record_completion(&mut self, route: Route, sent_at: Instant, now: Instant) {
+        self.sent_at.insert(route, sent_at);
         self.completed_at.insert(route, now);
         self.overtakings.remove(&route);
     }
 
     /// Records that a trial has completed, which may be at the suspect itself.
     pub fn record_trial(&mut self, trial: Trial, timeout: Duration, now: Instant) {
-        self.record_completion(trial.route, now);
+        self.record_completion(trial.route, trial.sent_at, now);
         let (index, traffic) = trial.route;
         let stale_latency = self.stale_latencies.entry(index).or_default();
         if traffic == Traffic::StaleProbe {
             *stale_latency = now - trial.sent_at;
+        } else {
+            self.is_prompt
+                .insert(index, now <= trial.sent_at + timeout.mul_f64(PROMPT_FRACTION));
         }
         let mut start = now + timeout.mul_f64(MARGIN_FRACTION);
         if matches!(traffic, Traffic::StaleProbe | Traffic::LinearizableProbe) {
@@ -93,11 +104,25 @@ impl Silence {
         }
     }
 
-    /// Returns the endpoint to use instead of a silent node, or `None` if that node has not failed.
-    pub fn find_replacement(&self, (index, traffic): Route, now: Instant) -> Option<usize> {
+    /// Returns the endpoint to use instead of a failed node, which has completed nothing sent within `duration`.
+    pub fn find_replacement(
+        &self,
+        (index, traffic): Route,
+        is_silent: bool,
+        duration: Duration,
+        now: Instant,
+    ) -> Option<usize> {
+        if self
+            .sent_at
+            .get(&(index, traffic))
+            .is_some_and(|at| now < *at + duration)
+        {
+            return None;
+        }
         [Traffic::LinearizableProbe, traffic, Traffic::StaleProbe]
             .into_iter()
             .filter_map(|traffic| self.overtakings.get(&(index, traffic)))
+            .filter(|(trial, _)| is_silent || self.is_prompt.get(&trial.route.0) == Some(&true))
             .find_map(|(trial, period)| period.contains(&now).then_some(trial.route.0))
     }
 }

@@ -118,14 +118,12 @@ impl Permit<'_> {
             state.base_latency.max(pause).min(latency)
         };
         if self.load >= WINDOW_PERMITS_MIN {
+            // By the time a request misses the target, a spike has queued several times as much.
+            let is_queueing = latency > (target / 2).max(TARGET_LATENCY_MIN).max(2 * state.base_latency);
             let target = target.max(2 * state.base_latency);
             let estimate = (self.load * target).as_micros() / latency.as_micros().max(1);
             let estimate = u32::try_from(estimate).unwrap_or(u32::MAX).min(2 * self.load);
-            let floor = if latency > target {
-                WINDOW_PERMITS_MIN
-            } else {
-                state.limit
-            };
+            let floor = if is_queueing { WINDOW_PERMITS_MIN } else { state.limit };
             state.limit = estimate.clamp(floor, MAX_WINDOW_PERMITS);
         }
     }

@@ -22,6 +22,9 @@ use crate::endpoints::Endpoints;
 use crate::mutex::lock_mutex;
 use crate::retry_budget::BASE_COST_BYTES;
 
+/// Writes of this total size may follow a hedge even in debt, or one large response would pin them to a slow node.
+const MAX_UNCOVERED_BYTES: usize = 8 << 10;
+
 #[derive(Debug, Default)]
 pub(crate) struct WriteOrder(Mutex<Queue>);
 
@@ -58,7 +61,9 @@ impl Queue {
         }
         let writes = self.writes.range(numbers.clone());
         let cost_bytes = writes.map(|(_, (size_bytes, _))| size_bytes + BASE_COST_BYTES).sum();
-        if endpoints.with_retry_budget(|budget| budget.can_cover(cost_bytes, Instant::now())) {
+        if cost_bytes <= MAX_UNCOVERED_BYTES
+            || endpoints.with_retry_budget(|budget| budget.can_cover(cost_bytes, Instant::now()))
+        {
             self.progress(endpoint_index).requested_number = end_number;
             let writes = self.writes.range_mut(numbers);
             writes.filter_map(|(_, (_, waker))| waker.take()).for_each(Waker::wake);

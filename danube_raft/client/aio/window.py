@@ -62,9 +62,11 @@ class Window(AsyncPermits):
         target_ms = min(max(TARGET_LATENCY_FRACTION * timeout_ms, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
         if has_failed and latency_ms > target_ms:
             self._base_latency_ms = 0
+        # By the time a request misses the target, a spike has queued several times as much.
+        is_queueing = latency_ms > max(target_ms / 2, MIN_TARGET_LATENCY_MS, 2 * self._base_latency_ms)
         target_ms = max(target_ms, 2 * self._base_latency_ms)
         limit = int(load * min(target_ms / max(latency_ms, 1), MAX_GROWTH_FACTOR))
-        if latency_ms <= target_ms or load < LIGHT_LOAD:
+        if not is_queueing or load < LIGHT_LOAD:
             limit = self.max_limit if load < LIGHT_LOAD else max(limit, self.limit)
         limit = min(max(limit, self._min_limit), self.max_limit)
         self._available_count += limit - self.limit

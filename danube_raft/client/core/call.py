@@ -342,8 +342,10 @@ class Call:
         """Return the attempt to send now, or None to wait until `wake_at`. Raises the error of a failed request."""
         if self._current_request_id in self._endpoint_by_request_id and now >= min(self.wait_until, self._deadline):
             if now < self._deadline and not self._try_leave_node(now):
-                recheck_at = max(now + RECHECK_INTERVAL_MS, self._silent_at(self._endpoint_index))
+                recheck_at = max(now + RECHECK_INTERVAL_MS, self._silent_at(self._endpoint_index, PROBE_DELAY_FRACTION))
                 self.hedge_at, self.wait_until = math.inf, min(recheck_at, self._deadline)
+                if self.probe_at == math.inf and len(self._endpoints.addresses) > 1:
+                    self.probe_at = recheck_at
                 return None
             self._on_attempt_timeout(now)
         if now >= self._deadline:
@@ -417,14 +419,17 @@ class Call:
             self._min_link_active_at = sent_at
             return True
         has_node_failed = self._find_replacement(self._endpoint_index, now) is not None
-        if has_node_failed or self._current_request_id not in self._unsettled_request_ids:
+        # A lease bounds its own renewals, which must not depend on the budget that other requests have left.
+        if has_node_failed or self.is_renewal or self._current_request_id not in self._unsettled_request_ids:
             return True
-        usual_ms = self._endpoints.estimate_latency_ms(self._has_side_effects)
-        is_late = now >= sent_at + min(LATENCY_FACTOR * usual_ms, MAX_LATENCY_FRACTION * self._timeout_ms)
-        succeeded_at = self._endpoints.silence.succeeded_at[self._endpoint_index, self._kind]
-        if may_retry := (is_late or now >= succeeded_at + self._attempt_timeout_ms) and self._is_retry_covered(now):
+        is_late = now >= min(sent_at + self._estimate_busy_wait_ms(), self._silent_at(self._endpoint_index))
+        if may_retry := is_late and self._is_retry_covered(now):
             self.retry_budget.spend(self._cost_bytes, now)
         return may_retry
+
+    def _estimate_busy_wait_ms(self) -> float:
+        usual_ms = self._endpoints.estimate_latency_ms(self._has_side_effects)
+        return min(LATENCY_FACTOR * usual_ms, MAX_LATENCY_FRACTION * self._timeout_ms)
 
     def _is_retry_covered(self, now: float) -> bool:
         # The size of a read's response is unknown, and a hedge is already fetching a second copy.
@@ -433,31 +438,42 @@ class Call:
         return self.is_movable and not is_hedged_read and self._cost_bytes <= self.retry_budget.read_balance(now)
 
     def _silent_at(self, index: int, fraction: float = 1) -> float:
-        sent_at = self._endpoints.silence.last_success_sent_at[index, self._kind]
-        return sent_at + fraction * min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS)
+        return self._endpoints.silence.succeeded_at[index, self._kind] + fraction * self._silence_ms
+
+    def _suspect_at(self, index: int, fraction: float = 1) -> float:
+        return self._endpoints.silence.last_success_sent_at[index, self._kind] + fraction * self._silence_ms
+
+    @property
+    def _silence_ms(self) -> int:
+        return min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS)
 
     def _find_replacement(self, index: int, now: float) -> int | None:
-        return self._endpoints.silence.find_replacement(index, now) if now >= self._silent_at(index) else None
+        if now < self._suspect_at(index):
+            return None
+        silence = self._endpoints.silence
+        busy_until = silence.succeeded_at[index, self._kind] + max(self._silence_ms, self._estimate_busy_wait_ms())
+        return silence.find_replacement(index, now < busy_until, now)
 
     def next_probes(self, now: float) -> dict[str, bytes]:
         """Return the probes to send once each link is connected, by link name. Moves `probe_at` past `now`."""
-        silence, silent_index, timeout_ms = self._endpoints.silence, self._endpoint_index, self._attempt_timeout_ms
+        silence, suspect_index, timeout_ms = self._endpoints.silence, self._endpoint_index, self._attempt_timeout_ms
         # Without the grace, a slow moment would multiply the connections of a fleet.
-        due_at = max(self._silent_at(silent_index, PROBE_DELAY_FRACTION), self._started_at + 2 * self._grace_ms)
-        self.probe_at = max(due_at, silence.next_probe_at[silent_index])
-        if now < self.probe_at:
+        due_at = max(self._suspect_at(suspect_index, PROBE_DELAY_FRACTION), self._started_at + 2 * self._grace_ms)
+        if now < max(due_at, silence.next_probe_at[suspect_index]):
+            # While another call probes, a timer for each call of a backlog would take the client's CPU time.
+            self.probe_at = due_at if now < due_at else math.inf
             return {}
         self.probe_at = now + PROBE_DELAY_FRACTION * timeout_ms
         if self._cost_bytes <= MAX_HEDGED_REQUEST_BYTES and self._is_retry_covered(now):
             return {}
-        silence.next_probe_at[silent_index], self.probe_at, probes = self.probe_at, now + timeout_ms, {}
+        silence.next_probe_at[suspect_index], self.probe_at, probes = self.probe_at, now + timeout_ms, {}
         for index, address in enumerate(self._endpoints.addresses):
             body = b""
             for level in PROBE_LEVELS:
                 request_id = self._session.next_request_id()
-                self.probe_reads[request_id] = ProbeRead(silent_index, index, level, now)
+                self.probe_reads[request_id] = ProbeRead(suspect_index, index, level, now)
                 body += wire.pack_operation(EMPTY_RANGE_READ, request_id, timeout_ms, level)
-            probes[BYPASS_LINK_PREFIX + address if index == silent_index else address] = body
+            probes[BYPASS_LINK_PREFIX + address if index == suspect_index else address] = body
         return probes
 
     def start_hedge(self, now: float) -> Attempt | None:
@@ -593,7 +609,7 @@ class Call:
             if self._timeout_count and self._kind != LOCAL_READS and self._late_endpoint_index != endpoint_index:
                 # The retry has served as a probe for the requests that it has left without a budget.
                 read = ProbeRead(self._late_endpoint_index, endpoint_index, wire.LINEARIZABLE, self._started_at)
-                silence.record_response(read, now, min(self._attempt_timeout_ms, ATTEMPT_TIMEOUT_MS))
+                silence.record_response(read, now, self._silence_ms)
             self._endpoints.retry_budget.deposit(RETRY_SHARE * self._cost_bytes)
             if len(self._unsettled_request_ids) > 1 and not self.is_write:
                 self.retry_budget.spend((len(self._unsettled_request_ids) - 1) * len(codec.pack(self.result)), now)

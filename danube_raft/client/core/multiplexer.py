@@ -20,6 +20,7 @@ from heapq import heappop, heappush
 from danube_raft.client.core.call import BUSY_ERRORS, TIMEOUT_MS, Attempt, Call
 from danube_raft.client.core.keyring import UNKNOWN_FAILURE, HandshakeFailure
 from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link, now_ms
+from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES
 from danube_raft.client.core.write_order import WriteOrder
 from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
 from danube_raft.wire import codec
@@ -117,7 +118,8 @@ class Multiplexer:
         self._advance_call(pending, now)
         if call.is_write and pending.error is None:
             self._is_write_stuck = False
-            pending.write_number = write_order.add(pending, len(pending.queue[pending]) if pending.queue else 0)
+            size_bytes = len(pending.queue[pending]) if pending.queue else 0
+            pending.write_number = write_order.add(pending, size_bytes + REQUEST_OVERHEAD_BYTES)
 
     def _is_movable(self, pending: PendingCall, now: float) -> bool:
         """Whether the budget covers the other unfinished writes, which would accompany a write to another node."""

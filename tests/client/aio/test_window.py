@@ -47,6 +47,13 @@ def test_slow_disks_leave_the_window_open(delay_ms, was_fast):
     assert window.limit == MAX_LIMIT
 
 
+def test_window_closes_before_a_spike_reaches_the_target_latency():
+    window = Window(MAX_LIMIT)
+    for load in range(1, 151):
+        window.adapt(load, 2 * load, 12 * load, TIMEOUT_MS)
+    assert window.limit == 200
+
+
 @pytest.mark.parametrize("is_load_light", [False, True])
 def test_window_opens_after_an_overload(is_load_light):
     window = Window(MAX_LIMIT)

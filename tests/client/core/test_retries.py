@@ -142,7 +142,16 @@ def test_writes_leave_node_that_falls_ever_further_behind(world, size, interval_
     for start_ms in range(0, 5_000, interval_ms):
         world.after(start_ms, world.start, "put", ("/k", bytes(size)))
     world.run()
-    assert world.max_latency_ms() < 1_500
+    assert world.max_latency_ms() < 2_000
+
+
+def test_writes_stay_at_busy_node_if_the_others_are_slow_too(world):
+    world.latency_ms = lambda _: 150 * len(world.sent_to)
+    world.probe_latency_ms = lambda endpoint, level: 5 if level == wire.STALE else (3_000 if endpoint == A else 200)
+    for _ in range(20):
+        world.start(*LARGE_PUT)
+    world.run()
+    assert world.sent_to == [A] * 20
 
 
 def test_small_writes_leave_slow_node_despite_a_debt(world):
@@ -207,6 +216,15 @@ def test_links_that_deliver_nothing_are_replaced_unless_an_older_call_waits(worl
     world.run()
     assert (world.latency_by_start[66_000] == 5) != has_download
     assert set(world.replaced_links).isdisjoint(ADDRESSES) == has_download
+
+
+def test_renewal_fails_over_without_a_budget(world):
+    world.endpoints.retry_budget.spend(1 << 20, 0)
+    world.endpoints.hedging.try_spend = lambda *_, **__: False
+    world.latency_ms = lambda endpoint: math.inf if endpoint == A else 5
+    world.start(*RENEWAL)
+    world.run()
+    assert world.max_latency_ms() == 1_005
 
 
 def test_renewal_succeeds_at_nodes_that_need_more_than_a_second(world):

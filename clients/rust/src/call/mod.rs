@@ -50,7 +50,7 @@ const RECHECK_INTERVAL_FRACTION: f64 = 0.1;
 /// The attempt timeout grows by this factor with each retry for lack of a response, at most this many times.
 const ATTEMPT_TIMEOUT_GROWTH_FACTOR: f64 = 1.5;
 const MAX_ATTEMPT_TIMEOUT_GROWTH_STEPS: i32 = 4;
-/// A request is late only after twice the client's last latency, or after this part of its timeout.
+/// At a busy node, a request is late only after twice the client's last latency, or after this part of its timeout.
 const MAX_LATENCY_FRACTION: f64 = 0.6;
 /// A larger request probes even if the budget covers its retry, because that retry may reach another failed node.
 const MAX_UNPROBED_REQUEST_BYTES: usize = 64 * 1_024;
@@ -351,22 +351,23 @@ impl<'a> Call<'a> {
             // The attempt's start is no criterion, because a node may complete earlier requests just before it fails.
             let duration = self.attempt_timeout.min(ATTEMPT_TIMEOUT);
             let is_silent = endpoints.with_silence(|silence| silence.is_silent(route, duration, now));
-            if is_silent {
-                replacement_index = endpoints.with_silence(|silence| silence.find_replacement(route, now));
-            }
+            let busy_gap = duration.max(self.estimate_busy_wait());
+            replacement_index = endpoints.with_silence(|silence| {
+                silence.find_replacement(route, silence.is_silent(route, busy_gap, now), duration, now)
+            });
             // A proxy may acknowledge what it no longer delivers, and not every kernel reports a dead connection.
             let is_unanswered = self.timed_retry_count > 0 && is_silent && !self.has_response;
             let is_dead = self.is_connection_dead || (self.request.is_for_lease() && is_unanswered);
             if is_dead {
                 // A NAT that has forgotten this connection has probably forgotten the others too.
                 self.alive_since = Some(self.current_attempt_started_at);
-            } else if now < self.deadline && replacement_index.is_none() && !self.try_spend_retry(now) {
+            } else if now < self.deadline && replacement_index.is_none() && !self.try_spend_retry(is_silent, now) {
                 (self.wait_until, self.hedge_at) = (self.next_recheck_at(now), None);
                 return Ok(None);
             }
             (self.wait_until, self.timed_retry_count) = (now, self.timed_retry_count + 1);
             // The client stays at a busy node, because a move would duplicate or delay its other writes.
-            if is_silent || is_dead {
+            if is_silent || is_dead || replacement_index.is_some() {
                 self.silent_endpoint_index = Some(self.endpoint_index);
                 match replacement_index {
                     Some(index) if endpoints.preferred_index() == self.endpoint_index => endpoints.prefer(index),
@@ -440,18 +441,24 @@ impl<'a> Call<'a> {
     }
 
     /// Whether a late attempt may be retried without evidence of a failure. If so, this charges the budget.
-    fn try_spend_retry(&self, now: Instant) -> bool {
-        if !self.unsettled_attempt_ids.contains(&self.current_attempt_id) {
+    fn try_spend_retry(&self, is_silent: bool, now: Instant) -> bool {
+        // A lease bounds its own renewals, which must not depend on the budget that other requests have left.
+        if self.request.is_for_lease() || !self.unsettled_attempt_ids.contains(&self.current_attempt_id) {
             return true;
         }
-        let latency = self.endpoints.estimate_latency(self.request.has_side_effect());
-        let min_wait = self.request.timeout.mul_f64(MAX_LATENCY_FRACTION).min(2 * latency);
-        let is_allowed = now >= self.current_attempt_started_at + min_wait && self.is_retry_covered(now);
+        let min_wait = self.estimate_busy_wait();
+        let is_allowed = (is_silent || now >= self.current_attempt_started_at + min_wait) && self.is_retry_covered(now);
         if is_allowed {
             self.endpoints
                 .with_retry_budget(|budget| budget.spend(self.cost_bytes(), now));
         }
         is_allowed
+    }
+
+    /// How long a response of a busy node may take.
+    fn estimate_busy_wait(&self) -> Duration {
+        let latency = self.endpoints.estimate_latency(self.request.has_side_effect());
+        self.request.timeout.mul_f64(MAX_LATENCY_FRACTION).min(2 * latency)
     }
 
     fn is_retry_covered(&self, now: Instant) -> bool {
@@ -500,8 +507,11 @@ impl<'a> Call<'a> {
     }
 
     fn route(&self, endpoint_index: usize) -> Route {
-        let is_read = !self.request.has_side_effect();
-        let traffic = if is_read { Traffic::Read } else { Traffic::SideEffect };
+        let traffic = match self.request.consistency {
+            _ if self.request.has_side_effect() => Traffic::SideEffect,
+            Some("linearizable") => Traffic::LinearizableRead,
+            _ => Traffic::Read,
+        };
         (endpoint_index, traffic)
     }
 
@@ -778,7 +788,7 @@ impl<'a> Call<'a> {
         });
         self.endpoints.with_silence(|silence| match retry {
             Some(retry) => silence.record_trial(retry, self.attempt_timeout, now),
-            None => silence.record_completion(self.route(index), now),
+            None => silence.record_completion(self.route(index), attempt.started_at, now),
         });
         self.endpoints.with_retry_budget(|budget| {
             budget.deposit(self.cost_bytes() / SUCCESSES_PER_RETRY);

@@ -888,7 +888,7 @@ impl Harness {
     fn complete_other_write(&self, elapsed_ms: u64) {
         let time = self.started_at + ms(elapsed_ms);
         self.endpoints
-            .with_silence(|silence| silence.record_completion(self.call.route(0), time));
+            .with_silence(|silence| silence.record_completion(self.call.route(0), time, time));
     }
 
     /// Returns when and where the request is sent again, if each node completes this many reads of every probe.
@@ -969,6 +969,17 @@ fn bulk_write_fails_over_only_to_a_node_with_better_probes() {
 }
 
 #[test]
+fn bulk_write_leaves_a_lagging_node_that_completes_only_old_writes() {
+    let mut harness = start_bulk_put();
+    harness.send();
+    let (route, start) = (harness.call.route(0), harness.started_at);
+    harness
+        .endpoints
+        .with_silence(|silence| silence.record_completion(route, start, start + ms(499)));
+    assert_eq!(harness.find_retry([1, 2, 2]), Some((ms(1_000), "b:2".into())));
+}
+
+#[test]
 fn calls_share_probes_and_a_late_overloaded_clears_the_suspect() {
     for (status, has_failed) in [(OVERLOADED, false), (12, true)] {
         let mut harness = start_bulk_put();
@@ -994,10 +1005,11 @@ fn hedged_read_is_retried_only_if_its_node_has_failed() {
 }
 
 #[test]
-fn write_is_not_late_at_the_usual_latency() {
+fn write_is_not_late_at_the_usual_latency_of_a_busy_node() {
     let mut harness = start_call("put", "a:1,b:2");
     harness.endpoints.record_request_latency(ms(900));
     harness.send();
+    harness.complete_other_write(1_000);
     assert!(harness.retry_at(1_700).is_none() && harness.retry_at(1_800).is_some());
 }
 
