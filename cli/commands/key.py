@@ -185,8 +185,8 @@ def switch(file: ClusterKeyFileArgument) -> None:
 def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
     """Finish a rotation by deleting the old cluster key.
 
-    Fails unless `key switch` has put the new cluster key first, or if a node at --endpoints has not been restarted with
-    that file. Repeating the command changes nothing.
+    Fails unless `key switch` has put the new cluster key first, and every node at --endpoints responds with that key.
+    Repeating the command changes nothing.
     """
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
@@ -196,11 +196,7 @@ def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
     if len(keys) == 1:
         print_line(f"{file} is unchanged because it contains only one cluster key")
     elif _is_switched(file, keys):
-        if addresses := _find_nodes_using(keys[1], settings.endpoints):
-            raise ConfigInvalid(
-                f"cannot retire the old cluster key, because it is still in use at {', '.join(addresses)}, although "
-                f"{file} is switched. {RESTART_ADVICE}"
-            )
+        _require_switched_nodes(settings, file, keys)
         rewrite_key_file(file, keys[:1])
         print_line(f"deleted the old cluster key from {file}. {advice}")
     elif _is_successor(keys[1], keys[0]):
@@ -215,20 +211,25 @@ def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
         )
 
 
-def _find_nodes_using(key: ClusterKey, endpoints: str) -> list[str]:
-    """A port rejects an unknown client only after it has proved its own key, so this needs no access key."""
-    import zmq
-
+def _require_switched_nodes(settings: Settings, file: Path, keys: Sequence[ClusterKey]) -> None:
     from danube_raft.client.core.endpoints import Endpoints
-    from danube_raft.client.core.port_probe import CurveKey, PortState, probe_client_port
-    from danube_raft.net import is_unix_endpoint
+    from danube_raft.errors import ConfigInvalid
 
-    curve_key = CurveKey(_encode_z85(_make_access_key(key, b"").port).encode(), *zmq.curve_keypair())
-    return [
-        address
-        for address in Endpoints.parse(endpoints).addresses
-        if not is_unix_endpoint(address) and probe_client_port(address, curve_key) is PortState.RESPONSIVE
-    ]
+    from .key_refresh import find_port_key
+
+    new_key, old_key = (_encode_z85(_make_access_key(key, b"").port) for key in keys)
+    addresses = Endpoints.parse(settings.endpoints).addresses
+    port_keys = {address: find_port_key(settings, address, (new_key, old_key)) for address in addresses}
+    if names := ", ".join(address for address in addresses if port_keys[address] == old_key):
+        raise ConfigInvalid(
+            f"cannot retire the old cluster key, because it is still in use at {names}, although {file} is switched. "
+            f"{RESTART_ADVICE}"
+        )
+    if names := ", ".join(address for address in addresses if port_keys[address] != new_key):
+        raise ConfigInvalid(
+            f"cannot retire the old cluster key, because it may still be in use: no node at {names} responds with a "
+            f"key of {file}. Start the nodes, or list the running nodes in --endpoints"
+        )
 
 
 def _make_successor_secret(old_key: ClusterKey, random_bytes: bytes) -> bytes:

@@ -14,10 +14,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import zmq
 from zmq.utils import z85
 
+from danube_raft.client.core.port_probe import CurveKey, PortState, probe_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import ConfigInvalid, DanubeRaftError, Unauthenticated
+from danube_raft.net import is_unix_endpoint
 from danube_raft.wire.credentials import MAX_KEYS_PER_FILE, UserKey, encode_key_file
 from danube_raft.wire.status import MemberStatus
 
@@ -69,6 +72,20 @@ def fetch_current_keys(
             )
             return merged_keys
     return node_keys
+
+
+def find_port_key(settings: Settings, address: str, candidates: Sequence[str]) -> str | None:
+    """Return the key that a client port uses, or None if that is unknown.
+
+    A port rejects an unknown client only after it has proved its own key, so a probe needs no access key. A Unix socket
+    or a slow port needs a request.
+    """
+    for key in () if is_unix_endpoint(address) else candidates:
+        if probe_client_port(address, CurveKey(key.encode(), *zmq.curve_keypair())) is PortState.RESPONSIVE:
+            return key
+    with suppress(DanubeRaftError), MetadataStore(address, timeout_ms=settings.timeout_ms) as store:
+        return next(iter(store.whoami()["client_port"]), None)
+    return None
 
 
 def _merge_keys(preferred_keys: Sequence[UserKey], other_keys: Sequence[UserKey]) -> tuple[UserKey, ...]:

@@ -3,15 +3,18 @@ line.
 """
 
 import errno
+from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
 from zmq.utils import z85
 
 from danube_raft.client.core.port_probe import PortState
+from danube_raft.errors import NoConnection
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import ClusterKey, UserKey
 from danube_raft_cli.commands import key as key_commands
+from danube_raft_cli.commands import key_refresh
 from tests.support.client.fake_node import FakeNode
 
 
@@ -91,6 +94,7 @@ def test_key_next_then_key_switch_commands_rotate_the_cluster_key(run, key_dir):
 
 @pytest.mark.parametrize("has_tag", [True, False])
 def test_key_retire_deletes_the_old_key_only_after_the_switch(run, key_dir, has_tag, monkeypatch):
+    monkeypatch.setattr(key_refresh, "find_port_key", lambda _, __, keys: keys[0])
     run("key", "next", "cluster.key")
     old, new = read_cluster_keys(key_dir)
     if not has_tag:
@@ -100,11 +104,41 @@ def test_key_retire_deletes_the_old_key_only_after_the_switch(run, key_dir, has_
     assert (result.code, read_cluster_keys(key_dir)) == (2, (old, new))
     assert "danube-raft key switch" in result.err
     run("key", "switch", "cluster.key")
-    for port_state, code in ((PortState.RESPONSIVE, 2), (PortState.OTHER_SERVER_KEY, 0)):
+    for key_index, code in ((1, 2), (0, 0)):
         assert read_cluster_keys(key_dir) == (new, old)
-        monkeypatch.setattr("danube_raft.client.core.port_probe.probe_client_port", lambda *_, state=port_state: state)
+        monkeypatch.setattr(key_refresh, "find_port_key", lambda _, __, keys, index=key_index: keys[index])
         assert run("key", "retire", "cluster.key").code == code
     assert (key_dir / "cluster.key").read_text() == credentials.encode_key_file([new])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("states", ["new new", "new old", "down", "new down", "foreign", "unencrypted"])
+def test_key_retire_needs_the_new_key_at_every_endpoint(run, key_dir, states, monkeypatch):
+    monkeypatch.setattr("danube_raft.client.core.port_probe.PROBE_TIMEOUT_S", 10)
+    monkeypatch.setattr(key_refresh.MetadataStore, "whoami", Mock(side_effect=NoConnection("no access key")))
+    run("key", "next", "cluster.key")
+    run("key", "switch", "cluster.key")
+    new, old = read_cluster_keys(key_dir)
+    secrets = {"new": [new.secret, old.secret], "old": [old.secret, new.secret], "foreign": [bytes(32)]}
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(FakeNode(secrets=secrets.get(state, []))) for state in states.split()]
+        if "down" in states:
+            nodes[-1].close_port()
+        result = run("key", "retire", "cluster.key", "--endpoints", ",".join(node.endpoint for node in nodes))
+    assert (result.code, read_cluster_keys(key_dir)) == ((0, (new,)) if states == "new new" else (2, (new, old)))
+    assert [node.endpoint in result.err for node in nodes] == [state != "new" for state in states.split()]
+
+
+@pytest.mark.parametrize(("order", "code"), [(1, 0), (-1, 2)])
+def test_key_retire_queries_a_port_that_it_cannot_probe(run, key_dir, monkeypatch, order, code):
+    monkeypatch.setattr(key_refresh, "probe_client_port", lambda *_: PortState.UNKNOWN)
+    monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", "admin.key")
+    (key_dir / "admin.key").unlink()
+    for command in ("next", "switch", "admin"):
+        run("key", command, "cluster.key")
+    keys = read_cluster_keys(key_dir)[::order]
+    with FakeNode(secrets=[key.secret for key in keys], authorized_keys=[z85.encode(keys[0].admin).decode()]) as node:
+        assert run("key", "retire", "cluster.key", "--endpoints", node.endpoint).code == code
 
 
 def test_key_refresh_updates_access_key_file_at_each_rotation_step(run, key_dir):

@@ -13,7 +13,7 @@ from tests.support.credentials.cluster_keys import ClusterKeys
 
 CLUSTER_FILE, ADMIN_FILE = Path("cluster.key"), Path("admin.key")
 NEXT, SWITCH = "key next cluster.key", "key switch cluster.key"
-RETIRE = "key retire cluster.key --endpoints unix:/nonexistent"
+RETIRE = "key retire cluster.key --endpoints {}"
 
 
 def read_key_files():
@@ -63,12 +63,14 @@ def prepare_untagged_switch():
 
 
 def prepare_retire(run):
-    ClusterKeys(CLUSTER_FILE)
-    CLUSTER_FILE.write_text(f"# production\n{CLUSTER_FILE.read_text()}")
-    run(*NEXT.split())
-    _, new = read_secrets()
-    run(*SWITCH.split())
-    yield Trial([RETIRE], read_key_files, lambda: read_secrets() == [new], ["key retire typo.key"], remedy=())
+    with create_node() as node:
+        CLUSTER_FILE.write_text(f"# production\n{CLUSTER_FILE.read_text()}")
+        run(*NEXT.split())
+        _, new = read_secrets()
+        run(*SWITCH.split())
+        roll_out(node)
+        steps = [RETIRE.format(node.endpoint)]
+        yield Trial(steps, read_key_files, lambda: read_secrets() == [new], ["key retire typo.key"], remedy=())
 
 
 def prepare_admin():
@@ -110,7 +112,7 @@ def prepare_rotation():
     with create_node() as node:
         (stolen,) = node.secrets
         restart, refresh = partial(roll_out, node), f"key refresh admin.key --endpoints {node.endpoint}"
-        steps = [NEXT, restart, refresh, SWITCH, restart, RETIRE, restart, refresh]
+        steps = [NEXT, restart, refresh, SWITCH, restart, RETIRE.format(node.endpoint), restart, refresh]
         yield Trial(steps, read_key_files, lambda: stolen not in node.secrets and is_admin_key_current(), remedy=steps)
 
 
