@@ -121,6 +121,7 @@ class TlsHandshake(asyncio.Protocol):
             except ssl.SSLWantReadError:
                 continue
             except ssl.SSLError as error:
+                self._transport.write(session.outgoing.read())  # OpenSSL's alert names the cause for the client.
                 self._fail(_describe_tls_error(error))
                 return
         if session.outgoing.pending:

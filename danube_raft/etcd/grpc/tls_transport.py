@@ -43,6 +43,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         try:
             is_open = self._decrypt(data, records)
         except ssl.SSLError:
+            self._transport.write(self._outgoing.read())
             self.abort()
             return
         if self._outgoing.pending:

@@ -159,6 +159,33 @@ async def test_failed_handshakes_are_logged_at_limited_rate(files, caplog, monke
     ]
 
 
+@pytest.mark.needs_tools
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion:DeprecationWarning")
+@pytest.mark.parametrize(
+    ("name", "version", "alert"),
+    [
+        (None, "TLSv1_3", "CERTIFICATE_REQUIRED"),
+        (None, "TLSv1_2", "HANDSHAKE_FAILURE"),
+        ("stranger", "TLSv1_3", "UNKNOWN_CA"),
+        ("stranger", "TLSv1_2", "UNKNOWN_CA"),
+        ("broker", "TLSv1_1", "PROTOCOL_VERSION"),
+    ],
+)
+async def test_rejected_client_receives_the_alert_that_etcd_sends(files, threads, name, version, alert):
+    issue(files, "stranger")
+    context = client_context(files, name)
+    context.set_ciphers("ALL:@SECLEVEL=0")
+    context.minimum_version = context.maximum_version = ssl.TLSVersion[version]
+
+    def read(address):
+        with context.wrap_socket(socket.create_connection(address, 30), server_hostname="localhost") as connection:
+            connection.recv(1)
+
+    async with serving_port(Certificates(Config(**settings(files)))) as (address, _):
+        with pytest.raises(ssl.SSLError, match=f"ALERT_{alert}"):
+            await asyncio.wrap_future(threads.submit(read, address))
+
+
 async def test_suppressed_handshake_failures_are_counted_when_window_ends(caplog, monkeypatch):
     monkeypatch.setattr(listener, "MAX_LOGGED_FAILURES", 1)
     timers = []
