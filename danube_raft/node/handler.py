@@ -103,6 +103,8 @@ SUPERUSER = b"*"
 """Used in place of a caller's credentials by the node's own processes, which have all permissions."""
 SEVERAL_CALLERS = b"+"
 """On the internal port, replaces the result of `pack_caller` if the body is an array of [caller, requests]."""
+EXTRA_ATTEMPT = b"!"
+"""On the internal port, precedes the result of `pack_caller` if another request logs the denial of the same call."""
 _CALLER_SEPARATOR = b"\0for "
 
 
@@ -144,7 +146,7 @@ def pack_caller(user: bytes, host: bytes = b"") -> bytes:
 def unpack_caller(envelope: Envelope) -> tuple[bytes, bytes]:
     """Return the user and host named in an envelope, or two empty values. Any client can forge them."""
     user, separator, host = envelope[1].rpartition(_CALLER_SEPARATOR) if len(envelope) > 2 else (b"", b"", b"")
-    return (user, host) if separator else (b"", b"")
+    return (user.removeprefix(EXTRA_ATTEMPT), host) if separator else (b"", b"")
 
 
 def is_from_superuser(envelope: Envelope) -> bool:

@@ -38,7 +38,7 @@ from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange, ignore
 from danube_raft.kv.users import NO_CREDENTIALS
 from danube_raft.log_rate_limiter import LogRateLimiter
-from danube_raft.node.handler import NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
+from danube_raft.node.handler import EXTRA_ATTEMPT, NEW_WATCH, RESUMED_WATCH, SUPERUSER, Credentials, pack_caller
 from danube_raft.node.sender import DENIAL_SUMMARY_FORMAT, THIS_NODE, Sender
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, WireReply
 from danube_raft.wire.cluster_operations import LeadershipPollOp, StatusOp
@@ -98,6 +98,8 @@ class NodeRequest(NamedTuple):
     """Whether a denial is retried after `READ_BARRIER`, which needs a quorum."""
     is_cleanup: bool = False
     """Whether the request is sent even if its call was cancelled or has expired."""
+    logs_denial: bool = True
+    """False in a retry or a probe, so that each denied call is logged once."""
 
 
 INTERNAL_SUPERUSER = pack_caller(SUPERUSER)
@@ -322,10 +324,10 @@ class Execution:
         if barrier_reply[REPLY_STATUS]:
             self.step(barrier_reply)
         else:
-            self._send(node_request, self.step)
+            self._send(node_request._replace(logs_denial=False), self.step)
 
     def _send(self, node_request: NodeRequest, on_reply: Callable[[WireReply], None]) -> None:
-        operation, consistency, timeout_ms, user, _, is_cleanup = node_request
+        operation, consistency, timeout_ms, user, _, is_cleanup, logs_denial = node_request
         op_name = operation.declaration.name
         self._is_cleaning_up |= is_cleanup
         now, remaining_ms, call_deadline = monotonic(), self._timeout_ms, None
@@ -349,9 +351,8 @@ class Execution:
         if self._exchange is not None:
             # A lane counts as a client, or else all of it would wait for the other reads of one connection.
             client_id = assign_client_id(self._exchange.connection if self._turn is None else self._turn.lane)
-        request_id = link.request(
-            user or self._client.user, op_name, operation, on_reply, consistency, timeout_ms, client_id, call_deadline
-        )
+        user = (b"" if logs_denial else EXTRA_ATTEMPT) + (user or self._client.user)
+        request_id = link.request(user, op_name, operation, on_reply, consistency, timeout_ms, client_id, call_deadline)
         self._last_op_name, self._request_id = op_name, request_id
 
 

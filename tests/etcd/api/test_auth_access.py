@@ -1,6 +1,7 @@
 """Which callers a port admits, given its address, TLS and the cluster key; and the retry after a denial."""
 
 import json
+import re
 import ssl
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPSConnection
@@ -17,6 +18,7 @@ from tests.etcd.api.event_loop import next_iteration
 from tests.etcd.api.fake_link import FakeNodeCall, error_reply, events_frame, reply, send_replies
 from tests.etcd.api.user_session import LOGIN_FAILED, NO_USER
 from tests.support.credentials.certificates import client_context, issue, settings
+from tests.support.etcd.hosts import DANUBE_RAFT, Hosts
 from tests.support.nodes.ports import free_ports
 from tests.support.nodes.real_node import RealNode, until
 
@@ -204,3 +206,28 @@ async def test_permission_denied_keep_alive_is_retried_after_read_barrier():
     await next_iteration()
     send_replies(call, INVALID_TOKEN_REPLY, reply(), reply((5_000,)))
     assert [each.TTL for each in call.take_responses()] == [5]
+
+
+@pytest.mark.process
+def test_each_denied_call_is_logged_once(tmp_path):
+    calls = {
+        "kv/put": KEY,
+        "kv/range": KEY,
+        "kv/deleterange": KEY | {"range_end": "Yg==", "prev_kv": True},
+        "watch": {"create_request": KEY},
+    }
+    with Hosts(tmp_path, 1) as hosts:
+        hosts.run(*DANUBE_RAFT)
+        (host,) = hosts
+        host.call("auth/user/add", **ROOT)
+        host.call("auth/role/add", name="root")
+        host.call("auth/user/grant", user="root", role="root")
+        host.call("auth/enable")
+
+        def count_denials():
+            return host.log.count("access denied:") + sum(map(int, re.findall(r"denied access for (\d+)", host.log)))
+
+        for path, fields in calls.items():
+            assert "user name is empty" in str(host.request(path, **fields))
+        until(lambda: count_denials() >= len(calls), "the summary of the repeated denials")
+        assert count_denials() == len(calls)

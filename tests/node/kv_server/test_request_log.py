@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.node.handler import INTERNAL_IDENTITY_PREFIX, SUPERUSER, Credentials, pack_caller
+from danube_raft.node.handler import EXTRA_ATTEMPT, INTERNAL_IDENTITY_PREFIX, SUPERUSER, Credentials, pack_caller
 from danube_raft.node.kv_server.clients import request_log
 from danube_raft.wire import local
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
@@ -125,6 +125,11 @@ def test_denial_on_apply_is_logged_beside_a_repeating_client(node, caplog):
     node.write("user_remove", "app")
     node.settle()
     assert logged(caplog, "access denied", "user") == [("noisy (host)",), ("app (host)",)]
+
+
+def test_native_client_cannot_hide_a_denial_as_an_extra_attempt(node, caplog):
+    call(node, "get", "/a", key=node.add_user("app"), envelope=(b"client", EXTRA_ATTEMPT + pack_caller(b""), b""))
+    assert logged(caplog, "access denied", "user") == [("app (host)",)]
 
 
 @pytest.mark.parametrize("cause", ["expiry", "password", "removal"])

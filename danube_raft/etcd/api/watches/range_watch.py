@@ -33,6 +33,7 @@ from danube_raft.etcd.api.watches.large_revision import LargeRevision
 from danube_raft.etcd.api.watches.starts import WatchStarts
 from danube_raft.etcd.grpc.call import GrpcCall, Rpc
 from danube_raft.kv.events import event_revision
+from danube_raft.node.handler import EXTRA_ATTEMPT
 from danube_raft.wire.client import (
     REPLY_RESULT,
     REPLY_REVISION,
@@ -161,6 +162,8 @@ class RangeWatch:
         operation = self._operation._replace(from_revision=self._next_revision or None)
         self._pending_window_update_bytes = self._store_revision_at_open = 0
         self.user = client.user_for_watch(is_resumed=self.was_create_response_sent)
+        if self._has_passed_read_barrier and not self.was_create_response_sent:
+            self.user = EXTRA_ATTEMPT + self.user
         self.node_watch_id = self.link.watch(self.user, operation.declaration.name, operation, self._receive)
 
     def _restart_after_read_barrier(self) -> None:

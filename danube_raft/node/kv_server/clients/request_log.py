@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from danube_raft.errors import BY_CODE, PermissionDenied, Unauthenticated, Uncertain
 from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, LogRateLimiter
-from danube_raft.node.handler import Envelope
+from danube_raft.node.handler import EXTRA_ATTEMPT, INTERNAL_IDENTITY_PREFIX, Envelope
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, RequestHandler, Service, Stage
@@ -94,6 +94,8 @@ class RequestLog(Service):
         return lambda request, now: handler(self._track(request), now)
 
     def record_denial(self, envelope: Envelope, key: str, host: str, reason: str) -> None:
+        if len(envelope) > 2 and envelope[0].startswith(INTERNAL_IDENTITY_PREFIX) and envelope[1][:1] == EXTRA_ATTEMPT:
+            return
         self._denial_count += 1
         if len(self._denials) < MAX_LINES_PER_WINDOW:
             self._denials[self._access.identify_sender(envelope, key, host), reason] = None
