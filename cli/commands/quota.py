@@ -54,7 +54,7 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
     if prefixes:
         rows = [
             (
-                size["prefix"],
+                size["prefix"] or "(other)",
                 format_bytes(size["live_bytes"]),
                 format_bytes(size["history_bytes"]),
                 f"{size['largest_key']} ({format_bytes(size['largest_key_bytes'])})",

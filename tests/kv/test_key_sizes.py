@@ -3,6 +3,7 @@
 import re
 from collections import defaultdict
 from random import Random
+from uuid import UUID
 
 import pytest
 
@@ -56,16 +57,38 @@ def test_largest_prefixes_match_the_model(monkeypatch, seed, level, overhead_byt
         live_bytes, bytes_by_key[text] = 0 if values[-1] is None else sizes[-1], sum(sizes)
         expected[prefix] = live + live_bytes, history + sum(sizes) - live_bytes, max(largest, sum(sizes))
 
-    ranking, op = prefix_ranking.PrefixRanking(10), KeySizesOp()
+    ranking, short_ranking = prefix_ranking.PrefixRanking(len(expected)), prefix_ranking.PrefixRanking(10)
+    op = KeySizesOp()
     while op.start is not None:
         page, work_units = key_sizes.read_key_sizes(machine, op)
         assert len(page.rows) <= work_units <= PAGE_UNITS + 1
         ranking.add(page.rows)
+        short_ranking.add(page.rows)
         op = KeySizesOp(page.next_start, page.next_start_revision)
 
     rows = ranking.result()
     actual = [(row["prefix"], (row["live_bytes"], row["history_bytes"], row["largest_key_bytes"])) for row in rows]
-    assert actual == sorted(expected.items(), key=lambda item: (-sum(item[1][:2]), item[0]))[:10]
+    assert actual == sorted(expected.items(), key=lambda item: (-sum(item[1][:2]), item[0]))
+    merged_rows = short_ranking.result()
+    assert len({row["prefix"] for row in merged_rows}) == len(merged_rows) <= 10
+    for field in ("live_bytes", "history_bytes"):
+        assert sum(row[field] for row in merged_rows) == sum(row[field] for row in rows)
+        for merged in merged_rows:
+            assert merged[field] <= sum(row[field] for row in rows if row["prefix"].startswith(merged["prefix"]))
+    rows += merged_rows
+    assert all(row["largest_key"].startswith(row["prefix"]) for row in rows)
     assert all(bytes_by_key[row["largest_key"]] == row["largest_key_bytes"] for row in rows)
     assert key_sizes.total_history_bytes(machine) == sum(history for _, history, _ in expected.values())
     assert machine.quota_used_bytes == sum(bytes_by_key.values())
+
+
+@pytest.mark.parametrize("pattern", ["/jobs/{}/state", "session:{}", "/{}", "user{}", "/pod-{}/a/b", "a.b.{}.c"])
+@pytest.mark.parametrize("make_id", [str, lambda number: UUID(bytes=Random(number).randbytes(16))], ids=["int", "uuid"])
+def test_keys_with_ids_add_up_under_their_common_prefix(pattern, make_id):
+    sizes = {pattern.format(make_id(number)): 100 for number in range(1_500)}
+    sizes |= {f"config/{name}/a": 10 for name in "abcdefghijklmno"} | {pattern.format("large"): 50_000}
+    ranking = prefix_ranking.PrefixRanking(2)
+    ranking.add((key, size, 0) for key, size in sorted(sizes.items()))
+    first, second = ranking.result()
+    assert (first["prefix"], first["live_bytes"]) == (pattern.partition("{")[0], 150_000)
+    assert (second["largest_key"], second["live_bytes"]) == (pattern.format("large"), 50_000)
