@@ -228,7 +228,8 @@ def _require_switched_nodes(settings: Settings, file: Path, keys: Sequence[Clust
     if names := ", ".join(address for address in addresses if port_keys[address] != new_key):
         raise ConfigInvalid(
             f"cannot retire the old cluster key, because it may still be in use: no node at {names} responds with a "
-            f"key of {file}. Start the nodes, or list the running nodes in --endpoints"
+            f"key of {file}. Start the nodes, or list the running nodes in --endpoints. With `client_listen: local`, "
+            "the endpoint is unix:DATA_DIR/run/clients"
         )
 
 

@@ -29,8 +29,8 @@ pytestmark = pytest.mark.process
 PATIENCE = ("--timeout", "30s")
 
 
-def local_node(data_dir):
-    return Node(data_dir=str(data_dir), client_listen="local", raft_listen="127.0.0.1:0", threads=True)
+def local_node(data_dir, **settings):
+    return Node(data_dir=str(data_dir), client_listen="local", raft_listen="127.0.0.1:0", threads=True, **settings)
 
 
 @pytest.fixture(scope="module")
@@ -258,3 +258,16 @@ def test_directory_of_a_node_with_a_client_port_names_that_port(run, live_node):
 def test_data_dir_variable_of_a_node_does_not_affect_commands(run_live, tmp_path, monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_DATA_DIR", str(tmp_path))
     assert run_live("put", "/a", "1", *PATIENCE).code == 0
+
+
+def test_key_retire_checks_a_local_node_at_the_endpoint_that_it_advises(run, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run("key", "new")
+    run("key", "next", "cluster.key")
+    run("key", "switch", "cluster.key")
+    result = run("key", "retire", "cluster.key", "--endpoints", f"unix:{tmp_path}/missing")
+    assert result.code == USAGE
+    with local_node(tmp_path / "data", cluster_key_file="cluster.key"):
+        endpoint = result.err.split()[-1].replace("DATA_DIR", str(tmp_path / "data"))
+        result = run("key", "retire", "cluster.key", "--endpoints", endpoint)
+    assert "deleted the old cluster key" in result.out, result.err
