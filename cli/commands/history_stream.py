@@ -1,7 +1,8 @@
 """The changes that `danube-raft history --follow` prints: the retained ones, then each new one.
 
-The stream has no gaps. It yields every matching event once, in revision order, with the audit record that its revision
-was written with. It waits through any outage, and raises Compacted rather than skip an event or a record.
+The stream has no gaps. It yields every matching event once, in revision order, with its audit record. It waits
+through any outage, and raises Compacted rather than skip an event. Records are read after their events, so a compaction
+can remove them first. Those events are yielded without a record, after a warning.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from contextlib import suppress
 from danube_raft.client.record import AuditRecord, Event
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.sync.watch import Watch
-from danube_raft.errors import Compacted, NoConnection, NoLeader, Overloaded, Timeout
+from danube_raft.errors import Compacted, DanubeRaftError, NoConnection, NoLeader, Overloaded, Timeout
 
+from ..output import warn
 from .audit_records import MAX_LOOKUP_EVENTS, read_audit_records
 from .key_history import compaction_revision
 from .watch_events import POLL_INTERVAL_MS, is_stdout_closed
@@ -35,8 +37,7 @@ def follow_changes(
     while True:
         try:
             with open_watch(next_revision) as watch:
-                while not is_stdout_closed():
-                    events = _read_ready_events(watch)
+                for events in _read_batches(watch):
                     records = _wait_for_audit_records(store, {event.revision for event in events}, is_stale)
                     for event in events:
                         can_start_later = False
@@ -55,26 +56,33 @@ def follow_changes(
             next_revision = max(next_revision, error.details) + 1
 
 
-def _read_ready_events(watch: Watch) -> list[Event]:
-    """Wait briefly for a revision, and return its events with those of the revisions that follow immediately."""
-    events = watch.changes(POLL_INTERVAL_MS)
-    while 0 < len(events) < MAX_LOOKUP_EVENTS and (next_events := watch.changes(1)):
-        events += next_events
-    return events
+def _read_batches(watch: Watch) -> Iterator[list[Event]]:
+    """Yield the events that are ready until stdout closes. An error of the watch follows the events before it."""
+    while not is_stdout_closed():
+        events = watch.changes(POLL_INTERVAL_MS)
+        try:
+            while 0 < len(events) < MAX_LOOKUP_EVENTS and (next_events := watch.changes(1)):
+                events += next_events
+        except DanubeRaftError:
+            yield events
+            raise
+        yield events
 
 
 def _wait_for_audit_records(store: MetadataStore, revisions: set[int], is_stale: bool) -> dict[int, AuditRecord]:
-    """A revision has no record only if one node has applied it before the lookup and still retains it afterward."""
+    """A revision has no record only if it is compacted, or if one node has applied it before the lookup."""
+    records: dict[int, AuditRecord] = {}
     caught_up_node_id = None
     while True:
         with suppress(NoConnection, NoLeader, Overloaded, Timeout):
-            records = read_audit_records(store, revisions, is_stale)
+            records |= read_audit_records(store, revisions, is_stale)
             if not (unknown_revisions := revisions - records.keys()):
                 return records
             status = store.status()
-            if min(unknown_revisions) < (compacted_revision := status.get("compaction_revision", 0)):
-                raise Compacted(details=compacted_revision)
-            if status["node_id"] == caught_up_node_id:
+            if lost := {revision for revision in unknown_revisions if revision < status.get("compaction_revision", 0)}:
+                warn(f"the audit records of revisions {min(lost)} to {max(lost)} were compacted before they were read")
+                revisions = revisions - lost
+            if lost == unknown_revisions or status["node_id"] == caught_up_node_id:
                 return records
             if store.revision(consistency="stale") >= max(revisions):
                 caught_up_node_id = status["node_id"]

@@ -14,6 +14,7 @@ from danube_raft.wire import features
 from danube_raft_cli.commands import history_stream
 from danube_raft_cli.commands.audit_records import format_audit_cells, read_audit_records
 from danube_raft_cli.timestamps import format_time
+from tests.support.faults.proxy import Proxy
 from tests.support.nodes.real_cluster import RealCluster
 from tests.support.nodes.real_node import WAIT_S, until
 from tests.support.suite.seeds import series
@@ -110,7 +111,7 @@ def test_follow_fails_if_its_start_is_compacted(follow, store):
 
 
 @pytest.mark.parametrize("has_start", [True, False])
-def test_follow_never_prints_a_compacted_record_as_unknown(follow, store, monkeypatch, has_start):
+def test_follow_warns_of_a_compacted_record_and_continues(follow, store, monkeypatch, has_start):
     key = f"/overtaken/{has_start}"
     revisions = [store.put(key, value).revision for value in range(3)]
 
@@ -120,8 +121,34 @@ def test_follow_never_prints_a_compacted_record_as_unknown(follow, store, monkey
         return read_audit_records(command_store, wanted_revisions, is_stale)
 
     monkeypatch.setattr(history_stream, "read_audit_records", read_after_compaction)
-    result, lines = follow(key, 1, *("--from-revision", revisions[0]) * has_start)
-    assert (result.code, [line["mod_revision"] for line in lines]) == ((1, []) if has_start else (0, revisions[2:]))
+    result, lines = follow(key, 3, *("--from-revision", revisions[0]) * has_start)
+    assert (result.code, [line["mod_revision"] for line in lines]) == (0, revisions)
+    assert [line["cause"] for line in lines] == [None, "request", "request"]
+    assert f"revisions {revisions[0]} to {revisions[0]} were compacted" in result.err
+
+
+@pytest.mark.process
+def test_follow_survives_compactions_over_a_slow_link(spawn_cli, live_node, store):
+    store.put("/far", 0)
+    with Proxy(live_node.endpoint) as proxy:
+        proxy.delay(0.01)
+        process = spawn_cli("history", "/far", "--follow", "-o", "json", "--endpoints", proxy.endpoint)
+        assert process.stdout.readline()
+        for _ in range(10):
+            revisions = [store.put("/far", value).revision for value in range(5)]
+            store.compact(revisions[-1])
+            for revision in revisions:
+                assert (line := process.stdout.readline()), process.stderr.read()
+                assert json.loads(line)["mod_revision"] == revision
+        process.send_signal(signal.SIGINT)
+        assert process.wait(WAIT_S) == 0
+
+
+def test_received_events_precede_the_error_of_the_watch():
+    batches = history_stream._read_batches(Mock(changes=Mock(side_effect=[["a"], ["b"], Compacted(details=9)])))
+    assert next(batches) == ["a", "b"]
+    with pytest.raises(Compacted):
+        next(batches)
 
 
 def test_stale_follow_waits_for_a_lagging_node_without_a_quorum(follow, store, monkeypatch):
@@ -135,13 +162,13 @@ def test_stale_follow_waits_for_a_lagging_node_without_a_quorum(follow, store, m
     assert {call.kwargs["consistency"] for call in audit.call_args_list} == {"stale"}
 
 
-def test_record_is_unknown_only_if_the_same_node_retains_its_revision():
+def test_record_is_unknown_only_if_the_same_node_retains_its_revision(capsys):
     lagging, compacted = {"node_id": 1, "compaction_revision": 0}, {"node_id": 2, "compaction_revision": 6}
     store = Mock(audit=Mock(return_value={}), revision=Mock(return_value=7))
     store.status.side_effect = [lagging, compacted, lagging, lagging]
-    with pytest.raises(Compacted):
-        history_stream._wait_for_audit_records(store, {5}, is_stale=True)
-    assert history_stream._wait_for_audit_records(store, {5}, is_stale=True) == {}
+    for is_compacted in (True, False):
+        assert history_stream._wait_for_audit_records(store, {5}, is_stale=True) == {}
+        assert ("were compacted" in capsys.readouterr().err) == is_compacted
 
 
 @pytest.mark.nightly
