@@ -1,16 +1,21 @@
-"""Points in time on the command line. Every time that `format_time` prints is accepted by `parse_time_ms`."""
+"""Points in time on the command line. `parse_time_ms` accepts every time that danube-raft displays."""
 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import typer
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
-_DATE_AND_TIME_PATTERN = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d")
-"""ISO 8601 alone would also accept some revision numbers as dates."""
+_ISO_PATTERN = re.compile(
+    r"(\d{4}-\d\d-\d\d(?:[Tt ]\d\d:\d\d[\d:.,]*|(?= |$))|\d{8}T\d{6}) ?([+-][\d:.]+|[A-Za-z]\S*|)"
+)
+"""The time and its zone. ISO 8601 alone would also accept some revision numbers as dates."""
+_DATE_OUTPUT_PATTERN = re.compile(r"[A-Z][a-z]{2},? (.+?) (\d\d:\d\d:\d\d)( [AP]M|) (\S+)( \d{4}|)")
+"""The output of `date` in English locales. The year either follows the day and month, or comes last."""
 
 
 def format_time(time_ms: int) -> str:
@@ -19,21 +24,41 @@ def format_time(time_ms: int) -> str:
 
 
 def parse_time_ms(option_name: str, text: str) -> int:
-    """Parse a date and time into Unix milliseconds. Without an offset, the time is local. Raises typer.BadParameter."""
-    iso_text = re.sub(r" (\d:)", r" 0\1", text.strip()).replace(" UTC", "Z")
+    """Parse a time into Unix milliseconds. Without a zone, the time is local. Raises typer.BadParameter."""
+    if re.fullmatch(r"[1-9]\d{12}", text.strip()):
+        return int(text)
     try:
-        parsed_time = datetime.fromisoformat(iso_text)
-        times_ms = {(parsed_time.replace(fold=fold).astimezone(UTC) - _EPOCH) // _MILLISECOND for fold in (0, 1)}
+        times_ms = {(candidate.astimezone(UTC) - _EPOCH) // _MILLISECOND for candidate in _list_candidates(text)}
     except (ValueError, OverflowError, OSError):
-        times_ms = set()
-    if not _DATE_AND_TIME_PATTERN.match(iso_text) or min(times_ms, default=0) <= 0:
+        times_ms = {0}
+    if len(times_ms) != 1:
+        cause = "daylight saving time skips or repeats this time" if times_ms else "the zone is unknown or ambiguous"
+        raise typer.BadParameter(f"{option_name} {text!r}: {cause}; add the UTC offset, such as +01:00, as its zone")
+    if min(times_ms) <= 0:
         raise typer.BadParameter(
-            f"{option_name} {text!r}: expected a date and time since 1970, such as '2026-03-14 09:30' (local time) or "
-            "2026-03-14T08:30:00Z"
-        )
-    if len(times_ms) > 1:
-        raise typer.BadParameter(
-            f"{option_name} {text!r}: daylight saving time skips or repeats this local time; add the UTC offset, such "
-            "as +01:00"
+            f"{option_name} {text!r}: expected a date and time since 1970, such as '2026-03-14 09:30' (local time), "
+            "2026-03-14T08:30:00Z or 1773477000000 (milliseconds)"
         )
     return times_ms.pop()
+
+
+def _list_candidates(text: str) -> list[datetime]:
+    """The times that `text` can denote. A naive result is local."""
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+    text = re.sub(r" (\d:)", r" 0\1", " ".join(text.split()))
+    if match := _DATE_OUTPUT_PATTERN.fullmatch(text):
+        day, clock, half_day, zone, year = match.groups()
+        layout = ("%d %b" if day[0].isdigit() else "%b %d") + (" %Y %I:%M:%S %p" if half_day else " %Y %H:%M:%S")
+        text = f"{datetime.strptime(f'{day}{year} {clock}{half_day}', layout)} {zone}"  # noqa: DTZ007 - the zone follows
+    if not (match := _ISO_PATTERN.fullmatch(text)):
+        raise ValueError(text)
+    naive_time, zone = datetime.fromisoformat(match[1]), re.sub(r"(?i)^(Z|UTC|GMT)$", "+00", match[2])
+    if zone.startswith(("+", "-")):
+        return [datetime.fromisoformat(f"{naive_time}{zone}")]
+    folds = [naive_time.replace(fold=fold) for fold in (0, 1)]
+    if "/" in zone:
+        with suppress(ZoneInfoNotFoundError):
+            return [fold.replace(tzinfo=ZoneInfo(zone)) for fold in folds]
+    # An abbreviation such as CST has several meanings, so only this host's is accepted.
+    return [fold for fold in folds if not zone or f"{fold.astimezone():%H%M%Z}" == f"{fold:%H%M}{zone.upper()}"]

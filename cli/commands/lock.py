@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -178,8 +178,8 @@ def _delete_holder(store: MetadataStore, name: str, holder: Record) -> None:
 
 
 def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, was_released: bool) -> None:
-    created_at = time.localtime(holder.created_at_ms / 1_000)
-    held_since_text = time.strftime("%Y-%m-%d %H:%M:%S", created_at) if holder.created_at_ms else "an unknown time"
+    created_at = datetime.fromtimestamp(holder.created_at_ms / 1_000, UTC).astimezone()
+    held_since_text = created_at.isoformat(" ", "milliseconds") if holder.created_at_ms else "an unknown time"
     holder_value = value_to_json(holder.raw)
     fields: dict[str, Any] = {
         "holder": holder_value,

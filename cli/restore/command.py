@@ -26,9 +26,7 @@ def restore(
     before: Annotated[
         str | None,
         option_without_env(
-            "TIME",
-            "Read the keys as they were just before this date and time, which is local unless it has a UTC offset.",
-            "--before",
+            "TIME", "Read the keys as they were just before TIME, which is local unless it has a zone.", "--before"
         ),
     ] = None,
     backup: BackupOption = None,

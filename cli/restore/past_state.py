@@ -92,6 +92,7 @@ class Backup:
         point_in_time = select_point_in_time(
             time_ms,
             audit.find_revisions_before(time_ms),
+            range(max(1, self._state_machine.history.oldest_revision), self.revision + 1),
             lambda revisions: {revision: AuditRecord(*row) for revision in revisions if (row := audit.find(revision))},
         )
         self.revision = point_in_time.revision

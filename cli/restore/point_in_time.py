@@ -12,6 +12,7 @@ than the user intends, so the preview names both, and `--yes` cannot confirm the
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -63,21 +64,29 @@ class PointInTime(NamedTuple):
 def select_point_in_time(
     time_ms: int,
     crossings: tuple[int | None, int | None],
+    retained_revisions: range,
     read_records: Callable[[list[int]], Mapping[int, AuditRecord]],
 ) -> PointInTime:
     """Select from the earliest and the latest crossing. Raises Rejected if the earliest is not retained."""
     from danube_raft.errors import Rejected
 
     earliest, latest = crossings
-    problem = f"cannot find the state before {format_time(time_ms)}"
-    if latest is None:
-        raise Rejected(
-            f"{problem}: no retained revision is known to be that old. Use --revision N, or read the keys from an "
-            "earlier backup with --from BACKUP"
-        )
     if earliest is None:
+        problem = f"cannot find the state before {format_time(time_ms)}"
+        remedy = "Use --revision N"
+        # After a recovery or an upgrade, the oldest revisions have no record.
+        undated_count = bisect_left(retained_revisions, True, key=lambda revision: bool(read_records([revision])))
+        first_revision = retained_revisions.start + undated_count
+        if undated_count and (records := read_records([first_revision])):
+            last_undated, first_time_ms = first_revision - 1, records[first_revision].time_ms
+            if first_time_ms == time_ms:
+                return PointInTime(time_ms, last_undated, latest or last_undated, records)
+            remedy = f"To undo all changes from {format_time(first_time_ms)} on, use --revision {last_undated}"
         raise Rejected(
-            f"{problem}: the cluster's clock has jumped, and the oldest known time is later. To restore the last "
+            f"{problem}: no retained revision is known to be that old. {remedy}, or read the keys from an earlier "
+            "backup with --from BACKUP"
+            if latest is None
+            else f"{problem}: the cluster's clock has jumped, and the oldest known time is later. To restore the last "
             f"revision that is dated earlier, use --revision {latest}"
         )
-    return PointInTime(time_ms, earliest, latest, read_records([earliest, earliest + 1]))
+    return PointInTime(time_ms, earliest, latest or earliest, read_records([earliest, earliest + 1]))

@@ -145,15 +145,15 @@ def _find_point_in_time(scope: RestoreScope, time_ms: int) -> PointInTime:
     # New writes never move the earliest crossing, but a compaction can remove it.
     if saved_revision and not scope.store.audit([saved_revision], consistency="linearizable"):
         return PointInTime(time_ms, saved_revision, latest or saved_revision, {})
-    return select_point_in_time(time_ms, (earliest, latest), scope.store.audit)
+    retained_revisions = range(scope.status.get("compaction_revision") or 1, scope.store.revision() + 1)
+    return select_point_in_time(time_ms, (earliest, latest), retained_revisions, scope.store.audit)
 
 
 def _reject_future_time(point: PointInTime | None) -> None:
     """A time that a revision has reached is valid, even if the clock of this host is behind."""
     if point and point.is_after_history and point.time_ms > 1_000 * time.time():
         raise typer.BadParameter(
-            f"--before {format_time(point.time_ms)} is in the future. A time is local unless it ends in Z or a UTC "
-            "offset"
+            f"--before {format_time(point.time_ms)} is in the future. A time is local unless it has a zone"
         )
 
 

@@ -23,7 +23,13 @@ export function formatDuration(ms) {
             : ["days", 864e5];
   return `${formatCount(ms / unitMs)} ${unit}`;
 }
-export const formatTimestamp = ms => (ms ? new Date(ms).toLocaleString("sv") : "at an unknown time");
+// Local time with milliseconds and the UTC offset, so that `restore --before` finds the same revision on any host.
+export function formatTimestamp(ms) {
+  if (!ms) return "at an unknown time";
+  const offsetMs = -6e4 * new Date(ms).getTimezoneOffset();
+  const offset = (offsetMs < 0 ? "-" : "+") + new Date(Math.abs(offsetMs)).toISOString().slice(11, 16);
+  return new Date(ms + offsetMs).toISOString().replace("T", " ").replace("Z", offset);
+}
 // The user, host and cause of a change, as far as they are known and visible. A plain request needs no label.
 export const renderAuthor = ({user, host, cause}) =>
   [

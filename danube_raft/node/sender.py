@@ -25,12 +25,14 @@ class Sender(NamedTuple):
     user: str
     is_etcd: bool
 
-    def log_event(self, logger: logging.Logger, level: int, event: str, details: Mapping[str, object]) -> None:
-        """Log an event that this sender has caused. `event` must not contain a client's text."""
+    def log_event(
+        self, logger: logging.Logger, level: int, event: str, details: Mapping[str, object], time_ms: int = 0
+    ) -> None:
+        """Log an event that this sender has caused, now or at `time_ms`. `event` must not contain a client's text."""
         fields = {name: _shorten(value) for name, value in {**details, "user": self.user, "host": self.host}.items()}
         fields["api"] = "etcd" if self.is_etcd else "native"
         text = " ".join(f"{name}={json.dumps(value)}" for name, value in fields.items())
-        logger.log(level, "%s: %s", event, text, extra={"fields": fields})
+        logger.log(level, "%s: %s", event, text, extra={"fields": fields, "time_ms": time_ms})
 
     def log_denial(self, logger: logging.Logger, reason: str) -> None:
         self.log_event(logger, logging.WARNING, "access denied", {"reason": reason})

@@ -23,18 +23,38 @@ def test_formatted_time_parses_to_the_same_millisecond():
         assert parse_time_ms("--before", format_time(time_ms)) == time_ms
 
 
-@pytest.mark.parametrize("text", ["2026-07-01 12:00", "2026-07-01 10:00:00 UTC", "2026-07-01 5:00:00.000-05:00"])
+@pytest.mark.parametrize("text", [
+    "2026-07-01 12:00", "2026-07-01 10:00:00 UTC", "2026-07-01 5:00:00.000-05:00", "2026-07-01 10:00 utc",
+    "2026-07-01t10:00z", "2026-07-01 12:00 Europe/Paris", "2026-07-01 06:00 America/New_York", "2026-07-01 -10:00",
+    "2026-07-01 Pacific/Honolulu", "2026-07-01T10:00:00,000000000+00:00", "20260701T100000Z", "1782900000000",
+    "Wed Jul  1 10:00:00 UTC 2026", "Wed Jul  1 12:00:00 PM CEST 2026", "Wed 01 Jul 2026 02:00:00 PM +04",
+    "Wed  1 Jul 10:00:00 GMT 2026", "Wed, 01 Jul 2026 15:30:00 +0530",
+])  # fmt: skip
 def test_time_is_local_unless_it_has_an_offset(text):
     assert format_time(parse_time_ms("--before", text)) == "2026-07-01T10:00:00.000Z"
 
 
-@pytest.mark.parametrize("text", ["2026-03-29 02:30", "2026-10-25 02:30"])
-def test_skipped_or_repeated_local_time_is_rejected(text):
+@pytest.mark.parametrize(
+    ("text", "utc_text"),
+    [("2026-10-25", "24T22:00"), ("2026-10-25 02:30 CEST", "25T00:30"), ("2026-10-25 02:30 CET", "25T01:30")],
+)
+def test_date_and_abbreviation_use_the_local_zone(text, utc_text):
+    assert format_time(parse_time_ms("--before", text)) == f"2026-10-{utc_text}:00.000Z"
+
+
+@pytest.mark.parametrize("text", [
+    "2026-03-29 02:30", "2026-10-25 02:30", "2026-11-01 01:30 America/New_York", "2026-03-29 02:30 CET",
+    "2026-07-01 12:00 CST", "2026-07-01 12:00 CET", "2026-07-01 12:00 UTC+2", "2026-07-01 12:00 Europe/Nowhere",
+])  # fmt: skip
+def test_ambiguous_time_or_zone_is_rejected(text):
     with pytest.raises(typer.BadParameter, match="add the UTC offset"):
         parse_time_ms("--before", text)
 
 
-@pytest.mark.parametrize("text", ["", "10m", "09:30", "2026-07-01", "0001-01-01 00:00", "9999-12-31 23:59-05:00"])
+@pytest.mark.parametrize(
+    "text",
+    ["", "10m", "09:30", "2026070112", "01/07/2026", "2026-07-01-10:00", "0001-01-01 00:00", "9999-12-31 23:59-05:00"],
+)
 def test_incomplete_or_out_of_range_time_is_rejected(text):
     with pytest.raises(typer.BadParameter, match="expected a date and time"):
         parse_time_ms("--before", text)

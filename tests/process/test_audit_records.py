@@ -57,6 +57,8 @@ def test_records_start_with_the_upgrade_and_reach_the_backup(tmp_path, node_coun
         ]
         assert all(started_ms <= record.time_ms <= time.time() * 1_000 for record in records.values())
         assert store.revisions_before(2 * started_ms) == (max(records), max(records))
+        restore = ("restore", "/old", "--dry-run", "--before", str(records[first_revision].time_ms))
+        assert f"is revision {first_revision - 1}\n" in node.run(*restore, "--endpoints", node.endpoint).stdout
         check_digests(cluster)
         node.run("snapshot", "save", str(tmp_path / "backup.snap"), "--endpoints", node.endpoint, check=True)
     _, machine = load_native(tmp_path / "backup.snap")

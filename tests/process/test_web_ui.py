@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from danube_raft.wire import features
+from danube_raft_cli.timestamps import parse_time_ms
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.host.browser import expect, launch_browser
 from tests.support.nodes.real_cluster import RealCluster
@@ -34,7 +35,7 @@ def open_web_ui(browser, cluster, key_file, **options):
         )
         stack.callback(ui.kill)
         address, errors = ui.stdout.readline().strip(), []
-        page = stack.enter_context(browser.new_page(**options))
+        page = stack.enter_context(browser.new_page(timezone_id="America/St_Johns", **options))
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("console", lambda message: "Content Security" in message.text and errors.append(message.text))
         page.on("request", lambda request: request.url.startswith(address) or errors.append(request.url))
@@ -78,12 +79,16 @@ def check_as_admin(page, cluster, store):
     page.get_by_role("button", name="History").press("Enter")
     expect(page.locator(".versions .data")).to_have_text(["3", "2", f'"{MARKUP}"'])
     expect(page.locator(".author")).to_contain_text("by (admin) 127.0.0.1")
+    assert page.locator(".versions").get_by_text("-0").first.evaluate("time => time.scrollWidth <= time.clientWidth")
 
     follow_links(page, "Changes")
     expect(page.locator("#following")).to_contain_text("0 new changes so far")
     expect(page.locator("#events tbody tr").first).to_contain_text(
         re.compile(r":\d+put\(admin\) 127.0.0.1/topics/orders3")
     )
+    time_cell, revision = page.locator("#events td").first, store.get("/topics/orders").mod_revision
+    assert store.revisions_before(parse_time_ms("--before", time_cell.inner_text())).earliest == revision - 1
+    assert time_cell.evaluate("cell => cell.scrollWidth <= cell.clientWidth")
     page.get_by_label("Watch prefix").fill("/news/")
     page.keyboard.press("Enter")
     expect(page.locator("#events")).to_have_text("No retained changes.")

@@ -360,7 +360,7 @@ class KvServer(Handler):
                 deadline = now + timeout_ms
                 request = new_tuple(
                     ClientRequest,
-                    (fields, envelope, size, deadline, key, socket_fd, now, None, sender, host, None, False),
+                    (fields, envelope, size, deadline, key, socket_fd, now, None, sender, host, None, False, 0),
                 )
                 self._serve(request, now)
         if undecodable:

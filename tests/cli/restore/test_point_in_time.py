@@ -1,18 +1,25 @@
 """`restore --before` against a model, on a real node whose wall clock the test sets."""
 
+import json
 import random
-from itertools import takewhile
+import re
+from itertools import count, takewhile
 from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import Mock
 
 import pytest
 
-from danube_raft import MetadataStore
-from danube_raft.errors import NoLeader
+from danube_raft import MetadataStore, Node
+from danube_raft.backup.catalog import backup_name
+from danube_raft.client.record import AuditRecord
+from danube_raft.errors import NoLeader, Rejected
+from danube_raft.node.system import logs
 from danube_raft_cli.restore import procedure
+from danube_raft_cli.restore.point_in_time import select_point_in_time
 from danube_raft_cli.timestamps import format_time
-from tests.support.nodes.real_node import embedded_node
+from tests.support.nodes.ports import free_ports
+from tests.support.nodes.real_node import embedded_node, until
 from tests.support.suite.seeds import series
 
 START_MS = 1_700_000_000_000
@@ -136,3 +143,84 @@ def test_checkpoint_keeps_its_revision_and_hides_no_clock_jump(run, store, clock
         store.compact(compaction_revision)
         result = run(*command)
         assert (result.code, f"--revision {revision} or --revision {latest}" in result.err) == (1, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key_count", [20, 50], ids=["one revision", "chunks"])
+def test_displayed_times_select_their_revision(run, tmp_path, monkeypatch, caplog, key_count):
+    """The leader's clock is far from the clock of the log. `test_web_ui.py` covers the web UI."""
+    monkeypatch.setattr("danube_raft.launch.wiring.wall_clock_ms", count(START_MS, 1_001).__next__)
+    caplog.set_level("INFO", "danube_raft")
+
+    def select_revision(time):
+        result = run("restore", "/k/", "--dry-run", "-o", "json", "--before", str(time))
+        assert result.code == 0, result.err
+        return result.json["revision"]
+
+    with embedded_node(tmp_path / "data", delete_max_keys=30) as node, MetadataStore(node.endpoint) as store:
+        monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", node.endpoint)
+        revision = max(store.put(f"/k/{number}", 1).revision for number in range(key_count))
+        store.delete_prefix("/k/")
+        (line,) = until(lambda: [line for line in caplog.records if "large delete" in line.getMessage()], "the line")
+        history = ("history", "/k/", "--prefix", "--deletes", "-o")
+        assert select_revision(json.loads(logs.JsonFormatter("kv", 1).format(line))["time"]) == revision
+        time_ms = json.loads(run(*history, "json").out.splitlines()[0])["time_ms"]
+        assert select_revision(time_ms) == revision
+        for text in (
+            logs._TextFormatter().format(line),
+            run(*history, "table").out,
+            run(*history, "table", "--summary").out,
+            backup_name(1, time_ms / 1_000),
+        ):
+            assert select_revision(re.search(r"2023\S+Z", text)[0]) == revision
+        with store.lock("/lock", ttl_ms=600_000):
+            revision, backups = store.revision() - 1, tmp_path / "backups"
+            assert (
+                select_revision(re.search(r"since (\S+ [\d:.+-]+)", run("lock", "/lock", "--who").out)[1]) == revision
+            )
+            backups.mkdir()
+            assert run("snapshot", "save", str(backups)).code == 0
+            (backup,) = backups.glob("*.snap")
+            assert select_revision(backup.stem.rpartition("-")[2]) == revision + 1
+            assert (
+                select_revision(re.search(r"\S+:\d\dZ", run("snapshot", "list", str(backups), "-o", "table").out)[0])
+                == revision + 1
+            )
+
+
+@pytest.mark.slow
+def test_first_change_after_a_recovery_is_undone(run, store, tmp_path, monkeypatch):
+    store.put("/k/a", 1)
+    old_backup, new_backup, data_dir = (str(tmp_path / name) for name in ("old.snap", "new.snap", "recovered"))
+    assert run("snapshot", "save", old_backup).code == 0
+    client, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
+    addresses = ("--client-listen", client, "--raft-listen", raft)
+    assert run("node", "recover", "--data-dir", data_dir, "--from", old_backup, *addresses).code == 0
+    monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", client)
+    with Node(data_dir=data_dir, client_listen=client, raft_listen=raft, threads=True), MetadataStore(client) as new:
+        revision = new.put("/k/a", 2).revision
+        assert run("snapshot", "save", new_backup).code == 0
+        for source in ((), ("--from", new_backup)):
+            new.put("/k/a", 3)
+            result = run("restore", "/k/", "--yes", *source, "--before", format_time(START_MS - 1))
+            assert (result.code, f"use --revision {revision - 1}," in result.err) == (1, True), result.err
+            result = run("restore", "/k/", "--yes", *source, "--before", format_time(START_MS))
+            assert (result.code, read_state(new)) == (0, {"/k/a": 1})
+
+
+@pytest.mark.parametrize("seed", series(20, long=500))
+def test_undated_revision_is_selected_only_by_the_next_time(seed):
+    rng = random.Random(seed)
+    oldest, undated_count, time_ms = rng.randint(1, 2**50), rng.choice((0, 1, rng.randrange(10**6))), rng.randint(4, 5)
+    first = oldest + undated_count
+    retained, latest = range(oldest, first + rng.randint(2, 99)), rng.choice((None, first + 1))
+
+    def read_records(revisions):
+        return {revision: AuditRecord(revision, 5, "request", "", "") for revision in revisions if revision >= first}
+
+    if undated_count and time_ms == 5:
+        point = select_point_in_time(time_ms, (None, latest), retained, read_records)
+        assert (point.revision, point.is_ambiguous) == (first - 1, bool(latest))
+    else:
+        with pytest.raises(Rejected, match=f"--revision {latest or (first - 1 if undated_count else 'N')}"):
+            select_point_in_time(time_ms, (None, latest), retained, read_records)

@@ -82,13 +82,21 @@ class DeleteChunks:
         """Number of keys that the applied chunks deleted."""
         self.is_last_chunk_rejected = False
         """Whether the last applied chunk was rejected."""
+        self._first_time_ms = 0
 
     def count_applied_chunks(self, machine: Machine) -> None:
         """Count the chunks that were applied since the last call, whichever node proposed them."""
         while (result := machine.sessions.cached_result(self.owner, self.next_serial)) is not None:
+            if not self.deleted_keys and _count_deleted_keys(result):
+                _, revision, _ = result
+                self._first_time_ms = record.time_ms if (record := machine.audit.find(revision)) else 0
             self.next_serial += 1
             self.deleted_keys += _count_deleted_keys(result)
             self.is_last_chunk_rejected = result[RESULT_STATUS_INDEX] != STATUS_OK
+
+    def date_request(self, request: ClientRequest) -> ClientRequest:
+        """Return a copy of the request with the time of the first chunk that deleted keys."""
+        return request._replace(first_chunk_time_ms=self._first_time_ms)
 
     def add_deleted_count_to_result(self, result: WireArray) -> WireArray:
         """Add the chunks' count to the request's result.
@@ -318,7 +326,7 @@ class DeletePacer(Service):
     ) -> None:
         """Respond to a request that was proposed as a single command."""
         chunks.count_applied_chunks(self._replica.machine)
-        fields = chunks.add_deleted_count_to_result(result)
+        request, fields = chunks.date_request(request), chunks.add_deleted_count_to_result(result)
         self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields, request)
 
     def _respond(self, delete: LargeDelete, chunks: DeleteChunks, result: Result) -> None:
@@ -332,7 +340,7 @@ class DeletePacer(Service):
             return
         else:
             fields = error_message(status, *fields), *fields
-        request = delete.request
+        request = chunks.date_request(delete.request)
         self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], status, revision, fields, request)
 
     def _fail(self, delete: LargeDelete, reason: str, error: DanubeRaftError | None = None) -> None:
@@ -346,7 +354,7 @@ class DeletePacer(Service):
                 "retry it to delete the remaining keys"
             )
             error = Uncertain(message, deleted_keys)
-        self._replica.reject(delete.request, error)
+        self._replica.reject(chunks.date_request(delete.request) if chunks else delete.request, error)
 
     def _remove_pending(self, delete: LargeDelete) -> None:
         """Remove the request from the pending set."""

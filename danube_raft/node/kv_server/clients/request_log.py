@@ -2,6 +2,7 @@
 
 - The node that responds to a request logs it. A change is logged if it was applied or may have been applied.
 - The sender of a change is identified on arrival, because its connection or its user may be gone by the response.
+- A delete's line has the time of its first revision, so that `restore --before` with that time undoes all of it.
 - Only the arguments in `LOGGED_ARGUMENTS` appear, so that a new argument cannot leak a value or a secret.
 - Any client can cause denials and deletes, so each kind has its own rate limit. Administrative changes have none,
   because a flood could otherwise hide one.
@@ -70,7 +71,7 @@ class RequestLog(Service):
         self._denials: dict[tuple[Sender, str], None] = {}
         """The first distinct denials of this event-loop iteration, as an ordered set."""
         self._denial_count = 0
-        self._deletes: list[tuple[Sender, dict[str, object]]] = []
+        self._deletes: list[tuple[Sender, dict[str, object], int]] = []
         self._denial_limiter = LogRateLimiter(log, DENIAL_SUMMARY_FORMAT)
         self._delete_limiter = LogRateLimiter(
             log, "large delete: %d more were not logged", max_lines=MAX_DELETE_LINES_PER_WINDOW
@@ -110,7 +111,9 @@ class RequestLog(Service):
             if op.declaration.name in ADMIN_CHANGES:
                 self._log_admin_change(request.logged_sender, op, known_result)
             elif details := _describe_large_delete(op, revision, known_result):
-                self._deletes.append((request.logged_sender, details))
+                record = self._replica.machine.audit.find(revision) if status == STATUS_OK else None
+                time_ms = request.first_chunk_time_ms or (record.time_ms if record else 0)
+                self._deletes.append((request.logged_sender, details, time_ms))
                 self.wake()
 
     def _log_admin_change(self, sender: Sender, op: Operation[Any], result: WireArray | None) -> None:
@@ -133,9 +136,9 @@ class RequestLog(Service):
         self._denial_limiter.add_suppressed(self._denial_count - len(self._denials), now)
         self._denials.clear()
         self._denial_count = 0
-        for sender, details in self._deletes:
+        for sender, details, time_ms in self._deletes:
             if self._delete_limiter.should_log(now):
-                sender.log_event(log, logging.INFO, "large delete", details)
+                sender.log_event(log, logging.INFO, "large delete", details, time_ms)
         self._deletes.clear()
         self._delete_limiter.tick(now)
         self.wake(min(self._denial_limiter.due_at, self._delete_limiter.due_at))

@@ -65,6 +65,8 @@ class ClientRequest(NamedTuple):
     """Set only if the outcome is to be logged (`request_log.py`)."""
     is_exempt: bool = False
     """Whether it counts towards no `QueueLimit`, because another limit bounds it (`long_polls.py`)."""
+    first_chunk_time_ms: int = 0
+    """The time of the first revision of a delete that spans several, for its log line."""
 
     def parse(self, operation_type: type[OperationT]) -> OperationT:
         """Return the named arguments of a request whose operation is known."""
