@@ -18,12 +18,12 @@ _EXPORT_ADVICE = (
 )
 _ADVICE_WITH_QUORUM = (
     "To keep the running cluster's history, then start the node with an empty directory. To keep the node's history, "
-    "stop all nodes and run `danube-raft node recover` on it. "
+    "stop all nodes and run `danube-raft node recover` on it, with its settings. "
 )
 _ADVICE_WITHOUT_QUORUM = (
     "To keep the history of the exited nodes, stop the other nodes and start the exited nodes, after deleting their "
     "conflict.json. To keep the other history, stop all nodes and run `danube-raft node recover` on a node that has "
-    "it. "
+    "it, with its settings. "
 )
 _GUIDE_REFERENCE = 'See "Conflicting histories" in docs/operate/recover.md'
 _LOST_ACK_ADVICE = (

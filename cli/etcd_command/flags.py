@@ -192,10 +192,11 @@ _TRANSLATED_FLAGS = (
         "Standard error, `stdout` or a file. Of several targets, only the first is used.", "default"),
 )
 
+RECOVER_COMMAND = "danube-raft node recover --data-dir DIR --raft-advertise PEER_HOST:PORT --client-listen local"
 _REJECTED_FLAGS = (
     _rejected("force-new-cluster", BOOL,
         "A flag that stays in a unit file must not drop members. Stop all members, run "
-        "`danube-raft node recover --data-dir DIR` once, and start this member without the flag."),
+        f"`{RECOVER_COMMAND}` once, and start this member without the flag."),
     _rejected("discovery", TEXT, _DISCOVERY_REASON, scope=Scope.NEW_MEMBER),
     _rejected("discovery-srv", TEXT, _DISCOVERY_REASON, scope=Scope.NEW_MEMBER),
     _rejected("discovery-endpoints", LIST, _DISCOVERY_REASON, scope=Scope.NEW_MEMBER),

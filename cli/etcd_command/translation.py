@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from danube_raft.config import ENV_PREFIX, Config, load
@@ -20,10 +21,11 @@ from danube_raft.config.sources import parse_path
 from danube_raft.config.values import parse_setting
 from danube_raft.errors import ConfigInvalid, Fatal
 from danube_raft.launch.stored_addresses import StoredAddresses, read_stored_addresses
+from danube_raft.node.rejoin import format_recover_command
 from danube_raft.storage.converted_dir import ConvertedDir
 from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
 
-from .flags import FLAGS, Scope, Treatment
+from .flags import FLAGS, RECOVER_COMMAND, Scope, Treatment
 from .options import EtcdOptions
 from .topology import member_name, translate_client_urls, translate_peer_urls
 from .values import LIST, NS_PER_HOUR, NS_PER_MS, parse_duration_ns
@@ -81,6 +83,9 @@ def draft_config(options: EtcdOptions, problems: Problems) -> Config:
     settings = translate(options, is_new_member, problems, stored)
     settings["data_dir"] = data_dir
     config = load(own_file, base_values=settings, file_settings=file_settings, problems=problems)
+    if "force-new-cluster" in options.values and problems.doubtful_settings.isdisjoint(("data_dir", "raft_advertise")):
+        command = format_recover_command(config, Path(config.data_dir))
+        problems.messages = [message.replace(RECOVER_COMMAND, command) for message in problems.messages]
     for name in options.values:
         setting = FLAGS[name].setting
         if setting and (variable := ENV_PREFIX + setting.upper()) in os.environ:

@@ -17,10 +17,12 @@ from __future__ import annotations
 
 import logging
 import secrets
+import shlex
 import time
 from contextlib import closing, suppress
+from pathlib import Path
 
-from danube_raft.config import Config
+from danube_raft.config import Config, is_address
 from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.errors import Corrupt
 from danube_raft.storage.data_dir import DataDir
@@ -42,6 +44,18 @@ def ensure_identity(config: Config, data_dir: DataDir) -> None:
         assign_new_id(config, data_dir, error.message)
 
 
+def format_recover_command(config: Config, data_dir: Path) -> str:
+    """Return the command that recovers this node. Without the Raft address, it would count as a trial."""
+    words = ["--data-dir", str(data_dir.absolute())]
+    if is_address(config.raft_address):
+        words += ["--raft-advertise", config.raft_address]
+    if is_address(config.client_address):
+        words += ["--client-advertise", config.client_address]
+    else:
+        words += ["--client-listen", "local"]
+    return f"danube-raft node recover {shlex.join(words)}"
+
+
 def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> None:
     """Durably assign the node a new ID. `data_loss_reason` describes the data loss.
 
@@ -58,7 +72,7 @@ def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> N
             f"{data_loss_reason}. No other node is known from which to catch up, "
             "so nothing was changed. If the cluster "
             "has other members, start this node with their addresses as seed_nodes. Otherwise, "
-            f"`danube-raft node recover --data-dir {data_dir.path}` creates a new cluster from the remaining data"
+            f"`{format_recover_command(config, data_dir.path)}` creates a new cluster from the remaining data"
         )
     if old_identity is None:
         data_dir.set_aside()
