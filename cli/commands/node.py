@@ -266,7 +266,7 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
     from danube_raft.storage.ownership import ROOT_UID
     from danube_raft.storage.recovered_dir import RecoveredDir
 
-    from .recovery_seeds import find_replaced_clusters
+    from .recovery_seeds import plan_replacement
 
     directory = RecoveredDir(locate_store(config.data_dir))
     is_already_recovered = directory.acquire_for_recovery(expect_empty=state is not None)
@@ -277,27 +277,18 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
             old_identity = directory.last_known_identity()
             with ProgressBar("reading the data directory"):
                 state = state or read_data_dir(directory.path, old_identity)
-            replaced_ids = find_replaced_clusters(config, state.cluster_id, read_configuration(state.machine))
-            for text in state.describe():
-                print_line(escape_controls(text))
-            if replaced_ids:
-                print_line(f"replaces: cluster {state.cluster_id}, whose nodes exit when they reach the new cluster")
-            elif state.cluster_id:
-                print_line(f"replaces: no cluster, so the nodes of cluster {state.cluster_id} can keep running")
             wall_ms = time.time_ns() // 1_000_000
+            plan = plan_replacement(config, state.cluster_id, read_configuration(state.machine), wall_ms)
+            for text in (*state.describe(), *plan.summary):
+                print_line(escape_controls(text))
             for text in state.list_clock_warnings(wall_ms):
                 warn(escape_controls(text))
             if old_identity is not None:
                 _confirm_node_id(old_identity.node_id, confirmed_node_id)
             with ProgressBar("writing the new cluster"):
+                addresses = config.raft_address, config.client_address
                 create_cluster(
-                    directory,
-                    state,
-                    config.raft_address,
-                    config.client_address,
-                    secrets.randbelow,
-                    wall_ms,
-                    replaced_ids,
+                    directory, state, *addresses, secrets.randbelow, wall_ms, plan.cluster_ids, plan.recovery_ms
                 )
         new_identity = directory.read_identity()
     finally:

@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from danube_raft.config import (
     WILDCARD_HOSTS,
@@ -69,29 +70,60 @@ def check_seeds(config: Config) -> None:
             )
 
 
-def find_replaced_clusters(config: Config, cluster_id: int, configuration: Configuration) -> tuple[int, ...]:
-    """Return the clusters that a recovery from a state of `cluster_id`, with this configuration, replaces.
+class Replacement(NamedTuple):
+    """What a recovery replaces: two fields of the new `Configuration`, and lines for the operator."""
 
-    Raises ConfigInvalid if one of them, or another replacement for one, may have a leader.
+    cluster_ids: tuple[int, ...]
+    recovery_ms: int
+    summary: list[str]
+
+
+def plan_replacement(config: Config, cluster_id: int, configuration: Configuration, wall_ms: int) -> Replacement:
+    """Return what a recovery at `wall_ms` from a state of `cluster_id`, with this configuration, replaces.
+
+    Raises ConfigInvalid if one of those clusters, or another replacement for one, may have a leader.
     """
     own_address, member_addresses = normalize_address(config.raft_address), _list_member_addresses(configuration)
+    if not member_addresses:
+        return _replace_nothing(cluster_id, "the state lists no member's address")
     if _is_trial_on_loopback(config) or not member_addresses & {own_address, *normalize_addresses(config.seed_nodes)}:
-        return ()
+        choices = " or ".join(sorted(member_addresses))
+        return _replace_nothing(cluster_id, f"--raft-advertise is {own_address}, and not a member's ({choices})")
     replaced_ids = (cluster_id, *configuration.replaced_cluster_ids)[:MAX_REPLACED_CLUSTERS]
-    is_separate = False
+    is_separate, responder_times_ms = False, []
     for address, info in _probe_members(config, sorted(member_addresses - {own_address})).items():
-        if not (info.initialised and info.leader_id):
-            continue
         live_configuration = unpack_configuration(info.configuration) if info.configuration_index else configuration
+        if {info.cluster_id, *live_configuration.replaced_cluster_ids}.isdisjoint(replaced_ids) or not info.initialised:
+            continue
+        responder_times_ms.append(live_configuration.recovery_ms)
+        if not info.leader_id:
+            continue
         if info.cluster_id == cluster_id and own_address not in _list_member_addresses(live_configuration):
-            is_separate = True  # The cluster has removed this address since the time of the state.
-        elif {info.cluster_id, *live_configuration.replaced_cluster_ids}.intersection(replaced_ids):
+            is_separate = True
+        else:
             raise ConfigInvalid(
                 f"{address} belongs to cluster {info.cluster_id}, which has a leader and needs no recovery; nothing "
                 "was changed. To replace that cluster with this state, stop all its nodes first. To create a separate "
                 f"cluster, advertise another address than {config.raft_address}"
             )
-    return () if is_separate else replaced_ids
+    if is_separate:
+        return _replace_nothing(cluster_id, f"the running cluster has no member at {own_address}")
+    summary = [f"replaces: cluster {cluster_id}, whose nodes exit when they reach the new cluster"]
+    if not responder_times_ms and member_addresses != {own_address}:
+        summary.append(
+            "warning: no other member has responded. If that cluster or an earlier recovery of it still runs, "
+            "starting this node will stop it, and the new cluster will lack its later writes"
+        )
+    return Replacement(replaced_ids, 1 + max(wall_ms, configuration.recovery_ms, *responder_times_ms), summary)
+
+
+def _replace_nothing(cluster_id: int, cause: str) -> Replacement:
+    name = f"cluster {cluster_id}" if cluster_id else "the old cluster"
+    warning = (
+        f"warning: this recovery replaces NOTHING, because {cause}. Unless it is a trial, keep all old nodes stopped, "
+        "or they will accept writes as a second cluster"
+    )
+    return Replacement((), 0, [f"replaces: no cluster, so the nodes of {name} can keep running", warning])
 
 
 def _is_trial_on_loopback(config: Config) -> bool:

@@ -126,6 +126,7 @@ def create_cluster(
     random_below: Callable[[int], int],
     wall_ms: int,
     replaced_cluster_ids: tuple[int, ...] = (),
+    recovery_ms: int = 0,
 ) -> None:
     """Replace the files in the locked `data_dir` with the files of a new single-node cluster. Durable on return.
 
@@ -140,7 +141,8 @@ def create_cluster(
             node_id, public_key = identity.node_id, identity.key
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
             members = (Member(node_id, VOTER, raft_address, client_address, public_key),)
-            packed_configuration = pack_configuration(Configuration(members, replaced_cluster_ids=replaced_cluster_ids))
+            configuration = Configuration(members, replaced_cluster_ids=replaced_cluster_ids, recovery_ms=recovery_ms)
+            packed_configuration = pack_configuration(configuration)
             new_dir.save_bootstrap_record(
                 BootstrapRecord(cluster_id, node_id, packed_configuration, state.time.wall_ms)
             )

@@ -134,7 +134,8 @@ class Configuration(NamedTuple):
     `outgoing` holds the voters of the old configuration during joint consensus, and is empty otherwise. `history` lists
     the most recent changes, newest last. `etcd_members` and `etcd_cluster_id` are what etcd's clients see, and Raft
     ignores them. A member without a row is listed under its node ID, and 0 stands for the native cluster ID.
-    `replaced_cluster_ids` are the clusters that recoveries have replaced with this one, newest first.
+    `replaced_cluster_ids` are the clusters that recoveries have replaced with this one, newest first. `recovery_ms`
+    orders the recoveries of one cluster (`node/consensus/peers/replacement_check.py`), and is 0 if unknown.
     """
 
     members: tuple[Member, ...] = ()
@@ -143,6 +144,7 @@ class Configuration(NamedTuple):
     etcd_members: tuple[EtcdMember, ...] = ()
     etcd_cluster_id: int = 0
     replaced_cluster_ids: tuple[int, ...] = ()
+    recovery_ms: int = 0
 
     def etcd_member(self, node_id: int) -> EtcdMember | None:
         """The row of the member with this node ID, or None."""
@@ -186,7 +188,7 @@ class BootstrapRecord(NamedTuple):
 def pack_configuration(configuration: Configuration) -> bytes:
     """Pack the payload of a configuration entry. Unused later fields are omitted, as in older releases."""
     if configuration.replaced_cluster_ids:
-        return codec.pack(configuration)
+        return codec.pack(configuration if configuration.recovery_ms else configuration[:6])
     has_etcd_fields = configuration.etcd_members or configuration.etcd_cluster_id
     return codec.pack(configuration[:5] if has_etcd_fields else configuration[:3])
 
@@ -218,6 +220,8 @@ def unpack_configuration(payload: bytes) -> Configuration:
     )
     replaced_cluster_ids = fields[5] if len(fields) >= 6 else ()
     codec.expect(_is_id_list(replaced_cluster_ids), "a configuration must list replaced clusters by their IDs")
+    recovery_ms = fields[6] if len(fields) >= 7 else 0
+    codec.expect(type(recovery_ms) is int, "a configuration's recovery time must be an integer")
     return Configuration(
         tuple([Member(*member[:5]) for member in members]),
         outgoing,
@@ -225,6 +229,7 @@ def unpack_configuration(payload: bytes) -> Configuration:
         tuple([EtcdMember(*row[: len(EtcdMember._fields)]) for row in etcd_members]),
         etcd_cluster_id,
         replaced_cluster_ids,
+        recovery_ms,
     )
 
 

@@ -1,6 +1,8 @@
 """`node recover` with real nodes: a new node serves the remaining data of an old node, and accepts new writes."""
 
 import json
+import re
+import shlex
 from contextlib import closing
 
 import pytest
@@ -117,8 +119,39 @@ def test_old_nodes_stay_down_until_the_recovery_is_undone(tmp_path, node_count):
             assert store.put("/key", "again").revision == record.revision + 1
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("scheme", ["http", "https"])
+@pytest.mark.parametrize("node_count", [2, pytest.param(3, marks=pytest.mark.nightly)])
+def test_later_restore_replaces_the_earlier_restore(tmp_path, node_count):
+    with RealCluster(tmp_path, node_count) as cluster:
+        first, *others = cluster.nodes
+        with cluster.store(timeout_ms=20_000) as store:
+            for name in ("older", "newest"):
+                store.put("/key", name)
+                run_command(first, "snapshot", "save", str(tmp_path / name), "--endpoints", first.endpoint)
+
+        def restore(name, emptied_nodes):
+            cluster.kill_everything()
+            for node in emptied_nodes:
+                node.data_dir.rename(f"{node.data_dir}-before-{name}")
+            return run_command(first, "node", "recover", *address_options(first), "--from", str(tmp_path / name))
+
+        restore("newest", cluster.nodes)
+        for node in others:
+            node.arguments += ("--join",)
+        cluster.restart(*cluster.nodes)
+        cluster.await_voters(cluster.nodes)
+        cluster.await_converged()
+        output = restore("older", [first])
+        first.start()
+        for node in others:
+            node.spawn()
+        for node in others:
+            assert node.process.wait(START_S) == ClusterReplaced.exit_code
+        assert "no other member has responded" in output
+        with first.store() as store:
+            assert store.get("/key").value == "older"
+
+
+@pytest.mark.parametrize("scheme", ["http", pytest.param("https", marks=pytest.mark.nightly)])
 def test_recovery_under_etcd_flags_leaves_one_cluster(tmp_path, scheme):
     with Hosts(tmp_path, 3, scheme, {"peer-auto-tls": "true"} if scheme == "https" else {}) as hosts:
         survivor, *old_hosts = hosts
@@ -127,12 +160,13 @@ def test_recovery_under_etcd_flags_leaves_one_cluster(tmp_path, scheme):
         survivor.stop()
         old_hosts[0].put("key", "later")
         cli, node_id = RealNode(tmp_path / "cli"), DataDir(locate_store(survivor.data_dir)).read_identity().node_id
-        recover = ("node", "recover", "--data-dir", str(survivor.data_dir), "--yes", str(node_id))
-        recover += ("--raft-advertise", survivor.peer_address, "--client-listen", "local")
+        survivor.start(*DANUBE_RAFT, "--force-new-cluster")
+        survivor.await_rejection("is not supported", 1)
+        recover = shlex.split(re.search("`danube-raft (node recover.*?)`", survivor.log)[1])
         assert "stop all its nodes first" in run_command(cli, *recover, code=2)
 
         hosts.stop()
-        run_command(cli, *recover)
+        run_command(cli, *recover, stdin=f"{node_id}\n")
         for host in old_hosts:
             host.start(*DANUBE_RAFT)
         old_hosts[0].await_serving()

@@ -131,7 +131,7 @@ def test_recover_lists_etcd_users(recover, tmp_path):
 def test_recover_omits_credentials_warning_if_backup_has_no_users(recover, tmp_path):
     lines = recover(save_snapshot(tmp_path, state_with_update()))
     assert {"users: 0", "etcd auth enabled: no"} <= set(lines)
-    assert not any(line.startswith("warning") for line in lines)
+    assert not any(line.startswith("warning") and "replaces NOTHING" not in line for line in lines)
 
 
 def test_missing_backup_is_usage_error(run, tmp_path):

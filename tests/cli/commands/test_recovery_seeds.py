@@ -1,13 +1,19 @@
 """Which recoveries replace the old cluster, and which members prevent a recovery. No test opens a connection."""
 
+import random
+from graphlib import TopologicalSorter
+from itertools import permutations
+
 import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid
+from danube_raft.node.consensus.peers.replacement_check import is_replaced
 from danube_raft.node.key_delivery.listeners import ListenerKind
 from danube_raft.wire.entry import VOTER, Configuration, EtcdMember, Member, pack_configuration
 from danube_raft.wire.peer import NodeInfo
 from danube_raft_cli.commands import recovery_seeds
+from tests.support.suite.seeds import series
 
 CLUSTER, EARLIER_CLUSTER = 7, 6
 MEMBERS = tuple(Member(number, VOTER, f"h{number}:1", "") for number in (1, 2, 3))
@@ -16,14 +22,19 @@ CONFIGURATION = Configuration(MEMBERS, etcd_members=(ROW,), replaced_cluster_ids
 
 
 @pytest.fixture
-def recover(tmp_path, monkeypatch):
-    def find_replaced_clusters(address="h1:1", seeds=(), reply=None, listener=None):
+def plan(tmp_path, monkeypatch):
+    def plan_replacement(address="h1:1", seeds=(), reply=None, listener=None, state=(CLUSTER, CONFIGURATION), now=1):
         monkeypatch.setattr(recovery_seeds.peer_probe, "probe_seeds", lambda *_: {"h2:1": reply} if reply else {})
         monkeypatch.setattr(recovery_seeds, "identify_listener", lambda *_: listener)
         config = Config(data_dir=str(tmp_path), raft_advertise=address, seed_nodes=seeds)
-        return recovery_seeds.find_replaced_clusters(config, CLUSTER, CONFIGURATION)
+        return recovery_seeds.plan_replacement(config, *state, now)
 
-    return find_replaced_clusters
+    return plan_replacement
+
+
+@pytest.fixture
+def recover(plan):
+    return lambda *arguments, **options: plan(*arguments, **options).cluster_ids
 
 
 def node_info(cluster_id=CLUSTER, configuration=CONFIGURATION, leader_id=2):
@@ -65,3 +76,49 @@ def test_state_of_an_undone_recovery_cannot_replace_the_running_cluster(recover,
 def test_other_recovery_of_an_earlier_cluster_prevents_recovery(recover):
     with pytest.raises(ConfigInvalid, match="h2:1 belongs to cluster 8, which has a leader"):
         recover(reply=node_info(8))
+
+
+def test_summary_names_a_trial_and_silent_members(plan):
+    assert "replaces NOTHING" in plan("h1:2").summary[1]
+    assert "replaces NOTHING" in plan(state=(0, Configuration())).summary[1]
+    for reply in (None, node_info(99, Configuration(MEMBERS))):
+        assert "no other member has responded" in plan(reply=reply).summary[1]
+    assert len(plan(reply=node_info(leader_id=0)).summary) == 1
+    assert len(plan(state=(CLUSTER, Configuration(MEMBERS[:1]))).summary) == 1
+
+
+@pytest.mark.parametrize("has_correct_clocks", [True, False])
+@pytest.mark.parametrize("seed", series(10, long=300))
+def test_drawn_recoveries_leave_one_cluster(plan, seed, has_correct_clocks):
+    """Each step recovers a drawn cluster, at its own address or as a trial, which starts another family."""
+    rng = random.Random(seed)
+    clusters, families = {1: Configuration(MEMBERS)}, {1: 1}
+    for new_id in range(2, 14):
+        source_id, responder_id, is_trial = rng.randrange(1, new_id), rng.randrange(new_id), rng.random() < 0.2
+        reply = responder_id and node_info(responder_id, clusters[responder_id], leader_id=0)
+        now = new_id * 100 if has_correct_clocks else rng.randrange(-2, 12)
+        ids, ms, _ = plan("s1:1" if is_trial else "h1:1", reply=reply, state=(source_id, clusters[source_id]), now=now)
+        clusters[new_id] = Configuration(MEMBERS, replaced_cluster_ids=ids, recovery_ms=ms)
+        families[new_id] = new_id if is_trial else families[source_id]
+        for known_id in {source_id, responder_id} - {0}:
+            is_related = families[known_id] == families[new_id]
+            assert is_replaced(known_id, clusters[known_id], new_id, clusters[new_id]) == is_related
+    order = TopologicalSorter()
+    for old_id, new_id in permutations(clusters, 2):
+        is_related = families[old_id] == families[new_id]
+        if is_replaced(old_id, clusters[old_id], new_id, clusters[new_id]):
+            assert is_related
+            order.add(new_id, old_id)
+        elif has_correct_clocks:
+            assert not (is_related and old_id < new_id)
+    order.prepare()  # raises CycleError if clusters can stop each other
+
+
+def test_recovery_without_a_time_is_ordered_only_by_descent():
+    """Release 0.8.0 records no time, and erases it in a membership change."""
+    timed = CONFIGURATION._replace(recovery_ms=5)
+    assert not is_replaced(7, CONFIGURATION, 8, timed)
+    assert not is_replaced(8, timed, 7, CONFIGURATION)
+    grandchild = Configuration(replaced_cluster_ids=(9, 8, EARLIER_CLUSTER), recovery_ms=1)
+    assert is_replaced(8, timed, 10, grandchild)
+    assert not is_replaced(10, grandchild, 8, timed)

@@ -20,12 +20,17 @@ RECOVERED_ID, OLD_IDS = 9, (2, 3)
 MEMBER_ADDRESS, OTHER_ADDRESS = MEMBERS[0].raft_addr, "127.0.0.1:9"
 SEEDS = (*(member.raft_addr for member in MEMBERS), OTHER_ADDRESS)
 DETECTION_MS = 2_500
+ORIGIN_IDS = (CLUSTER_ID + 3,)
+REPLACEMENTS = {"recovery": (), "later-restore": (MEMBER_ADDRESS, MEMBER_ADDRESS, ORIGIN_IDS, 2, 1)}
 COPIES = {
     "seed": (OTHER_ADDRESS, OTHER_ADDRESS, (CLUSTER_ID,)),
     "reused-ip": (OTHER_ADDRESS, MEMBER_ADDRESS, (CLUSTER_ID,)),
     "cloned-settings": (MEMBER_ADDRESS, OTHER_ADDRESS, (CLUSTER_ID,)),
     "moved-trial": (MEMBER_ADDRESS, MEMBER_ADDRESS, ()),
     "other-recovery": (MEMBER_ADDRESS, MEMBER_ADDRESS, (CLUSTER_ID + 2,)),
+    "later-restore-elsewhere": (OTHER_ADDRESS, OTHER_ADDRESS, ORIGIN_IDS, 2, 1),
+    "later-trial": (MEMBER_ADDRESS, MEMBER_ADDRESS, (), 2, 1),
+    "earlier-restore": (MEMBER_ADDRESS, MEMBER_ADDRESS, ORIGIN_IDS, 1, 2),
 }
 """The arguments of `TwoClusters` for clusters that each lack one condition of a replacement."""
 
@@ -46,14 +51,23 @@ class Node(SteppedNode):
 
 
 class TwoClusters(SteppedCluster):
-    """Nodes 2 and 3 of the old cluster, and a recovered node. All are stopped at first."""
+    """Nodes 2 and 3 of the old cluster, and a recovered node. All are stopped at first.
 
-    def __init__(self, advertised=MEMBER_ADDRESS, listen=MEMBER_ADDRESS, replaced_ids=(CLUSTER_ID,)):
+    With `old_ms`, the old cluster is itself a recovery of `ORIGIN_IDS`.
+    """
+
+    def __init__(
+        self, advertised=MEMBER_ADDRESS, listen=MEMBER_ADDRESS, replaced_ids=(CLUSTER_ID,), new_ms=0, old_ms=0
+    ):
         self.exited, self.cut_links = set(), set()
         member = Member(RECOVERED_ID, VOTER, advertised, "127.0.0.1:19")
-        configuration = pack_configuration(Configuration((member,), replaced_cluster_ids=replaced_ids))
+        configuration = pack_configuration(
+            Configuration((member,), replaced_cluster_ids=replaced_ids, recovery_ms=new_ms)
+        )
+        old = Configuration(MEMBERS, replaced_cluster_ids=ORIGIN_IDS if old_ms else (), recovery_ms=old_ms)
+        old_record = BOOTSTRAP_RECORD._replace(configuration=pack_configuration(old))
         self.recovered = Node(self, member, BootstrapRecord(CLUSTER_ID + 1, RECOVERED_ID, configuration, 1))
-        super().__init__([self.recovered, *(Node(self, each, BOOTSTRAP_RECORD) for each in MEMBERS[1:])], 1_000)
+        super().__init__([self.recovered, *(Node(self, each, old_record) for each in MEMBERS[1:])], 1_000)
         self.listen_addresses[RECOVERED_ID] = listen
         self.down = {RECOVERED_ID}
         assert self.put(self.await_leader())
@@ -88,9 +102,10 @@ class TwoClusters(SteppedCluster):
         return Condition.from_status(self.recovered.status()).faults
 
 
+@pytest.mark.parametrize("kind", REPLACEMENTS)
 @pytest.mark.parametrize("seed", series(4, long=100))
-def test_old_node_exits_exactly_if_it_reaches_the_recovery(seed):
-    world, informed_ids = TwoClusters(), set()
+def test_old_node_exits_exactly_if_it_reaches_the_recovery(kind, seed):
+    world, informed_ids = TwoClusters(*REPLACEMENTS[kind]), set()
     for duration_ms in world.run_drawn_phases(random.Random(seed)):
         if RECOVERED_ID not in world.down:
             connected_ids = {node_id for node_id in OLD_IDS if world.can_reach(node_id, RECOVERED_ID)}

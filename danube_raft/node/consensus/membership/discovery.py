@@ -139,12 +139,12 @@ class Discovery(Collaborator):
         self._foreign_seeds: dict[str, _ForeignSeed] = {}
         """By address."""
 
-    def _report_rival_clusters(self, core: Core, now: int) -> None:
+    def _report_rival_clusters(self, now: int) -> None:
         other_cluster = replaced_address = ""
         for address, seed in list(self._foreign_seeds.items()):
             if now >= seed.expires_at:
                 del self._foreign_seeds[address]
-            elif seed.is_rival and seed.cluster_id in core.configuration.replaced_cluster_ids:
+            elif seed.is_rival and seed.cluster_id in self._replacement_check.list_replaced_ids():
                 replaced_address = address
             elif seed.is_rival:
                 other_cluster = other_cluster or (
@@ -196,7 +196,7 @@ class Discovery(Collaborator):
         return min(self._next_probe_at, self._next_join_due_at, self._exit_at, *expiry_times)
 
     def run_housekeeping(self, core: Core, now: int) -> None:
-        self._report_rival_clusters(core, now)
+        self._report_rival_clusters(now)
         for receiver, join in self._probe_and_collect_joins(core, now):
             if receiver == self._identity.node_id:
                 self._member_changes.on_join(core, receiver, join, now)

@@ -1,11 +1,13 @@
 """Makes a node exit if `danube-raft node recover` has replaced its cluster.
 
 Invariant: a node exits if, and only if, it dials a member and reaches a node that advertises that member's
-address, and whose committed configuration lists this node's cluster in `replaced_cluster_ids`.
+address, and whose cluster *replaces* this node's cluster. A cluster replaces those in its `replaced_cluster_ids`, and
+every other recovery of one of them that has a lower `recovery_ms`.
 
 - A trial restore or a staging copy never stops a node. It lists no cluster (`cli/commands/recovery_seeds.py`), and it
   does not have a member's address. Either is enough, and nothing that it sends unrequested counts.
-- A replaced cluster never stops its replacement, because a cluster lists only IDs that existed before its own.
+- Wrong clocks never stop both clusters, because `recovery_ms` is fixed, and exceeds that of every listed cluster.
+  Release 0.8.0 omits or erases it, so 0 orders nothing, and the list takes precedence.
 - The exit changes no data. The node stays down until an operator deletes one file (`storage/data_dir.py`), so the old
   cluster can return after a mistaken recovery.
 
@@ -22,12 +24,21 @@ from danube_raft.node.consensus.peers.known_nodes import KnownNodes
 from danube_raft.node.consensus.peers.prober import NodeProber
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
-from danube_raft.wire.entry import unpack_configuration
+from danube_raft.wire.entry import MAX_REPLACED_CLUSTERS, Configuration, unpack_configuration
 from danube_raft.wire.status import ConsensusStatus
 
 PROBE_INTERVAL_MS = 1_000
 REPLACEMENT_PROBE_NONCE = 2
 """Marks the replies that discovery ignores, so that a stranger at a dead member's address makes no node unready."""
+
+
+def is_replaced(cluster_id: int, configuration: Configuration, other_id: int, other: Configuration) -> bool:
+    """Whether the other cluster replaces the first."""
+    return cluster_id in other.replaced_cluster_ids or (
+        0 < configuration.recovery_ms < other.recovery_ms
+        and other_id not in configuration.replaced_cluster_ids
+        and not set(configuration.replaced_cluster_ids).isdisjoint(other.replaced_cluster_ids)
+    )
 
 
 class ReplacementCheck(Collaborator):
@@ -38,6 +49,11 @@ class ReplacementCheck(Collaborator):
         self._nodes = nodes
         self._prober = prober
         self._next_probe_at = 0
+        self._found_ids: tuple[int, ...] = ()
+
+    def list_replaced_ids(self) -> tuple[int, ...]:
+        """Return the earlier recoveries that probes have found, and the clusters that the configuration lists."""
+        return self._found_ids + self._nodes.configuration.replaced_cluster_ids
 
     def run_housekeeping(self, core: Core, now: int) -> None:
         """This needs no timer, because heartbeats trigger housekeeping."""
@@ -54,12 +70,16 @@ class ReplacementCheck(Collaborator):
         cluster_id = self._identity.cluster_id
         if info.cluster_id == cluster_id or not info.configuration:
             return
+        own = cluster_id, self._nodes.configuration
+        other = info.cluster_id, unpack_configuration(info.configuration)
+        if is_replaced(*other, *own) and info.cluster_id not in self.list_replaced_ids():
+            self._found_ids = (info.cluster_id, *self._found_ids)[:MAX_REPLACED_CLUSTERS]
         addresses = normalize_addresses((dialed_address, info.raft_addr))
         has_member_address = any(
             addresses <= normalize_addresses(self._nodes.routes.list_addresses(member.raft_addr))
             for member in self._nodes.configuration.members
         )
-        if has_member_address and cluster_id in unpack_configuration(info.configuration).replaced_cluster_ids:
+        if has_member_address and is_replaced(*own, *other):
             raise ClusterReplaced(
                 f"`danube-raft node recover` has replaced this node's cluster {cluster_id} with cluster "
                 f"{info.cluster_id}, which runs at the member address {dialed_address}, so this node is exiting with "
@@ -68,5 +88,5 @@ class ReplacementCheck(Collaborator):
             )
 
     def report(self, core: Core, now: int) -> ConsensusStatus:  # noqa: ARG002
-        cluster_ids = core.configuration.replaced_cluster_ids
+        cluster_ids = self.list_replaced_ids()
         return {"replaced_cluster_ids": cluster_ids} if cluster_ids else {}
