@@ -143,8 +143,9 @@ def test_old_nodes_exit_before_any_election():
     assert world.exited == set(OLD_IDS)
 
 
-def test_old_leader_exits_and_recovered_node_stays_ready():
-    world = TwoClusters()
+@pytest.mark.parametrize("kind", REPLACEMENTS)
+def test_old_leader_exits_and_recovered_node_stays_ready(kind):
+    world = TwoClusters(*REPLACEMENTS[kind])
     world.start(*OLD_IDS)
     world.await_leader()
     world.start(RECOVERED_ID)
@@ -152,6 +153,7 @@ def test_old_leader_exits_and_recovered_node_stays_ready():
     assert world.exited == set(OLD_IDS)
     assert world.list_faults() == [REPLACED_CLUSTER]
     assert REPLACED_CLUSTER.is_masked
+    assert CLUSTER_ID in world.recovered.status()["replaced_cluster_ids"]
     world.advance(MAX_SEED_REPLY_AGE_MS)
     assert not world.list_faults()
 
