@@ -41,6 +41,8 @@ async def main(client, example_file, value_bytes, endpoints, key, _rate, put_cou
     await asyncio.gather(*(put(number, b"") for number in numbers))
     print("ready", flush=True)
     await asyncio.to_thread(sys.stdin.read)
+    if client != "req":  # A hedge of the warm-up may have moved the client from the case's node.
+        store._endpoints.preferred_index, store._endpoints.leader_index = 0, None
     await asyncio.gather(*map(record_put, numbers))
     os._exit(0)  # Closing a client would wait for its node.
 
