@@ -185,8 +185,8 @@ def switch(file: ClusterKeyFileArgument) -> None:
 def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
     """Finish a rotation by deleting the old cluster key.
 
-    Fails unless `key switch` has put the new cluster key first, and every node at --endpoints responds with that key.
-    Repeating the command changes nothing.
+    Fails unless `key switch` has put the new cluster key first, a node at --endpoints responds with that key, and none
+    with the old key. Repeating the command changes nothing.
     """
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
@@ -225,12 +225,15 @@ def _require_switched_nodes(settings: Settings, file: Path, keys: Sequence[Clust
             f"cannot retire the old cluster key, because it is still in use at {names}, although {file} is switched. "
             f"{RESTART_ADVICE}"
         )
-    if names := ", ".join(address for address in addresses if port_keys[address] != new_key):
+    names = ", ".join(address for address in addresses if port_keys[address] != new_key)
+    if new_key not in port_keys.values():
         raise ConfigInvalid(
             f"cannot retire the old cluster key, because it may still be in use: no node at {names} responds with a "
             f"key of {file}. Start the nodes, or list the running nodes in --endpoints. With `client_listen: local`, "
             "the endpoint is unix:DATA_DIR/run/clients"
         )
+    if names:
+        warn(f"cannot check the cluster keys of {names}: no response with a key of {file}")
 
 
 def _make_successor_secret(old_key: ClusterKey, random_bytes: bytes) -> bytes:

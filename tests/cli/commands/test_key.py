@@ -113,7 +113,7 @@ def test_key_retire_deletes_the_old_key_only_after_the_switch(run, key_dir, has_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("states", ["new new", "new old", "down", "new down", "foreign", "unencrypted"])
-def test_key_retire_needs_the_new_key_at_every_endpoint(run, key_dir, states, monkeypatch):
+def test_key_retire_needs_the_new_key_at_the_running_nodes(run, key_dir, states, monkeypatch):
     monkeypatch.setattr("danube_raft.client.core.port_probe.PROBE_TIMEOUT_S", 10)
     monkeypatch.setattr(key_refresh.MetadataStore, "whoami", Mock(side_effect=NoConnection("no access key")))
     run("key", "next", "cluster.key")
@@ -125,7 +125,9 @@ def test_key_retire_needs_the_new_key_at_every_endpoint(run, key_dir, states, mo
         if "down" in states:
             nodes[-1].close_port()
         result = run("key", "retire", "cluster.key", "--endpoints", ",".join(node.endpoint for node in nodes))
-    assert (result.code, read_cluster_keys(key_dir)) == ((0, (new,)) if states == "new new" else (2, (new, old)))
+    assert (result.code, read_cluster_keys(key_dir)) == (
+        (0, (new,)) if states in ("new new", "new down") else (2, (new, old))
+    )
     assert [node.endpoint in result.err for node in nodes] == [state != "new" for state in states.split()]
 
 
