@@ -10,6 +10,7 @@ unless the getter fails inside a callback:
     otherwise                                      returns the background loop
 
 A callback may take the background loop for an idle loop of its own, so `BackgroundLoop` lets it run a coroutine there.
+That runs a spare loop instead, to which the tasks that the callback waits for move before their first step.
 
 This module exists for compatibility: a callback that needs a loop should be `async def`. Do not refine the guess in the
 second row. `tests/client/sync/test_loop_fallback.py` checks it against the idioms of each release.
@@ -25,18 +26,21 @@ from __future__ import annotations
 import _thread
 import asyncio
 import dis
+import inspect
 import os
 import sys
 from collections.abc import Callable
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from types import CodeType, FrameType
 from typing import Any, TypeAlias
 
-from danube_raft.client.core.callback import CallbackTimer
+from danube_raft.client.core.callback import CallbackTimer, call_soon
 
 LoopGetter: TypeAlias = Callable[..., asyncio.AbstractEventLoop]
 
 MAX_CACHED_CALL_SITES = 256
+SPARE_LOOP_POLL_S = 0.01
+_FUTURE_FACTORIES = ("create_task", "run_in_executor")
 _TASK_CREATORS = frozenset({"create_task", "ensure_future", "_ensure_future"})
 
 _fallbacks_by_frame: dict[FrameType, LoopGetter] = {}
@@ -50,13 +54,65 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
 
     _spare_loop: asyncio.AbstractEventLoop | None = None
     """Runs the coroutines that callbacks wait for. It outlives each call, because their connections belong to it."""
+    _moved_futures: tuple[asyncio.Future[Any], ...] = ()
+    """The futures that were requested from this loop, but belong to the spare loop."""
+    _is_poll_scheduled = False
 
     def run_until_complete(self, future: Any) -> Any:
-        """Run the loop until `future` is done. For a coroutine of a callback, run the spare loop instead."""
-        if not self.is_running() or asyncio.isfuture(future):
+        """Run the loop until `future` is done. For a callback, run the spare loop instead."""
+        if not self.is_running():
             return super().run_until_complete(future)
-        self._spare_loop = self._spare_loop or asyncio.new_event_loop()
-        return self._spare_loop.run_until_complete(future)
+        spare_loop = self._spare_loop = self._spare_loop or asyncio.new_event_loop()
+        self._move_tasks(future, spare_loop)
+        vars(self).update({name: partial(self._create_in_running_loop, name) for name in _FUTURE_FACTORIES})
+        try:
+            return spare_loop.run_until_complete(future)
+        finally:
+            for name in _FUTURE_FACTORIES:
+                vars(self).pop(name, None)
+            self._moved_futures = tuple(moved for moved in self._moved_futures if not moved.done())
+            if self._moved_futures and not self._is_poll_scheduled:
+                self._is_poll_scheduled = True
+                self.call_soon_threadsafe(self.call_later, SPARE_LOOP_POLL_S, call_soon, self._poll_spare_loop, None)
+
+    def _poll_spare_loop(self, _: None) -> None:
+        """Advance the tasks that a callback has left behind, because this loop would have finished them."""
+        self._is_poll_scheduled = False
+        if self._moved_futures:
+            self.run_until_complete(asyncio.sleep(0))
+
+    def _create_in_running_loop(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        if asyncio._get_running_loop() is not self._spare_loop:
+            return getattr(type(self), name)(self, *args, **kwargs)
+        future = getattr(self._spare_loop, name)(*args, **kwargs)
+        self._moved_futures += (future,)
+        return future
+
+    def _move_tasks(self, awaitable: object, spare_loop: asyncio.AbstractEventLoop) -> None:
+        """Move the new tasks and `gather` futures in an awaitable or its arguments. asyncio has no interface for it."""
+        steps = {id(getattr(step._callback, "__self__", None)): step for step in self._ready.copy()}  # type: ignore[attr-defined]
+        visited_ids: set[int] = set()
+
+        def move(item: Any) -> None:
+            if id(item) in visited_ids:
+                return
+            visited_ids.add(id(item))
+            for part in _list_parts(item):
+                move(part)
+            if not isinstance(item, asyncio.Future) or item.get_loop() is not self or item.done():
+                return
+            if isinstance(item, asyncio.Task) and (step := steps.get(id(item))) and _is_unstarted(item.get_coro()):
+                spare_loop.call_soon(step._callback, context=step._context)
+                step.cancel()
+            elif {child.get_loop() for child in getattr(item, "_children", ())} != {spare_loop}:
+                return
+            callbacks = list(item._callbacks or ())
+            asyncio.Future.__init__(item, loop=spare_loop)
+            for callback, context in callbacks:
+                item.add_done_callback(callback, context=context)
+            self._moved_futures += (item,)
+
+        move(awaitable)
 
     async def shutdown_asyncgens(self) -> None:
         """Close the generators of the loop that runs this call, so that a callback cannot close the client's."""
@@ -72,9 +128,22 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
         """Close both loops. A callback closes only the spare loop."""
         if self._spare_loop is not None:
             self._spare_loop.close()
-            self._spare_loop = None
+            self._spare_loop, self._moved_futures = None, ()
         if not self.is_running():
             super().close()
+
+
+def _is_unstarted(item: object) -> bool:
+    return inspect.iscoroutine(item) and inspect.getcoroutinestate(item) == inspect.CORO_CREATED
+
+
+def _list_parts(item: Any) -> list[Any]:
+    """Return what an awaitable or a collection of awaitables may wait for."""
+    if isinstance(item, asyncio.Future):
+        return [item.get_coro()] if isinstance(item, asyncio.Task) else getattr(item, "_children", [])
+    if _is_unstarted(item):
+        return list(inspect.getcoroutinelocals(item).values())
+    return list(item) if type(item) in (list, tuple, set) else []
 
 
 class HiddenLoopCallbacks(CallbackTimer):

@@ -34,6 +34,8 @@ def test_idioms_on_each_release(danube_node, version):
         "async_to_sync": version >= "0.6.0",
         "get or create a loop": version >= "0.6.0",
         "except Exception": version == "0.6.0" or version > "0.7.0",
+        "except Exception, gather": version == "0.6.0" or version > "0.8.0",
+        "except Exception, create_task": version == "0.6.0" or version > "0.8.0",
         "async def": version > "0.7.0",
     }
     assert {name: outcomes[name] == "ok" for name in expected} == expected, process.stdout

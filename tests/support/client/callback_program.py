@@ -23,6 +23,7 @@ import time
 from asyncio import create_task
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from functools import partial
 
 import django
 from asgiref.sync import async_to_sync
@@ -88,16 +89,35 @@ def get_or_create_loop(name):
     loop.close()
 
 
-def run_in_any_loop(name, should_close=False):
+def run_in_any_loop(name, should_close=False, wrap=lambda _, coroutine: coroutine):
     try:
         loop = asyncio.get_event_loop()
     except Exception:  # noqa: BLE001 -- the idiom under test
         loop = asyncio.new_event_loop()
-    loop.run_until_complete(record(name))
+        asyncio.set_event_loop(loop)
+    count = records.count(name)
+    loop.run_until_complete(wrap(loop, record(name)))
+    assert records.count(name) == count + 1
+    asyncio.set_event_loop(None)
     if should_close:
         loop.run_until_complete(loop.shutdown_asyncgens())
         loop.run_until_complete(loop.shutdown_default_executor())
         loop.close()
+
+
+async def await_task(loop, coroutine):
+    await loop.create_task(coroutine)
+
+
+def leave_task_behind(name):
+    async def record_later():
+        await asyncio.sleep(0.02)
+        records.append(name)
+
+    async def start(loop):
+        return loop.create_task(record_later())
+
+    asyncio.get_event_loop().run_until_complete(start(asyncio.get_event_loop()))
 
 
 def check_other_thread(name):
@@ -139,6 +159,14 @@ ACTIONS = {
     "except Exception": run_in_any_loop,
     "except Exception, then close": lambda name: run_in_any_loop(name, should_close=True),
 }
+WRAPPERS = {
+    "gather": lambda _, coroutine: asyncio.gather(asyncio.gather(coroutine), asyncio.sleep(0.001)),
+    "create_task": lambda loop, coroutine: loop.create_task(coroutine),
+    "wait": lambda _, coroutine: asyncio.wait([asyncio.ensure_future(coroutine)], timeout=LIMIT_S / 10),
+    "wait_for": lambda _, coroutine: asyncio.wait_for(asyncio.gather(coroutine), None),
+    "an inner task": await_task,
+}
+ACTIONS |= {f"except Exception, {name}": partial(run_in_any_loop, wrap=wrap) for name, wrap in WRAPPERS.items()}
 
 
 def check_sequence(names):
@@ -151,7 +179,11 @@ def check_sequence(names):
         if argument not in (State.CONNECTED, State.SUSPENDED):
             await record("async def")
 
-    check_callback(async_callback if names == ["async def"] else callback, names)
+    def leaving_callback(argument):
+        if argument not in (State.CONNECTED, State.SUSPENDED):
+            leave_task_behind("task left behind")
+
+    check_callback({"async def": async_callback, "task left behind": leaving_callback}.get(names[0], callback), names)
 
 
 def check_callback(callback, names):
@@ -171,7 +203,7 @@ def check_callback(callback, names):
 
 logging.getLogger("asyncio").addFilter(lambda entry: entry.exc_info and failures.append(entry.exc_info[1]))
 generator = random.Random(int(sys.argv[2]))
-sequences = [[name] for name in ACTIONS] + [["Django", "create_task", "Django"], ["async def"]]
+sequences = [[name] for name in ACTIONS] + [["Django", "create_task", "Django"], ["async def"], ["task left behind"]]
 with MetadataStore(sys.argv[1], timeout_ms=1_000 * LIMIT_S) as store:
     for sequence in sequences + [generator.choices(list(ACTIONS), k=6) for _ in range(3)]:
         try:
