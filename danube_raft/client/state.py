@@ -15,7 +15,7 @@ class State(Enum):
     A lease or lock becomes `SUSPENDED` after 2/5 of its TTL without a successful renewal, and `LOST` after 2/3. This
     leaves the application a third of the TTL to stop any work that depends on it. While the leader confirms that TTLs
     are paused, as in a stall of all disks, it stays `SUSPENDED`. A connection or mirror is `SUSPENDED` while it cannot
-    reach a node that has a leader.
+    reach a node that has a leader, and a mirror also while an async `on_change` holds it back.
     """
 
     CONNECTED = "connected"

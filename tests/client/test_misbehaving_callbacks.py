@@ -228,7 +228,8 @@ def test_mirror_wait_times_out_despite_blocked_callback(danube_store):
         unblock.set()
 
 
-def test_async_on_change_keeps_order_survives_errors_and_is_cancelled(danube_store):
+def test_async_on_change_keeps_order_survives_errors_and_is_cancelled(danube_store, monkeypatch, caplog):
+    monkeypatch.setattr("danube_raft.client.aio.subscriber.CLOSE_TIMEOUT_MS", 50)
     finished, generator = queue.SimpleQueue(), random.Random(1)
 
     async def on_change(events):
@@ -250,6 +251,7 @@ def test_async_on_change_keeps_order_survives_errors_and_is_cancelled(danube_sto
         assert [finished.get(timeout=20) for _ in range(30)] == list(range(30))
     assert finished.get(timeout=20) == "cancelled"
     assert finished.empty()
+    assert "did not finish within 50 ms" in caplog.text
 
 
 async def test_mirror_pauses_for_pending_async_calls_and_loses_no_change(danube_node):
@@ -272,8 +274,12 @@ async def test_mirror_pauses_for_pending_async_calls_and_loses_no_change(danube_
         await store.put_many(("/paused", value) for value in range(MAX_PENDING_COROUTINES, change_count))
         with pytest.raises(errors.Timeout):
             await mirror.wait(await store.revision(), 200)
+        states = asyncio.Queue()
+        mirror.add_listener(states.put_nowait)
+        assert await states.get() is mirror.state is State.SUSPENDED
         unblock.set()
         assert [await values.get() for _ in range(change_count)] == list(range(change_count))
+        assert await states.get() is State.CONNECTED
 
 
 def test_sync_callbacks_and_log_handlers_see_no_running_loop(danube_store):

@@ -36,6 +36,7 @@ from danube_raft.client.aio.managed import (
     AsyncManagedResource,
 )
 from danube_raft.client.aio.requests import AsyncStoreBase
+from danube_raft.client.aio.subscriber import finish_calls
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.link import FORKED_MESSAGE, now_ms
@@ -209,6 +210,8 @@ class AsyncLease(AsyncManagedResource):
             await asyncio.wait(self._background_tasks)
             # Release the tasks in this thread. Their finalizers would discard an interrupt of a synchronous caller.
             self._background_tasks = [task for task in self._background_tasks if not task.done()]
+        if self._listeners:
+            await finish_calls(self._listeners)
 
     async def __aenter__(self) -> Self:
         await self.open()

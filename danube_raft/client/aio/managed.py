@@ -18,7 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import Subscriber
@@ -63,7 +63,7 @@ class AsyncManagedResource(ABC):
         If the object is open and not `CONNECTED`, the listener is also called with the current state. It may be
         `async def`. It must not block, because that delays all background work, including lease renewals.
         """
-        subscriber = Subscriber(listener)
+        subscriber = Subscriber(listener, self._busy_subscribers)
         if self._loop is None:
             self._listeners.append(subscriber)
             return
@@ -112,6 +112,10 @@ class AsyncManagedResource(ABC):
     def _is_forked(self) -> bool:
         """Whether the object was inherited through a fork, in which case its task does not run in this process."""
         return self._store._pool.owner.is_forked  # noqa: SLF001 -- internal to the client
+
+    @property
+    def _busy_subscribers(self) -> set[Subscriber[Any]]:
+        return self._store._pool.busy_subscribers  # noqa: SLF001 -- internal to the client
 
     def _can_close(self) -> bool:
         """Whether this process can close it. Raises Rejected in another event loop."""

@@ -5,6 +5,9 @@
 A connection watches no keys, so its watch only shows whether a node is serving it. A mirror is a connection with
 contents (`core/mirror_state.py`). A mirror never goes back in time, because each listing carries the newest revision
 that the client has seen. The only exception is a replaced cluster, for example after `danube-raft node recover`.
+
+A mirror pauses while too many calls of `on_change` are pending. If a call may be waiting for the mirror, neither could
+continue, so the mirror then reads on to the awaited revision.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from danube_raft.client.aio.managed import (
     AsyncManagedResource,
 )
 from danube_raft.client.aio.requests import AsyncStoreBase
-from danube_raft.client.aio.subscriber import Subscriber
+from danube_raft.client.aio.subscriber import MAX_PENDING_COROUTINES, Subscriber, finish_calls, get_calling_subscriber
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.endpoints import MEMBER_DISCOVERY_INTERVAL_MS
 from danube_raft.client.core.link import now_ms
@@ -48,6 +51,8 @@ FAILOVER_GRACE_MS = 2 * STATE_CHECK_INTERVAL_MS
 """If the watch fails over to another node within this time, the state stays CONNECTED."""
 REVISIONS_PER_LOOP_YIELD = 16
 """Yield to other tasks after this many revisions. `core/mirror_state.py` also yields within a large revision."""
+MAX_READ_AHEAD_CALLS = 64 * MAX_PENDING_COROUTINES
+"""With this many pending calls, a mirror pauses even if a callback waits for it."""
 
 
 class AsyncConnection(AsyncManagedResource):
@@ -58,6 +63,8 @@ class AsyncConnection(AsyncManagedResource):
         self._watch: AsyncWatch | None = None
         self._watch_task: asyncio.Task[None] | None = None
         self._is_stopped = False
+        self._is_lagging = False
+        """Whether a mirror has paused for `on_change`, and may not have caught up."""
         self._last_connected_at = -math.inf
         """When the watch was last seen connected."""
         self._revision_waiters: dict[asyncio.Future[None], int] = {}
@@ -74,7 +81,7 @@ class AsyncConnection(AsyncManagedResource):
         is_connected = self._watch is not None and self._watch.connected
         return (
             State.CONNECTED
-            if is_connected or now_ms() < self._last_connected_at + FAILOVER_GRACE_MS
+            if not self._is_lagging and (is_connected or now_ms() < self._last_connected_at + FAILOVER_GRACE_MS)
             else State.SUSPENDED
         )
 
@@ -85,13 +92,18 @@ class AsyncConnection(AsyncManagedResource):
     async def _start(self) -> None:
         if self._is_stopped:
             raise Rejected("the mirror or connection was opened or closed before: create a new one")
-        self._set_watch(await self._open_first_watch())
+        watch = await self._open_first_watch()
+        if self._watch_task is None:
+            self._set_watch(watch)
         if self._is_stopped:
             if self._watch is not None:
                 await self._watch.aclose()
             raise Rejected("the mirror or connection was closed while it was opening")
+        self._start_watch_task()
+
+    def _start_watch_task(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._watch_task = self._loop.create_task(self._run(), name="danube-raft-mirror")
+        self._watch_task = self._watch_task or self._loop.create_task(self._run(), name="danube-raft-mirror")
         self._notify_listeners(self.state)
 
     async def aclose(self) -> None:
@@ -107,6 +119,8 @@ class AsyncConnection(AsyncManagedResource):
             if self._watch is not None:
                 await self._watch.aclose()
             await asyncio.wait([self._watch_task])
+        if self._listeners:
+            await finish_calls(self._listeners)
 
     # ---------------------------------------------------------------- what a mirror overrides
 
@@ -196,6 +210,9 @@ class AsyncConnection(AsyncManagedResource):
     async def _wait_for_revision(self, revision: int, timeout_ms: int) -> None:
         """Wait until all events up to a revision have been applied. Raises Timeout."""
         loop = self._store._pool.check_loop()  # noqa: SLF001 -- internal to the client
+        if self._watch_task is None and self._watch is not None and not self._watch.closed:
+            # The first call of `on_change` is running.
+            self._start_watch_task()
         waiter = loop.create_future()
         self._revision_waiters[waiter] = revision
         # If the task is not waiting for events, its next wait includes this revision.
@@ -235,13 +252,21 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None)
         AsyncConnection.__init__(self, store)
         MirrorMapping.__init__(self, self.contents)
-        self._on_change = None if on_change is None else Subscriber(on_change)
+        self._on_change = None if on_change is None else Subscriber(on_change, self._busy_subscribers)
+        self._is_awaited_by_callback = False
 
     async def aclose(self) -> None:
-        """Close the mirror, and cancel the calls of an async `on_change`. In a forked process, this does nothing."""
-        if self._on_change is not None and self._can_close():
-            self._on_change.close()
-        await super().aclose()
+        """Close the mirror, after up to 5 s for an async `on_change`. In a forked process, this does nothing."""
+        if not self._can_close():
+            return
+        on_change = self._on_change
+        try:
+            if on_change in self._busy_subscribers and on_change is not get_calling_subscriber():
+                await finish_calls([on_change])
+        finally:
+            if on_change is not None:
+                on_change.close()
+            await super().aclose()
 
     async def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
         """Wait until the mirror has reached `revision`, for example to read your own write.
@@ -251,6 +276,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         """
         self._contents.raise_if_failed()
         if self._contents.revision < revision:
+            self._is_awaited_by_callback |= get_calling_subscriber() is not None
             await self._wait_for_revision(revision, timeout_ms)
 
     async def _open_first_watch(self) -> AsyncWatch:
@@ -264,6 +290,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
             exit_stack.push_async_exit(watch)
             changes = await contents.replace(records, revision)
             if self._watch_task is None and self._on_change is not None and not self._is_stopped:
+                self._set_watch(watch)
                 # If the first call fails, `open` raises its error. Later errors are only logged.
                 await self._on_change.call(changes)
             else:
@@ -273,11 +300,30 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
 
     async def _apply_events(self, events: Sequence[Event], revision: int) -> None:
         if self._on_change is not None:
-            await self._on_change.wait_for_capacity()
+            if len(self._on_change.coroutines) < MAX_PENDING_COROUTINES // 2:
+                self._is_lagging = False
+            elif events:
+                await self._wait_for_capacity(self._on_change)
         self._notify_on_change(await self._contents.apply((event.record for event in events), revision))
 
+    async def _wait_for_capacity(self, on_change: Subscriber[list[Event]]) -> None:
+        while len(on_change.coroutines) >= MAX_PENDING_COROUTINES and on_change.close_deadline is None:
+            self._is_lagging = True
+            self._notify_listeners(self.state)
+            is_awaited = any(not waiter.done() for waiter in self._revision_waiters)
+            if is_awaited and self._is_awaited_by_callback and len(on_change.coroutines) < MAX_READ_AHEAD_CALLS:
+                return
+            # The first call has no task of its own.
+            call = on_change.task or asyncio.Future[None]()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None) as self._poll_cancel_scope:
+                    await asyncio.wait([call], timeout=STATE_CHECK_INTERVAL_MS / 1_000)
+                    # A call that is stuck may depend on the task or thread that waits.
+                    self._is_awaited_by_callback |= is_awaited and not call.done()
+            self._poll_cancel_scope = None
+
     def _notify_on_change(self, changes: list[Event]) -> None:
-        if self._on_change is not None and changes and not self._is_stopped:
+        if self._on_change is not None and changes and not self._is_stopped and self._on_change.close_deadline is None:
             self._on_change.notify(changes)
 
     def _stop(self, error: DanubeRaftError) -> None:

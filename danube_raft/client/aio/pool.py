@@ -18,11 +18,12 @@ import threading
 import warnings
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 from weakref import WeakSet
 
 from danube_raft.client.aio.channel import AsyncChannel, resolve_future, sleep_ms
 from danube_raft.client.aio.permits import AsyncPermits
+from danube_raft.client.aio.subscriber import Subscriber, finish_calls
 from danube_raft.client.aio.window import LIGHT_LOAD, Window
 from danube_raft.client.core.call import RENEWAL_OPS, SERIAL_WINDOW_FULL_MESSAGE, Call
 from danube_raft.client.core.callback import get_callback_timer
@@ -79,6 +80,7 @@ class AsyncPool:
         """The `aclose` methods of locks that the store still waits for."""
         self.revoke_tasks: dict[asyncio.Task[None], None] = {}
         """The tasks that revoke lost leases, in the order of their start. Closing the store cancels them."""
+        self.busy_subscribers: set[Subscriber[Any]] = set()
         self._in_flight_count = 0
         """The number of requests and pipelines in flight."""
         self._requests_drained_future: asyncio.Future[None] | None = None
@@ -269,8 +271,10 @@ class AsyncPool:
             return
         loop = self.check_loop()
         try:
-            # Leaving a lock's queue needs a request, so do it before new requests are rejected.
+            # Leaving a lock's queue and finishing callbacks need requests, so do both before new requests are rejected.
             await asyncio.gather(*[aclose() for aclose in self.pending_lock_close_callbacks])
+            if self.busy_subscribers:
+                await finish_calls(self.busy_subscribers)
         finally:
             self.owner.closed = True
         for aclose in [*[handle.aclose for handle in self._open_handles], *self.pending_lock_close_callbacks]:
@@ -287,6 +291,9 @@ class AsyncPool:
         finally:
             zmq_shutdown_future = self.channel.close()
         await asyncio.shield(zmq_shutdown_future)
+        if self.busy_subscribers:
+            # The listeners of mirrors that were still open have received LOST.
+            await finish_calls(self.busy_subscribers)
 
     def __del__(self) -> None:
         # `__init__` may have failed before it created the channel.

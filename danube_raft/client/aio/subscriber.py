@@ -2,22 +2,34 @@
 
 Both kinds are called in the same way (`core/callback.py`). If a call returns a coroutine, a task awaits it after the
 earlier coroutines of that callback. While it waits, lease renewals and other callbacks continue.
+
+Closing an object or its client waits for the unfinished calls, for at most CLOSE_TIMEOUT_MS per callback. A callback
+that closes something waits neither for itself nor for a callback that is closing something too.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
+import logging
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
+from functools import partial
 from typing import Any, Generic, TypeVar
+from weakref import ref
 
+from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.core.callback import CoroutineCatcher, call_soon, get_callback_timer
 
 T = TypeVar("T")
 
 MAX_PENDING_COROUTINES = 1_024
 """A mirror stops reading changes while this many calls of `on_change` are unfinished."""
+CLOSE_TIMEOUT_MS = 5_000
 
+_caller: ContextVar[ref[Subscriber[Any]]] = ContextVar("danube_raft_callback")
 _running_tasks: set[asyncio.Task[None]] = set()
 """An event loop refers to its tasks only weakly, and a listener may outlive its lease."""
 
@@ -25,19 +37,30 @@ _running_tasks: set[asyncio.Task[None]] = set()
 class Subscriber(Generic[T]):
     """Delivers values to one callback, in order. Call its methods in the event loop."""
 
-    def __init__(self, callback: Callable[[T], object]) -> None:
+    def __init__(self, callback: Callable[[T], object], busy_subscribers: set[Subscriber[Any]]) -> None:
         self._callback = callback
-        self._coroutines: deque[Coroutine[Any, Any, Any]] = deque()
-        """The unfinished calls. `_task` runs the first."""
-        self._task: asyncio.Task[None] | None = None
-        self._is_closed = False
+        self._busy_subscribers = busy_subscribers
+        """The client's subscribers that have unfinished coroutines."""
+        self._is_async = inspect.iscoroutinefunction(callback)
+        self.coroutines: deque[Coroutine[Any, Any, Any]] = deque()
+        """The unfinished calls. `task` runs the first."""
+        self.task: asyncio.Task[None] | None = None
+        self.is_closer = False
+        """Whether the callback is waiting in `finish_calls`."""
+        self.close_deadline: float | None = None
+        self._is_in_first_call = self._is_discarding = False
 
     async def call(self, value: T) -> None:
         """Deliver the first value, wait for the callback, and raise its exception."""
         coroutines: list[Coroutine[Any, Any, Any]] = []
         await get_callback_timer().run_and_wait(CoroutineCatcher(self._callback, coroutines.append), value)
         if coroutines:
-            await coroutines[0]
+            self._is_async = self._is_in_first_call = True
+            try:
+                await coroutines[0]
+            finally:
+                self._is_in_first_call = False
+                self._start_next()
 
     def notify(self, value: T) -> None:
         """Deliver a value soon. An exception of the callback is logged."""
@@ -47,42 +70,89 @@ class Subscriber(Generic[T]):
             # Under gevent, this runs in another thread.
             loop.call_soon_threadsafe(self._enqueue, coroutine)
 
+        if self._is_async:
+            self._busy_subscribers.add(self)
         call_soon(CoroutineCatcher(self._callback, enqueue), value)
-
-    async def wait_for_capacity(self) -> None:
-        """Wait until fewer than MAX_PENDING_COROUTINES calls are unfinished."""
-        while self._task is not None and len(self._coroutines) >= MAX_PENDING_COROUTINES:
-            await asyncio.wait([self._task])
 
     def close(self) -> None:
         """Start no further coroutine, and cancel the running coroutine unless it is the caller."""
-        self._is_closed = True
-        if self._task is not None and self._task is not asyncio.current_task():
-            self._task.cancel()
+        self._is_discarding = True
+        if self.task is not None and (
+            get_calling_subscriber() is not self
+            or inspect.getcoroutinestate(self.coroutines[0]) == inspect.CORO_CREATED
+        ):
+            self.task.cancel()
+
+    async def finish(self) -> None:
+        """Wait for the unfinished calls until `close_deadline`."""
+        assert self.close_deadline is not None
+        while self.task is not None and (timeout_s := self.close_deadline - self.task.get_loop().time()) > 0:
+            if not (await asyncio.wait([self.task], timeout=timeout_s))[0]:
+                logging.getLogger("asyncio").warning(
+                    "callback %r did not finish within %d ms of the close", self._callback, CLOSE_TIMEOUT_MS
+                )
+                return
 
     def _enqueue(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        self._coroutines.append(coroutine)
-        if self._task is None:
+        self._busy_subscribers.add(self)
+        self.coroutines.append(coroutine)
+        if self.task is None and not self._is_in_first_call:
             self._start_next()
 
     def _start_next(self) -> None:
-        while self._is_closed and self._coroutines:
-            self._coroutines.pop().close()
-        if self._coroutines:
-            self._task = asyncio.create_task(self._coroutines[0], name="danube-raft-callback")
-            _running_tasks.add(self._task)
-            self._task.add_done_callback(self._on_task_done)
+        while self._is_discarding and self.coroutines:
+            self.coroutines.pop().close()
+        if self.coroutines:
+            context = copy_context()
+            context.run(_caller.set, ref(self))
+            self.task = asyncio.create_task(self.coroutines[0], name="danube-raft-callback", context=context)
+            _running_tasks.add(self.task)
+            self.task.add_done_callback(self._on_task_done)
+        else:
+            self._busy_subscribers.discard(self)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         _running_tasks.discard(task)
-        self._task = None
-        del self._coroutines[0]
+        self.task = None
+        del self.coroutines[0]
         if task.cancelled():
             # A loop that shuts down cancels its tasks once, and would leave a new task unfinished.
-            while task.cancelling() and self._coroutines:
-                self._coroutines.pop().close()
+            while task.cancelling() and self.coroutines:
+                self.coroutines.pop().close()
         elif (error := task.exception()) is not None:
             task.get_loop().call_exception_handler(
                 {"message": f"Exception in callback {self._callback!r}", "exception": error}
             )
         self._start_next()
+
+
+def get_calling_subscriber() -> Subscriber[Any] | None:
+    """Return the subscriber whose coroutine is the caller, or has started the caller's task or thread."""
+    reference = _caller.get(None)
+    return None if reference is None else reference()
+
+
+async def finish_calls(subscribers: Collection[Subscriber[Any]]) -> None:
+    """Wait for the callbacks of an object or a client that is closing."""
+    loop, caller = asyncio.get_running_loop(), get_calling_subscriber()
+    deadline = loop.time() + CLOSE_TIMEOUT_MS / 1_000
+    # Calls that are only scheduled have not returned their coroutines yet.
+    delivery: asyncio.Future[None] = loop.create_future()
+    get_callback_timer().run_after_callbacks(partial(_resolve_from_any_thread, delivery))
+    await asyncio.wait([delivery], timeout=CLOSE_TIMEOUT_MS / 1_000)
+    if caller is not None:
+        caller.is_closer = True
+    try:
+        others = [subscriber for subscriber in subscribers if caller is None or not subscriber.is_closer]
+        for subscriber in others:
+            subscriber.close_deadline = subscriber.close_deadline or deadline
+        for subscriber in others:
+            await subscriber.finish()
+    finally:
+        if caller is not None:
+            caller.is_closer = False
+
+
+def _resolve_from_any_thread(future: asyncio.Future[None]) -> None:
+    with suppress(RuntimeError):  # the loop is closed
+        future.get_loop().call_soon_threadsafe(resolve_future, future)

@@ -33,6 +33,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 from danube_raft.client.aio.store import AsyncMetadataStore
+from danube_raft.client.aio.subscriber import CLOSE_TIMEOUT_MS, finish_calls, get_calling_subscriber
 from danube_raft.client.core.call import MAX_TIMEOUT_MS
 from danube_raft.client.core.callback import CallbackTimer, get_callback_timer, set_callback_timer
 from danube_raft.client.core.link import now_ms
@@ -278,12 +279,18 @@ class BackgroundThread:
             pool.run(self._endpoints, request.op, request.args, remaining_ms)
         pool.close()
 
+    def finish_callbacks(self) -> None:
+        """Wait for the async callbacks, unless the caller cannot wait for the thread."""
+        if self._pool.busy_subscribers and can_wait_for_thread():
+            with suppress(Rejected, Timeout):
+                self.run(partial(finish_calls, self._pool.busy_subscribers), CLOSE_TIMEOUT_MS)
+
     def close(self) -> None:
         """Close the asyncio client and stop the thread. In a forked process, this does nothing."""
         if self.owner.is_forked or sys.is_finalizing():
             return
         run_shielded(self._signal_thread_to_stop)
-        if not self._thread.is_current:
+        if not self._thread.is_current and get_calling_subscriber() not in self._pool.busy_subscribers:
             wait_for_exit(self._thread.is_alive)
 
     def _signal_thread_to_stop(self) -> None:

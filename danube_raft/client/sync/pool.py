@@ -52,6 +52,13 @@ class Closeable(Protocol):
         """Close the watch or handle. Idempotent and thread-safe."""
 
 
+class Background(Closeable, Protocol):
+    """The background thread."""
+
+    def finish_callbacks(self) -> None:
+        """Wait for the async callbacks, which may still send requests."""
+
+
 class Pool:
     """The channels and the session of one store."""
 
@@ -63,7 +70,7 @@ class Pool:
         self.context = open_context()
         self.session = ClientSession()
         self.owner = ForkGuard(self)
-        self.background: Closeable | None = None
+        self.background: Background | None = None
         """The background thread (`background.py`), which starts on first use."""
         self.background_store: object = None
         """Keeps the asyncio client of the background thread alive, and with it the thread."""
@@ -258,7 +265,12 @@ class Pool:
         In a forked process this does nothing, because all resources belong to the parent process.
         """
         if not self.owner.is_forked:
-            run_with_cleanup_on_error(self._close, self._close)
+            run_with_cleanup_on_error(self._close_after_callbacks, self._close)
+
+    def _close_after_callbacks(self) -> None:
+        if self.background is not None:
+            self.background.finish_callbacks()
+        self._close()
 
     def _close(self) -> None:
         self.owner.closed = True
