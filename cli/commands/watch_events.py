@@ -21,7 +21,7 @@ from itertools import chain
 from danube_raft.client.record import PUT, Event
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.sync.watch import Watch
-from danube_raft.errors import DanubeRaftError, NoConnection, ProtocolVersion, Timeout
+from danube_raft.errors import DanubeRaftError, NoConnection, NoLeader, ProtocolVersion, Timeout
 
 from ..options import Settings
 from ..output import format_key, warn
@@ -65,15 +65,31 @@ class WatchEvents:
                 yield event
 
     def _read_events(self) -> Iterator[Event]:
-        watch = self._open_watch(self._query.from_revision, exact=bool(self._query.key) and not self._query.prefix)
-        if self._query.initial and watch.revision:
-            yield from self._read_initial_events(watch.revision)
+        watch, initial_events = self._start_watch()
+        yield from initial_events
         try:
             yield from self._follow(watch)
         except ProtocolVersion:
             # A node of release 0.1.0 can only watch prefixes.
             watch.close()
             yield from self._follow(self._open_watch(watch.revision + 1, exact=False))
+
+    def _start_watch(self) -> tuple[Watch, list[Event]]:
+        """Open the watch and read its initial events. Without --timeout, the cluster has all of --wait to respond."""
+        query, watch = self._query, None
+        while True:
+            try:
+                if watch is None:
+                    watch = self._open_watch(query.from_revision, exact=bool(query.key) and not query.prefix)
+                return watch, self._read_initial_events(watch.revision) if query.initial and watch.revision else []
+            except (NoConnection, NoLeader, Timeout):
+                left_ms = (self._wait_deadline - time.monotonic()) * 1_000
+                if self._settings.is_timeout_specified or not 1 <= left_ms < math.inf:
+                    raise
+            if left_ms < self._settings.timeout_ms:
+                # A whole further timeout would exceed --wait.
+                with replace(self._settings, timeout_ms=int(left_ms)).store() as store:
+                    store.revision()
 
     def _open_watch(self, revision: int | None, *, exact: bool) -> Watch:
         query = self._query

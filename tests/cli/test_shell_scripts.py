@@ -11,6 +11,7 @@ from typer.main import get_command
 
 from danube_raft import MetadataStore
 from danube_raft.client.core.watch_protocol import WatchProtocol
+from danube_raft.errors import NoConnection
 from danube_raft_cli.main import app
 from tests.support.credentials.cluster_keys import ClusterKeys
 from tests.support.nodes.real_node import embedded_node, free_ports
@@ -123,6 +124,20 @@ def test_wait_expires_with_code_1(run_live):
 def test_resume_without_node_fails_only_with_timeout(run, option, code, text):
     result = run("watch", "/k", "--from-revision", "1", option, "100ms", "--endpoints", f"127.0.0.1:{free_ports(1)[0]}")
     assert (result.code, text in result.err) == (code, True)
+
+
+@pytest.mark.parametrize(("options", "code"), [("--wait 1m", 0), ("--wait 1m --timeout 5s", 4), ("", 4)])
+def test_initial_uses_wait_for_a_late_node(run_live, store, monkeypatch, options, code):
+    store.put("/late", 1)
+    watch = MetadataStore.watch
+
+    def fail_once(*_, **__):
+        monkeypatch.setattr(MetadataStore, "watch", watch)
+        raise NoConnection("no node is up")
+
+    monkeypatch.delenv("DANUBE_RAFT_TIMEOUT", raising=False)
+    monkeypatch.setattr(MetadataStore, "watch", fail_once)
+    assert run_live("watch", "/late", "--initial", "--count", "1", *options.split()).code == code
 
 
 def test_idle_watch_exits_when_stdout_closes(store, spawn_cli):
