@@ -1,4 +1,4 @@
-"""A job: a command of `lock`, `elect` or `watch --exec`, and all processes that descend from it.
+"""A job: a command of `lock`, `elect` or `watch --exec`, and its descendants other than daemons (`job_tree.py`).
 
 Invariant: if the owner stops a job or dies, then
 
@@ -14,65 +14,76 @@ from __future__ import annotations
 
 import math
 import os
+import select
 import signal
 import socket
 import subprocess
-import threading
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import IO, Self
+from typing import Self
 
 import psutil
 
 from danube_raft.node.system.prctl import adopting_orphans
 
-from .job_guard import DEADLINE, POLL_INTERVAL_S, STOP_SIGNALS, fork_guard, send_signal
+from ..output import warn
+from .job_guard import POLL_INTERVAL_S, REPORT, STOP_SIGNALS, UPDATE, fork_guard
+from .job_tree import find_job, list_children, send_signal
 
 STOP_GRACE_S = 10.0
 """Time for the processes of a signaled job to exit before they are killed."""
-MAX_EXIT_CODE_BYTES = 8
+SENDER_DIED = -256
+"""Neither a process ID nor an exit code."""
+SAMPLE_INTERVAL_S = 0.1
+MAX_SAMPLING_CPU_SHARE = 0.02
 
 
 class Job:
-    """Starts a command and forwards `STOP_SIGNALS` to its processes. Use it in the main thread, in a `with` block."""
+    """Starts a command. Create it within `blocking_stop_signals`, and use it in the main thread, in a `with` block."""
 
     def __init__(
-        self, command: Sequence[str], env: Mapping[str, str], stdin: bytes | None = None, deadline: float = math.inf
+        self,
+        command: Sequence[str],
+        env: Mapping[str, str],
+        signal_mask: set[int],
+        deadline: float = math.inf,
+        launcher: Callable[[], None] | None = None,
     ) -> None:
         self.stop_signal = 0
         """The latest signal that the owner has received."""
-        self._is_ctrl_c = False
         self.exit_code: int | None = None
         self._kill_at = math.inf
-        self._processes: list[psutil.Process] = []
+        self._sample_at = 0.0
+        self._has_warned = False
+        self._signaled_processes: set[psutil.Process] = set()
+        self._sessions = {os.getsid(0)}
+        self._last_sample: set[int] = set()
+        self._sampled_sessions: set[int] = set()
+        self._daemons: set[int] = set()
+        # A shell that ran `exec danube-raft` may have left children.
+        self._older_children = set(list_children(os.getpid()))
         self.guard_socket, owner_socket = socket.socketpair()
         self.set_deadline(deadline)
-        signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-        try:
-            with owner_socket, ExitStack() as stack:
-                stack.enter_context(self.guard_socket)
-                self._adoption = stack.enter_context(ExitStack())
-                with suppress(OSError):
-                    self._adoption.enter_context(adopting_orphans())
-                self._guard = subprocess.Popen(  # noqa: S603 -- the user's own command
-                    command,
-                    env=env,
-                    stdin=None if stdin is None else subprocess.PIPE,
-                    preexec_fn=partial(fork_guard, os.getpid(), owner_socket.fileno(), signal_mask),  # noqa: PLW1509 -- it takes no locks
-                )
-                self._started_at = psutil.Process(self._guard.pid).create_time()
-                for number in STOP_SIGNALS:
-                    # `nohup` and background jobs ignore some signals. The command inherits that disposition.
-                    if signal.getsignal(number) is not signal.SIG_IGN:
-                        stack.callback(signal.signal, number, signal.signal(number, self._forward_signal))
-                if stdin is not None:
-                    threading.Thread(target=_write_input, args=(self._guard.stdin, stdin), daemon=True).start()
-                self._resources = stack.pop_all()
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
+        with owner_socket, ExitStack() as stack:
+            stack.enter_context(self.guard_socket)
+            self._adoption = stack.enter_context(ExitStack())
+            with suppress(OSError):
+                self._adoption.enter_context(adopting_orphans())
+            self._guard = subprocess.Popen(  # noqa: S603 -- the user's own command
+                command,
+                env=env,
+                close_fds=False,
+                preexec_fn=partial(fork_guard, os.getpid(), owner_socket.fileno(), signal_mask, launcher),  # noqa: PLW1509 -- it takes no locks
+            )
+            self._resources = stack.pop_all()
+        command_pid = read_report(self.guard_socket, None)
+        assert command_pid is not None
+        # A command that calls `setsid` is no orphan.
+        self._sessions.add(command_pid)
+        self._launcher_pid = command_pid if launcher else None
 
     def __enter__(self) -> Self:
         return self
@@ -88,94 +99,145 @@ class Job:
             self._guard.kill()
             self._guard.wait()
 
+    def forward_signals(self, stack: ExitStack) -> None:
+        """Forward `STOP_SIGNALS` to the job until the stack closes."""
+        for number in STOP_SIGNALS:
+            # `nohup` and background jobs ignore some signals. The command inherits that disposition.
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                stack.callback(signal.signal, number, signal.signal(number, self._forward_signal))
+
     def read_exit_code(self, timeout_s: float = 0) -> int | None:
         """Return the command's exit code as `Popen` would, or None. It arrives on `guard_socket`."""
         if self.exit_code is None:
-            self.guard_socket.settimeout(timeout_s)
-            # A guard that exits with an unread deadline resets the connection once.
-            with suppress(BlockingIOError, TimeoutError, ConnectionResetError):
-                if report := self.guard_socket.recv(MAX_EXIT_CODE_BYTES):
-                    self.exit_code = int(report)
-                else:
-                    self.exit_code, self._kill_at = -signal.SIGKILL, 0
+            self.exit_code = read_report(self.guard_socket, timeout_s)
+            if self.exit_code == SENDER_DIED:
+                self._guard.wait()
+                self.exit_code = -signal.SIGKILL
+                self.kill()
         return self.exit_code
 
     def set_deadline(self, deadline: float) -> None:
         """Have the guard kill the job by this `time.monotonic()`, unless another call changes the deadline."""
-        self.guard_socket.settimeout(0)
-        with suppress(BlockingIOError, ConnectionError):
-            self.guard_socket.send(DEADLINE.pack(deadline - 2 * POLL_INTERVAL_S))
+        self._deadline = deadline - 2 * POLL_INTERVAL_S
+        self._update_guard()
+
+    def sample_sessions(self) -> None:
+        """Record the workers' sessions, because a signal to the whole group can orphan them before the owner runs."""
+        if time.monotonic() >= self._sample_at:
+            started_at = time.thread_time()
+            previous_sample, self._last_sample = self._last_sample, set(self._list_processes().values())
+            # A single sample can show a daemon just before its parent exits.
+            if (sessions := previous_sample & self._last_sample) != self._sampled_sessions:
+                self._sampled_sessions = sessions
+                self._update_guard()
+            cpu_s = time.thread_time() - started_at
+            self._sample_at = time.monotonic() + max(SAMPLE_INTERVAL_S, cpu_s / MAX_SAMPLING_CPU_SHARE)
+
+    def signal_new_processes(self) -> None:
+        """Forward the stop signal to the processes that have not received it."""
+        self._send_signal(self.stop_signal, lambda pid: psutil.Process(pid) not in self._signaled_processes)
+
+    def has_orphans(self) -> bool:
+        """Whether the guard has adopted a process beside the launcher."""
+        return list_children(self._guard.pid) != [self._launcher_pid]
 
     def stop(self, grace_period_s: float) -> None:
         """Send SIGTERM to all processes. `continue_stopping` kills any that remain after the grace period."""
         self._kill_at = min(self._kill_at, time.monotonic() + grace_period_s)
-        send_signal(self._list_processes(), signal.SIGTERM)
+        self._send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Have `continue_stopping` kill the job, including the workers that its command's death has orphaned."""
+        self._kill_at = 0
+        self._sessions |= self._sampled_sessions
 
     def stop_if_signaled(self, grace_period_s: float) -> None:
         """Like `stop`, after a signal. Processes that may be handling that signal are not interrupted by another."""
         if self.stop_signal:
             self._kill_at = min(self._kill_at, time.monotonic() + grace_period_s)
-            send_signal(filter(self._has_missed_signal, self._list_processes()), signal.SIGTERM)
+            self._send_signal(signal.SIGTERM, self._is_ignoring_signal)
 
     def continue_stopping(self) -> bool:
         """Kill the job if its grace period has passed. Returns whether it is stopping and still has processes."""
         if self._kill_at == math.inf:
             return False
         if time.monotonic() >= self._kill_at:
-            send_signal(self._list_processes(), signal.SIGKILL)
-        # A listing can miss a process that forks and exits, but the guard's exit is conclusive.
-        return self._guard.poll() is None or bool(self._list_processes())
+            self._send_signal(signal.SIGKILL)
+        # The guard's report must have arrived, because a dying guard has no children either.
+        return self.read_exit_code() is None or bool(self._list_processes())
+
+    def _update_guard(self) -> None:
+        sessions = " ".join(map(str, self._sessions | self._sampled_sessions)).encode()
+        with suppress(OSError):
+            self.guard_socket.send(UPDATE.pack(self._deadline, len(sessions)) + sessions, socket.MSG_DONTWAIT)
 
     def _forward_signal(self, signal_number: int, _frame: object) -> None:
+        if self._launcher_pid and signal_number == self.stop_signal:
+            return  # the launcher also relays a signal that the whole group has received
         self.stop_signal = signal_number
-        self._is_ctrl_c = signal_number == signal.SIGINT and _is_in_foreground()
-        if not self._is_ctrl_c:
-            send_signal(self._list_processes(), signal_number)
+        self._sessions |= self._sampled_sessions
+        is_ctrl_c = signal_number == signal.SIGINT and _is_in_foreground()
+        self._send_signal(signal_number, lambda pid: not is_ctrl_c or os.getpgid(pid) != os.getpgrp())
 
-    def _has_missed_signal(self, process: psutil.Process) -> bool:
-        """Whether the process ignores the stop signal, or is outside the group to which the terminal sent it."""
+    def _send_signal(self, signal_number: int, is_target: Callable[[int], bool] = bool) -> None:
+        """Signal processes of the job. Its sessions stay in the job, even if the signal orphans them."""
+        job, pids = self._list_processes(), []
+        for pid in job:
+            with suppress(OSError, psutil.Error):
+                if is_target(pid) and (pid != self._launcher_pid or signal_number == signal.SIGKILL):
+                    self._signaled_processes.add(psutil.Process(pid))
+                    pids.append(pid)
+        if pids:
+            self._sessions.update(job.values())
+            self._update_guard()
+            send_signal(pids, signal_number)
+            if self.exit_code == 0 and not self._has_warned:
+                self._has_warned = True
+                with suppress(OSError):
+                    warn(f"stopping the processes {pids} that the signaled command has left; start daemons with setsid")
+
+    def _is_ignoring_signal(self, pid: int) -> bool:
         try:
-            if self._is_ctrl_c and os.getpgid(process.pid) != os.getpgrp():
-                return True
-            ignored_mask = Path(f"/proc/{process.pid}/status").read_bytes().partition(b"\nSigIgn:")[2].split()[0]
+            ignored_mask = Path(f"/proc/{pid}/status").read_bytes().partition(b"\nSigIgn:")[2].split()[0]
         except (OSError, IndexError):
             return self.stop_signal != signal.SIGTERM
         return bool(int(ignored_mask, 16) >> (self.stop_signal - 1) & 1)
 
-    def _list_processes(self) -> list[psutil.Process]:
-        """Return the running processes. Earlier listings count too, because only Linux lets the guard adopt orphans."""
-        found: list[psutil.Process] = []
-        with suppress(psutil.NoSuchProcess):
-            if self._guard.poll() is None:
-                found = psutil.Process(self._guard.pid).children(recursive=True)
-        if self._guard.returncode:
-            # The owner has adopted the job. Older children are those of a shell that ran `exec danube-raft`.
-            for child in psutil.Process().children():
-                with suppress(psutil.NoSuchProcess):
-                    if child.create_time() >= self._started_at:
-                        found += [child, *child.children(recursive=True)]
-        self._processes = list(filter(_is_running, dict.fromkeys(self._processes + found)))
-        return self._processes
+    def _list_processes(self) -> dict[int, int]:
+        """Return the result of `find_job`. Signaled processes count too, because only Linux can adopt orphans."""
+        roots = list_children(self._guard.pid) if self._guard.poll() is None else []
+        if self._guard.poll():
+            # The owner has adopted the job. The command has died with the guard, so a new orphan may be a worker.
+            children = psutil.Process().children()
+            roots = [child.pid for child in children if child.pid not in self._older_children and _is_running(child)]
+            self._sessions |= set(roots) - self._daemons
+        roots += [process.pid for process in list(self._signaled_processes) if _is_running(process)]
+        job = find_job(roots, self._sessions)
+        if roots:
+            self._daemons = set(roots) - set(job)
+        return job
 
 
-def run_shell_job(command: str, env: Mapping[str, str], stdin: bytes) -> int:
-    """Run a shell command and return its exit code. A stop signal affects the caller once the job has stopped."""
-    with Job(["/bin/sh", "-c", command], env, stdin) as job:
-        while job.read_exit_code(POLL_INTERVAL_S) is None and not job.stop_signal:
-            pass
-        job.stop_if_signaled(STOP_GRACE_S)
-        while job.continue_stopping():
-            time.sleep(POLL_INTERVAL_S)
-        exit_code = job.read_exit_code()
-    if job.stop_signal:
-        signal.raise_signal(job.stop_signal)
-    assert exit_code is not None
-    return exit_code
+@contextmanager
+def blocking_stop_signals() -> Iterator[set[int]]:
+    """Defer `STOP_SIGNALS`. Yields the previous signal mask."""
+    signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        yield signal_mask
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
 
 
-def _write_input(pipe: IO[bytes], content: bytes) -> None:
-    with suppress(BrokenPipeError), pipe:
-        pipe.write(content)
+def read_report(sender: socket.socket, timeout_s: float | None) -> int | None:
+    """Return the next `REPORT`, None after the timeout, or `SENDER_DIED`."""
+    poller = select.poll()
+    poller.register(sender, select.POLLIN)
+    while poller.poll(timeout_s and 1_000 * timeout_s):
+        # A sender that exits with an unread message resets the connection once.
+        with suppress(ConnectionResetError):
+            report = sender.recv(REPORT.size)
+            return int(REPORT.unpack(report)[0]) if report else SENDER_DIED
+    return None
 
 
 def _is_running(process: psutil.Process) -> bool:

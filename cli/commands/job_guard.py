@@ -3,13 +3,13 @@
     owner ── guard ─┬─ command ── ...
                     └─ orphans of the job
 
-- The guard adopts orphans (Linux only), so the job is exactly its descendants, whatever their group or session.
-- It reports the command's exit code to the owner, and exits when it has no descendants.
+- The guard adopts orphans (Linux only), so its descendants are the job and its daemons (`job_tree.py`).
+- It reports the command's process ID and exit code to the owner, and exits when it has no descendants.
 - It kills the job when the owner dies, or when the lease expires because the owner is suspended.
 - It has its own session, so a signal to the owner's process group neither kills nor suspends it.
 - The command stays in the owner's process group, so the terminal treats it as a direct child of the owner.
 
-The guard is a fork of the owner, because `watch` cannot afford a new interpreter for each event. It must not use the
+The guard is a fork of the owner, because a new interpreter would delay each job. It must not use the
 owner's threads, locks or files.
 """
 
@@ -22,39 +22,42 @@ import select
 import signal
 import struct
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 
-import psutil
-
 from danube_raft.node.system import prctl
+
+from .job_tree import find_job, list_children, send_signal
 
 POLL_INTERVAL_S = 0.02
 """Interval at which terminating processes are polled."""
 MAX_POLL_TIMEOUT_S = 3_600
-DEADLINE = struct.Struct("d")
-"""The only message from the owner: the `time.monotonic()` at which to kill the job."""
+UPDATE = struct.Struct("dI")
+"""From the owner: the `time.monotonic()` at which to kill the job, and the size of the session IDs that follow."""
+REPORT = struct.Struct("i")
+"""To the owner: a process ID or an exit code."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_RELAYED_SIGNALS = (*STOP_SIGNALS, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+RELAYED_SIGNALS = (*STOP_SIGNALS, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 """A command that runs `kill $PPID` addresses the owner."""
 
 
-def fork_guard(owner_pid: int, owner_fd: int, signal_mask: Iterable[int]) -> None:
+def fork_guard(owner_pid: int, owner_fd: int, signal_mask: Iterable[int], launcher: Callable[[], None] | None) -> None:
     """A `preexec_fn` that turns the child into the guard. It returns in a grandchild, which executes the command.
 
-    The caller has blocked `STOP_SIGNALS`. The command starts with `signal_mask`.
+    The caller has blocked `STOP_SIGNALS`. The command starts with `signal_mask`. A `launcher` runs in its place.
     """
     gc.disable()
     signal.set_wakeup_fd(-1)
     with ExitStack() as stack:
         with suppress(OSError):
             stack.enter_context(prctl.adopting_orphans())
-        guard_pid = os.getpid()
+        guard_pid, session = os.getpid(), os.getsid(0)
         ready_reader, ready_writer = os.pipe()
         if command_pid := os.fork():
             try:
                 _detach(owner_pid, owner_fd)
-                _guard_job(command_pid, owner_fd)
+                _report(owner_fd, command_pid)
+                _guard_job(command_pid, owner_fd, {session, command_pid})
                 os._exit(0)
             finally:
                 os._exit(1)
@@ -66,6 +69,18 @@ def fork_guard(owner_pid: int, owner_fd: int, signal_mask: Iterable[int]) -> Non
         if signal.getsignal(signal_number) is not signal.SIG_IGN:
             signal.signal(signal_number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
+    if launcher:
+        try:
+            _set_name("dr-job-launcher")
+            launcher()
+            os._exit(0)
+        finally:
+            os._exit(1)
+
+
+def _set_name(name: str) -> None:
+    prctl.set_process_name(name.encode())
+    prctl.set_command_line([name])
 
 
 def _detach(owner_pid: int, owner_fd: int) -> None:
@@ -77,18 +92,27 @@ def _detach(owner_pid: int, owner_fd: int) -> None:
                 os.kill(owner_pid, signal_number)
 
     os.setsid()
-    prctl.set_process_name(b"dr-job-guard")
-    prctl.set_command_line(["dr-job-guard"])
+    _set_name("dr-job-guard")
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-    for signal_number in _RELAYED_SIGNALS:
+    for signal_number in RELAYED_SIGNALS:
         signal.signal(signal_number, relay_signal)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    for fd in set(map(int, os.listdir("/dev/fd"))) - {owner_fd}:  # noqa: PTH208 -- the names are numbers
+    close_files(lambda fd: fd == owner_fd)
+
+
+def close_files(should_keep: Callable[[int], bool]) -> set[int]:
+    """Close the file descriptors of this process, and return those that were kept."""
+    kept_fds = set()
+    for fd in map(int, os.listdir("/dev/fd")):  # noqa: PTH208 -- the names are numbers
         with suppress(OSError):
-            os.close(fd)
+            if should_keep(fd):
+                kept_fds.add(fd)
+            else:
+                os.close(fd)
+    return kept_fds
 
 
-def _guard_job(command_pid: int, owner_fd: int) -> None:
+def _guard_job(command_pid: int, owner_fd: int, sessions: set[int]) -> None:
     """Return when all processes of the job have exited."""
     wakeup_reader, wakeup_writer = os.pipe()
     os.set_blocking(wakeup_writer, False)
@@ -98,25 +122,25 @@ def _guard_job(command_pid: int, owner_fd: int) -> None:
     poller.register(wakeup_reader, select.POLLIN)
     poller.register(owner_fd, select.POLLIN)
     kill_at = math.inf
+    reported_sessions: set[int] = set()
     while _reap_children(command_pid, owner_fd):
         timeout_s = min(max(kill_at - time.monotonic(), POLL_INTERVAL_S), MAX_POLL_TIMEOUT_S)
         ready_fds = dict(poller.poll(1_000 * timeout_s))
         if wakeup_reader in ready_fds:
             os.read(wakeup_reader, select.PIPE_BUF)
         if owner_fd in ready_fds:
-            if not (kill_at := _read_deadline(owner_fd)):
+            try:
+                kill_at, size = UPDATE.unpack(os.read(owner_fd, UPDATE.size))
+                reported_sessions = set(map(int, os.read(owner_fd, size).split()))
+            except (ConnectionError, struct.error):  # the owner has died
+                kill_at = 0
                 poller.unregister(owner_fd)
         elif time.monotonic() >= kill_at:
             # A process can fork between the listing and the signal, so this repeats.
-            send_signal(psutil.Process().children(recursive=True), signal.SIGKILL)
-
-
-def _read_deadline(owner_fd: int) -> float:
-    """Return the next deadline that the owner has sent, or 0 if the owner has died."""
-    with suppress(ConnectionError):
-        if message := os.read(owner_fd, DEADLINE.size):
-            return float(DEADLINE.unpack(message)[0])
-    return 0
+            if not (job := find_job(list_children(os.getpid()), sessions | reported_sessions)):
+                return
+            sessions.update(job.values())
+            send_signal(job, signal.SIGKILL)
 
 
 def _reap_children(command_pid: int, owner_fd: int) -> bool:
@@ -129,12 +153,9 @@ def _reap_children(command_pid: int, owner_fd: int) -> bool:
         if not pid:
             return True
         if pid == command_pid:
-            with suppress(ConnectionError):
-                os.write(owner_fd, b"%d" % os.waitstatus_to_exitcode(status))
+            _report(owner_fd, os.waitstatus_to_exitcode(status))
 
 
-def send_signal(processes: Iterable[psutil.Process], signal_number: int) -> None:
-    """Signal the processes, except those that have exited or belong to another user."""
-    for process in processes:
-        with suppress(psutil.Error):
-            process.send_signal(signal_number)
+def _report(owner_fd: int, number: int) -> None:
+    with suppress(ConnectionError):
+        os.write(owner_fd, REPORT.pack(number))

@@ -16,17 +16,20 @@ import os
 import signal
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 
 from danube_raft.client.aio.lease import AsyncLock
 from danube_raft.client.aio.store import AsyncMetadataStore
 
 from ..options import key_to_env_value
-from .job import STOP_GRACE_S, Job
+from .job import SAMPLE_INTERVAL_S, STOP_GRACE_S, Job, blocking_stop_signals
 from .job_guard import POLL_INTERVAL_S, STOP_SIGNALS
 
 LOCK_KEY_VARIABLE = "DANUBE_RAFT_LOCK_KEY"
 FENCING_TOKEN_VARIABLE = "DANUBE_RAFT_LOCK_TOKEN"  # noqa: S105 -- a fencing token, not a secret
 DEADLINE_UPDATES_PER_TTL = 30
+DAEMONIZE_S = 0.1
+"""Time for a daemon that a signaled command started in its last line to call `setsid`."""
 
 
 async def run_command_under_lock(
@@ -74,11 +77,16 @@ class _CommandRunner:
         """Run the job to completion. Losing the lock cancels this coroutine, which stops the job."""
         env = {**os.environ, LOCK_KEY_VARIABLE: key_to_env_value(lock.key), FENCING_TOKEN_VARIABLE: str(lock.token)}
         grace_period_s = lock.ttl_ms / 3_000
-        with Job(command, env, deadline=time.monotonic() + lock.left_ms / 1_000) as job:
-            self._job = job
+        with ExitStack() as stack:
+            with blocking_stop_signals() as signal_mask:
+                job = self._job = Job(command, env, signal_mask, deadline=time.monotonic() + lock.left_ms / 1_000)
+                job.forward_signals(stack)
+                stack.enter_context(job)
             extender = asyncio.create_task(_extend_deadline(job, lock))
             try:
                 exit_code = await _await_exit_code(job)
+                if job.stop_signal:
+                    await asyncio.sleep(DAEMONIZE_S)
                 job.stop_if_signaled(max(grace_period_s, STOP_GRACE_S))
                 await _await_stop(job)
             except asyncio.CancelledError:
@@ -105,7 +113,10 @@ async def _await_exit_code(job: Job) -> int:
     loop.add_reader(job.guard_socket, readable.set)
     try:
         while (exit_code := job.read_exit_code()) is None:
+            job.sample_sessions()
+            timer = loop.call_later(SAMPLE_INTERVAL_S, readable.set)
             await readable.wait()
+            timer.cancel()
             readable.clear()
     finally:
         loop.remove_reader(job.guard_socket)

@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -98,12 +100,17 @@ def watch(
     if command is None:
         print_event_header(output_format)
     try:
-        with settings.store() as store:
+        with settings.store() as store, ExitStack() as stack:
+            run_shell = _run_unguarded_shell
+            if command is not None and hasattr(os, "fork"):
+                from .watch_runner import ShellRunner
+
+                run_shell = stack.enter_context(ShellRunner()).run
             for event in WatchEvents(store, settings, query):
                 if command is None:
                     print_event(event, output_format)
                 else:
-                    run_event_command(command, event, initial=initial)
+                    run_event_command(run_shell, command, event, initial=initial)
                 event_count += 1
                 if event_count == count:
                     return
@@ -112,21 +119,20 @@ def watch(
         return
 
 
-def run_event_command(command: str, event: Event, *, initial: bool) -> None:
+def _run_unguarded_shell(command: str, variables: dict[str, str], stdin: bytes) -> int:
+    return subprocess.run(command, shell=True, input=stdin, env=os.environ | variables, check=False).returncode  # noqa: S602 -- the user's own command
+
+
+def run_event_command(
+    run_shell: Callable[[str, dict[str, str], bytes], int], command: str, event: Event, *, initial: bool
+) -> None:
     """Run a shell command for one event. Raises Rejected if it fails."""
     event_environment = {
         "DANUBE_RAFT_EVENT": event.kind,
         "DANUBE_RAFT_EVENT_KEY": key_to_env_value(event.key),
         "DANUBE_RAFT_EVENT_REVISION": str(event.revision),
     }
-    env, stdin = os.environ | event_environment, compact_json(event_to_json(event)).encode()
-    if hasattr(os, "fork"):
-        from .job import run_shell_job
-
-        exit_code = run_shell_job(command, env, stdin)
-    else:
-        exit_code = subprocess.run(command, shell=True, input=stdin, env=env, check=False).returncode  # noqa: S602 -- the user's own command
-    if exit_code:
+    if exit_code := run_shell(command, event_environment, compact_json(event_to_json(event)).encode()):
         from danube_raft.errors import Rejected
 
         remedy = f"to resume at this change, use --from-revision {event.revision}"

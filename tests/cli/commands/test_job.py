@@ -13,11 +13,21 @@ import psutil
 import pytest
 
 from danube_raft import MetadataStore
+from tests.benchmarks.release_check.commands import RELOADING_JOB, START_SERVICE
 from tests.support.nodes.real_node import is_running, until
 
 pytestmark = pytest.mark.slow
 TIMEOUT_S = 20
-LAUNCHERS = ["sh {} &", "setsid sh {} &", "(sh {} &)", "(setsid sh {} &)", "bash -c 'set -m; sh {} &'"]
+LAUNCHERS = [
+    "sh {} &",
+    "setsid sh {} &",
+    "(sh {} &)",
+    "setsid sh -c '(sh {} &); sleep 60' &",
+    "bash -c 'set -m; sh {} &'",
+]
+CLI = [sys.executable, "-m", "danube_raft_cli"]
+CHECK_SERVICE = "sleep 1"
+"""Work of a job that outlasts the sampling of its sessions."""
 WORKER_COUNT = len(LAUNCHERS)
 
 
@@ -112,6 +122,69 @@ def test_daemon_of_finished_command_keeps_running(start_job, command):
     assert is_running(daemon)
 
 
+@pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGKILL"])
+@pytest.mark.parametrize("command", ["lock", "watch"])
+def test_daemon_survives_the_stop_of_its_job(start_job, command, signal_name):
+    owner, (daemon, worker) = start_job(command, f"{START_SERVICE}; {CHECK_SERVICE}; echo $$; exec sleep 60", 2)
+    owner.send_signal(signal.Signals[signal_name])
+    assert owner.communicate(timeout=TIMEOUT_S) == ("", "")
+    until(lambda: not is_running(worker), "the job to exit")
+    assert is_running(daemon)
+
+
+@pytest.mark.parametrize(("command", "exit_code"), [("lock", 0), ("watch", -signal.SIGHUP)])
+def test_daemon_started_after_sighup_keeps_running(start_job, command, exit_code):
+    owner, processes = start_job(command, RELOADING_JOB.replace("ready", "$$"), 1)
+    owner.send_signal(signal.SIGHUP)
+    processes.append(daemon := psutil.Process(int(owner.stdout.readline())))
+    assert (owner.wait(TIMEOUT_S), is_running(daemon)) == (exit_code, True)
+
+
+def test_worker_stopped_after_exit_code_0_is_reported(start_job):
+    owner, (worker,) = start_job("lock", "trap 'exit 0' HUP; nohup sh -c 'echo $$; exec sleep 60' & wait", 1)
+    owner.send_signal(signal.SIGHUP)
+    assert f"[{worker.pid}]" in owner.communicate(timeout=TIMEOUT_S)[1]
+    assert not is_running(worker)
+
+
+@pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGKILL"])
+@pytest.mark.parametrize("command", ["lock {} -- sh -c", "watch {} --initial --exec"])
+def test_worker_orphaned_by_group_signal_is_no_daemon(run_live, store, tmp_path, command, signal_name):
+    store.put(str(tmp_path), 1)
+    arguments = [*CLI, *command.format(tmp_path).split(), f"setsid sleep 60 & {CHECK_SERVICE}; echo $!; wait"]
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE, start_new_session=True) as owner:
+        worker = psutil.Process(int(owner.stdout.readline()))
+        os.killpg(owner.pid, signal.Signals[signal_name])
+        until(lambda: not is_running(worker), "the worker to exit")
+
+
+@pytest.mark.parametrize("command", ["lock /fds -- sh -c", "watch /fds --initial --count 1 --exec"])
+def test_job_inherits_exactly_the_callers_files(run_live, store, command):
+    store.put("/fds", 1)
+    line = f"{shlex.join(CLI)} {command} 'cat '<(echo x)'; ls /proc/$$/fd; :'"
+    output = subprocess.check_output(["bash", "-c", line], text=True, timeout=TIMEOUT_S)
+    assert output.split() == ["x", "0", "1", "2", "63"]
+
+
+def test_events_share_a_launcher_until_one_leaves_a_process(run_live, store, spawn_cli):
+    for key in "abc":
+        store.put(f"/shared/{key}", 1)
+    script = "echo $PPID; case $DANUBE_RAFT_EVENT_KEY in *b) sleep 60 >&- 2>&- & echo $!;; *c) kill $PPID;; esac"
+    owner = spawn_cli("watch", "/shared/", "--prefix", "--initial", "--exec", script)
+    first, second, pid, third = map(int, owner.communicate(timeout=TIMEOUT_S)[0].split())
+    assert is_running(psutil.Process(pid))
+    os.kill(pid, signal.SIGKILL)
+    assert first == second != third
+
+
+@pytest.mark.parametrize("depth", [0, 1], ids=["guard", "launcher"])
+def test_killed_helper_of_watch_leaves_no_process(start_job, tmp_path, depth):
+    owner, processes = start_job("watch", write_tree(tmp_path, 4))
+    psutil.Process(owner.pid).children(recursive=True)[depth].kill()
+    assert owner.wait(TIMEOUT_S) == 1
+    assert not any(map(is_running, processes))
+
+
 def test_handler_stops_watch_by_signaling_its_parent(start_job):
     owner, _ = start_job("watch", "kill $PPID", 0)
     assert owner.wait(TIMEOUT_S) == -signal.SIGTERM
@@ -120,7 +193,7 @@ def test_handler_stops_watch_by_signaling_its_parent(start_job):
 def test_terminal_input_ctrl_z_and_ctrl_c_reach_the_job(run_live, tmp_path):
     script = tmp_path / "job.sh"
     script.write_text(
-        "trap 'exit 9' INT; (setsid sleep 60 & echo \"ids $$ $! .\")\n"
+        "trap 'exit 9' INT; (timeout 60 sleep 60 & echo \"ids $$ $! .\")\n"
         'read -r line; echo "got $line"; read -r line </dev/tty; echo "got $line"; read -r line'
     )
     terminal, device = os.openpty()
@@ -141,16 +214,20 @@ def test_terminal_input_ctrl_z_and_ctrl_c_reach_the_job(run_live, tmp_path):
         return output
 
     try:
-        line = shlex.join([sys.executable, "-m", "danube_raft_cli", "lock", str(tmp_path), "--", "sh", str(script)])
+        line = shlex.join([*CLI, "lock", str(tmp_path), "--", "sh", str(script)])
         ids = type_until(f"{line}\n", " .\r").rpartition("ids ")[2].split()[:2]
-        command, daemon = (psutil.Process(int(pid)) for pid in ids)
+        command, worker = (psutil.Process(int(pid)) for pid in ids)
         type_until("one\n", "got one")
         type_until("\x1a", "Stopped")
         until(lambda: command.status() == psutil.STATUS_STOPPED, "the command to be suspended")
         type_until('fg; echo "code $?"\ntwo\n', "got two")
         until(lambda: command.status() == psutil.STATUS_SLEEPING, "the command to read")
         type_until("\x03", "code 9")
-        assert not is_running(daemon)
+        assert not is_running(worker)
+        # `timeout` moves to its own process group, which the terminal does not signal.
+        script.write_text(f"trap 'exit 8' INT; {CHECK_SERVICE}; echo started; while :; do sleep 0.05; done")
+        type_until(f'{line.replace(" -- ", " -- timeout 60 ")}; echo "code $?"\n', "started")
+        type_until("\x03", "code 8")
     finally:
         os.close(device)
         os.close(terminal)
