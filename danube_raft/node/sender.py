@@ -32,7 +32,12 @@ class Sender(NamedTuple):
         fields = {name: _shorten(value) for name, value in {**details, "user": self.user, "host": self.host}.items()}
         fields["api"] = "etcd" if self.is_etcd else "native"
         text = " ".join(f"{name}={json.dumps(value)}" for name, value in fields.items())
-        logger.log(level, "%s: %s", event, text, extra={"fields": fields, "time_ms": time_ms})
+        record = logger.makeRecord(logger.name, level, __file__, 0, "%s: %s", (event, text), None)
+        record.fields = fields
+        if time_ms:
+            record.created, record.msecs = time_ms / 1_000, time_ms % 1_000
+        if logger.isEnabledFor(level):
+            logger.handle(record)
 
     def log_denial(self, logger: logging.Logger, reason: str) -> None:
         self.log_event(logger, logging.WARNING, "access denied", {"reason": reason})

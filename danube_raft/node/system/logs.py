@@ -2,7 +2,7 @@
 
 A line is plain text or, with `log_format: json`, a JSON object with time, level, process, node_id (0 if not yet known),
 message and the event's `fields`. Callers pass the fields as `extra={"fields": {…}}`; they carry the message's values in
-structured form. A traceback is a field in JSON, and follows its line in text. The extra `time_ms` backdates a line.
+structured form. A traceback is a field in JSON, and follows its line in text.
 
 Stack dumps of a stalled process have another format, because `faulthandler` writes them without running Python code.
 `output.py` ensures that writing a line never blocks.
@@ -20,12 +20,9 @@ from typing import Any
 
 from danube_raft.config import Config
 
+_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S"
+
 log = logging.getLogger("danube_raft.logs")
-
-
-def _format_time(record: logging.LogRecord) -> str:
-    seconds, ms = divmod(getattr(record, "time_ms", 0) or 1_000 * int(record.created) + int(record.msecs), 1_000)
-    return time.strftime(f"%Y-%m-%dT%H:%M:%S.{ms:03d}Z", time.gmtime(seconds))
 
 
 class JsonFormatter(logging.Formatter):
@@ -37,8 +34,9 @@ class JsonFormatter(logging.Formatter):
         self._node_id = node_id
 
     def format(self, record: logging.LogRecord) -> str:
+        timestamp = time.strftime(_TIME_FORMAT, time.gmtime(record.created))
         fields: dict[str, Any] = {
-            "time": _format_time(record),
+            "time": f"{timestamp}.{int(record.msecs):03d}Z",
             "level": record.levelname.lower(),
             "process": self._process,
             "node_id": self._node_id,
@@ -51,9 +49,10 @@ class JsonFormatter(logging.Formatter):
         return json.dumps(fields, default=str, separators=getattr(record, "separators", None))
 
 
-class _TextFormatter(logging.Formatter):
-    def format(self, record: logging.LogRecord) -> str:
-        return f"{_format_time(record)} {record.levelname:7} {super().format(record)}"
+def _text_formatter(process: str) -> logging.Formatter:
+    formatter = logging.Formatter(f"%(asctime)s.%(msecs)03dZ %(levelname)-7s {process} %(message)s", _TIME_FORMAT)
+    formatter.converter = time.gmtime
+    return formatter
 
 
 def _log_uncaught(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
@@ -69,7 +68,7 @@ def configure(config: Config, process: str, node_id: int = 0) -> None:
     """Configure logging for `process` from `log_level` and `log_format`. May be called again with the node ID."""
     as_json = config.log_format == "json"
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter(process, node_id) if as_json else _TextFormatter(f"{process} %(message)s"))
+    handler.setFormatter(JsonFormatter(process, node_id) if as_json else _text_formatter(process))
     root_logger = logging.getLogger("danube_raft")
     root_logger.handlers[:] = [handler]
     root_logger.propagate = False
