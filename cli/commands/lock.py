@@ -191,10 +191,7 @@ def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, w
     text = escape_controls(holder_value) if isinstance(holder_value, str) else format_value(holder.raw)
     if holder_value in (None, ""):  # a client acquired the lock without a value
         text = f"lease {holder.lease or holder.key.rpartition('/')[2]}"
-    summary = (
-        f"released the lock held by {text} since {held_since_text}"
-        if was_released
-        else f"{text}\tsince {held_since_text}"
-    )
+    since = f"since {held_since_text.partition('.')[0]}"  # Scripts parse whole seconds without a zone.
+    summary = f"released the lock held by {text} {since}" if was_released else f"{text}\t{since}"
     row = (text, held_since_text, holder.key, holder.create_revision, waiter_count)
     show(output_format, fields, ("HOLDER", "SINCE", "KEY", "TOKEN", "WAITING"), [row], [summary])

@@ -1,6 +1,7 @@
 """`restore --before` against a model, on a real node whose wall clock the test sets."""
 
 import json
+import logging
 import random
 import re
 from itertools import count, takewhile
@@ -164,10 +165,11 @@ def test_displayed_times_select_their_revision(run, tmp_path, monkeypatch, caplo
         (line,) = until(lambda: [line for line in caplog.records if "large delete" in line.getMessage()], "the line")
         history = ("history", "/k/", "--prefix", "--deletes", "-o")
         assert select_revision(json.loads(logs.JsonFormatter("kv", 1).format(line))["time"]) == revision
+        assert select_revision(logging.Formatter().formatTime(line)) == revision
         time_ms = json.loads(run(*history, "json").out.splitlines()[0])["time_ms"]
         assert select_revision(time_ms) == revision
         for text in (
-            logs._TextFormatter().format(line),
+            logs._text_formatter("kv").format(line),
             run(*history, "table").out,
             run(*history, "table", "--summary").out,
             backup_name(1, time_ms / 1_000),
@@ -175,9 +177,10 @@ def test_displayed_times_select_their_revision(run, tmp_path, monkeypatch, caplo
             assert select_revision(re.search(r"2023\S+Z", text)[0]) == revision
         with store.lock("/lock", ttl_ms=600_000):
             revision, backups = store.revision() - 1, tmp_path / "backups"
-            assert (
-                select_revision(re.search(r"since (\S+ [\d:.+-]+)", run("lock", "/lock", "--who").out)[1]) == revision
-            )
+            for output, pattern in {"table": r"(2023-\S+ \S+)", "simple": r"\tsince (\S+ \d\d:\d\d:\d\d)$"}.items():
+                assert (
+                    select_revision(re.search(pattern, run("lock", "/lock", "--who", "-o", output).out)[1]) == revision
+                )
             backups.mkdir()
             assert run("snapshot", "save", str(backups)).code == 0
             (backup,) = backups.glob("*.snap")
