@@ -92,3 +92,13 @@ def test_keys_with_ids_add_up_under_their_common_prefix(pattern, make_id):
     first, second = ranking.result()
     assert (first["prefix"], first["live_bytes"]) == (pattern.partition("{")[0], 150_000)
     assert (second["largest_key"], second["live_bytes"]) == (pattern.format("large"), 50_000)
+
+
+@pytest.mark.parametrize("pattern", ["/{}/job", "/apps/{}", "{}"])
+def test_large_prefixes_that_end_in_a_word_keep_their_rows(pattern):
+    prefixes = [pattern.format(name) for name in ("accounts", "alerts", "billing", "cache", "dns", "events")]
+    sizes = {f"{prefix}{number}/state": 100 for prefix in prefixes for number in range(300)}
+    sizes |= {f"{pattern.format(name)}/state": 1 for name in "ghijklmnopqrstuvwxyz"}
+    ranking = prefix_ranking.PrefixRanking(6)
+    ranking.add((key, size, 0) for key, size in sorted(sizes.items()))
+    assert [(row["prefix"], row["live_bytes"]) for row in ranking.result()] == [(each, 30_000) for each in prefixes]

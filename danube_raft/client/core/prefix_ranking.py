@@ -20,7 +20,7 @@ MAX_UNRANKED_PREFIXES = 1_000
 MIN_RANKED_PREFIXES = 10
 """A lower limit only shortens the result, or else the single largest prefix would be the whole store."""
 MIN_SHARE, MIN_PARTIAL_WORD_SHARE = 0.02, 0.25
-"""The share of its parent's remaining bytes that keeps a prefix apart. A partial word may be the start of an ID."""
+"""The share of its parent's remaining bytes that keeps a prefix apart. One more letter may be the start of an ID."""
 
 
 class PrefixRanking:
@@ -79,8 +79,8 @@ class PrefixRanking:
             return
         remaining_bytes, free_rows = sum(map(_total_bytes, sizes.values())), self._capacity - 1
         for size in _rank(sizes):
-            prefix = size["prefix"]
-            is_partial_word = prefix[-1:].isalnum() and prefix != size["largest_key"]
+            prefix, suffix = size["prefix"], size["prefix"].removeprefix(parent).lstrip(digits)
+            is_partial_word = len(suffix) == 1 and suffix.isalpha() and prefix != size["largest_key"]
             min_bytes = remaining_bytes * (MIN_PARTIAL_WORD_SHARE if is_partial_word else MIN_SHARE)
             if free_rows and prefix != parent and _total_bytes(size) >= min_bytes:
                 remaining_bytes -= _total_bytes(size)
