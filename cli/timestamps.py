@@ -44,9 +44,11 @@ def parse_time_ms(option_name: str, text: str) -> int:
 
 def _list_candidates(text: str) -> list[datetime]:
     """The times that `text` can denote. A naive result is local."""
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
     text = re.sub(r" (\d:)", r" 0\1", " ".join(text.split()))
+    # systemd starts with the weekday, and Go follows the offset with the zone's name.
+    text = re.sub(r"^[A-Z][a-z]{2} (?=\d{4}-)|(?<= [+-]\d{4}) [A-Z]+$", "", text)
     if match := _DATE_OUTPUT_PATTERN.fullmatch(text):
         day, clock, half_day, zone, year = match.groups()
         layout = ("%d %b" if day[0].isdigit() else "%b %d") + (" %Y %I:%M:%S %p" if half_day else " %Y %H:%M:%S")
@@ -60,5 +62,11 @@ def _list_candidates(text: str) -> list[datetime]:
     if "/" in zone:
         with suppress(ZoneInfoNotFoundError):
             return [fold.replace(tzinfo=ZoneInfo(zone)) for fold in folds]
-    # An abbreviation such as CST has several meanings, so only this host's is accepted.
-    return [fold for fold in folds if not zone or f"{fold.astimezone():%H%M%Z}" == f"{fold:%H%M}{zone.upper()}"]
+    zone = zone.upper()
+    if local := [fold for fold in folds if not zone or f"{fold.astimezone():%H%M%Z}" == f"{fold:%H%M}{zone}"]:
+        return local
+    # Another host's abbreviation must have one meaning, unlike CST, and no zone may have left it for that season.
+    zones = list(map(ZoneInfo, available_timezones()))
+    seasons = [datetime(naive_time.year, month, 1, tzinfo=each) for each in zones for month in (1, 7)]
+    times = [fold.replace(tzinfo=season.tzinfo) for season in seasons if season.tzname() == zone for fold in folds]
+    return times[:1] if len({time.utcoffset() for time in times}) == 1 and times[0].tzname() == zone else []

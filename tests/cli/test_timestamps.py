@@ -28,7 +28,8 @@ def test_formatted_time_parses_to_the_same_millisecond():
     "2026-07-01t10:00z", "2026-07-01 12:00 Europe/Paris", "2026-07-01 06:00 America/New_York", "2026-07-01 -10:00",
     "2026-07-01 Pacific/Honolulu", "2026-07-01T10:00:00,000000000+00:00", "20260701T100000Z", "1782900000000",
     "Wed Jul  1 10:00:00 UTC 2026", "Wed Jul  1 12:00:00 PM CEST 2026", "Wed 01 Jul 2026 02:00:00 PM +04",
-    "Wed  1 Jul 10:00:00 GMT 2026", "Wed, 01 Jul 2026 15:30:00 +0530",
+    "Wed  1 Jul 10:00:00 GMT 2026", "Wed, 01 Jul 2026 15:30:00 +0530", "Wed 2026-07-01 10:00:00 UTC",
+    "2026-07-01 05:00:00 -0500 CDT", "Wed Jul  1 19:00:00 JST 2026",
 ])  # fmt: skip
 def test_time_is_local_unless_it_has_an_offset(text):
     assert format_time(parse_time_ms("--before", text)) == "2026-07-01T10:00:00.000Z"
