@@ -307,8 +307,8 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
         )
     print_line("next: 1. start this node")
     print_line(
-        "      2. on each other host, move the old data directory away and start the node: it logs the command that "
-        "adds it"
+        "      2. unless this is a trial: on each other host, move the old data directory away and start the node. "
+        "It logs the command that adds it"
     )
     print_line(
         f"before step 2, make sure that seed_nodes on EVERY host includes this node ({config.raft_address}), or the "
