@@ -31,14 +31,14 @@ from danube_raft.node.system.prctl import adopting_orphans
 
 from ..output import warn
 from .job_guard import POLL_INTERVAL_S, REPORT, STOP_SIGNALS, UPDATE, fork_guard
-from .job_tree import find_job, list_children, send_signal
+from .job_tree import find_job, list_children, read_session, send_signal
 
 STOP_GRACE_S = 10.0
 """Time for the processes of a signaled job to exit before they are killed."""
 SENDER_DIED = -256
 """Neither a process ID nor an exit code."""
-SAMPLE_INTERVAL_S = 0.1
-MAX_SAMPLING_CPU_SHARE = 0.02
+DAEMONIZE_S = 0.1
+"""Time for a daemon that a signaled command started in its last line to call `setsid`."""
 
 
 class Job:
@@ -56,13 +56,9 @@ class Job:
         """The latest signal that the owner has received."""
         self.exit_code: int | None = None
         self._kill_at = math.inf
-        self._sample_at = 0.0
         self._has_warned = False
         self._signaled_processes: set[psutil.Process] = set()
-        self._sessions = {os.getsid(0)}
-        self._last_sample: set[int] = set()
-        self._sampled_sessions: set[int] = set()
-        self._daemons: set[int] = set()
+        self._daemon_sessions: set[int] = set()
         # A shell that ran `exec danube-raft` may have left children.
         self._older_children = set(list_children(os.getpid()))
         self.guard_socket, owner_socket = socket.socketpair()
@@ -82,7 +78,7 @@ class Job:
         command_pid = read_report(self.guard_socket, None)
         assert command_pid is not None
         # A command that calls `setsid` is no orphan.
-        self._sessions.add(command_pid)
+        self._sessions = {os.getsid(0), command_pid, -1}
         self._launcher_pid = command_pid if launcher else None
 
     def __enter__(self) -> Self:
@@ -121,20 +117,21 @@ class Job:
         self._deadline = deadline - 2 * POLL_INTERVAL_S
         self._update_guard()
 
-    def sample_sessions(self) -> None:
-        """Record the workers' sessions, because a signal to the whole group can orphan them before the owner runs."""
-        if time.monotonic() >= self._sample_at:
-            started_at = time.thread_time()
-            previous_sample, self._last_sample = self._last_sample, set(self._list_processes().values())
-            # A single sample can show a daemon just before its parent exits.
-            if (sessions := previous_sample & self._last_sample) != self._sampled_sessions:
-                self._sampled_sessions = sessions
-                self._update_guard()
-            cpu_s = time.thread_time() - started_at
-            self._sample_at = time.monotonic() + max(SAMPLE_INTERVAL_S, cpu_s / MAX_SAMPLING_CPU_SHARE)
+    def release_daemons(self) -> None:
+        """Let the current daemons leave the job. Call it while the command runs, and when it exits by itself."""
+        roots = list_children(self._guard.pid)
+        sessions = set(map(read_session, roots)) - self._sessions
+        if roots and sessions != self._daemon_sessions:
+            # An orphan that shares a worker's session is a worker too.
+            while shared := sessions.intersection(map(read_session, find_job(roots, sessions))):
+                sessions -= shared
+            # A signal handler may have added sessions to the job in the meantime.
+            self._daemon_sessions = sessions - self._sessions
+            self._update_guard()
 
     def signal_new_processes(self) -> None:
         """Forward the stop signal to the processes that have not received it."""
+        self._retain_processes()
         self._send_signal(self.stop_signal, lambda pid: psutil.Process(pid) not in self._signaled_processes)
 
     def has_orphans(self) -> bool:
@@ -144,17 +141,17 @@ class Job:
     def stop(self, grace_period_s: float) -> None:
         """Send SIGTERM to all processes. `continue_stopping` kills any that remain after the grace period."""
         self._kill_at = min(self._kill_at, time.monotonic() + grace_period_s)
+        self._retain_processes()
         self._send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
-        """Have `continue_stopping` kill the job, including the workers that its command's death has orphaned."""
+        """Have `continue_stopping` kill the job."""
         self._kill_at = 0
-        self._sessions |= self._sampled_sessions
 
     def stop_if_signaled(self, grace_period_s: float) -> None:
         """Like `stop`, after a signal. Processes that may be handling that signal are not interrupted by another."""
-        if self.stop_signal:
-            self._kill_at = min(self._kill_at, time.monotonic() + grace_period_s)
+        if self.stop_signal and self._kill_at == math.inf:
+            self._kill_at = time.monotonic() + grace_period_s
             self._send_signal(signal.SIGTERM, self._is_ignoring_signal)
 
     def continue_stopping(self) -> bool:
@@ -167,29 +164,29 @@ class Job:
         return self.read_exit_code() is None or bool(self._list_processes())
 
     def _update_guard(self) -> None:
-        sessions = " ".join(map(str, self._sessions | self._sampled_sessions)).encode()
+        sessions = " ".join(map(str, self._daemon_sessions)).encode()
         with suppress(OSError):
             self.guard_socket.send(UPDATE.pack(self._deadline, len(sessions)) + sessions, socket.MSG_DONTWAIT)
 
     def _forward_signal(self, signal_number: int, _frame: object) -> None:
-        if self._launcher_pid and signal_number == self.stop_signal:
-            return  # the launcher also relays a signal that the whole group has received
         self.stop_signal = signal_number
-        self._sessions |= self._sampled_sessions
+        self._retain_processes()
         is_ctrl_c = signal_number == signal.SIGINT and _is_in_foreground()
         self._send_signal(signal_number, lambda pid: not is_ctrl_c or os.getpgid(pid) != os.getpgrp())
 
+    def _retain_processes(self) -> None:
+        """Keep the current processes in the job, even if a signal orphans them or they call `setsid` later."""
+        pids = self._list_processes()
+        self._sessions.update(pids, set(map(read_session, pids)) - self._daemon_sessions)
+
     def _send_signal(self, signal_number: int, is_target: Callable[[int], bool] = bool) -> None:
-        """Signal processes of the job. Its sessions stay in the job, even if the signal orphans them."""
-        job, pids = self._list_processes(), []
-        for pid in job:
+        pids = []
+        for pid in self._list_processes():
             with suppress(OSError, psutil.Error):
                 if is_target(pid) and (pid != self._launcher_pid or signal_number == signal.SIGKILL):
                     self._signaled_processes.add(psutil.Process(pid))
                     pids.append(pid)
         if pids:
-            self._sessions.update(job.values())
-            self._update_guard()
             send_signal(pids, signal_number)
             if self.exit_code == 0 and not self._has_warned:
                 self._has_warned = True
@@ -203,19 +200,15 @@ class Job:
             return self.stop_signal != signal.SIGTERM
         return bool(int(ignored_mask, 16) >> (self.stop_signal - 1) & 1)
 
-    def _list_processes(self) -> dict[int, int]:
+    def _list_processes(self) -> list[int]:
         """Return the result of `find_job`. Signaled processes count too, because only Linux can adopt orphans."""
         roots = list_children(self._guard.pid) if self._guard.poll() is None else []
         if self._guard.poll():
-            # The owner has adopted the job. The command has died with the guard, so a new orphan may be a worker.
+            # The owner has adopted the job.
             children = psutil.Process().children()
             roots = [child.pid for child in children if child.pid not in self._older_children and _is_running(child)]
-            self._sessions |= set(roots) - self._daemons
         roots += [process.pid for process in list(self._signaled_processes) if _is_running(process)]
-        job = find_job(roots, self._sessions)
-        if roots:
-            self._daemons = set(roots) - set(job)
-        return job
+        return find_job(roots, self._daemon_sessions)
 
 
 @contextmanager

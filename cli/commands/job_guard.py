@@ -33,7 +33,7 @@ POLL_INTERVAL_S = 0.02
 """Interval at which terminating processes are polled."""
 MAX_POLL_TIMEOUT_S = 3_600
 UPDATE = struct.Struct("dI")
-"""From the owner: the `time.monotonic()` at which to kill the job, and the size of the session IDs that follow."""
+"""From the owner: the `time.monotonic()` at which to kill the job, and the size of the daemons' session IDs."""
 REPORT = struct.Struct("i")
 """To the owner: a process ID or an exit code."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -51,13 +51,13 @@ def fork_guard(owner_pid: int, owner_fd: int, signal_mask: Iterable[int], launch
     with ExitStack() as stack:
         with suppress(OSError):
             stack.enter_context(prctl.adopting_orphans())
-        guard_pid, session = os.getpid(), os.getsid(0)
+        guard_pid = os.getpid()
         ready_reader, ready_writer = os.pipe()
         if command_pid := os.fork():
             try:
                 _detach(owner_pid, owner_fd)
                 _report(owner_fd, command_pid)
-                _guard_job(command_pid, owner_fd, {session, command_pid})
+                _guard_job(command_pid, owner_fd)
                 os._exit(0)
             finally:
                 os._exit(1)
@@ -112,7 +112,7 @@ def close_files(should_keep: Callable[[int], bool]) -> set[int]:
     return kept_fds
 
 
-def _guard_job(command_pid: int, owner_fd: int, sessions: set[int]) -> None:
+def _guard_job(command_pid: int, owner_fd: int) -> None:
     """Return when all processes of the job have exited."""
     wakeup_reader, wakeup_writer = os.pipe()
     os.set_blocking(wakeup_writer, False)
@@ -122,7 +122,7 @@ def _guard_job(command_pid: int, owner_fd: int, sessions: set[int]) -> None:
     poller.register(wakeup_reader, select.POLLIN)
     poller.register(owner_fd, select.POLLIN)
     kill_at = math.inf
-    reported_sessions: set[int] = set()
+    daemon_sessions: set[int] = set()
     while _reap_children(command_pid, owner_fd):
         timeout_s = min(max(kill_at - time.monotonic(), POLL_INTERVAL_S), MAX_POLL_TIMEOUT_S)
         ready_fds = dict(poller.poll(1_000 * timeout_s))
@@ -131,15 +131,14 @@ def _guard_job(command_pid: int, owner_fd: int, sessions: set[int]) -> None:
         if owner_fd in ready_fds:
             try:
                 kill_at, size = UPDATE.unpack(os.read(owner_fd, UPDATE.size))
-                reported_sessions = set(map(int, os.read(owner_fd, size).split()))
+                daemon_sessions = set(map(int, os.read(owner_fd, size).split()))
             except (ConnectionError, struct.error):  # the owner has died
                 kill_at = 0
                 poller.unregister(owner_fd)
         elif time.monotonic() >= kill_at:
             # A process can fork between the listing and the signal, so this repeats.
-            if not (job := find_job(list_children(os.getpid()), sessions | reported_sessions)):
+            if not (job := find_job(list_children(os.getpid()), daemon_sessions)):
                 return
-            sessions.update(job.values())
             send_signal(job, signal.SIGKILL)
 
 

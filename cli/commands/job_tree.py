@@ -1,8 +1,8 @@
 """Finds the processes of a job among the descendants of the process that adopts its orphans.
 
-An orphan belongs to the job if it is in one of the job's sessions. Any other orphan is a daemon, and has left the job
-with its descendants. A worker in its own session looks like a daemon once a signal has killed its parent, so the
-caller remembers the sessions that the job had before each signal.
+Every descendant belongs to the job, except daemons and their descendants. A daemon is an orphan that the owner has seen
+outside the job's sessions while the command ran. The owner must poll for daemons, because the kernel reports no
+adoption, and a worker in its own session looks like a daemon once a signal to the whole group has killed its parent.
 """
 
 from __future__ import annotations
@@ -29,24 +29,16 @@ def list_children(pid: int) -> list[int]:
     return children
 
 
-def find_job(roots: Iterable[int], sessions: set[int]) -> dict[int, int]:
-    """Map the job's process IDs to their sessions, parents first. `roots` are the command and the orphans.
-
-    A process that has just exited is included with session -1, because it may have left a child that is not listed.
-    """
-    root_sessions = {pid: _read_session(pid) for pid in roots}
-    job: dict[int, int] = {}
-    sessions = sessions | {-1}
-    while pending := [pid for pid, session in root_sessions.items() if session in sessions and pid not in job]:
-        while pending:
-            pid = pending.pop()
-            job[pid] = root_sessions.get(pid) or _read_session(pid)
-            sessions.add(job[pid])
-            pending += list_children(pid)
-    return job
+def find_job(roots: Iterable[int], daemon_sessions: set[int]) -> list[int]:
+    """Return the job's process IDs, parents first. `roots` are the command and the orphans."""
+    job = [pid for pid in roots if read_session(pid) not in daemon_sessions]
+    for pid in job:
+        job.extend(list_children(pid))
+    return list(dict.fromkeys(job))
 
 
-def _read_session(pid: int) -> int:
+def read_session(pid: int) -> int:
+    """Return the session ID of a process, or -1 if it has exited."""
     try:
         return os.getsid(pid)
     except OSError:

@@ -22,14 +22,13 @@ from danube_raft.client.aio.lease import AsyncLock
 from danube_raft.client.aio.store import AsyncMetadataStore
 
 from ..options import key_to_env_value
-from .job import SAMPLE_INTERVAL_S, STOP_GRACE_S, Job, blocking_stop_signals
+from .job import DAEMONIZE_S, STOP_GRACE_S, Job, blocking_stop_signals
 from .job_guard import POLL_INTERVAL_S, STOP_SIGNALS
 
 LOCK_KEY_VARIABLE = "DANUBE_RAFT_LOCK_KEY"
 FENCING_TOKEN_VARIABLE = "DANUBE_RAFT_LOCK_TOKEN"  # noqa: S105 -- a fencing token, not a secret
 DEADLINE_UPDATES_PER_TTL = 30
-DAEMONIZE_S = 0.1
-"""Time for a daemon that a signaled command started in its last line to call `setsid`."""
+DAEMON_POLL_INTERVAL_S = 0.1
 
 
 async def run_command_under_lock(
@@ -68,10 +67,14 @@ class _CommandRunner:
                 loop.add_signal_handler(signal_number, self._on_signal, signal_number, task)
 
     def _on_signal(self, signal_number: int, task: asyncio.Task[int]) -> None:
-        """Cancel the task, unless the job has received the signal or has finished."""
-        if self._job is None or (not self._job.stop_signal and self._job.exit_code is None):
+        """Cancel the task, unless the job has started."""
+        if self._job is None:
             self.stop_signal = signal_number
             task.cancel()
+        elif not self._job.stop_signal and self._job.exit_code is None:
+            # Another thread has received the signal before the job's handler was installed.
+            self._job.stop_signal = signal_number
+            self._job.signal_new_processes()
 
     async def run(self, command: Sequence[str], lock: AsyncLock) -> int:
         """Run the job to completion. Losing the lock cancels this coroutine, which stops the job."""
@@ -85,13 +88,14 @@ class _CommandRunner:
             extender = asyncio.create_task(_extend_deadline(job, lock))
             try:
                 exit_code = await _await_exit_code(job)
-                if job.stop_signal:
-                    await asyncio.sleep(DAEMONIZE_S)
                 job.stop_if_signaled(max(grace_period_s, STOP_GRACE_S))
                 await _await_stop(job)
             except asyncio.CancelledError:
                 extender.cancel()
+                if job.exit_code is None:
+                    job.release_daemons()
                 job.stop(grace_period_s)
+                await _await_exit_code(job)
                 await _await_stop(job)
                 raise
             finally:
@@ -109,15 +113,21 @@ async def _extend_deadline(job: Job, lock: AsyncLock) -> None:
 
 
 async def _await_exit_code(job: Job) -> int:
+    """Wait for the command to exit, and release the daemons that it starts until then."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(job.guard_socket, readable.set)
     try:
-        while (exit_code := job.read_exit_code()) is None:
-            job.sample_sessions()
-            timer = loop.call_later(SAMPLE_INTERVAL_S, readable.set)
+        while (exit_code := job.exit_code) is None:
+            timer = loop.call_later(DAEMON_POLL_INTERVAL_S, readable.set)
             await readable.wait()
             timer.cancel()
             readable.clear()
+            is_stopping = job.continue_stopping()
+            if job.read_exit_code() == 0 and (job.stop_signal or is_stopping):
+                loop.remove_reader(job.guard_socket)
+                await asyncio.sleep(DAEMONIZE_S)
+            if job.exit_code is None or job.exit_code >= 0:
+                job.release_daemons()
     finally:
         loop.remove_reader(job.guard_socket)
     return exit_code

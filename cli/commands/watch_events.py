@@ -88,8 +88,12 @@ class WatchEvents:
                     raise
             if left_ms < self._settings.timeout_ms:
                 # A whole further timeout would exceed --wait.
-                with replace(self._settings, timeout_ms=int(left_ms)).store() as store:
-                    store.revision()
+                try:
+                    with replace(self._settings, timeout_ms=int(left_ms)).store() as store:
+                        store.revision()
+                except (NoConnection, NoLeader, Timeout) as error:
+                    text = f"cannot start the watch within the {query.wait_ms} ms of --wait; last attempt: {error}"
+                    raise type(error)(text) from error
 
     def _open_watch(self, revision: int | None, *, exact: bool) -> Watch:
         query = self._query

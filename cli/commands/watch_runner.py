@@ -21,11 +21,13 @@ from contextlib import ExitStack, suppress
 from functools import partial
 
 from ..output import warn
-from .job import SENDER_DIED, STOP_GRACE_S, Job, blocking_stop_signals, read_report
+from .job import DAEMONIZE_S, SENDER_DIED, STOP_GRACE_S, Job, blocking_stop_signals, read_report
 from .job_guard import POLL_INTERVAL_S, RELAYED_SIGNALS, REPORT, close_files
 
 CANNOT_EXECUTE = 126
 """The exit code of a shell for a command that cannot be started."""
+SIGNAL_REPORT = 256
+"""The launcher reports a signal that it has received as this number plus the signal's."""
 
 
 class ShellRunner(ExitStack):
@@ -39,30 +41,35 @@ class ShellRunner(ExitStack):
             with blocking_stop_signals() as signal_mask:
                 job = self._job if self._job and self._job.read_exit_code() is None else self._start_job(signal_mask)
                 job.forward_signals(handlers)
-                self._start_shell(command, variables, stdin)
+                self._request_shell(command, variables, stdin)
+                self._read_report(job, None)  # the shell now runs, so it cannot miss a forwarded signal
                 # Another thread may have received a signal, whose handler then ran before the shell existed.
                 if job.stop_signal:
                     job.signal_new_processes()
-            while (exit_code := read_report(self._socket, POLL_INTERVAL_S)) is None and not job.stop_signal:
-                job.sample_sessions()
+            while (exit_code := self._read_report(job, POLL_INTERVAL_S)) is None:
+                job.release_daemons()
+                job.stop_if_signaled(STOP_GRACE_S)
+                job.continue_stopping()
+            if job.stop_signal and exit_code >= 0:
+                time.sleep(0 if exit_code else DAEMONIZE_S)
+                job.release_daemons()
             if job.stop_signal or exit_code == SENDER_DIED or job.has_orphans():
                 self.close()
         if job.stop_signal:
             signal.raise_signal(job.stop_signal)
-        return -signal.SIGKILL if exit_code is None or exit_code == SENDER_DIED else exit_code
+        return -signal.SIGKILL if exit_code == SENDER_DIED else exit_code
 
     def _start_job(self, signal_mask: set[int]) -> Job:
         self.close()
         self._socket, launcher_socket = socket.socketpair()
         self.enter_context(self._socket)
         with launcher_socket:
-            launcher = partial(_launch_shells, launcher_socket, os.getpid())
+            launcher = partial(_launch_shells, launcher_socket)
             self._job = self.enter_context(Job(["/bin/sh"], os.environ, signal_mask, launcher=launcher))
         self.callback(self._finish_job, self._job)
         return self._job
 
-    def _start_shell(self, command: str, variables: dict[str, str], stdin: bytes) -> None:
-        """Return once the shell runs, so that it cannot miss a forwarded signal."""
+    def _request_shell(self, command: str, variables: dict[str, str], stdin: bytes) -> None:
         reader, writer = os.pipe()
         with suppress(ConnectionError):
             socket.send_fds(self._socket, [b"\0"], [reader])
@@ -72,7 +79,13 @@ class ShellRunner(ExitStack):
             _write_input(writer, stdin)
         else:
             threading.Thread(target=_write_input, args=(writer, stdin), daemon=True).start()
-        read_report(self._socket, None)
+
+    def _read_report(self, job: Job, timeout_s: float | None) -> int | None:
+        while (report := read_report(self._socket, timeout_s)) and report > SIGNAL_REPORT:
+            # A signal to the whole group has reached this process already.
+            if report - SIGNAL_REPORT != job.stop_signal:
+                signal.raise_signal(report - SIGNAL_REPORT)
+        return report
 
     def _finish_job(self, job: Job) -> None:
         """Let the launcher exit after its shell. Stop the job if the owner was signaled or the launcher has failed."""
@@ -90,13 +103,13 @@ def _write_input(fd: int, content: bytes) -> None:
         pipe.write(content)
 
 
-def _launch_shells(owner: socket.socket, owner_pid: int) -> None:
+def _launch_shells(owner: socket.socket) -> None:
     """The launcher: start a shell for each request, and report its start and then its exit code."""
     has_shell = False
 
     def relay_signal(signal_number: int, _frame: object) -> None:
         if has_shell:
-            os.kill(owner_pid, signal_number)
+            owner.sendall(REPORT.pack(SIGNAL_REPORT + signal_number))
 
     for signal_number in RELAYED_SIGNALS:
         if signal.getsignal(signal_number) is not signal.SIG_IGN:

@@ -5,6 +5,7 @@ import os
 import random
 import re
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from typer.main import get_command
@@ -138,6 +139,14 @@ def test_initial_uses_wait_for_a_late_node(run_live, store, monkeypatch, options
     monkeypatch.delenv("DANUBE_RAFT_TIMEOUT", raising=False)
     monkeypatch.setattr(MetadataStore, "watch", fail_once)
     assert run_live("watch", "/late", "--initial", "--count", "1", *options.split()).code == code
+
+
+@pytest.mark.slow
+def test_wait_without_node_names_its_whole_time(run, monkeypatch):
+    monkeypatch.delenv("DANUBE_RAFT_TIMEOUT", raising=False)
+    monkeypatch.setattr(MetadataStore, "watch", Mock(side_effect=NoConnection("no node is up")))
+    result = run("watch", "/k", "--wait", "1s", "--endpoints", f"127.0.0.1:{free_ports(1)[0]}")
+    assert (result.code, "1000 ms of --wait" in result.err) == (4, True)
 
 
 def test_idle_watch_exits_when_stdout_closes(store, spawn_cli):

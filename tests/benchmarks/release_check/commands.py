@@ -43,9 +43,11 @@ EVENT_TOLERANCE = Tolerance(1.3, 0.3)
 START_SERVICE = """until pid=$(setsid -f sh -c 'echo $$; exec sleep 120 >&- 2>&-'); [ $pid ]; do :; done; echo $pid"""
 """Starts a daemon, and prints its process ID once it is an orphan in its own session. The start is retried, because
 the command forwards the signal that the job has already received."""
+CHECK_SERVICE = "sleep 1 || sleep 1"
+"""Separates a service's start from the signal, because a new orphan may be a worker whose parent the signal killed."""
 AWAIT_SIGNAL = "echo ready; while [ -z $signaled ]; do sleep 0.05; done 2>/dev/null"
-RELOADING_JOB = f"trap signaled=1 HUP; {AWAIT_SIGNAL}; {START_SERVICE}"
-RESTARTING_JOB = f"trap signaled=1 TERM; {START_SERVICE}; {AWAIT_SIGNAL}"
+RELOADING_JOB = f"trap signaled=1 HUP; {AWAIT_SIGNAL}; {CHECK_SERVICE}; {START_SERVICE}"
+RESTARTING_JOB = f"trap signaled=1 TERM; {START_SERVICE}; {CHECK_SERVICE}; {AWAIT_SIGNAL}"
 SIGNALED_JOBS = {
     "lock: SIGHUP, then a service starts": (signal.SIGHUP, ("lock", "/reload", "--", "sh", "-c", RELOADING_JOB)),
     "lock: a service starts, then SIGTERM": (signal.SIGTERM, ("lock", "/restart", "--", "sh", "-c", RESTARTING_JOB)),

@@ -4,6 +4,7 @@ import os
 import random
 import select
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ import psutil
 import pytest
 
 from danube_raft import MetadataStore
-from tests.benchmarks.release_check.commands import RELOADING_JOB, START_SERVICE
+from tests.benchmarks.release_check.commands import CHECK_SERVICE, RELOADING_JOB, START_SERVICE
 from tests.support.nodes.real_node import is_running, until
 
 pytestmark = pytest.mark.slow
@@ -26,8 +27,7 @@ LAUNCHERS = [
     "bash -c 'set -m; sh {} &'",
 ]
 CLI = [sys.executable, "-m", "danube_raft_cli"]
-CHECK_SERVICE = "sleep 1"
-"""Work of a job that outlasts the sampling of its sessions."""
+IDLE = "while :; do sleep 0.05; done"
 WORKER_COUNT = len(LAUNCHERS)
 
 
@@ -140,6 +140,61 @@ def test_daemon_started_after_sighup_keeps_running(start_job, command, exit_code
     assert (owner.wait(TIMEOUT_S), is_running(daemon)) == (exit_code, True)
 
 
+@pytest.mark.parametrize("command", ["lock", "watch"])
+def test_process_detached_after_the_commands_death_is_no_daemon(start_job, tmp_path, command):
+    (tmp_path / "late.sh").write_text(f"sleep 0.5; : > {tmp_path}/finished")
+    cleanup = f"while kill -0 $$; do :; done; setsid -f sh {tmp_path}/late.sh; exit"
+    owner, _ = start_job(command, f"(trap '{cleanup}' TERM; echo $$; {IDLE}) 2>&- & wait", 1)
+    owner.terminate()
+    owner.wait(TIMEOUT_S)
+    assert (tmp_path / "finished").exists()
+
+
+@pytest.mark.parametrize("command", ["lock", "watch"])
+def test_repeated_signal_is_forwarded(start_job, command):
+    script = f"second() {{ echo second; exit; }}; trap 'trap second TERM; echo first' TERM; echo $$; {IDLE}"
+    owner, _ = start_job(command, script, 1)
+    for line in ("first\n", "second\n"):
+        owner.terminate()
+        assert owner.stdout.readline() == line
+    owner.wait(TIMEOUT_S)
+
+
+def test_signal_during_the_start_reaches_the_job(run_live):
+    program = """if True:
+        import runpy, signal, sys
+        from concurrent.futures import ThreadPoolExecutor
+        from danube_raft_cli.commands.job import Job
+        pool, forward_signals = ThreadPoolExecutor(1), Job.forward_signals
+        pool.submit(sys.stdin.readline)
+        def forward_late(*arguments):
+            pool.submit(signal.raise_signal, signal.SIGTERM).result()
+            forward_signals(*arguments)
+        Job.forward_signals = forward_late
+        runpy.run_module("danube_raft_cli", run_name="__main__")
+    """
+    arguments = [sys.executable, "-c", program, "lock", "/early", "--", "sh", "-c", f"trap 'exit 8' TERM; echo; {IDLE}"]
+    with subprocess.Popen(
+        ["timeout", "-sKILL", "20", *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as owner:
+        owner.communicate(owner.stdout.readline())
+    assert owner.returncode == 8
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("setpriv"), reason="needs root and setpriv")
+def test_daemon_of_another_user_does_not_hold_the_lock(run_live, store):
+    service = START_SERVICE.replace("setsid", "setpriv --reuid 65534 setsid")
+    script = f"{service}; {CHECK_SERVICE}; kill -0 $pid || kill $PPID; exec sleep 60"
+    arguments = ["setpriv", "--bounding-set", "-kill", *CLI, "lock", "/other", "--", "sh", "-c", script]
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE) as owner:
+        daemon = psutil.Process(int(owner.stdout.readline()))
+        try:
+            assert (owner.wait(TIMEOUT_S), store.count("/other/"), is_running(daemon)) == (143, 0, True)
+        finally:
+            owner.kill()
+            daemon.kill()
+
+
 def test_worker_stopped_after_exit_code_0_is_reported(start_job):
     owner, (worker,) = start_job("lock", "trap 'exit 0' HUP; nohup sh -c 'echo $$; exec sleep 60' & wait", 1)
     owner.send_signal(signal.SIGHUP)
@@ -151,10 +206,15 @@ def test_worker_stopped_after_exit_code_0_is_reported(start_job):
 @pytest.mark.parametrize("command", ["lock {} -- sh -c", "watch {} --initial --exec"])
 def test_worker_orphaned_by_group_signal_is_no_daemon(run_live, store, tmp_path, command, signal_name):
     store.put(str(tmp_path), 1)
-    arguments = [*CLI, *command.format(tmp_path).split(), f"setsid sleep 60 & {CHECK_SERVICE}; echo $!; wait"]
+    script = "setsid sh -c 'echo $$; exec sleep 60' & wait"
+    arguments = [*CLI, *command.format(tmp_path).split(), script]
     with subprocess.Popen(arguments, stdout=subprocess.PIPE, start_new_session=True) as owner:
         worker = psutil.Process(int(owner.stdout.readline()))
+        parent = worker.parent()
+        owner.send_signal(signal.SIGSTOP)
         os.killpg(owner.pid, signal.Signals[signal_name])
+        until(lambda: not is_running(parent), "the parent to exit")
+        owner.send_signal(signal.SIGCONT)
         until(lambda: not is_running(worker), "the worker to exit")
 
 
@@ -225,7 +285,7 @@ def test_terminal_input_ctrl_z_and_ctrl_c_reach_the_job(run_live, tmp_path):
         type_until("\x03", "code 9")
         assert not is_running(worker)
         # `timeout` moves to its own process group, which the terminal does not signal.
-        script.write_text(f"trap 'exit 8' INT; {CHECK_SERVICE}; echo started; while :; do sleep 0.05; done")
+        script.write_text("trap 'exit 8' INT; echo started; while :; do sleep 0.05; done")
         type_until(f'{line.replace(" -- ", " -- timeout 60 ")}; echo "code $?"\n', "started")
         type_until("\x03", "code 8")
     finally:
