@@ -5,11 +5,11 @@ import contextvars
 import inspect
 import random
 import threading
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from danube_raft import AsyncMetadataStore, MetadataStore, State
+from danube_raft import AsyncMetadataStore, MetadataStore, State, errors
 from tests.support.suite.seeds import series
 
 LIMIT_S = 60
@@ -158,3 +158,93 @@ async def test_first_call_reads_its_write_before_second_call(client):
         await call(mirror.open)
         await close(mirror)
     assert calls == [(0, 1), (1, 1)]
+
+
+class StuckCallback:
+    def __init__(self):
+        self.started, self.cancelled, self.released = threading.Event(), threading.Event(), threading.Event()
+
+    async def on_change(self, events):
+        try:
+            while events and not self.released.is_set():
+                self.started.set()
+                await call(self.released.wait, 0.01)
+        except asyncio.CancelledError:
+            self.cancelled.set()
+            raise
+
+    async def open_mirror(self, store):
+        mirror = await call(store.mirror("/m", on_change=self.on_change).open)
+        await call(store.put, "/m", 1)
+        assert await call(self.started.wait, LIMIT_S)
+        return mirror
+
+
+@pytest.mark.parametrize("kind", ["lock", "lease"])
+@pytest.mark.parametrize("moment", ["before close", "during close"])
+async def test_loss_cancels_on_change_of_inner_mirror_only(client, kind, moment):
+    outer, inner, lost = StuckCallback(), StuckCallback(), threading.Event()
+    async with client as store:
+        outer_mirror = await outer.open_mirror(store)
+        await call(store.delete, "/m")
+        lease = await call((store.lock("/lock") if kind == "lock" else store.lease(ttl_ms=5_000)).open)
+        lease.add_listener(lambda state: state is State.LOST and lost.set())
+        inner_close = close(await inner.open_mirror(store))
+        if moment == "during close":
+            inner_close = asyncio.create_task(inner_close)
+        await call(store.lease_revoke, lease)
+        assert await call(lost.wait, LIMIT_S)
+        await inner_close
+        outer_close = asyncio.create_task(close(outer_mirror))
+        await work()
+        outer.released.set()
+        await outer_close
+        assert (inner.cancelled.is_set(), outer.cancelled.is_set()) == (True, False)
+
+
+async def test_interrupted_block_cancels_on_change(client):
+    callback = StuckCallback()
+    async with client as store:
+        mirror = await callback.open_mirror(store)
+        if isinstance(store, MetadataStore):
+            await call(mirror.__exit__, KeyboardInterrupt, KeyboardInterrupt(), None)
+        else:
+            await mirror.__aexit__(asyncio.CancelledError, asyncio.CancelledError(), None)
+        assert callback.cancelled.is_set()
+
+
+async def test_cancelled_close_of_store_closes_its_watches(danube_node):
+    callback = StuckCallback()
+    async with AsyncMetadataStore(danube_node.endpoint) as store:
+        await callback.open_mirror(store)
+        watch = await store.watch("/other")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(store.aclose(), 0.05)
+        callback.released.set()
+        assert watch.closed
+
+
+async def test_mirror_reads_ahead_only_up_to_its_limit(client, monkeypatch):
+    limit = 1_200
+    monkeypatch.setattr("danube_raft.client.aio.mirror.MAX_READ_AHEAD_CALLS", limit)
+    values, written, finished = [], threading.Event(), threading.Event()
+
+    async def on_change(events):
+        for event in events:
+            if event.record.value == BURST_SIZE - 1:
+                finished.set()
+            elif event.record.value == 0:
+                await call(written.wait, LIMIT_S)
+                await call(mirror.wait, event.record.mod_revision + limit - 1, 1_000 * LIMIT_S)
+                with suppress(errors.Timeout):
+                    await call(mirror.wait, await call(store.revision), 300)
+                assert mirror["/m"].value < limit + 100
+                assert mirror.state is State.SUSPENDED
+            values.append(event.record.value)
+
+    async with client as store:
+        mirror = await call(store.mirror("/m", on_change=on_change).open)
+        await call(store.put_many, [("/m", value) for value in range(BURST_SIZE)])
+        written.set()
+        assert await call(finished.wait, LIMIT_S)
+    assert values == list(range(BURST_SIZE))

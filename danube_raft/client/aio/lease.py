@@ -36,7 +36,7 @@ from danube_raft.client.aio.managed import (
     AsyncManagedResource,
 )
 from danube_raft.client.aio.requests import AsyncStoreBase
-from danube_raft.client.aio.subscriber import finish_calls
+from danube_raft.client.aio.subscriber import finish_calls, get_mirror_open_times
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.callback import get_callback_timer
 from danube_raft.client.core.link import FORKED_MESSAGE, now_ms
@@ -113,6 +113,7 @@ class AsyncLease(AsyncManagedResource):
         self._may_exist_in_cluster = False
         """Whether the nodes may still have the lease."""
         self._closed = False
+        self._held_since = math.inf
         self._renewed_at = -math.inf
         """When the last successful renewal was started."""
         self._valid_until = -math.inf
@@ -181,7 +182,9 @@ class AsyncLease(AsyncManagedResource):
 
         Without a block, no task is cancelled if the lease is lost. Use `check` or `add_listener` to detect the loss.
         """
-        return await self._open_once(self._grant, self._name)
+        await self._open_once(self._grant, self._name)
+        self._held_since = now_ms()
+        return self
 
     async def aclose(self) -> None:
         """Revoke the lease. In a forked process, this does nothing.
@@ -403,6 +406,10 @@ class AsyncLease(AsyncManagedResource):
             return
         self._loss_reason = reason
         self._stop_renewing()
+        # The `on_change` of a mirror inside the block is dependent work, which must stop with the block.
+        for on_change, opened_at in get_mirror_open_times().items():
+            if opened_at >= self._held_since:
+                on_change.cancel_on_close()
         self._notify_listeners(State.LOST)
         self._revoke_after(self._revoke_delay_ms())
 
@@ -564,7 +571,7 @@ class AsyncLock(AsyncLease):
             else:
                 self._last_error = None
                 if queue_position and not self._loss_reason:
-                    self._token = queue_position.token
+                    self._token, self._held_since = queue_position.token, now_ms()
                     return True
             if now_ms() >= deadline:
                 break

@@ -85,13 +85,17 @@ class AsyncManagedResource(ABC):
     async def aclose(self) -> None:
         """Close the object and stop its background task."""
 
+    async def _abort(self) -> None:
+        """Close the object for a caller that was interrupted."""
+        await self.aclose()
+
     async def __aenter__(self) -> Self:
         return await self.open()
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self.aclose()
+        await (self._abort() if isinstance(error, asyncio.CancelledError) else self.aclose())
 
     async def _open_once(self, start: Callable[[], Awaitable[None]], description: str) -> Self:
         """Run `start` for the first caller. If it fails before it has set `_loop`, the object can be opened again."""
@@ -104,7 +108,7 @@ class AsyncManagedResource(ABC):
             if self._loop is None:
                 self._is_claimed = False
             else:
-                await self.aclose()
+                await self._abort()
             raise
         return self
 

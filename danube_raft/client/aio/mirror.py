@@ -26,7 +26,13 @@ from danube_raft.client.aio.managed import (
     AsyncManagedResource,
 )
 from danube_raft.client.aio.requests import AsyncStoreBase
-from danube_raft.client.aio.subscriber import MAX_PENDING_COROUTINES, Subscriber, finish_calls, get_calling_subscriber
+from danube_raft.client.aio.subscriber import (
+    MAX_PENDING_COROUTINES,
+    Subscriber,
+    finish_calls,
+    get_calling_subscriber,
+    get_mirror_open_times,
+)
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.endpoints import MEMBER_DISCOVERY_INTERVAL_MS
 from danube_raft.client.core.link import now_ms
@@ -268,6 +274,11 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
                 on_change.close()
             await super().aclose()
 
+    async def _abort(self) -> None:
+        if self._on_change is not None:
+            self._on_change.cancel_on_close()
+        await self.aclose()
+
     async def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
         """Wait until the mirror has reached `revision`, for example to read your own write.
 
@@ -280,6 +291,8 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
             await self._wait_for_revision(revision, timeout_ms)
 
     async def _open_first_watch(self) -> AsyncWatch:
+        if self._on_change is not None:
+            get_mirror_open_times()[self._on_change] = now_ms()
         # A mirror is unusable without its first listing, so `open` raises the error.
         return await self._open_watch()
 

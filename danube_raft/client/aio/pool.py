@@ -275,8 +275,18 @@ class AsyncPool:
             await asyncio.gather(*[aclose() for aclose in self.pending_lock_close_callbacks])
             if self.busy_subscribers:
                 await finish_calls(self.busy_subscribers)
+        except asyncio.CancelledError:
+            await self._release_resources(loop, should_drain=False)
+            raise
         finally:
             self.owner.closed = True
+        await self._release_resources(loop, should_drain=True)
+        if self.busy_subscribers:
+            # The listeners of mirrors that were still open have received LOST.
+            await finish_calls(self.busy_subscribers)
+
+    async def _release_resources(self, loop: asyncio.AbstractEventLoop, should_drain: bool) -> None:
+        self.owner.closed = True
         for aclose in [*[handle.aclose for handle in self._open_handles], *self.pending_lock_close_callbacks]:
             await aclose()
         try:
@@ -284,16 +294,13 @@ class AsyncPool:
                 task.cancel()
             if self.revoke_tasks:
                 await asyncio.wait(self.revoke_tasks)
-            while self._in_flight_count:
+            while should_drain and self._in_flight_count:
                 if self._requests_drained_future is None or self._requests_drained_future.done():
                     self._requests_drained_future = loop.create_future()
                 await asyncio.shield(self._requests_drained_future)
         finally:
             zmq_shutdown_future = self.channel.close()
         await asyncio.shield(zmq_shutdown_future)
-        if self.busy_subscribers:
-            # The listeners of mirrors that were still open have received LOST.
-            await finish_calls(self.busy_subscribers)
 
     def __del__(self) -> None:
         # `__init__` may have failed before it created the channel.

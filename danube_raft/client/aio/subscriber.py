@@ -18,7 +18,7 @@ from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
-from weakref import ref
+from weakref import WeakKeyDictionary, ref
 
 from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.core.callback import CoroutineCatcher, call_soon, get_callback_timer
@@ -32,6 +32,7 @@ CLOSE_TIMEOUT_MS = 5_000
 _caller: ContextVar[ref[Subscriber[Any]]] = ContextVar("danube_raft_callback")
 _running_tasks: set[asyncio.Task[None]] = set()
 """An event loop refers to its tasks only weakly, and a listener may outlive its lease."""
+_open_times_by_loop: WeakKeyDictionary[object, WeakKeyDictionary[Subscriber[Any], float]] = WeakKeyDictionary()
 
 
 class Subscriber(Generic[T]):
@@ -48,7 +49,7 @@ class Subscriber(Generic[T]):
         self.is_closer = False
         """Whether the callback is waiting in `finish_calls`."""
         self.close_deadline: float | None = None
-        self._is_in_first_call = self._is_discarding = False
+        self._is_in_first_call = self._is_discarding = self._should_cancel_on_close = False
 
     async def call(self, value: T) -> None:
         """Deliver the first value, wait for the callback, and raise its exception."""
@@ -82,6 +83,18 @@ class Subscriber(Generic[T]):
             or inspect.getcoroutinestate(self.coroutines[0]) == inspect.CORO_CREATED
         ):
             self.task.cancel()
+
+    def cancel_on_close(self) -> None:
+        """Make a current or later close cancel the calls immediately."""
+        self._should_cancel_on_close = True
+        if self.close_deadline is not None and not self._is_discarding:
+            self.close()
+
+    def start_close(self, deadline: float) -> None:
+        """Set `close_deadline`, unless an earlier close has set it."""
+        self.close_deadline = self.close_deadline or deadline
+        if self._should_cancel_on_close:
+            self.cancel_on_close()
 
     async def finish(self) -> None:
         """Wait for the unfinished calls until `close_deadline`."""
@@ -126,6 +139,11 @@ class Subscriber(Generic[T]):
         self._start_next()
 
 
+def get_mirror_open_times() -> WeakKeyDictionary[Subscriber[Any], float]:
+    """Return when the mirror of each `on_change` was opened, for all clients of the running loop."""
+    return _open_times_by_loop.setdefault(asyncio.get_running_loop(), WeakKeyDictionary())
+
+
 def get_calling_subscriber() -> Subscriber[Any] | None:
     """Return the subscriber whose coroutine is the caller, or has started the caller's task or thread."""
     reference = _caller.get(None)
@@ -145,7 +163,7 @@ async def finish_calls(subscribers: Collection[Subscriber[Any]]) -> None:
     try:
         others = [subscriber for subscriber in subscribers if caller is None or not subscriber.is_closer]
         for subscriber in others:
-            subscriber.close_deadline = subscriber.close_deadline or deadline
+            subscriber.start_close(deadline)
         for subscriber in others:
             await subscriber.finish()
     finally:

@@ -47,9 +47,8 @@ class ManagedResource:
         store._pool.check_usable()  # noqa: SLF001 -- internal to the client
         self._background_thread = _get_background_thread(store)
         self._async_resource = create_inner(self._background_thread.store)
-        self._schedule_close = partial(
-            self._background_thread.run_cleanup, self._async_resource.aclose, should_wait=False
-        )
+        abort = self._async_resource._abort  # noqa: SLF001 -- internal to the client
+        self._schedule_close = partial(self._background_thread.run_cleanup, abort, should_wait=False)
         self._finalizer = None if keep_open else ThreadFinalizer(self, self._schedule_close)
 
     @property
@@ -109,6 +108,8 @@ class ManagedResource:
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if isinstance(error, KeyboardInterrupt):
+            self._schedule_close()
         self.close()
 
     def _cancel_finalizer(self) -> None:
