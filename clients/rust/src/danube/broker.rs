@@ -1,10 +1,41 @@
 //! The one call with which a broker starts.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::{Identity, Leadership, Nodes, Store};
 use crate::client::Client;
 use crate::error::{Error, Result};
+
+/// The settings that the patch adds to `meta_store` in a broker's configuration file.
+#[derive(Clone, Debug, Default, serde::Deserialize)]
+#[serde(default)]
+pub struct Settings {
+    endpoints: Vec<String>,
+    key_file: Option<PathBuf>,
+}
+
+impl Settings {
+    /// Starts a broker on the configured nodes. Returns `None` without endpoints, which selects the embedded store.
+    ///
+    /// # Errors
+    /// Fails like [`join_with_key_file`].
+    pub async fn join(&self, data_dir: impl AsRef<Path>) -> Result<Option<Broker>> {
+        if self.endpoints.is_empty() {
+            return Ok(None);
+        }
+        let broker = join_with_key_file(data_dir, &self.endpoints, self.key_file.as_deref()).await?;
+        Ok(Some(broker))
+    }
+}
+
+/// The target of a broker's `danube-admin cluster` commands.
+#[derive(Clone, Debug)]
+pub enum Membership<Raft> {
+    /// The Raft group of Danube's embedded store.
+    Embedded(Raft),
+    /// The brokers that are registered in danube-raft.
+    External(Nodes),
+}
 
 /// Everything that a Danube broker otherwise gets from its embedded Raft node. Created by [`join`].
 #[derive(Debug)]

@@ -33,7 +33,7 @@ use std::fs;
 use std::io::{Error, ErrorKind, Result, Write as _};
 use std::path::Path;
 
-pub use broker::{join, join_with_key_file, Broker};
+pub use broker::{join, join_with_key_file, Broker, Membership, Settings};
 pub use history::STALE_BROKER_EXIT_CODE;
 pub use leadership::Leadership;
 pub use nodes::Nodes;
