@@ -12,13 +12,17 @@ two kinds of content. A failed run undoes its changes. After SIGKILL, Cargo reje
 """
 
 import argparse
+import fcntl
 import hashlib
 import json
+import os
 import re
 import shutil
 import signal
 import sys
 import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import accumulate
 from pathlib import Path
 from typing import NotRequired, TypedDict
@@ -58,27 +62,6 @@ class JournalEntry(TypedDict):
 
 class CheckoutError(Exception):
     """The patches do not fit the checkout."""
-
-
-def read_file(path: Path) -> str | None:
-    """Return a file's exact content, or None if it does not exist."""
-    return path.read_bytes().decode(errors="surrogateescape") if path.exists() else None
-
-
-def write_file(path: Path, content: str | None) -> None:
-    """Replace or delete a file atomically. An unchanged file keeps its time, so that Cargo rebuilds nothing."""
-    temporary = path.with_name(".danube-raft-patch.tmp")
-    try:
-        if content is None:
-            path.unlink(missing_ok=True)
-        elif content != read_file(path):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            temporary.write_bytes(content.encode(errors="surrogateescape"))
-            if path.exists():
-                shutil.copymode(path, temporary)
-            temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 def checksum(content: str | None) -> str | None:
@@ -134,7 +117,23 @@ class Checkout:
             raise CheckoutError(f"{JOURNAL} is corrupt. Patch a new checkout") from error
 
     def read(self, path: str) -> str | None:
-        return read_file(self.root / path)
+        file = self.root / path
+        return file.read_bytes().decode(errors="surrogateescape") if file.exists() else None
+
+    def write(self, path: str, content: str | None) -> None:
+        """Replace or delete a file atomically."""
+        file, temporary = self.root / path, self.root / ".danube-raft-patch.tmp"
+        try:
+            if content is None:
+                file.unlink(missing_ok=True)
+            elif content != self.read(path):
+                file.parent.mkdir(parents=True, exist_ok=True)
+                temporary.write_bytes(content.encode(errors="surrogateescape"))
+                if file.exists():
+                    shutil.copymode(file, temporary)
+                temporary.replace(file)
+        finally:
+            temporary.unlink(missing_ok=True)
 
     def read_original(self, path: str) -> str | None:
         """Return a file as it was before this command wrote it, or as it is if anything else wrote it."""
@@ -142,7 +141,8 @@ class Checkout:
         return entry["original"] if entry and checksum(content) in entry["written"] else content
 
     def has_patch(self, patch: dict[str, FilePatch]) -> bool:
-        return any("edits" in file and self.read(path) != self.read_original(path) for path, file in patch.items())
+        edited = (path for path, file in patch.items() if "edits" in file and path in self.journal)
+        return any(checksum(self.read(path)) != checksum(self.journal[path]["original"]) for path in edited)
 
     def plan(self, patch: dict[str, FilePatch]) -> Files:
         """Return the patched files, and the originals of the files that only an earlier run needed."""
@@ -181,20 +181,31 @@ class Checkout:
             written = [checksum(text) for text in (content, files[path], INVALID_MANIFEST)]
             journal[path] = {"original": self.read_original(path), "written": written}
         try:
-            write_file(self.root / JOURNAL, json.dumps(journal, indent=1, sort_keys=True) + "\n")
+            self.write(JOURNAL, json.dumps(journal, indent=1, sort_keys=True) + "\n")
             self.write_all(previous | changes)
         except BaseException:
             if any(self.read(path) != content for path, content in previous.items()):
                 self.write_all(previous)
-            write_file(self.root / JOURNAL, previous_journal)
+            self.write(JOURNAL, previous_journal)
             raise
         return len(changes)
 
     def write_all(self, files: Files) -> None:
         # Half a patch might compile, so the manifest is invalid until all other files are written.
-        write_file(self.root / BROKER_MANIFEST, INVALID_MANIFEST)
+        self.write(BROKER_MANIFEST, INVALID_MANIFEST)
         for path in sorted(files, key=lambda path: path == BROKER_MANIFEST):
-            write_file(self.root / path, files[path])
+            self.write(path, files[path])
+
+
+@contextmanager
+def lock_checkout(root: Path) -> Iterator[Checkout]:
+    """Wait for any other run in this directory, whose rollback would undo this run's changes."""
+    directory = os.open(root, os.O_RDONLY)
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        yield Checkout(root)
+    finally:
+        os.close(directory)
 
 
 def main() -> None:
@@ -204,11 +215,11 @@ def main() -> None:
     parser.add_argument("--storage", action="store_true", help="also patch the message storage; later runs keep it")
     arguments = parser.parse_args()
     try:
-        checkout, patch = Checkout(arguments.checkout), load_patch("metadata")
-        has_storage = arguments.storage or (
-            (PATCHES / "storage").exists() and checkout.has_patch(load_patch("storage"))
-        )
-        count = checkout.update(checkout.plan(patch | load_patch("storage") if has_storage else patch))
+        patch = load_patch("metadata")
+        storage = load_patch("storage") if arguments.storage or (PATCHES / "storage").exists() else {}
+        with lock_checkout(arguments.checkout) as checkout:
+            has_storage = arguments.storage or checkout.has_patch(storage)
+            count = checkout.update(checkout.plan(patch | storage if has_storage else patch))
     except (CheckoutError, OSError, KeyboardInterrupt) as error:
         sys.exit(f"error: cannot patch {arguments.checkout}: {str(error) or 'interrupted'}")
     print(f"patched {checkout.root} {'with' if has_storage else 'without'} the storage patch; files changed: {count}")

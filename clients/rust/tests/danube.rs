@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::prelude::{Engine as _, BASE64_STANDARD};
 use danube_core::admin_proto::{AddNodeRequest, PromoteNodeRequest, RemoveNodeRequest};
 use danube_core::metadata::{MetaOptions, MetadataError, MetadataStore, WatchEvent};
-use danube_raft_client::danube::{join, join_with_key_file, Identity, Leadership, Nodes, Store};
+use danube_raft_client::danube::{join, join_with_key_file, Identity, Leadership, Nodes, Settings, Store};
 use danube_raft_client::{Client, Error, Reason, Step, Transaction};
 use futures_util::StreamExt as _;
 use serde_json::json;
@@ -120,6 +120,20 @@ async fn broker_joins_with_the_access_key_in_its_key_file() {
     assert!(error.message().contains("missing.key"), "{error}");
     let broker = join_with("admin.key").await.unwrap();
     wait_until(WAIT_LIMIT, || broker.leadership.is_leader()).await;
+
+    let block = json!({"endpoints": endpoints, "key_file": path.join("admin.key")});
+    let settings: Settings = serde_json::from_value(block).unwrap();
+    assert_eq!(settings.join(path).await.unwrap().unwrap().id, broker.id);
+}
+
+#[tokio::test]
+async fn settings_without_endpoints_select_the_embedded_store() {
+    let directory = tempfile::TempDir::new().unwrap();
+    for block in [json!({}), json!({"endpoints": []}), json!({"endpoints": null})] {
+        let settings: Settings = serde_json::from_value(block).unwrap();
+        assert!(settings.join(directory.path()).await.unwrap().is_none());
+    }
+    assert_eq!(directory.path().read_dir().unwrap().count(), 0);
 }
 
 #[tokio::test]

@@ -8,9 +8,8 @@ use crate::error::{Error, Result};
 
 /// The settings that the patch adds to `meta_store` in a broker's configuration file.
 #[derive(Clone, Debug, Default, serde::Deserialize)]
-#[serde(default)]
 pub struct Settings {
-    endpoints: Vec<String>,
+    endpoints: Option<Vec<String>>,
     key_file: Option<PathBuf>,
 }
 
@@ -20,10 +19,11 @@ impl Settings {
     /// # Errors
     /// Fails like [`join_with_key_file`].
     pub async fn join(&self, data_dir: impl AsRef<Path>) -> Result<Option<Broker>> {
-        if self.endpoints.is_empty() {
+        let endpoints = self.endpoints.as_deref().unwrap_or_default();
+        if endpoints.is_empty() {
             return Ok(None);
         }
-        let broker = join_with_key_file(data_dir, &self.endpoints, self.key_file.as_deref()).await?;
+        let broker = join_with_key_file(data_dir, endpoints, self.key_file.as_deref()).await?;
         Ok(Some(broker))
     }
 }

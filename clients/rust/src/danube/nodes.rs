@@ -34,6 +34,7 @@ pub struct Nodes {
 
 impl Nodes {
     /// Returns a handle for the brokers that share `store`, and for the nodes that back it.
+    /// With authentication enabled, only a user with `--admin` can change the nodes.
     #[must_use]
     pub fn of(store: &Store) -> Nodes {
         Nodes {
