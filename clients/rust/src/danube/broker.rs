@@ -30,6 +30,7 @@ impl Settings {
 
 /// The target of a broker's `danube-admin cluster` commands.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a broker creates it once")]
 pub enum Membership<Raft> {
     /// The Raft group of Danube's embedded store.
     Embedded(Raft),
