@@ -1,0 +1,244 @@
+//! Connects `resume` to the file system, and to the types of Danube's crate `danube-persistent-storage`.
+
+use std::fs::{self, File};
+use std::io::{Error, Result};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use danube_core::metadata::MetaOptions;
+use danube_core::storage::PersistentStorageError;
+use serde_json::{json, Value};
+use tokio::runtime::Handle;
+use tokio::sync::OnceCell;
+
+use crate::checkpoint::{CheckpointStore, WalCheckpoint};
+use crate::durable_store::{segment_object_path, DurableStore};
+use crate::frames::decode_next_frame;
+use crate::metadata::StorageMetadata;
+use crate::resume::{resume, Checkpoint, Claim, DirEntry, Host, Owners, Topic};
+use crate::wal::WalConfig;
+
+/// Covers the first message's producer and broker.
+const EXPORT_HEAD_BYTES: usize = 4096;
+
+type StorageResult<T> = std::result::Result<T, PersistentStorageError>;
+
+/// Points the configuration and the checkpoint to a new file, and returns the offset of the next message.
+///
+/// `replay_offset` is the offset at which Danube replays a write buffer.
+pub(crate) async fn resume_wal(
+    config: &mut WalConfig,
+    checkpoints: &CheckpointStore,
+    metadata: &StorageMetadata,
+    export_store: Option<Arc<dyn DurableStore>>,
+    topic_path: &str,
+    replay_offset: Option<u64>,
+) -> StorageResult<(u64, Option<PendingClaim>)> {
+    let dir = config.dir.clone().expect("a WAL with a checkpoint has a directory");
+    // Danube has read both already, but treats a failed read as "no data".
+    let seal = metadata
+        .get_storage_state_sealed(topic_path)
+        .await?
+        .filter(|state| state.sealed);
+    let exports = metadata.get_segment_descriptors(topic_path).await?;
+    let last_export = exports.iter().max_by_key(|export| export.end_offset);
+    let topic = Topic {
+        dir: dir.clone(),
+        first_file_name: config.file_name.clone().unwrap_or("wal.log".into()),
+        checkpoint: checkpoints.get_wal().await.and_then(convert_checkpoint),
+        required_offset: replay_offset.or(seal.map(|state| state.last_committed_offset + 1)),
+        last_export: last_export.map(|export| (export.end_offset + 1, export.size)),
+    };
+    let host = Broker {
+        metadata: metadata.clone(),
+        last_export: export_store.zip(last_export.map(|export| segment_object_path(topic_path, &export.segment_id))),
+        topic_key: format!("/topics/{topic_path}"),
+    };
+    let wal = host
+        .run(move |host| resume(host, &topic, to_nanos(SystemTime::now())))
+        .await?;
+
+    let files = wal.files.iter();
+    let checkpoint = WalCheckpoint {
+        start_offset: wal.files.first().map_or(wal.next_offset, |file| file.offsets.start),
+        last_offset: wal.next_offset.saturating_sub(1),
+        file_seq: wal.next_seq,
+        rotated_files: files
+            .map(|file| (file.seq, dir.join(&file.entry.name), file.offsets.start))
+            .collect(),
+        ..WalCheckpoint::default()
+    };
+    checkpoints.update_wal(&checkpoint).await?;
+    config.file_name = Some(format!("wal.{}.log", wal.next_seq));
+    let committed = OnceCell::new();
+    Ok((
+        wal.next_offset,
+        wal.claim.map(|claim| PendingClaim { host, claim, committed }),
+    ))
+}
+
+/// Keeps only the names of the files, because their directory may have moved.
+fn convert_checkpoint(checkpoint: WalCheckpoint) -> Option<Checkpoint> {
+    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    // A power failure can leave zeros, which decode as a checkpoint without files.
+    (checkpoint.file_seq > 0 || !checkpoint.file_path.is_empty()).then(|| Checkpoint {
+        rotated: checkpoint
+            .rotated_files
+            .iter()
+            .map(|file| (name(&file.1), file.2))
+            .collect(),
+        active_name: name(Path::new(&checkpoint.file_path)),
+        active_seq: checkpoint.file_seq,
+    })
+}
+
+#[derive(Debug)]
+pub(crate) struct PendingClaim {
+    host: Broker,
+    claim: Claim,
+    committed: OnceCell<()>,
+}
+
+impl PendingClaim {
+    pub(crate) async fn commit_once(&self) -> StorageResult<()> {
+        let claim = self.claim;
+        let commit = || self.host.run(move |host| claim.commit(host));
+        self.committed.get_or_try_init(commit).await.copied()
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Broker {
+    metadata: StorageMetadata,
+    last_export: Option<(Arc<dyn DurableStore>, String)>,
+    topic_key: String,
+}
+
+impl Broker {
+    /// Runs a job on a thread that may block.
+    async fn run<T: Send + 'static>(&self, job: impl FnOnce(&Self) -> Result<T> + Send + 'static) -> StorageResult<T> {
+        let host = self.clone();
+        let result = tokio::task::spawn_blocking(move || job(&host)).await;
+        let describe = |error| format!("cannot resume the WAL of {}: {error}", self.topic_key);
+        result
+            .unwrap_or_else(|panic| Err(panic.into()))
+            .map_err(|error| PersistentStorageError::Io(describe(error)))
+    }
+
+    fn put(&self, key: &str, value: Value) -> Result<()> {
+        let request = self.metadata.store().put(key, value, MetaOptions::None);
+        Handle::current().block_on(request).map_err(Error::other)
+    }
+}
+
+impl Host for Broker {
+    fn create_dir(&self, dir: &Path) -> Result<()> {
+        let dir = std::path::absolute(dir)?;
+        let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
+        fs::create_dir_all(&dir)?;
+        new_dirs.into_iter().try_for_each(fsync_parent)
+    }
+
+    fn list(&self, dir: &Path) -> Result<Vec<DirEntry>> {
+        let convert = |entry: fs::DirEntry| {
+            let metadata = fs::metadata(entry.path())?;
+            Ok(DirEntry {
+                name: entry.file_name().to_string_lossy().into_owned(),
+                len: metadata.len(),
+                modified_at: to_nanos(metadata.modified()?),
+            })
+        };
+        fs::read_dir(dir)?.map(|entry| convert(entry?)).collect()
+    }
+
+    fn read(&self, path: &Path) -> Result<Vec<u8>> {
+        fs::read(path).map_err(|error| Error::other(format!("cannot read {}: {error}", path.display())))
+    }
+
+    fn write(&self, path: &Path, bytes: &[u8]) -> Result<()> {
+        fs::write(path, bytes)
+    }
+
+    fn fsync(&self, path: &Path) -> Result<()> {
+        File::open(path)?.sync_all()?;
+        fsync_parent(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        fs::rename(from, to)?;
+        [to, from].into_iter().try_for_each(fsync_parent)
+    }
+
+    fn truncate(&self, path: &Path, len: u64) -> Result<()> {
+        File::options().write(true).open(path)?.set_len(len)
+    }
+
+    fn decode_frame(&self, bytes: &[u8]) -> Option<(u64, usize)> {
+        let frame = decode_next_frame(bytes).ok()??;
+        // A power failure can leave zeros, which decode as an empty frame at offset 0 with a valid checksum.
+        (!frame.payload.is_empty()).then_some((frame.offset, frame.frame_len))
+    }
+
+    fn read_export_head(&self) -> Vec<u8> {
+        let Some((store, path)) = &self.last_export else {
+            return Vec::new();
+        };
+        let request = async {
+            store
+                .open_segment_reader(path, 0)
+                .await?
+                .read_chunk(EXPORT_HEAD_BYTES)
+                .await
+        };
+        let warn = |error: &_| self.warn(&format!("cannot compare {path} with the WAL: {error}"));
+        Handle::current()
+            .block_on(request)
+            .inspect_err(warn)
+            .unwrap_or_default()
+    }
+
+    fn owners(&self) -> Result<Option<Owners>> {
+        let key = format!("{}/wal", self.topic_key);
+        let request = self.metadata.store().get(&key, MetaOptions::None);
+        let value = Handle::current().block_on(request).map_err(Error::other)?;
+        let ids = value.map(serde_json::from_value).transpose()?;
+        Ok(ids.map(|(writer, loader)| Owners { writer, loader }))
+    }
+
+    fn set_owners(&self, owners: Owners) -> Result<()> {
+        self.put(
+            &format!("{}/wal", self.topic_key),
+            json!([owners.writer, owners.loader]),
+        )
+    }
+
+    /// Danube stores the last offset that was read, so the cursor before offset 0 is `u64::MAX`.
+    fn cursors(&self) -> Result<Vec<(String, u64)>> {
+        let prefix = format!("{}/subscriptions/", self.topic_key);
+        let request = self.metadata.store().get_bulk(&prefix);
+        let records = Handle::current().block_on(request).map_err(Error::other)?;
+        let cursors = records.into_iter().filter_map(|record| {
+            let offset: u64 = serde_json::from_slice(&record.value).ok()?;
+            Some((record.key.strip_suffix("/cursor")?.to_owned(), offset.wrapping_add(1)))
+        });
+        Ok(cursors.collect())
+    }
+
+    fn set_cursor(&self, subscription: &str, next_offset: u64) -> Result<()> {
+        self.put(&format!("{subscription}/cursor"), next_offset.wrapping_sub(1).into())
+    }
+
+    fn warn(&self, message: &str) {
+        // The `RUST_LOG` of Danube's compose files and chart hides this crate.
+        tracing::warn!(target: "danube_broker::resume", topic = %self.topic_key, "{message}");
+    }
+}
+
+fn fsync_parent(path: &Path) -> Result<()> {
+    File::open(path.with_file_name("."))?.sync_all()
+}
+
+fn to_nanos(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64
+}
