@@ -216,7 +216,7 @@ def main() -> None:
     arguments = parser.parse_args()
     try:
         patch = load_patch("metadata")
-        storage = load_patch("storage") if arguments.storage or (PATCHES / "storage").exists() else {}
+        storage = load_patch("storage")
         with lock_checkout(arguments.checkout) as checkout:
             has_storage = arguments.storage or checkout.has_patch(storage)
             count = checkout.update(checkout.plan(patch | storage if has_storage else patch))
