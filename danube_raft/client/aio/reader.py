@@ -23,7 +23,7 @@ from itertools import chain, count
 from typing import Any, Self
 
 from danube_raft.client.aio.channel import AsyncItems, resolve_future, sleep_ms
-from danube_raft.client.core.backlog import Backlog
+from danube_raft.client.core.backlog import BulkBacklog
 from danube_raft.client.core.link import ITEMS_PER_YIELD, now_ms
 from danube_raft.client.core.pipeline import Job
 
@@ -40,7 +40,7 @@ _READER_TASKS: set[asyncio.Task[None]] = set()
 class AsyncInputReader:
     """Moves the items of an iterable or an async iterable into a backlog. Leaving its block stops the reading."""
 
-    def __init__(self, items: AsyncItems[Any], backlog: Backlog) -> None:
+    def __init__(self, items: AsyncItems[Any], backlog: BulkBacklog) -> None:
         self._backlog = backlog
         self._items = items if isinstance(items, AsyncIterable) else chain(items)
         self._task: asyncio.Task[None] | None = None

@@ -26,7 +26,7 @@ from danube_raft.client.aio.mirror import AsyncConnection, AsyncMirror
 from danube_raft.client.aio.reader import AsyncInputReader
 from danube_raft.client.aio.requests import AsyncStoreBase, Consistency
 from danube_raft.client.core import comparison, operation, pipeline
-from danube_raft.client.core.backlog import Backlog, IncompleteReporter
+from danube_raft.client.core.backlog import BulkBacklog, IncompleteReporter
 from danube_raft.client.core.call import RETRYABLE_ERRORS, Call, uncertain_member_change_error
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import ITEMS_PER_YIELD, now_ms
@@ -515,7 +515,7 @@ class AsyncMetadataStore(AsyncStoreBase):
                 unavailable before the first put, the underlying error is raised instead.
         """
         pairs = items.items() if isinstance(items, Mapping) else items
-        backlog = Backlog(partial(pipeline.prepare_put, self._codec, lease_id(lease)))
+        backlog = BulkBacklog(partial(pipeline.prepare_put, self._codec, lease_id(lease)))
         return await self._write_many(pairs, backlog, on_result, on_error, on_incomplete)
 
     async def txn_many(
@@ -544,7 +544,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         Raises:
             Incomplete: The call stopped early, as in `put_many`.
         """
-        backlog = Backlog(partial(pipeline.prepare_txn, self._codec))
+        backlog = BulkBacklog(partial(pipeline.prepare_txn, self._codec))
         return await self._write_many(txns, backlog, on_result, on_error, on_incomplete)
 
     async def get_many(
@@ -559,7 +559,7 @@ class AsyncMetadataStore(AsyncStoreBase):
             revision: Revision to read all keys at. Without it, the reads may observe different revisions.
             consistency: Consistency level. Defaults to the client's level.
         """
-        backlog = Backlog(partial(pipeline.prepare_get, self._codec, revision))
+        backlog = BulkBacklog(partial(pipeline.prepare_get, self._codec, revision))
         consistency = self._consistency if consistency is None else consistency
         reader = self._create_input_reader(keys, backlog)
         async with reader, aclosing(self._run_pipelined(reader, consistency, stops_at_error=True)) as results:
@@ -575,7 +575,7 @@ class AsyncMetadataStore(AsyncStoreBase):
     async def _write_many(
         self,
         items: AsyncItems[Any],
-        backlog: Backlog,
+        backlog: BulkBacklog,
         on_result: Callable[[Any, Any], object] | None,
         on_error: Callable[[Any, DanubeRaftError], object] | None,
         on_incomplete: Callable[[Incomplete], object] | None,
@@ -593,7 +593,7 @@ class AsyncMetadataStore(AsyncStoreBase):
             if isinstance(incomplete_reporter.callback_result, CoroutineType):
                 await finish_callback(self, incomplete_reporter.callback_result)
 
-    def _create_input_reader(self, items: AsyncItems[Any], backlog: Backlog) -> AsyncInputReader:
+    def _create_input_reader(self, items: AsyncItems[Any], backlog: BulkBacklog) -> AsyncInputReader:
         self._pool.check_usable()
         if isinstance(items, str | bytes | Txn):
             raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
@@ -1300,7 +1300,7 @@ class AsyncMetadataStore(AsyncStoreBase):
 async def _report_write_results(
     store: AsyncStoreBase,
     results: AsyncIterator[list[Job] | DanubeRaftError],
-    backlog: Backlog,
+    backlog: BulkBacklog,
     on_result: Callable[[Any, Any], object] | None,
     on_error: Callable[[Any, DanubeRaftError], object] | None,
 ) -> DanubeRaftError | None:

@@ -24,7 +24,7 @@ from danube_raft.errors import DanubeRaftError, Incomplete, Uncertain
 INTERRUPTED_MESSAGE = "the call was interrupted while the write was in flight; it may have been applied"
 
 
-class Backlog:
+class BulkBacklog:
     """The unreported items of one bulk call, split into batches. `prepare` encodes the request of a job."""
 
     def __init__(self, prepare: Callable[[Job], None]) -> None:
@@ -134,7 +134,7 @@ class IncompleteReporter:
     The exception itself propagates, because `asyncio.timeout`, task groups and Ctrl-C depend on its type.
     """
 
-    def __init__(self, backlog: Backlog, on_incomplete: Callable[[Incomplete], object] | None) -> None:
+    def __init__(self, backlog: BulkBacklog, on_incomplete: Callable[[Incomplete], object] | None) -> None:
         self.callback_result: object = None
         """The result of `on_incomplete`. If it is a coroutine, the caller must run it."""
         self._backlog = backlog

@@ -7,14 +7,14 @@ from itertools import chain
 from typing import Any, Self
 
 from danube_raft.client.core import pipeline
-from danube_raft.client.core.backlog import Backlog
+from danube_raft.client.core.backlog import BulkBacklog
 from danube_raft.client.core.pipeline import Job
 
 
 class InputReader:
     """Moves the items of an iterable into a backlog. Leaving its block releases the iterable."""
 
-    def __init__(self, items: Iterable[Any], backlog: Backlog) -> None:
+    def __init__(self, items: Iterable[Any], backlog: BulkBacklog) -> None:
         self._backlog = backlog
         self._items = chain(items)
 

@@ -12,7 +12,7 @@ from types import CoroutineType
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
 from danube_raft.client.core import comparison, operation, pipeline
-from danube_raft.client.core.backlog import Backlog, IncompleteReporter
+from danube_raft.client.core.backlog import BulkBacklog, IncompleteReporter
 from danube_raft.client.core.call import RETRYABLE_ERRORS, Call, uncertain_member_change_error
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import ITEMS_PER_YIELD, now_ms
@@ -505,7 +505,7 @@ class MetadataStore(StoreBase):
                 unavailable before the first put, the underlying error is raised instead.
         """
         pairs = items.items() if isinstance(items, Mapping) else items
-        backlog = Backlog(partial(pipeline.prepare_put, self._codec, lease_id(lease)))
+        backlog = BulkBacklog(partial(pipeline.prepare_put, self._codec, lease_id(lease)))
         return self._write_many(pairs, backlog, on_result, on_error, on_incomplete)
 
     def txn_many(
@@ -534,7 +534,7 @@ class MetadataStore(StoreBase):
         Raises:
             Incomplete: The call stopped early, as in `put_many`.
         """
-        backlog = Backlog(partial(pipeline.prepare_txn, self._codec))
+        backlog = BulkBacklog(partial(pipeline.prepare_txn, self._codec))
         return self._write_many(txns, backlog, on_result, on_error, on_incomplete)
 
     def get_many(
@@ -549,7 +549,7 @@ class MetadataStore(StoreBase):
             revision: Revision to read all keys at. Without it, the reads may observe different revisions.
             consistency: Consistency level. Defaults to the client's level.
         """
-        backlog = Backlog(partial(pipeline.prepare_get, self._codec, revision))
+        backlog = BulkBacklog(partial(pipeline.prepare_get, self._codec, revision))
         consistency = self._consistency if consistency is None else consistency
         reader = self._create_input_reader(keys, backlog)
         with reader, closing(self._run_pipelined(reader, consistency, stops_at_error=True)) as results:
@@ -565,7 +565,7 @@ class MetadataStore(StoreBase):
     def _write_many(
         self,
         items: Items[Any],
-        backlog: Backlog,
+        backlog: BulkBacklog,
         on_result: Callable[[Any, Any], object] | None,
         on_error: Callable[[Any, DanubeRaftError], object] | None,
         on_incomplete: Callable[[Incomplete], object] | None,
@@ -583,7 +583,7 @@ class MetadataStore(StoreBase):
             if isinstance(incomplete_reporter.callback_result, CoroutineType):
                 finish_callback(self, incomplete_reporter.callback_result)
 
-    def _create_input_reader(self, items: Items[Any], backlog: Backlog) -> InputReader:
+    def _create_input_reader(self, items: Items[Any], backlog: BulkBacklog) -> InputReader:
         self._pool.check_usable()
         if isinstance(items, str | bytes | Txn):
             raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
@@ -1286,7 +1286,7 @@ class MetadataStore(StoreBase):
 def _report_write_results(
     store: StoreBase,
     results: Iterator[list[Job] | DanubeRaftError],
-    backlog: Backlog,
+    backlog: BulkBacklog,
     on_result: Callable[[Any, Any], object] | None,
     on_error: Callable[[Any, DanubeRaftError], object] | None,
 ) -> DanubeRaftError | None:

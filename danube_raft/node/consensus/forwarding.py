@@ -25,8 +25,8 @@ from typing import Any
 
 from danube_raft.config import NEVER
 from danube_raft.errors import NoLeader
-from danube_raft.node.consensus.backlog import Backlog
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.wait_tracker import WaitTracker
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import ReadId
 from danube_raft.raft.quorum import quorum_value
@@ -69,7 +69,7 @@ class Forwarding(Collaborator):
         self._serve_member_request = serve_member_request
         self.batches: list[tuple[Origin, bytes, tuple[str, ...]]] = []
         """The batches held until the end of the event-loop iteration."""
-        self.forwarded_batches = Backlog()
+        self.forwarded_batches = WaitTracker()
         """This node's batches that the leader has yet to commit, by seq."""
         self.awaited_read_index = 0
         """The last index that a read of this node waits for."""

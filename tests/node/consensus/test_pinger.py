@@ -3,7 +3,7 @@
 import pytest
 
 from danube_raft.config import NEVER, Config
-from danube_raft.node.consensus.backlog import Backlog
+from danube_raft.node.consensus.wait_tracker import WaitTracker
 from danube_raft.node.handler import KV, LINKS, LOG, SendFailed
 from danube_raft.wire import local, peer
 from tests.support.stepped.scripted_voters import STEP_MS, UNREACHABLE_MS, follow, lead
@@ -46,7 +46,7 @@ def test_committed_entries_that_do_not_arrive_make_the_pings_urgent():
 
 
 def test_truncated_entries_are_no_longer_awaited():
-    entries = Backlog()
+    entries = WaitTracker()
     entries.add(20, 0)
     entries.add(5, 100)
     entries.complete(5, 200)

@@ -67,7 +67,7 @@ class _WaitingRequests:
             self.lifo.forget(client_id)
 
 
-class Backlog:
+class RequestBacklog:
     """Decides when each rejected request is sent again. `resend` must `remove` the request."""
 
     def __init__(self, resend: Callable[[int], None]) -> None:

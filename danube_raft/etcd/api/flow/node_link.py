@@ -31,7 +31,7 @@ import msgpack
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, RequestTooLarge, Timeout, Uncertain
-from danube_raft.etcd.api.flow.backlog import Backlog
+from danube_raft.etcd.api.flow.backlog import RequestBacklog
 from danube_raft.etcd.api.flow.batch_window import (
     SLOW_NETWORK_READ_WAIT_FRACTION,
     SLOW_NETWORK_WRITE_WAIT_FRACTION,
@@ -126,7 +126,7 @@ class NodeLink:
         self._last_swept_id = 0
         self._watches: dict[int, ReplyCallback] = {}
         self._reply_queue = ReplyQueue(self._dispatch_deferred_reply)
-        self._backlog = Backlog(self._resend)
+        self._backlog = RequestBacklog(self._resend)
         self._send_queue = SendQueue()
         self._queued_bytes = 0
         """The size of the requests that are in a queue."""

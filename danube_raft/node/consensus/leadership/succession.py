@@ -24,11 +24,11 @@ from functools import partial
 from typing import NamedTuple
 
 from danube_raft.config import NEVER
-from danube_raft.node.consensus.backlog import Backlog
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.leadership.leader_ranking import MIN_GAIN_MS, LeaderRanking, commit_latency_ms
 from danube_raft.node.consensus.leadership.traffic import Traffic
 from danube_raft.node.consensus.pings.pinger import Pinger
+from danube_raft.node.consensus.wait_tracker import WaitTracker
 from danube_raft.node.handler import PEER_SENT_BYTES
 from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
@@ -68,7 +68,7 @@ class _Leadership:
         self.backoff_ms = backoff_ms
         self.timers: dict[int, _Timer] = {}
         self.traffic = Traffic(sent_bytes, now)
-        self.missing_entries: defaultdict[int, Backlog] = defaultdict(Backlog)
+        self.missing_entries: defaultdict[int, WaitTracker] = defaultdict(WaitTracker)
         """By peer: the committed entries that it has not persisted."""
         self.distance_ms = MAX_ACCEPTED_DISTANCE_MS
 

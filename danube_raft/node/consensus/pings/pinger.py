@@ -12,12 +12,12 @@ from collections.abc import Callable
 from statistics import median_high
 
 from danube_raft.config import NEVER
-from danube_raft.node.consensus.backlog import Backlog
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.faults.spare_voters import SpareVoters
 from danube_raft.node.consensus.leadership.leader_ranking import MIN_GAIN_MS, commit_latency_ms
 from danube_raft.node.consensus.pings.older_releases import OlderReleases
 from danube_raft.node.consensus.pings.ping_history import PingHistory
+from danube_raft.node.consensus.wait_tracker import WaitTracker
 from danube_raft.node.histogram import Histogram
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, local, peer
@@ -39,7 +39,7 @@ class Pinger(Collaborator):
         self,
         state: ConsensusState,
         spare_voters: SpareVoters,
-        forwarded_batches: Backlog,
+        forwarded_batches: WaitTracker,
         describe_node: Callable[[int], str],
     ) -> None:
         self._older_releases = OlderReleases(state, self._on_ping, self._on_reply, self._speed_up)
@@ -49,7 +49,7 @@ class Pinger(Collaborator):
         self._node_id = state.identity.node_id
         self._spare_voters = spare_voters
         self._forwarded_batches = forwarded_batches
-        self._uncommitted_entries = Backlog()
+        self._uncommitted_entries = WaitTracker()
         self._describe_node = describe_node
         self._usual_interval_ms = state.config.election_min_ms // 2
         self.urgent_interval_ms = max(state.config.heartbeat_ms, min(URGENT_INTERVAL_MS, self._usual_interval_ms // 3))

@@ -8,7 +8,7 @@ RESOLUTION_MS = 50
 MAX_MARKS = 256
 
 
-class Backlog:
+class WaitTracker:
     """Ages are accurate to `RESOLUTION_MS`. Beyond `MAX_MARKS` times that, they may stop growing."""
 
     def __init__(self) -> None:
