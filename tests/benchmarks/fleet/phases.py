@@ -123,7 +123,7 @@ class Fleet:
         yield "calm_s", self._await_calm() - started_at
 
     def failover(self) -> PhaseFigures:
-        """kill the leader, start it again, then restart each node with SIGTERM; each step waits for calm"""
+        """kill the leader, start it again, then restart each node with SIGTERM; the clients converge after each"""
         leases = self._cluster.fetch_leases(MEMBERS_PREFIX)
         leader = self._cluster.hosts.await_leader()
         started_at = time.monotonic()

@@ -84,7 +84,7 @@ def _format_drawn_summary(runs: Sequence[Run]) -> str:
     series = defaultdict(list)
     for run in runs:
         series[run.system, run.client].append(judge_run(run))
-    lines = [["store", "client", "drawn cases", "recovery in time", "bytes within bound", "catch-up in time"]]
+    lines = [["store", "client", "random runs", "recovery in time", "bytes within bound", "catch-up in time"]]
     for key, verdicts in sorted(series.items()):
         columns = [[each[name].is_met for each in verdicts if name in each] for name in (RECOVERY, TRAFFIC, CATCH_UP)]
         lines.append([*key, str(len(verdicts)), *(f"{sum(column)} of {len(column)}" for column in columns)])
@@ -92,7 +92,7 @@ def _format_drawn_summary(runs: Sequence[Run]) -> str:
 
 
 def format_tables(runs: Sequence[Run], is_brief: bool = False) -> str:
-    """Markdown tables with a row for each run, if brief only of the named cases, and a summary of the drawn cases."""
+    """Markdown tables with a row for each run, if brief only of the named cases, and a summary of the random runs."""
     listed_runs = [run for run in runs if run.case in NAMED_CASES or not is_brief]
     drawn_runs = [run for run in runs if run.case.startswith(DISTURBED)]
     tables = [_format_runs(listed_runs, not is_brief)] if listed_runs else []

@@ -181,7 +181,7 @@ def main(arguments: Sequence[str]) -> int:
         prog="scripts/bench spike", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("seeds", nargs="*", type=int, metavar="SEED", help="the seeds of drawn cases")
+    add("seeds", nargs="*", type=int, metavar="SEED", help="the seeds of random cases")
     add("--stores", nargs="+", choices=(DANUBE, RELEASE, ETCD), default=[DANUBE], help="etcd gets only the Go client")
     add("--release", choices=RELEASES, default=list(RELEASES)[-1], help="the release (default: %(default)s)")
     add("--clients", nargs="+", choices=CLIENTS, default=CLIENTS[:1], help="the clients (default: asyncio)")

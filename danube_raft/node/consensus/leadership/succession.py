@@ -4,7 +4,7 @@ Promise: if a quorum of voters is healthy and connected among itself, writes at 
 
 1. If a voter that has caught up outranks the leader (`leader_ranking.py`), and its replies keep showing that, the
    leadership moves to it. That takes three seconds, because TCP restores the links of a follower at different times.
-   If a quorum would gain, one second suffices, as do a few short stalls that are less than three seconds apart.
+   If commits would be faster, one second suffices, as do a few short stalls less than three seconds apart.
    Repeated pauses of the leader count without further replies.
 2. If that did not help, the next leader first waits for a backoff, which doubles each time. During an outage, no leader
    waits for long. If its load may be the cause, even the first leader waits, and ten times as long unless its traffic
