@@ -59,16 +59,18 @@ def _render_command(context: Any, shared_options: dict[tuple[str, ...], str]) ->
     yield f"{'#' * min(2 + path.count(' '), 4)} {path}"
     yield render_code(" ".join([path, *command.collect_usage_pieces(context)]))
     yield from _render_paragraphs(command.help or "")
-    rows, shared_names = [], []
+    rows, shared_names, timeouts = [], [], []
     for parameter in command.params:
         if record := parameter.get_help_record(context):
             if shared_options.get(tuple(parameter.opts), ...) == parameter.help:
                 shared_names.append(f"`{max(parameter.opts, key=len)}`")
+            elif shared_options and "--timeout" in parameter.opts:
+                timeouts.append(f"`--timeout` (default: {record[1].split()[-1].rstrip(']')})")
             else:
                 rows.append((f"`{record[0]}`", record[1]))
     yield render_table(("Argument or option", "Description"), rows)
-    if shared_names:
-        yield f"Shared options: {', '.join(shared_names)}."
+    if shared_names or timeouts:
+        yield f"Shared options: {', '.join(shared_names + timeouts)}."
     yield from _render_paragraphs(command.epilog or "")
 
 

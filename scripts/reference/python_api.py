@@ -1,7 +1,7 @@
 """The reference page of the Python API, from the docstrings of the public names.
 
-Generation fails if a public member has no docstring. An asyncio class shows only the signatures of members that its
-synchronous counterpart documents.
+Generation fails if a public member has no docstring. An asyncio class omits the text that it shares with its
+synchronous counterpart, and a method that several classes share is described in full only once.
 """
 
 from __future__ import annotations
@@ -106,10 +106,11 @@ def render_blocks() -> Iterator[str]:
     listed_names = {"errors", "__version__", *vars(errors), *aliases, *itertools.chain(*SECTIONS.values())}
     assert public_objects.keys() <= listed_names, f"add {public_objects.keys() - listed_names} to SECTIONS"
     yield from ("# Python API reference", INTRODUCTION)
+    class_by_method: dict[Member, str] = {}
     for title, names in SECTIONS.items():
         yield f"## {title}"
         for name in names:
-            yield from _render_item(name, public_objects[name])
+            yield from _render_item(name, public_objects[name], class_by_method)
     yield from ("## Errors", render_table(("Exception", "Base class", "Description"), _error_rows()))
     yield "## pytest plugin"
     fixtures = (name for name in vars(pytest_plugin) if name.startswith("danube_") and name != "danube_raft")
@@ -117,7 +118,7 @@ def render_blocks() -> Iterator[str]:
         ("Fixture", "Description"),
         ((f"`{name}`", _require_docstring(getattr(pytest_plugin, name))) for name in fixtures),
     )
-    yield from _render_item("Cluster", pytest_plugin.Cluster)
+    yield from _render_item("Cluster", pytest_plugin.Cluster, class_by_method)
     yield from ("## Aliases", ALIASES_INTRODUCTION)
     yield render_table(("Alias", "Class"), ((f"`{alias}`", f"`{name}`") for alias, name in sorted(aliases.items())))
 
@@ -137,18 +138,22 @@ def _error_rows() -> Iterator[tuple[str, str, str]]:
             yield f"`{name}`", ", ".join(f"`{base.__name__}`" for base in cls.__bases__), _require_docstring(cls)
 
 
-def _render_item(name: str, value: Any) -> Iterator[str]:
+def _render_item(name: str, value: Any, class_by_method: dict[Member, str]) -> Iterator[str]:
     yield f"### {name}"
     if not inspect.isclass(value) or name in CONSTRUCTIBLE_CLASSES:
         yield render_code(_format_signature(name, value))
-    yield from _render_docstring(_require_docstring(value))
+    summary, *details = _render_docstring(_require_docstring(value))
+    sync_name = name.removeprefix("Async")
+    if name != sync_name:
+        shared_blocks = set(_render_docstring(_require_docstring(getattr(danube_raft, sync_name))))
+        details = [block for block in details if block not in shared_blocks]
+    yield from (summary, *details)
     if not inspect.isclass(value) or name in OPAQUE_CLASSES:
         return
     members = list(_public_members(value))
-    if name.startswith("Async"):
-        sync_name = name.removeprefix("Async")
+    if name != sync_name:
         documented = {member.name for member in _public_members(getattr(danube_raft, sync_name))}
-        yield f"These members are documented under [{sync_name}](#{sync_name.lower()}):"
+        yield f"See [{sync_name}](#{sync_name.lower()}) for details, and for these members:"
         yield render_code("\n".join(member.signature or member.name for member in members if member.name in documented))
         members = [member for member in members if member.name not in documented]
     attributes = (member for member in members if not member.signature)
@@ -158,7 +163,11 @@ def _render_item(name: str, value: Any) -> Iterator[str]:
     )
     for member in members:
         if member.signature:
-            yield from (f"#### {name}.{member.name}", render_code(member.signature), *_render_docstring(member.doc))
+            blocks = list(_render_docstring(member.doc))
+            owner = class_by_method.setdefault(member, name)
+            if owner != name and len(blocks) > 1:
+                blocks = [f"Same as [{owner}.{member.name}](#{owner.lower()}{member.name})."]
+            yield from (f"#### {name}.{member.name}", render_code(member.signature), *blocks)
 
 
 def _public_members(cls: type) -> Iterator[Member]:
@@ -273,8 +282,8 @@ def _render_docstring(doc: str) -> Iterator[str]:
         title, _, body = paragraph.partition(":\n")
         if title in ("Args", "Raises", "Attributes"):
             items = (" ".join(item.split()) for item in re.split(r"\n(?=\S)", textwrap.dedent(body)))
-            yield f"**{title}:**"
-            yield "\n".join("- " + escape(re.sub(r"^([\w*, .]+):", r"`\1`:", item)) for item in items)
+            lines = ("- " + escape(re.sub(r"^([\w*, .]+):", r"`\1`:", item)) for item in items)
+            yield "\n".join([f"**{title}:**\n", *lines])
         elif title in ("Returns", "Yields"):
             yield f"**{title}:** {escape(' '.join(body.split()))}"
         else:

@@ -121,7 +121,7 @@ class AsyncMetadataStore(AsyncStoreBase):
     """A client for a danube-raft cluster, with automatic retries and failover between nodes.
 
     The client connects on its first request. Use it as a context manager, or call `aclose` after use. Retried
-    writes are deduplicated, so no write is applied twice.
+    writes are deduplicated (see docs/concepts/guarantees.md).
 
     Keys are strings or bytes. Values are encoded as JSON unless `codec` or `raw` is given. Methods with a `consistency`
     argument use it in place of the client's default. Reads with a `revision` argument see the store as of that
