@@ -36,10 +36,11 @@ def test_leader_transfers_after_repeated_pauses_but_not_after_one(pause_ms):
     assert peer.TimeoutNow(peer.SLOW_CPU) in transfers
 
 
-@pytest.mark.parametrize("pauses_ms", [(400, 400, 400), (450, 700)], ids=str)
+@pytest.mark.parametrize("pauses_ms", [(400, 400, 400), (450, 700), (600, 450, 700)], ids=str)
 @pytest.mark.parametrize(("between_ms", "transfer"), [(1, peer.TimeoutNow(peer.SLOW_CPU)), (500, None)])
 def test_starved_leader_decides_without_further_replies(pauses_ms, between_ms, transfer):
     peers = lead(between_ms=between_ms)
+    peers.run(300)  # the last replies will be older than an election timeout after the longest pauses
     peers.round_trip_ms = {}
     for pause_ms in pauses_ms:
         peers.node.now += pause_ms

@@ -171,7 +171,9 @@ class Succession(Collaborator):
             # A missing heartbeat reply shows the start of a fault before the next ping does.
             silent_ms = min(now - progress.replied_at - config.heartbeat_ms, config.election_min_ms)
             link_ms[node_id] = max(history.times(now).recent_ms, silent_ms)
-            if (reply := history.reply) and now - history.replied_at < config.election_max_ms:
+            # After a pause, the newer replies of a rival may still be unread.
+            has_backlog = self._state.resumed_at == now and node_id in leadership.timers
+            if (reply := history.reply) and now - history.replied_at < config.election_max_ms * (1 + has_backlog):
                 # Only the other end notices if its large packets are lost.
                 inbound_ms = dict(zip(reply.voter_ids, reply.best_ms, strict=False)).get(self._node_id, 0)
                 states[node_id], link_ms[node_id] = reply, max(link_ms[node_id], inbound_ms)
