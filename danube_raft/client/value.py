@@ -75,7 +75,7 @@ class RawCodec:
 
     def encode(self, value: Any) -> bytes:
         """Return the value as bytes. Raises InvalidArgument unless it is a bytes-like object."""
-        if not isinstance(value, bytes | bytearray | memoryview):
+        if not isinstance(value, (bytes, bytearray, memoryview)):
             raise InvalidArgument(f"a raw value must be bytes, not {type(value).__name__}")
         return bytes(value)
 

@@ -26,6 +26,7 @@ reply.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import cache
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from danube_raft.errors import InvalidArgument, ProtocolVersion
@@ -232,6 +233,7 @@ def operation_kind(op: Any) -> str | None:
     return None if declaration is None else declaration.kind
 
 
+@cache
 def needs_deduplication_serial(op: str) -> bool:
     """Whether a client sends this operation with a serial, so that it is applied exactly once."""
     declaration = OPERATIONS.get(op)

@@ -43,7 +43,7 @@ async def sleep_ms(ms: float) -> None:
     await asyncio.sleep(ms / 1000)
 
 
-def resolve_future(future: asyncio.Future[None]) -> None:
+def resolve_future(future: asyncio.Future[None], _cause: object = None) -> None:
     """Set the result of a future that several timers and descriptors may set."""
     if not future.done():
         future.set_result(None)

@@ -51,11 +51,6 @@ MAX_LOCK_REQUESTS = 16_384
 """Lock requests in flight at the same time. The separate limit keeps long waits from blocking lease renewals."""
 
 
-def _resolve_call_future(completion: asyncio.Future[None], _: PendingCall) -> None:
-    if not completion.done():
-        completion.set_result(None)
-
-
 class AsyncCloseable(Protocol):
     """A watch or handle."""
 
@@ -140,15 +135,13 @@ class AsyncPool:
 
     def check_usable(self) -> asyncio.AbstractEventLoop:
         """The running loop. Raises Rejected if the store is closed or belongs to another loop."""
-        self.owner.check_usable()
-        return self._check_loop()
+        if self.owner.closed:
+            self.owner.check_usable()
+        return self.check_loop()
 
     def check_loop(self) -> asyncio.AbstractEventLoop:
         """The running loop. Raises Rejected if the store belongs to another loop, or to the parent process."""
         self.owner.check_process()
-        return self._check_loop()
-
-    def _check_loop(self) -> asyncio.AbstractEventLoop:
         loop = asyncio.get_running_loop()
         channel = self.channel
         if channel.loop is None:
@@ -173,10 +166,8 @@ class AsyncPool:
         loop = self.check_usable()
         is_write = needs_deduplication_serial(op)
         if is_write:
-            window, permit_count = (
-                self._write_permits,
-                min(1 + estimate_size(args) // BYTES_PER_WRITE_PERMIT, MAX_PERMITS_PER_WRITE),
-            )
+            window, extra_count = self._write_permits, estimate_size(args) // BYTES_PER_WRITE_PERMIT
+            permit_count = min(1 + extra_count, MAX_PERMITS_PER_WRITE) if extra_count else 1
         else:
             window, permit_count = self._permits_by_op.get(op, self._other_request_permits), 1
         if not window.try_acquire(permit_count):
@@ -209,7 +200,7 @@ class AsyncPool:
                 is_client_idle,
             )
             completion: asyncio.Future[None] = loop.create_future()
-            pending_call = PendingCall(call, partial(_resolve_call_future, completion))
+            pending_call = PendingCall(call, partial(resolve_future, completion))
             self._in_flight_count += 1
             try:
                 self.channel.start(pending_call)

@@ -55,8 +55,10 @@ class Window(AsyncPermits):
 
     def adapt(self, load: int, sent_at: float, now: float, timeout_ms: int, has_failed: bool = False) -> None:
         """Adapt to a request that has just ended, and that had brought the permits in use to `load`."""
-        latency_ms, pause_ms, self._ended_at = now - sent_at, now - max(sent_at, self._ended_at), now
-        self._latency_ms, self._base_latency_ms = latency_ms, min(latency_ms, max(self._base_latency_ms, pause_ms))
+        self._latency_ms = latency_ms = now - sent_at
+        pause_ms, self._ended_at = now - self._ended_at, now
+        if not pause_ms <= self._base_latency_ms <= latency_ms:
+            self._base_latency_ms = min(latency_ms, max(self._base_latency_ms, pause_ms))
         if latency_ms <= MIN_TARGET_LATENCY_MS and self.limit == self.max_limit:
             return
         target_ms = min(max(TARGET_LATENCY_FRACTION * timeout_ms, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)

@@ -293,6 +293,8 @@ class Call:
     @property
     def wake_at(self) -> float:
         """When the call needs attention if no reply arrives."""
+        if self.hedge_at <= self.probe_at <= self.wait_until:
+            return self.hedge_at  # the usual order, for which `min` is too slow
         return min(self.wait_until, self.hedge_at, self.probe_at)
 
     def close(self) -> int:
@@ -375,15 +377,16 @@ class Call:
         self._current_request_id = self._session.next_request_id()
         connect_deadline = min(now + self._endpoints.connect_timeout_ms + self._grace_ms, self._deadline)
         body = self._encode_request(self._current_request_id, now, self._consistency)
-        self._cost_bytes = len(body) + REQUEST_OVERHEAD_BYTES
-        if len(body) > MAX_HEDGED_REQUEST_BYTES or self._large_request is not None:
+        self._cost_bytes = (size_bytes := len(body)) + REQUEST_OVERHEAD_BYTES
+        if size_bytes > MAX_HEDGED_REQUEST_BYTES or self._large_request is not None:
             self._latency_class = None
         if (large_request := self._large_request) is not None:
             if endpoint_index != large_request.admitting_endpoint_index:
                 large_request.query_ids.append(self._current_request_id)
                 body = wire.pack_operation(StatusOp(), self._current_request_id)
             large_request.admitting_endpoint_index = None
-        return Attempt(self.endpoint, body, connect_deadline, self._current_request_id, self._min_link_active_at)
+        fields = (self.endpoint, body, connect_deadline, self._current_request_id, self._min_link_active_at)
+        return codec.new_tuple(Attempt, fields)
 
     def _on_attempt_timeout(self, now: float) -> None:
         if not self._timeout_count:
@@ -405,8 +408,10 @@ class Call:
         elif self._current_request_id not in self._large_request.query_ids:
             self._unsettled_request_ids += (self._current_request_id,)
             timeout_ms = self._large_attempt_timeout_ms(now)
-        self.wait_until = min(max(now, self._lock_wait_deadline) + timeout_ms, self._deadline)
-        if self.wait_until < self._deadline and len(self._endpoints.addresses) > 1:
+        self.wait_until = (max(now, self._lock_wait_deadline) if self._op == "lock" else now) + timeout_ms
+        if self.wait_until >= self._deadline:
+            self.wait_until = self._deadline
+        elif len(self._endpoints.addresses) > 1:
             self.probe_at = self.wait_until - (1 - PROBE_DELAY_FRACTION) * self._attempt_timeout_ms
         if self._latency_class is not None and not self._sent_at_by_request_id:
             self.hedge_at = now + self._grace_ms + self._endpoints.hedging.select_delay_ms(self._latency_class, now)
@@ -667,9 +672,9 @@ class Call:
             lock_wait_ms = max(0, round(self._lock_wait_deadline - now))
             args = _parse_lock_args(args)._replace(wait_ms=lock_wait_ms).to_wire(len(args))
         if self.is_write:
-            remaining_ms = min(
-                remaining_ms - min(DEADLINE_SAFETY_MARGIN_MS, remaining_ms / 10), limits.MAX_REQUEST_DURATION_MS
-            )
+            is_short = remaining_ms < 10 * DEADLINE_SAFETY_MARGIN_MS
+            margin_ms = remaining_ms / 10 if is_short else DEADLINE_SAFETY_MARGIN_MS
+            remaining_ms = min(remaining_ms - margin_ms, limits.MAX_REQUEST_DURATION_MS)
         elif self.is_renewal:
             # A late success counts too, but a working node must respond before `is_unanswered` holds.
             usual_ms = max(self._attempt_timeout_ms, self._endpoints.estimate_latency_ms(is_write=True))
@@ -691,14 +696,7 @@ class Call:
         session_fields: tuple[int | None, ...] = (None, None, None)
         if self._serial is not None:
             session_fields = (self._session.client_id, self._serial, self._session.low_water)
-        header = (
-            wire.VERSION,
-            self._op,
-            request_id,
-            round(remaining_ms) or 1,
-            consistency,
-            session_token,
-        )
+        header = (wire.VERSION, self._op, request_id, round(remaining_ms) or 1, consistency, session_token)
         body = codec.pack((*header, *session_fields, *args))
         if self._large_request is None:
             txn_op_count = longest_list_length(parse_nested_txn((TXN, *args))) if self._op in ("txn", "read_txn") else 0

@@ -11,7 +11,6 @@ pause of the process is not mistaken for an unresponsive node.
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Callable
 from contextlib import suppress
@@ -99,7 +98,7 @@ class Multiplexer:
         self._calls_by_request_id: dict[int, PendingCall] = {}
         self._timer_heap: list[tuple[float, int]] = []
         """A heap of (time, call ID). Obsolete entries stay until they reach the top."""
-        self._call_id_counter = itertools.count(1)
+        self._last_call_id = 0
         self._write_order: WriteOrder[PendingCall] = WriteOrder()
         self._is_write_stuck = False
         """Whether a write has missed its deadline at a node that completes none, since the last write started."""
@@ -108,7 +107,7 @@ class Multiplexer:
 
     def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
-        pending.call_id = next(self._call_id_counter)
+        pending.call_id = self._last_call_id = self._last_call_id + 1
         self.pending_calls[pending.call_id] = pending
         call, write_order = pending.call, self._write_order
         if call.is_write and (previous := write_order.newest) is not None and previous.call.endpoint != call.endpoint:

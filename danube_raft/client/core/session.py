@@ -70,7 +70,8 @@ class ClientSession:
         self.client_id = self.random.randrange(1, limits.MAX_INTEGER) if client_id is None else client_id
         self.low_water = 1
         """The lowest serial in flight; if there is none, the next serial."""
-        self._request_id_counter = itertools.count(1)
+        self.next_request_id = itertools.count(1).__next__
+        """Returns a number that no other attempt of this session has."""
         self._next_serial = 1
         self._in_flight_serials: dict[int, Claim | None] = {}
         """The claim of each serial in flight.
@@ -97,10 +98,6 @@ class ClientSession:
     def select_cluster(self, cluster_id: int) -> None:
         """See `RevisionTracker`."""
         self.revisions.select_cluster(cluster_id)
-
-    def next_request_id(self) -> int:
-        """A number that no other attempt of this session has."""
-        return next(self._request_id_counter)
 
     @property
     def has_free_serial(self) -> bool:

@@ -42,7 +42,8 @@ class WriteOrder(Generic[T]):
     @property
     def newest(self) -> T | None:
         """The unfinished write that started last."""
-        return next(reversed(self._writes.values()))[0] if self._writes else None
+        writes = self._writes
+        return (writes.get(self._last_number) or next(reversed(writes.values())))[0] if writes else None
 
     def add(self, write: T, size_bytes: int) -> int:
         """Append a write, and return its number."""
