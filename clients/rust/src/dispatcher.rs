@@ -178,8 +178,8 @@ impl Dispatcher {
         }
     }
 
-    fn select_lane(&self, request: &Request) -> Lane {
-        if request.is_for_lease() && (self.write_window.has_backlog() || self.read_window.has_backlog()) {
+    fn select_lane(&self, request: &Request, may_bypass: bool) -> Lane {
+        if may_bypass && request.is_for_lease() && (self.write_window.has_backlog() || self.read_window.has_backlog()) {
             Lane::Bypass
         } else {
             Lane::Main
@@ -233,7 +233,7 @@ impl Dispatcher {
         if self.endpoints.is_revision_old(started_at) && request.is_write() && self.endpoints.is_cluster_known() {
             Box::pin(self.refresh_revision(preparation_deadline())).await;
         }
-        let may_wait = self.select_lane(&request) == Lane::Main;
+        let may_wait = self.select_lane(&request, true) == Lane::Main;
         if may_wait && self.endpoints.is_cluster_known() && self.endpoints.should_discover_members(started_at) {
             // Refresh the members first, because the current node may be partitioned from the others.
             Box::pin(self.discover_members(time_left(preparation_deadline()))).await;
@@ -431,7 +431,7 @@ impl Dispatcher {
         // The connection of the current attempt, and all others that may deliver a late response.
         let (mut connection, mut other_connections) = (None::<Connection>, Vec::new());
         loop {
-            let now = Instant::now();
+            let (now, lane) = (Instant::now(), self.select_lane(request, call.may_bypass));
             call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - started_at));
             // The call times out only here, after everything that has arrived was processed below.
             if queued_attempt.is_none() {
@@ -447,14 +447,14 @@ impl Dispatcher {
                     if let Some(alive_since) = attempt.alive_since {
                         self.retire_connections(&attempt.endpoint, call.endpoint_index, alive_since);
                     }
-                    let next_connection = self.select_connection(&attempt.endpoint, self.select_lane(request));
+                    let next_connection = self.select_connection(&attempt.endpoint, lane);
                     queued_attempt = Some(enqueue_attempt(attempt, &next_connection, &inbox));
                     other_connections.retain(Connection::is_connected);
                     other_connections.extend(connection.replace(next_connection));
                 }
             }
             if let Some(hedge) = call.next_hedge(now)? {
-                let hedge_connection = self.select_connection(&hedge.endpoint, self.select_lane(request));
+                let hedge_connection = self.select_connection(&hedge.endpoint, lane);
                 queued_hedges.push(enqueue_attempt(hedge, &hedge_connection, &inbox));
                 other_connections.push(hedge_connection);
             }
@@ -467,9 +467,8 @@ impl Dispatcher {
                 }
             }
             loop {
-                let wake_at = queued_attempt
-                    .as_ref()
-                    .map_or(call.wait_until, |queued_attempt| queued_attempt.next_check_at);
+                let check_at = queued_attempt.as_ref().map(|attempt| attempt.next_check_at);
+                let wake_at = check_at.unwrap_or(call.wait_until);
                 let timers = [call.hedge_at, call.probe_at];
                 let wake_at = timers.into_iter().flatten().fold(wake_at, Instant::min);
                 let next_notification = async {
@@ -491,7 +490,9 @@ impl Dispatcher {
                         }
                     }
                     Some(Notification::Lost(id, failure)) => {
-                        queued_attempt = queued_attempt.filter(|queued_attempt| queued_attempt.id != id);
+                        if let Some(unsent_attempt) = queued_attempt.take_if(|attempt| attempt.id == id) {
+                            call.may_bypass &= !self.is_connected(&unsent_attempt.endpoint);
+                        }
                         call.on_connection_failure(id, failure, Instant::now())?;
                     }
                     None => break,
@@ -510,9 +511,7 @@ impl Dispatcher {
                 unsent_attempt.next_check_at = attempt_deadline;
             } else if is_connected && !call.try_take_turn(now) {
                 unsent_attempt.next_check_at = call.next_recheck_at(now);
-            } else if let Some(withdrawn_attempt) =
-                queued_attempt.take_if(|queued_attempt| queued_attempt.send_token.claim())
-            {
+            } else if let Some(withdrawn_attempt) = queued_attempt.take_if(|attempt| attempt.send_token.claim()) {
                 if is_connected {
                     call.on_stalled(now);
                 } else {
@@ -965,6 +964,25 @@ mod tests {
                 }
                 let (writer, reader) = links.last_mut().unwrap();
                 let id = receive_requests(reader).await[0].1;
+                writer.send(&encode_response(id)).await.unwrap();
+            };
+            let renewal = dispatcher.execute(dispatcher.request("lease_keep_alive", Vec::new()));
+            tokio::join!(renewal, node).0.unwrap();
+        }
+    }
+
+    /// New connections are refused or hang, as when the process has no free descriptor or DNS is down.
+    #[tokio::test]
+    async fn renewal_uses_the_first_connection_if_no_second_opens() {
+        for is_refused in [true, false] {
+            let (listener, endpoint) = listen().await;
+            let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+            dispatcher.connection(&endpoint.into());
+            let (mut writer, mut reader) = accept(&listener).await;
+            let _listener = (!is_refused).then_some(listener);
+            let _writes = dispatcher.write_window.acquire(17, 0).await;
+            let node = async {
+                let id = receive_requests(&mut reader).await[0].1;
                 writer.send(&encode_response(id)).await.unwrap();
             };
             let renewal = dispatcher.execute(dispatcher.request("lease_keep_alive", Vec::new()));
