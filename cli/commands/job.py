@@ -17,12 +17,12 @@ import os
 import select
 import signal
 import socket
-import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from subprocess import DEVNULL, PIPE, Popen
 from typing import Self
 
 import psutil
@@ -30,8 +30,19 @@ import psutil
 from danube_raft.node.system.prctl import adopting_orphans
 
 from ..output import warn
-from .job_guard import POLL_INTERVAL_S, REPORT, STOP_SIGNALS, UPDATE, fork_guard
-from .job_tree import find_job, list_children, read_session, send_signal
+from .job_guard import POLL_INTERVAL_S, REPORT, UPDATE, fork_guard
+from .job_tree import (
+    RELAYED_SIGNALS,
+    STOP_SIGNALS,
+    find_daemon_sessions,
+    find_job,
+    has_signal,
+    is_undisturbed,
+    list_children,
+    omit_ignored,
+    read_session,
+    send_signal,
+)
 
 STOP_GRACE_S = 10.0
 """Time for the processes of a signaled job to exit before they are killed."""
@@ -55,31 +66,34 @@ class Job:
         self.stop_signal = 0
         """The latest signal that the owner has received."""
         self.exit_code: int | None = None
-        self._kill_at = math.inf
+        self._kill_at = self._deadline = math.inf
+        self._is_signaled = False
         self._has_warned = False
         self._signaled_processes: set[psutil.Process] = set()
         self._daemon_sessions: set[int] = set()
-        # A shell that ran `exec danube-raft` may have left children.
-        self._older_children = set(list_children(os.getpid()))
         self.guard_socket, owner_socket = socket.socketpair()
-        self.set_deadline(deadline)
         with owner_socket, ExitStack() as stack:
             stack.enter_context(self.guard_socket)
+            self._witness_pid, witness_fd = _start_witness(stack)
+            # A shell that ran `exec danube-raft` may have left children.
+            self._older_children = set(list_children(os.getpid()))
+            self._update_guard()
+            self.set_deadline(deadline)
             self._adoption = stack.enter_context(ExitStack())
             with suppress(OSError):
                 self._adoption.enter_context(adopting_orphans())
-            self._guard = subprocess.Popen(  # noqa: S603 -- the user's own command
+            self._guard = Popen(  # noqa: S603 -- the user's own command
                 command,
                 env=env,
                 close_fds=False,
-                preexec_fn=partial(fork_guard, os.getpid(), owner_socket.fileno(), signal_mask, launcher),  # noqa: PLW1509 -- it takes no locks
+                preexec_fn=partial(fork_guard, os.getpid(), owner_socket.fileno(), witness_fd, signal_mask, launcher),  # noqa: PLW1509 -- it takes no locks
             )
             self._resources = stack.pop_all()
         command_pid = read_report(self.guard_socket, None)
         assert command_pid is not None
         # A command that calls `setsid` is no orphan.
         self._sessions = {os.getsid(0), command_pid, -1}
-        self._launcher_pid = command_pid if launcher else None
+        self._command_pid, self._launcher_pid = command_pid, command_pid if launcher else None
 
     def __enter__(self) -> Self:
         return self
@@ -97,10 +111,8 @@ class Job:
 
     def forward_signals(self, stack: ExitStack) -> None:
         """Forward `STOP_SIGNALS` to the job until the stack closes."""
-        for number in STOP_SIGNALS:
-            # `nohup` and background jobs ignore some signals. The command inherits that disposition.
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                stack.callback(signal.signal, number, signal.signal(number, self._forward_signal))
+        for number in omit_ignored(STOP_SIGNALS):
+            stack.callback(signal.signal, number, signal.signal(number, self._forward_signal))
 
     def read_exit_code(self, timeout_s: float = 0) -> int | None:
         """Return the command's exit code as `Popen` would, or None. It arrives on `guard_socket`."""
@@ -114,19 +126,23 @@ class Job:
 
     def set_deadline(self, deadline: float) -> None:
         """Have the guard kill the job by this `time.monotonic()`, unless another call changes the deadline."""
-        self._deadline = deadline - 2 * POLL_INTERVAL_S
-        self._update_guard()
+        # Rounding errors must not wake the guard.
+        if abs(deadline - self._deadline) > POLL_INTERVAL_S / 4:
+            self._deadline = deadline
+            self._update_guard()
 
-    def release_daemons(self) -> None:
-        """Let the current daemons leave the job. Call it while the command runs, and when it exits by itself."""
-        roots = list_children(self._guard.pid)
-        sessions = set(map(read_session, roots)) - self._sessions
-        if roots and sessions != self._daemon_sessions:
-            # An orphan that shares a worker's session is a worker too.
-            while shared := sessions.intersection(map(read_session, find_job(roots, sessions))):
-                sessions -= shared
-            # A signal handler may have added sessions to the job in the meantime.
-            self._daemon_sessions = sessions - self._sessions
+    def release_daemons(self, *, has_exited: bool = False, needs_witness: bool = False) -> None:
+        """Let the current daemons leave the job, if the command still runs or `has_exited` without being killed."""
+        known_sessions = self._daemon_sessions
+        sessions = find_daemon_sessions(self._guard.pid, self._sessions, known_sessions)
+        # These checks follow the listing, because a signal precedes the orphans that it creates.
+        if sessions == known_sessions or (needs_witness and not is_undisturbed(self._witness_pid)):
+            return
+        if not self._is_signaled and has_signal(self._witness_pid, b"ShdPnd", STOP_SIGNALS):
+            return  # the signal handler has yet to run
+        if has_exited or is_undisturbed(self._command_pid, bool(self._launcher_pid)):
+            # A signal handler may have added daemons, or sessions of the job, in the meantime.
+            self._daemon_sessions = (sessions | (self._daemon_sessions - known_sessions)) - self._sessions
             self._update_guard()
 
     def signal_new_processes(self) -> None:
@@ -165,8 +181,9 @@ class Job:
 
     def _update_guard(self) -> None:
         sessions = " ".join(map(str, self._daemon_sessions)).encode()
+        kill_at, witness_pid = self._deadline - 2 * POLL_INTERVAL_S, 0 if self._is_signaled else self._witness_pid
         with suppress(OSError):
-            self.guard_socket.send(UPDATE.pack(self._deadline, len(sessions)) + sessions, socket.MSG_DONTWAIT)
+            self.guard_socket.send(UPDATE.pack(kill_at, witness_pid, len(sessions)) + sessions, socket.MSG_DONTWAIT)
 
     def _forward_signal(self, signal_number: int, _frame: object) -> None:
         self.stop_signal = signal_number
@@ -176,6 +193,9 @@ class Job:
 
     def _retain_processes(self) -> None:
         """Keep the current processes in the job, even if a signal orphans them or they call `setsid` later."""
+        self.release_daemons(needs_witness=True)
+        self._is_signaled = True
+        self._update_guard()
         pids = self._list_processes()
         self._sessions.update(pids, set(map(read_session, pids)) - self._daemon_sessions)
 
@@ -194,11 +214,8 @@ class Job:
                     warn(f"stopping the processes {pids} that the signaled command has left; start daemons with setsid")
 
     def _is_ignoring_signal(self, pid: int) -> bool:
-        try:
-            ignored_mask = Path(f"/proc/{pid}/status").read_bytes().partition(b"\nSigIgn:")[2].split()[0]
-        except (OSError, IndexError):
-            return self.stop_signal != signal.SIGTERM
-        return bool(int(ignored_mask, 16) >> (self.stop_signal - 1) & 1)
+        is_ignored = has_signal(pid, b"SigIgn", [self.stop_signal])
+        return self.stop_signal != signal.SIGTERM if is_ignored is None else is_ignored
 
     def _list_processes(self) -> list[int]:
         """Return the result of `find_job`. Signaled processes count too, because only Linux can adopt orphans."""
@@ -212,13 +229,23 @@ class Job:
 
 
 @contextmanager
-def blocking_stop_signals() -> Iterator[set[int]]:
-    """Defer `STOP_SIGNALS`. Yields the previous signal mask."""
-    signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+def blocking_stop_signals(signal_numbers: Sequence[int] = STOP_SIGNALS) -> Iterator[set[int]]:
+    """Defer the signals. Yields the previous signal mask."""
+    signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, omit_ignored(signal_numbers))
     try:
         yield signal_mask
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
+
+
+def _start_witness(stack: ExitStack) -> tuple[int, int]:
+    """Return the process ID of a witness (`job_tree.py`), and the pipe that keeps it alive. Both are -1 on failure."""
+    with suppress(OSError), blocking_stop_signals(RELAYED_SIGNALS):
+        witness = stack.enter_context(Popen(["/bin/cat"], stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL))
+        stack.callback(witness.kill)
+        assert witness.stdin is not None
+        return witness.pid, witness.stdin.fileno()
+    return -1, -1
 
 
 def read_report(sender: socket.socket, timeout_s: float | None) -> int | None:

@@ -27,21 +27,30 @@ from contextlib import ExitStack, suppress
 
 from danube_raft.node.system import prctl
 
-from .job_tree import find_job, list_children, send_signal
+from .job_tree import (
+    RELAYED_SIGNALS,
+    STOP_SIGNALS,
+    find_daemon_sessions,
+    find_job,
+    is_undisturbed,
+    list_children,
+    omit_ignored,
+    send_signal,
+)
 
 POLL_INTERVAL_S = 0.02
 """Interval at which terminating processes are polled."""
 MAX_POLL_TIMEOUT_S = 3_600
-UPDATE = struct.Struct("dI")
-"""From the owner: the `time.monotonic()` at which to kill the job, and the size of the daemons' session IDs."""
+UPDATE = struct.Struct("diI")
+"""From the owner: the `time.monotonic()` at which to kill the job, the witness's process ID (0 once the job has
+been signaled), and the size of the daemons' session IDs."""
 REPORT = struct.Struct("i")
 """To the owner: a process ID or an exit code."""
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-RELAYED_SIGNALS = (*STOP_SIGNALS, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-"""A command that runs `kill $PPID` addresses the owner."""
 
 
-def fork_guard(owner_pid: int, owner_fd: int, signal_mask: Iterable[int], launcher: Callable[[], None] | None) -> None:
+def fork_guard(
+    owner_pid: int, owner_fd: int, witness_fd: int, signal_mask: Iterable[int], launcher: Callable[[], None] | None
+) -> None:
     """A `preexec_fn` that turns the child into the guard. It returns in a grandchild, which executes the command.
 
     The caller has blocked `STOP_SIGNALS`. The command starts with `signal_mask`. A `launcher` runs in its place.
@@ -51,13 +60,13 @@ def fork_guard(owner_pid: int, owner_fd: int, signal_mask: Iterable[int], launch
     with ExitStack() as stack:
         with suppress(OSError):
             stack.enter_context(prctl.adopting_orphans())
-        guard_pid = os.getpid()
+        guard_pid, owner_session = os.getpid(), os.getsid(0)
         ready_reader, ready_writer = os.pipe()
         if command_pid := os.fork():
             try:
-                _detach(owner_pid, owner_fd)
+                _detach(owner_pid, {owner_fd, witness_fd})
                 _report(owner_fd, command_pid)
-                _guard_job(command_pid, owner_fd)
+                _guard_job(command_pid, owner_fd, owner_session, bool(launcher))
                 os._exit(0)
             finally:
                 os._exit(1)
@@ -65,9 +74,8 @@ def fork_guard(owner_pid: int, owner_fd: int, signal_mask: Iterable[int], launch
     # The pipe closes when the guard has detached.
     os.close(ready_writer)
     os.read(ready_reader, 1)
-    for signal_number in STOP_SIGNALS:
-        if signal.getsignal(signal_number) is not signal.SIG_IGN:
-            signal.signal(signal_number, signal.SIG_DFL)
+    for signal_number in omit_ignored(STOP_SIGNALS):
+        signal.signal(signal_number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
     if launcher:
         try:
@@ -83,7 +91,7 @@ def _set_name(name: str) -> None:
     prctl.set_command_line([name])
 
 
-def _detach(owner_pid: int, owner_fd: int) -> None:
+def _detach(owner_pid: int, kept_fds: set[int]) -> None:
     """Give up the session, name, signal handlers and files of the owner."""
 
     def relay_signal(signal_number: int, _frame: object) -> None:
@@ -97,7 +105,7 @@ def _detach(owner_pid: int, owner_fd: int) -> None:
     for signal_number in RELAYED_SIGNALS:
         signal.signal(signal_number, relay_signal)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    close_files(lambda fd: fd == owner_fd)
+    close_files(lambda fd: fd in kept_fds)
 
 
 def close_files(should_keep: Callable[[int], bool]) -> set[int]:
@@ -112,7 +120,7 @@ def close_files(should_keep: Callable[[int], bool]) -> set[int]:
     return kept_fds
 
 
-def _guard_job(command_pid: int, owner_fd: int) -> None:
+def _guard_job(command_pid: int, owner_fd: int, owner_session: int, is_launcher: bool) -> None:
     """Return when all processes of the job have exited."""
     wakeup_reader, wakeup_writer = os.pipe()
     os.set_blocking(wakeup_writer, False)
@@ -121,7 +129,7 @@ def _guard_job(command_pid: int, owner_fd: int) -> None:
     poller = select.poll()
     poller.register(wakeup_reader, select.POLLIN)
     poller.register(owner_fd, select.POLLIN)
-    kill_at = math.inf
+    kill_at, witness_pid = math.inf, 0
     daemon_sessions: set[int] = set()
     while _reap_children(command_pid, owner_fd):
         timeout_s = min(max(kill_at - time.monotonic(), POLL_INTERVAL_S), MAX_POLL_TIMEOUT_S)
@@ -130,12 +138,16 @@ def _guard_job(command_pid: int, owner_fd: int) -> None:
             os.read(wakeup_reader, select.PIPE_BUF)
         if owner_fd in ready_fds:
             try:
-                kill_at, size = UPDATE.unpack(os.read(owner_fd, UPDATE.size))
+                kill_at, witness_pid, size = UPDATE.unpack(os.read(owner_fd, UPDATE.size))
                 daemon_sessions = set(map(int, os.read(owner_fd, size).split()))
             except (ConnectionError, struct.error):  # the owner has died
                 kill_at = 0
                 poller.unregister(owner_fd)
         elif time.monotonic() >= kill_at:
+            sessions = find_daemon_sessions(os.getpid(), {owner_session, command_pid, -1}, daemon_sessions)
+            if is_undisturbed(witness_pid) and is_undisturbed(command_pid, is_launcher):
+                daemon_sessions = sessions
+            witness_pid = 0
             # A process can fork between the listing and the signal, so this repeats.
             if not (job := find_job(list_children(os.getpid()), daemon_sessions)):
                 return

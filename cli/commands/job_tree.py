@@ -1,19 +1,27 @@
 """Finds the processes of a job among the descendants of the process that adopts its orphans.
 
-Every descendant belongs to the job, except daemons and their descendants. A daemon is an orphan that the owner has seen
-outside the job's sessions while the command ran. The owner must poll for daemons, because the kernel reports no
-adoption, and a worker in its own session looks like a daemon once a signal to the whole group has killed its parent.
+Every descendant belongs to the job, except daemons and their descendants. A daemon is an orphan that was seen outside
+the job's sessions while the command ran. The owner and the guard look for daemons just before they signal the job.
+
+That is too late after a signal to the whole process group, because a worker in its own session looks like a daemon once
+the signal has killed its parent. The witness, an idle process in that group with blocked signals, reveals such a
+signal. Then only the daemons of the owner's last poll survive, because the kernel reports no adoption.
 """
 
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Iterable
 from contextlib import suppress
+from io import FileIO
 from pathlib import Path
 
 import psutil
 
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+RELAYED_SIGNALS = (*STOP_SIGNALS, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+"""A command that runs `kill $PPID` addresses the owner."""
 _HAS_CHILDREN_FILES = Path("/proc/thread-self/children").exists()
 
 
@@ -23,9 +31,9 @@ def list_children(pid: int) -> list[int]:
     with suppress(OSError, psutil.Error):
         if not _HAS_CHILDREN_FILES:
             return [child.pid for child in psutil.Process(pid).children()]
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            with suppress(OSError):
-                children += map(int, (thread / "children").read_bytes().split())
+        for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208 -- pathlib would dominate the cost of a poll
+            with suppress(OSError), FileIO(f"/proc/{pid}/task/{thread}/children") as file:
+                children += map(int, file.readall().split())
     return children
 
 
@@ -37,12 +45,44 @@ def find_job(roots: Iterable[int], daemon_sessions: set[int]) -> list[int]:
     return list(dict.fromkeys(job))
 
 
+def find_daemon_sessions(guard_pid: int, job_sessions: set[int], known_sessions: set[int]) -> set[int]:
+    """Return the sessions of the current daemons. `known_sessions` is the previous result."""
+    roots = list_children(guard_pid)
+    sessions = set(map(read_session, roots)) - job_sessions
+    # An orphan that shares a worker's session is a worker too.
+    while sessions != known_sessions and (shared := sessions & set(map(read_session, find_job(roots, sessions)))):
+        sessions -= shared
+    return sessions if roots else known_sessions
+
+
+def is_undisturbed(pid: int, is_launcher: bool = False) -> bool:
+    """Whether a process runs and has no pending signal that could stop it. A launcher stands for its shell."""
+    if is_launcher:
+        return any(map(is_undisturbed, list_children(pid)))
+    return has_signal(pid, b"ShdPnd", (*RELAYED_SIGNALS, signal.SIGKILL)) is False
+
+
+def has_signal(pid: int, mask_name: bytes, signal_numbers: Iterable[int]) -> bool | None:
+    """Whether a signal mask of a process contains any of the signals. None if it has exited, or without /proc."""
+    with suppress(OSError, IndexError):
+        status = Path(f"/proc/{pid}/status").read_bytes()
+        mask = int(status.partition(b"\n%b:" % mask_name)[2].split()[0], 16)
+        if b"\nState:\tZ" not in status and b"\nState:\tX" not in status:
+            return any(mask >> (number - 1) & 1 for number in signal_numbers)
+    return None
+
+
 def read_session(pid: int) -> int:
     """Return the session ID of a process, or -1 if it has exited."""
     try:
         return os.getsid(pid)
     except OSError:
         return -1
+
+
+def omit_ignored(signal_numbers: Iterable[int]) -> list[int]:
+    """Drop the signals that this process ignores, as under `nohup`, because the command must inherit that."""
+    return [number for number in signal_numbers if signal.getsignal(number) is not signal.SIG_IGN]
 
 
 def send_signal(pids: Iterable[int], signal_number: int) -> None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -23,12 +22,12 @@ from danube_raft.client.aio.store import AsyncMetadataStore
 
 from ..options import key_to_env_value
 from .job import DAEMONIZE_S, STOP_GRACE_S, Job, blocking_stop_signals
-from .job_guard import POLL_INTERVAL_S, STOP_SIGNALS
+from .job_guard import POLL_INTERVAL_S
+from .job_tree import STOP_SIGNALS, omit_ignored
 
 LOCK_KEY_VARIABLE = "DANUBE_RAFT_LOCK_KEY"
 FENCING_TOKEN_VARIABLE = "DANUBE_RAFT_LOCK_TOKEN"  # noqa: S105 -- a fencing token, not a secret
 DEADLINE_UPDATES_PER_TTL = 30
-DAEMON_POLL_INTERVAL_S = 0.1
 
 
 async def run_command_under_lock(
@@ -61,10 +60,8 @@ class _CommandRunner:
         self._job: Job | None = None
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
-        for signal_number in STOP_SIGNALS:
-            # `nohup` and background jobs ignore some signals. The command inherits that disposition.
-            if signal.getsignal(signal_number) is not signal.SIG_IGN:
-                loop.add_signal_handler(signal_number, self._on_signal, signal_number, task)
+        for signal_number in omit_ignored(STOP_SIGNALS):
+            loop.add_signal_handler(signal_number, self._on_signal, signal_number, task)
 
     def _on_signal(self, signal_number: int, task: asyncio.Task[int]) -> None:
         """Cancel the task, unless the job has started."""
@@ -92,10 +89,9 @@ class _CommandRunner:
                 await _await_stop(job)
             except asyncio.CancelledError:
                 extender.cancel()
-                if job.exit_code is None:
-                    job.release_daemons()
+                job.release_daemons()
                 job.stop(grace_period_s)
-                await _await_exit_code(job)
+                await _await_exit_code(job, is_stopping=True)
                 await _await_stop(job)
                 raise
             finally:
@@ -105,31 +101,33 @@ class _CommandRunner:
 
 async def _extend_deadline(job: Job, lock: AsyncLock) -> None:
     """Keep the job's deadline at the expiry of the lease, because this process cannot stop the job while suspended."""
+    interval_s = POLL_INTERVAL_S
     while True:
         now = time.monotonic()
         if left_ms := lock.left_ms:
             job.set_deadline(now + left_ms / 1_000)
-        await asyncio.sleep(lock.ttl_ms / 1_000 / DEADLINE_UPDATES_PER_TTL)
+        # The poll for daemons shares these wake-ups. They start frequent, because most jobs are short.
+        interval_s = min(1.2 * interval_s, lock.ttl_ms / 1_000 / DEADLINE_UPDATES_PER_TTL)
+        await asyncio.sleep(interval_s)
+        job.release_daemons()
 
 
-async def _await_exit_code(job: Job) -> int:
+async def _await_exit_code(job: Job, *, is_stopping: bool = False) -> int:
     """Wait for the command to exit, and release the daemons that it starts until then."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(job.guard_socket, readable.set)
-    try:
-        while (exit_code := job.exit_code) is None:
-            timer = loop.call_later(DAEMON_POLL_INTERVAL_S, readable.set)
-            await readable.wait()
-            timer.cancel()
-            readable.clear()
-            is_stopping = job.continue_stopping()
-            if job.read_exit_code() == 0 and (job.stop_signal or is_stopping):
+    while (exit_code := job.exit_code) is None:
+        if is_stopping:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            job.continue_stopping()
+        else:
+            loop.add_reader(job.guard_socket, readable.set)
+            try:
+                await readable.wait()
+            finally:
                 loop.remove_reader(job.guard_socket)
-                await asyncio.sleep(DAEMONIZE_S)
-            if job.exit_code is None or job.exit_code >= 0:
-                job.release_daemons()
-    finally:
-        loop.remove_reader(job.guard_socket)
+        if job.read_exit_code() == 0 and (job.stop_signal or is_stopping):
+            await asyncio.sleep(DAEMONIZE_S)
+        job.release_daemons(has_exited=job.exit_code is not None and job.exit_code >= 0)
     return exit_code
 
 

@@ -22,8 +22,10 @@ from functools import partial
 
 from ..output import warn
 from .job import DAEMONIZE_S, SENDER_DIED, STOP_GRACE_S, Job, blocking_stop_signals, read_report
-from .job_guard import POLL_INTERVAL_S, RELAYED_SIGNALS, REPORT, close_files
+from .job_guard import POLL_INTERVAL_S, REPORT, close_files
+from .job_tree import RELAYED_SIGNALS, omit_ignored
 
+DAEMON_POLL_INTERVAL_S = 0.1
 CANNOT_EXECUTE = 126
 """The exit code of a shell for a command that cannot be started."""
 SIGNAL_REPORT = 256
@@ -46,13 +48,13 @@ class ShellRunner(ExitStack):
                 # Another thread may have received a signal, whose handler then ran before the shell existed.
                 if job.stop_signal:
                     job.signal_new_processes()
-            while (exit_code := self._read_report(job, POLL_INTERVAL_S)) is None:
+            while (exit_code := self._read_report(job, DAEMON_POLL_INTERVAL_S)) is None:
                 job.release_daemons()
                 job.stop_if_signaled(STOP_GRACE_S)
                 job.continue_stopping()
             if job.stop_signal and exit_code >= 0:
                 time.sleep(0 if exit_code else DAEMONIZE_S)
-                job.release_daemons()
+                job.release_daemons(has_exited=True)
             if job.stop_signal or exit_code == SENDER_DIED or job.has_orphans():
                 self.close()
         if job.stop_signal:
@@ -111,9 +113,8 @@ def _launch_shells(owner: socket.socket) -> None:
         if has_shell:
             owner.sendall(REPORT.pack(SIGNAL_REPORT + signal_number))
 
-    for signal_number in RELAYED_SIGNALS:
-        if signal.getsignal(signal_number) is not signal.SIG_IGN:
-            signal.signal(signal_number, relay_signal)
+    for signal_number in omit_ignored(RELAYED_SIGNALS):
+        signal.signal(signal_number, relay_signal)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     inherited_fds = close_files(lambda fd: fd == owner.fileno() or os.get_inheritable(fd)) - {owner.fileno(), 0}
     with suppress(ConnectionError), owner.makefile("rb") as requests:

@@ -15,7 +15,7 @@ import signal
 import statistics
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise, product
@@ -44,16 +44,22 @@ START_SERVICE = """until pid=$(setsid -f sh -c 'echo $$; exec sleep 120 >&- 2>&-
 """Starts a daemon, and prints its process ID once it is an orphan in its own session. The start is retried, because
 the command forwards the signal that the job has already received."""
 CHECK_SERVICE = "sleep 1 || sleep 1"
-"""Separates a service's start from the signal, because a new orphan may be a worker whose parent the signal killed."""
+"""Separates a service's start from a group signal, after which a new orphan may be a worker that lost its parent."""
 AWAIT_SIGNAL = "echo ready; while [ -z $signaled ]; do sleep 0.05; done 2>/dev/null"
-RELOADING_JOB = f"trap signaled=1 HUP; {AWAIT_SIGNAL}; {CHECK_SERVICE}; {START_SERVICE}"
-RESTARTING_JOB = f"trap signaled=1 TERM; {START_SERVICE}; {CHECK_SERVICE}; {AWAIT_SIGNAL}"
+RELOADING_JOB = f"trap signaled=1 HUP; {AWAIT_SIGNAL}; {START_SERVICE}"
+RESTARTING_JOB = f"trap signaled=1 TERM; {START_SERVICE}; {AWAIT_SIGNAL}"
+SLOW_RELOADING_JOB = f"trap signaled=1 HUP; {AWAIT_SIGNAL}; {CHECK_SERVICE}; {START_SERVICE}"
+SLOW_RESTARTING_JOB = f"trap signaled=1 TERM; {START_SERVICE}; {CHECK_SERVICE}; {AWAIT_SIGNAL}"
 SIGNALED_JOBS = {
-    "lock: SIGHUP, then a service starts": (signal.SIGHUP, ("lock", "/reload", "--", "sh", "-c", RELOADING_JOB)),
-    "lock: a service starts, then SIGTERM": (signal.SIGTERM, ("lock", "/restart", "--", "sh", "-c", RESTARTING_JOB)),
+    "lock: SIGHUP, and a service starts at once": (os.kill, signal.SIGHUP, "lock /a -- sh -c", RELOADING_JOB),
+    "lock: a service starts, and SIGTERM at once": (os.kill, signal.SIGTERM, "lock /b -- sh -c", RESTARTING_JOB),
+    "lock: SIGHUP, then a service starts": (os.killpg, signal.SIGHUP, "lock /c -- sh -c", SLOW_RELOADING_JOB),
+    "lock: a service starts, then SIGTERM": (os.killpg, signal.SIGTERM, "lock /d -- sh -c", SLOW_RESTARTING_JOB),
     "watch --exec: SIGHUP, then a service starts": (
+        os.killpg,
         signal.SIGHUP,
-        ("watch", "/key", "--from-revision", "1", "--count", "1", "--exec", RELOADING_JOB),
+        "watch /key --from-revision 1 --count 1 --exec",
+        SLOW_RELOADING_JOB,
     ),
 }
 
@@ -105,14 +111,16 @@ def _measure_events(node: RealNode) -> Iterator[Figure]:
     yield Figure("watch --exec", "cli", "time per event, ms", interval_ms, EVENT_TOLERANCE)
 
 
-def _count_killed_services(node: RealNode, signal_number: int, arguments: tuple[str, ...]) -> int:
-    """Signal the process group once the job is ready, and check the services after job and command have exited."""
+def _count_killed_services(
+    node: RealNode, kill: Callable[[int, int], None], signal_number: int, command: str, job: str
+) -> int:
+    """Send the signal once the job is ready, and check the services after job and command have exited."""
     started_count, services = 0, []
     try:
-        with _start_command(node, *arguments) as process:
+        with _start_command(node, *command.split(), job) as process:
             for line in _read_lines(process):
                 if line == b"ready\n":
-                    os.killpg(process.pid, signal_number)
+                    kill(process.pid, signal_number)
                 else:
                     assert line.strip().isdigit(), f"the job of {process.args} printed {line}, not a process ID"
                     started_count += 1

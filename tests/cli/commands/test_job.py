@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from danube_raft import MetadataStore
-from tests.benchmarks.release_check.commands import CHECK_SERVICE, RELOADING_JOB, START_SERVICE
+from tests.benchmarks.release_check.commands import RELOADING_JOB, START_SERVICE
 from tests.support.nodes.real_node import is_running, until
 
 pytestmark = pytest.mark.slow
@@ -42,6 +42,10 @@ def write_tree(directory, seed):
     for index, lines in enumerate(scripts):
         (directory / f"{index}.sh").write_text("\n".join([*lines, "sh -c 'echo $PPID $$; exec sleep 60' & wait"]))
     return f". {directory}/0.sh"
+
+
+def find_helper(owner, name):
+    return next(child for child in psutil.Process(owner.pid).children(recursive=True) if child.name() == name)
 
 
 @pytest.fixture
@@ -109,8 +113,7 @@ def test_job_of_suspended_owner_dies_with_the_lease(start_job, store, tmp_path):
 
 def test_killed_guard_leaves_no_process(start_job, tmp_path):
     owner, processes = start_job("lock", write_tree(tmp_path, 3))
-    (guard,) = psutil.Process(owner.pid).children()
-    guard.kill()
+    find_helper(owner, "dr-job-guard").kill()
     assert owner.wait(TIMEOUT_S) == 128 + signal.SIGKILL
     assert not any(map(is_running, processes))
 
@@ -125,10 +128,11 @@ def test_daemon_of_finished_command_keeps_running(start_job, command):
 @pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGKILL"])
 @pytest.mark.parametrize("command", ["lock", "watch"])
 def test_daemon_survives_the_stop_of_its_job(start_job, command, signal_name):
-    owner, (daemon, worker) = start_job(command, f"{START_SERVICE}; {CHECK_SERVICE}; echo $$; exec sleep 60", 2)
+    owner, (daemon, worker) = start_job(command, f"{START_SERVICE}; echo $$; exec sleep 60", 2)
+    witness = find_helper(owner, "cat")
     owner.send_signal(signal.Signals[signal_name])
     assert owner.communicate(timeout=TIMEOUT_S) == ("", "")
-    until(lambda: not is_running(worker), "the job to exit")
+    until(lambda: not is_running(worker) and not is_running(witness), "the job to exit")
     assert is_running(daemon)
 
 
@@ -184,7 +188,7 @@ def test_signal_during_the_start_reaches_the_job(run_live):
 @pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("setpriv"), reason="needs root and setpriv")
 def test_daemon_of_another_user_does_not_hold_the_lock(run_live, store):
     service = START_SERVICE.replace("setsid", "setpriv --reuid 65534 setsid")
-    script = f"{service}; {CHECK_SERVICE}; kill -0 $pid || kill $PPID; exec sleep 60"
+    script = f"{service}; kill -0 $pid || kill $PPID; exec sleep 60"
     arguments = ["setpriv", "--bounding-set", "-kill", *CLI, "lock", "/other", "--", "sh", "-c", script]
     with subprocess.Popen(arguments, stdout=subprocess.PIPE) as owner:
         daemon = psutil.Process(int(owner.stdout.readline()))
@@ -204,9 +208,10 @@ def test_worker_stopped_after_exit_code_0_is_reported(start_job):
 
 @pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGKILL"])
 @pytest.mark.parametrize("command", ["lock {} -- sh -c", "watch {} --initial --exec"])
-def test_worker_orphaned_by_group_signal_is_no_daemon(run_live, store, tmp_path, command, signal_name):
+@pytest.mark.parametrize("template", ["{}", "trap 'trap - TERM' TERM; ({}); exec sleep 5"], ids=["command", "subshell"])
+def test_worker_orphaned_by_group_signal_is_no_daemon(run_live, store, tmp_path, command, signal_name, template):
     store.put(str(tmp_path), 1)
-    script = "setsid sh -c 'echo $$; exec sleep 60' & wait"
+    script = template.format("setsid sh -c 'echo $$; exec sleep 60' & wait")
     arguments = [*CLI, *command.format(tmp_path).split(), script]
     with subprocess.Popen(arguments, stdout=subprocess.PIPE, start_new_session=True) as owner:
         worker = psutil.Process(int(owner.stdout.readline()))
@@ -216,6 +221,18 @@ def test_worker_orphaned_by_group_signal_is_no_daemon(run_live, store, tmp_path,
         until(lambda: not is_running(parent), "the parent to exit")
         owner.send_signal(signal.SIGCONT)
         until(lambda: not is_running(worker), "the worker to exit")
+
+
+@pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGKILL"])
+@pytest.mark.parametrize("command", ["lock", "watch"])
+def test_worker_of_command_killed_with_its_owner_is_no_daemon(start_job, command, signal_name):
+    owner, (parent, worker) = start_job(command, "setsid sh -c 'echo $PPID $$; exec sleep 60' & wait", 1)
+    owner.send_signal(signal.SIGSTOP)
+    parent.kill()
+    until(lambda: not is_running(parent), "the command to exit")
+    owner.send_signal(signal.Signals[signal_name])
+    owner.send_signal(signal.SIGCONT)
+    until(lambda: not is_running(worker), "the worker to exit")
 
 
 @pytest.mark.parametrize("command", ["lock /fds -- sh -c", "watch /fds --initial --count 1 --exec"])
@@ -237,10 +254,10 @@ def test_events_share_a_launcher_until_one_leaves_a_process(run_live, store, spa
     assert first == second != third
 
 
-@pytest.mark.parametrize("depth", [0, 1], ids=["guard", "launcher"])
-def test_killed_helper_of_watch_leaves_no_process(start_job, tmp_path, depth):
+@pytest.mark.parametrize("helper", ["guard", "launcher"])
+def test_killed_helper_of_watch_leaves_no_process(start_job, tmp_path, helper):
     owner, processes = start_job("watch", write_tree(tmp_path, 4))
-    psutil.Process(owner.pid).children(recursive=True)[depth].kill()
+    find_helper(owner, f"dr-job-{helper}").kill()
     assert owner.wait(TIMEOUT_S) == 1
     assert not any(map(is_running, processes))
 
