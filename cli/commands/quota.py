@@ -38,20 +38,21 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
 
     from ..diagnostics.space import describe_usage
 
-    output_format, prefixes = settings.format(), None
+    output_format, prefixes, groups = settings.format(), None, None
     with settings.store() as store, explain_consistency(consistency, "result"):
         quota = store.quota(consistency=consistency.value)
         try:
-            prefixes = store.largest_prefixes(consistency=consistency.value)
+            ranking = store._rank_prefixes(10, consistency.value)  # noqa: SLF001 -- groups are not in the public API
+            prefixes, groups = ranking.result(), ranking.list_groups()
         except ProtocolVersion:
             warn("cannot list the largest prefixes, because the node runs release 0.7.0 or older")
         except DanubeRaftError as error:
             warn(f"cannot list the largest prefixes: {error}")
     if output_format is Format.JSON:
-        show_json({**quota, "prefixes": prefixes})
+        show_json({**quota, "prefixes": prefixes, "prefix_groups": groups})
         return
     show_result(output_format, dict(quota), describe_usage(quota))
-    if prefixes:
+    if groups:
         rows = [
             (
                 size["prefix"] or "(other)",
@@ -59,7 +60,7 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
                 format_bytes(size["history_bytes"]),
                 f"{size['largest_key']} ({format_bytes(size['largest_key_bytes'])})",
             )
-            for size in prefixes
+            for size in groups
         ]
         sys.stdout.flush()
         # Scripts parse stdout as a single result.

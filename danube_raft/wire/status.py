@@ -386,7 +386,7 @@ class PrefixSize(TypedDict):
     """What the keys under one prefix count towards the quota. Invalid UTF-8 in a key is escaped."""
 
     prefix: str
-    """Up to two path segments, or the common start of small prefixes. Each key counts once."""
+    """Up to two leading path segments. Each key counts under one prefix only."""
     live_bytes: int
     """Size of the current versions, in bytes."""
     history_bytes: int

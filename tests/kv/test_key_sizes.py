@@ -69,7 +69,8 @@ def test_largest_prefixes_match_the_model(monkeypatch, seed, level, overhead_byt
     rows = ranking.result()
     actual = [(row["prefix"], (row["live_bytes"], row["history_bytes"], row["largest_key_bytes"])) for row in rows]
     assert actual == sorted(expected.items(), key=lambda item: (-sum(item[1][:2]), item[0]))
-    merged_rows = short_ranking.result()
+    assert short_ranking.result() == rows[:10]
+    merged_rows = short_ranking.list_groups()
     assert len({row["prefix"] for row in merged_rows}) == len(merged_rows) <= 10
     for field in ("live_bytes", "history_bytes"):
         assert sum(row[field] for row in merged_rows) == sum(row[field] for row in rows)
@@ -89,7 +90,7 @@ def test_keys_with_ids_add_up_under_their_common_prefix(pattern, make_id):
     sizes |= {f"config/{name}/a": 10 for name in "abcdefghijklmno"} | {pattern.format("large"): 50_000}
     ranking = prefix_ranking.PrefixRanking(2)
     ranking.add((key, size, 0) for key, size in sorted(sizes.items()))
-    first, second = ranking.result()
+    first, second, *_ = ranking.list_groups()
     assert (first["prefix"], first["live_bytes"]) == (pattern.partition("{")[0], 150_000)
     assert (second["largest_key"], second["live_bytes"]) == (pattern.format("large"), 50_000)
 
@@ -101,4 +102,6 @@ def test_large_prefixes_that_end_in_a_word_keep_their_rows(pattern):
     sizes |= {f"{pattern.format(name)}/state": 1 for name in "ghijklmnopqrstuvwxyz"}
     ranking = prefix_ranking.PrefixRanking(6)
     ranking.add((key, size, 0) for key, size in sorted(sizes.items()))
-    assert [(row["prefix"], row["live_bytes"]) for row in ranking.result()] == [(each, 30_000) for each in prefixes]
+    assert [(row["prefix"], row["live_bytes"]) for row in ranking.list_groups()[:6]] == [
+        (each, 30_000) for each in prefixes
+    ]

@@ -1219,12 +1219,16 @@ class AsyncMetadataStore(AsyncStoreBase):
         Raises:
             ProtocolVersion: The node runs release 0.7.0 or older.
         """
+        ranking = await self._rank_prefixes(limit, consistency)
+        return ranking.result()
+
+    async def _rank_prefixes(self, limit: int, consistency: Consistency) -> PrefixRanking:
         ranking, request = PrefixRanking(limit), operation.key_sizes("", 0)
         while True:
             page = await self._send(request, consistency)
             ranking.add(page.rows)
             if page.next_start is None:
-                return ranking.result()
+                return ranking
             request = operation.key_sizes(page.next_start, page.next_start_revision)
 
     async def set_quota(self, quota_bytes: int) -> QuotaStatus:

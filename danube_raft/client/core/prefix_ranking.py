@@ -1,106 +1,149 @@
 """Finds the largest prefixes in the rows of `key_sizes`, without holding all keys or all prefixes.
 
-Each key starts under its two leading segments, as in the load statistics. Where too many prefixes share a parent, the
-small ones are merged into it, so that `/jobs/ID/state` adds up to `/jobs/`, and `session:ID` to `session:`. A parent is
-any common prefix that does not end with a digit. Every byte counts exactly once.
+Each key counts under one prefix, as in the load statistics. The rows arrive in key order, so a prefix is complete at
+the first key that does not start with it. The incomplete prefixes are prefixes of each other, and form a stack.
 
-The rows arrive in key order, so the incomplete prefixes are prefixes of each other, and form a stack.
+Groups account for every byte. Where too many prefixes share a parent, the small ones are merged into it, so that
+`/jobs/ID/state` adds up to `/jobs/`, and `session:ID` to `session:`. A parent is a common prefix without a final digit.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
-from os.path import commonprefix
+from dataclasses import dataclass
+from operator import attrgetter, itemgetter
 from string import digits
 
 from danube_raft.wire.byte_key import leading_segments
 from danube_raft.wire.status import PrefixSize
 
 MAX_UNRANKED_PREFIXES = 1_000
-MIN_RANKED_PREFIXES = 10
-"""A lower limit only shortens the result, or else the single largest prefix would be the whole store."""
+MAX_GROUPS = 10
 MIN_SHARE, MIN_PARTIAL_WORD_SHARE = 0.02, 0.25
 """The share of its parent's remaining bytes that keeps a prefix apart. One more letter may be the start of an ID."""
+_PREFIX, _TOTAL_BYTES, _LIVE_BYTES = attrgetter("prefix"), attrgetter("total_bytes"), attrgetter("live_bytes")
+
+
+@dataclass(slots=True)
+class _Size:
+    prefix: str
+    total_bytes: int
+    live_bytes: int
+    largest_key: str
+    largest_key_bytes: int
+
+    def to_dict(self) -> PrefixSize:
+        return {
+            "prefix": self.prefix,
+            "live_bytes": self.live_bytes,
+            "history_bytes": self.total_bytes - self.live_bytes,
+            "largest_key": self.largest_key,
+            "largest_key_bytes": self.largest_key_bytes,
+        }
 
 
 class PrefixRanking:
-    """The `limit` largest prefixes of the rows so far."""
+    """The `limit` largest prefixes of the rows so far, and their groups."""
 
     def __init__(self, limit: int) -> None:
-        self._limit, self._capacity = max(limit, 0), max(limit, MIN_RANKED_PREFIXES)
-        self._stack: list[tuple[str, dict[str, PrefixSize]]] = [("", {})]
-        """Each incomplete prefix, with the sizes at and below it."""
+        self._limit = max(limit, 0)
+        self._incomplete: list[_Size] = []
+        self._unranked: list[_Size] = []
+        self._largest: list[_Size] = []
+        self._groups: list[_Size] = []
         self._last_key = ""
         self._last_key_bytes = 0
         """The versions of one key can span several rows."""
 
     def add(self, rows: Iterable[tuple[str | bytes, int, int]]) -> None:
         """Count the next page."""
+        stack, last_key, key_bytes = self._incomplete, self._last_key, self._last_key_bytes
         for raw_key, live_bytes, history_bytes in rows:
             key = raw_key if isinstance(raw_key, str) else raw_key.decode(errors="backslashreplace")
-            prefix = leading_segments(key, include_second_segment=True)
-            if key != self._last_key:
-                self._last_key, self._last_key_bytes = key, 0
-            self._last_key_bytes += live_bytes + history_bytes
-            size: PrefixSize = {
-                "prefix": prefix,
-                "live_bytes": live_bytes,
-                "history_bytes": history_bytes,
-                "largest_key": key,
-                "largest_key_bytes": self._last_key_bytes,
-            }
-            _add_size(self._move_to(prefix), prefix, size)
+            prefix, row_bytes = leading_segments(key, include_second_segment=True), live_bytes + history_bytes
+            key_bytes, last_key = row_bytes + key_bytes if key == last_key else row_bytes, key
+            while stack and not key.startswith(stack[-1].prefix):
+                self._unranked.append(stack.pop())
+            if stack and (size := stack[-1]).prefix == prefix:
+                size.total_bytes += row_bytes
+                size.live_bytes += live_bytes
+                if key_bytes > size.largest_key_bytes:
+                    size.largest_key, size.largest_key_bytes = key, key_bytes
+            else:
+                stack.append(_Size(prefix, row_bytes, live_bytes, key, key_bytes))
+        self._last_key, self._last_key_bytes = last_key, key_bytes
+        if len(self._unranked) > self._limit + MAX_UNRANKED_PREFIXES:
+            min_bytes = self._largest[-1].total_bytes if self._largest else 0
+            self._largest += [size for size in self._unranked if size.total_bytes >= min_bytes]
+            self._largest = _rank(self._largest)[: self._limit]
+            self._groups = _group(self._groups + self._unranked, self._last_key)
+            self._unranked = []
 
     def result(self) -> list[PrefixSize]:
         """Return the prefixes, largest first."""
-        sizes = self._move_to("")
-        self._merge_small_prefixes("", sizes)
-        return _rank(sizes)[: self._limit]
+        return [size.to_dict() for size in _rank(self._largest + self._unranked + self._incomplete)[: self._limit]]
 
-    def _move_to(self, prefix: str) -> dict[str, PrefixSize]:
-        """Complete the prefixes that are not parents of `prefix`, and return its sizes."""
-        stack = self._stack
-        while prefix != (top := stack[-1][0]) and not (prefix.startswith(top) and top == top.rstrip(digits)):
-            child, sizes = stack.pop()
-            self._merge_small_prefixes(child, sizes)
-            parent = commonprefix((child, prefix)).rstrip(digits)  # noqa: RUF071 -- keys are not paths
-            if len(parent) > len(stack[-1][0]):
-                stack.append((parent, {}))
-            for name, size in sizes.items():
-                _add_size(stack[-1][1], name, size)
-            if len(stack[-1][1]) > self._capacity + MAX_UNRANKED_PREFIXES:
-                self._merge_small_prefixes(*stack[-1])
-        if prefix != stack[-1][0]:
-            stack.append((prefix, {}))
-        return stack[-1][1]
-
-    def _merge_small_prefixes(self, parent: str, sizes: dict[str, PrefixSize]) -> None:
-        if len(sizes) <= self._capacity:
-            return
-        remaining_bytes, free_rows = sum(map(_total_bytes, sizes.values())), self._capacity - 1
-        for size in _rank(sizes):
-            prefix, suffix = size["prefix"], size["prefix"].removeprefix(parent).lstrip(digits)
-            is_partial_word = len(suffix) == 1 and suffix.isalpha() and prefix != size["largest_key"]
-            min_bytes = remaining_bytes * (MIN_PARTIAL_WORD_SHARE if is_partial_word else MIN_SHARE)
-            if free_rows and prefix != parent and _total_bytes(size) >= min_bytes:
-                remaining_bytes -= _total_bytes(size)
-                free_rows -= 1
-            else:
-                _add_size(sizes, parent, sizes.pop(prefix))
+    def list_groups(self) -> list[PrefixSize]:
+        """Return up to `MAX_GROUPS` groups, largest first. The prefix of a group can be empty."""
+        sizes = _group(self._groups + self._unranked + self._incomplete)
+        # A prefix appears twice if it became a parent while it was incomplete.
+        groups = [_sum(name, [size for size in sizes if size.prefix == name]) for name in set(map(_PREFIX, sizes))]
+        return [size.to_dict() for size in _rank(groups)]
 
 
-def _add_size(sizes: dict[str, PrefixSize], prefix: str, size: PrefixSize) -> None:
-    size["prefix"] = prefix
-    if (total := sizes.setdefault(prefix, size)) is not size:
-        total["live_bytes"] += size["live_bytes"]
-        total["history_bytes"] += size["history_bytes"]
-        if size["largest_key_bytes"] > total["largest_key_bytes"]:
-            total["largest_key"], total["largest_key_bytes"] = size["largest_key"], size["largest_key_bytes"]
+def _group(sizes: list[_Size], last_key: str | None = None) -> list[_Size]:
+    """Merge below each crowded parent, children first. The parents of `last_key` can still grow, so they merge late."""
+    sizes.sort(key=_PREFIX)
+    for parent in sorted(_find_crowded_parents(list(map(_PREFIX, sizes))), reverse=True):
+        start = bisect_left(sizes, parent, key=_PREFIX)
+        end = bisect_right(sizes, parent, start, key=lambda size: size.prefix[: len(parent)])
+        if end - start > MAX_GROUPS + (MAX_UNRANKED_PREFIXES if last_key and last_key.startswith(parent) else 0):
+            sizes[start:end] = _merge_small_prefixes(parent, sizes[start:end])
+    return sizes
 
 
-def _total_bytes(size: PrefixSize) -> int:
-    return size["live_bytes"] + size["history_bytes"]
+def _find_crowded_parents(prefixes: list[str]) -> set[str]:
+    """Return the parents of more than `MAX_GROUPS` of the sorted prefixes, without visiting each prefix."""
+    parents, ranges = set(), [(0, len(prefixes), 0)] if prefixes else []
+    for start, end, length in ranges:
+        first, last = prefixes[start], prefixes[end - 1]
+        while length < len(first) and first[length] == last[length]:
+            length += 1
+        parents.add(first[:length].rstrip(digits))
+        index = start
+        while index + MAX_GROUPS < end:
+            child = prefixes[index + MAX_GROUPS][: length + 1]
+            if (child_start := bisect_left(prefixes, child, index, end)) > index:
+                index = child_start
+                continue
+            index = bisect_right(prefixes, child, index, end, key=itemgetter(slice(length + 1)))
+            if len(child) > length:
+                ranges.append((child_start, index, length + 1))
+    return parents
 
 
-def _rank(sizes: dict[str, PrefixSize]) -> list[PrefixSize]:
-    return sorted(sizes.values(), key=lambda size: (-_total_bytes(size), size["prefix"]))
+def _merge_small_prefixes(parent: str, sizes: list[_Size]) -> list[_Size]:
+    remaining_bytes, groups, small_sizes = sum(map(_TOTAL_BYTES, sizes)), list[_Size](), []
+    for size in (candidates := iter(sorted(sizes, key=_TOTAL_BYTES, reverse=True))):
+        if len(groups) == MAX_GROUPS - 1 or size.total_bytes < remaining_bytes * MIN_SHARE:
+            small_sizes += [size, *candidates]
+            break
+        suffix = size.prefix.removeprefix(parent).lstrip(digits)
+        is_partial_word = len(suffix) == 1 and suffix.isalpha() and size.prefix != size.largest_key
+        if size.prefix == parent or (is_partial_word and size.total_bytes < remaining_bytes * MIN_PARTIAL_WORD_SHARE):
+            small_sizes.append(size)
+        else:
+            groups.append(size)
+            remaining_bytes -= size.total_bytes
+    return [_sum(parent, small_sizes), *sorted(groups, key=_PREFIX)]
+
+
+def _sum(prefix: str, sizes: list[_Size]) -> _Size:
+    total_bytes, live_bytes = sum(map(_TOTAL_BYTES, sizes)), sum(map(_LIVE_BYTES, sizes))
+    largest = max(sizes, key=attrgetter("largest_key_bytes"))
+    return _Size(prefix, total_bytes, live_bytes, largest.largest_key, largest.largest_key_bytes)
+
+
+def _rank(sizes: list[_Size]) -> list[_Size]:
+    return sorted(sorted(sizes, key=_PREFIX), key=_TOTAL_BYTES, reverse=True)

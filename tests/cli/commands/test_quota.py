@@ -96,3 +96,15 @@ def test_etcd_data_over_the_quota_is_recovered_as_a_full_store(tmp_path, monkeyp
     assert (state.machine.history.compaction_revision, "the store is full" in str(state.describe())) == (4, True)
     machine = read_snapshot(path, configured_quota_bytes=2 * MIB).machine
     assert (machine.quota_bytes, machine.is_full, machine.history.count("/large/", "/large0")) == (2 * MIB, False, 3)
+
+
+@pytest.mark.slow
+def test_only_the_table_and_prefix_groups_merge_prefixes(tmp_path, run):
+    with embedded_node(tmp_path) as node, MetadataStore(node.endpoint) as store:
+        for number in range(100, 200):
+            store.put(f"/jobs/{number}/state", 1)
+        result = run("quota", "show", "-o", "json", "--endpoints", node.endpoint).json
+        assert result["prefixes"] == store.largest_prefixes()
+        assert [row["prefix"] for row in result["prefixes"]] == [f"/jobs/{number}/" for number in range(100, 110)]
+        assert [row["prefix"] for row in result["prefix_groups"]] == ["/jobs/"]
+        assert "\n/jobs/  " in run("quota", "show", "--endpoints", node.endpoint).err
