@@ -68,7 +68,8 @@ class Job:
         self.exit_code: int | None = None
         self._kill_at = self._deadline = math.inf
         self._is_signaled = False
-        self._has_warned = False
+        self._stopped_pids: set[int] = set()
+        """The processes that were stopped beyond the forwarding of a signal to a running command."""
         self._signaled_processes: set[psutil.Process] = set()
         self._daemon_sessions: set[int] = set()
         self.guard_socket, owner_socket = socket.socketpair()
@@ -179,6 +180,12 @@ class Job:
         # The guard's report must have arrived, because a dying guard has no children either.
         return self.read_exit_code() is None or bool(self._list_processes())
 
+    def warn_about_stopped_processes(self, exit_code: int) -> None:
+        """Name the processes that were stopped although the command has succeeded."""
+        if exit_code == 0 and (pids := sorted(self._stopped_pids)):
+            with suppress(OSError):
+                warn(f"stopped the processes {pids} of the signaled command; start daemons with setsid")
+
     def _update_guard(self) -> None:
         sessions = " ".join(map(str, self._daemon_sessions)).encode()
         kill_at, witness_pid = self._deadline - 2 * POLL_INTERVAL_S, 0 if self._is_signaled else self._witness_pid
@@ -206,12 +213,9 @@ class Job:
                 if is_target(pid) and (pid != self._launcher_pid or signal_number == signal.SIGKILL):
                     self._signaled_processes.add(psutil.Process(pid))
                     pids.append(pid)
-        if pids:
-            send_signal(pids, signal_number)
-            if self.exit_code == 0 and not self._has_warned:
-                self._has_warned = True
-                with suppress(OSError):
-                    warn(f"stopping the processes {pids} that the signaled command has left; start daemons with setsid")
+        send_signal(pids, signal_number)
+        if signal_number != self.stop_signal or self.exit_code is not None:
+            self._stopped_pids.update(pids)
 
     def _is_ignoring_signal(self, pid: int) -> bool:
         is_ignored = has_signal(pid, b"SigIgn", [self.stop_signal])

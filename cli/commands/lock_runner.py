@@ -87,6 +87,7 @@ class _CommandRunner:
                 exit_code = await _await_exit_code(job)
                 job.stop_if_signaled(max(grace_period_s, STOP_GRACE_S))
                 await _await_stop(job)
+                job.warn_about_stopped_processes(exit_code)
             except asyncio.CancelledError:
                 extender.cancel()
                 job.release_daemons()

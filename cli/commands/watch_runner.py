@@ -58,6 +58,7 @@ class ShellRunner(ExitStack):
             if job.stop_signal or exit_code == SENDER_DIED or job.has_orphans():
                 self.close()
         if job.stop_signal:
+            job.warn_about_stopped_processes(exit_code)
             signal.raise_signal(job.stop_signal)
         return -signal.SIGKILL if exit_code == SENDER_DIED else exit_code
 

@@ -199,8 +199,11 @@ def test_daemon_of_another_user_does_not_hold_the_lock(run_live, store):
             daemon.kill()
 
 
-def test_worker_stopped_after_exit_code_0_is_reported(start_job):
-    owner, (worker,) = start_job("lock", "trap 'exit 0' HUP; nohup sh -c 'echo $$; exec sleep 60' & wait", 1)
+@pytest.mark.parametrize("cleanup", [":", "sleep 0.3"])
+@pytest.mark.parametrize("command", ["lock", "watch"])
+def test_worker_stopped_after_exit_code_0_is_reported(start_job, command, cleanup):
+    script = f"trap '{cleanup}; exit 0' HUP; nohup sh -c 'echo $$; exec sleep 60' & wait"
+    owner, (worker,) = start_job(command, script, 1)
     owner.send_signal(signal.SIGHUP)
     assert f"[{worker.pid}]" in owner.communicate(timeout=TIMEOUT_S)[1]
     assert not is_running(worker)

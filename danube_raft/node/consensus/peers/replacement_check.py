@@ -6,7 +6,7 @@ every other recovery of one of them that has a lower `recovery_ms`.
 
 - A trial restore or a staging copy never stops a node. It lists no cluster (`cli/commands/recovery_seeds.py`), and it
   does not have a member's address. Either is enough, and nothing that it sends unrequested counts.
-- Wrong clocks never stop both clusters, because `recovery_ms` is fixed, and exceeds that of every listed cluster.
+- Wrong clocks never stop both clusters, because `recovery_ms` is fixed, and higher than in every listed cluster.
   Release 0.8.0 omits or erases it, so 0 orders nothing, and the list takes precedence.
 - The exit changes no data. The node stays down until an operator deletes one file (`storage/data_dir.py`), so the old
   cluster can return after a mistaken recovery.
