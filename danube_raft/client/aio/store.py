@@ -476,9 +476,8 @@ class AsyncMetadataStore(AsyncStoreBase):
             except Compacted as error:
                 next_request = partial(request_sequence.throw, error)
                 continue
-            assert call.result is not None
             cluster_id = call.cluster_id
-            next_request = partial(request_sequence.send, (request.decode(call.result), call.revision))
+            next_request = partial(request_sequence.send, (request.decode(call.fields), call.revision))
 
     # ---------------------------------------------------------------- bulk reads and writes
 
@@ -635,9 +634,9 @@ class AsyncMetadataStore(AsyncStoreBase):
             try:
                 # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
                 # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
-                probe_consistency = LINEARIZABLE if bulk_pipeline.has_timed_out else consistency
-                probe_call = await self._call(operation.empty_read(), probe_consistency, cluster_id=cluster_id)
-                cluster_id, bulk_pipeline.has_timed_out = probe_call.cluster_id, False
+                read_consistency = LINEARIZABLE if bulk_pipeline.has_timed_out else consistency
+                read_call = await self._call(operation.empty_read(), read_consistency, cluster_id=cluster_id)
+                cluster_id, bulk_pipeline.has_timed_out = read_call.cluster_id, False
                 await pool.run_pipeline(bulk_pipeline)
             except DanubeRaftError as error:
                 if bulk_pipeline.has_started:
@@ -1005,8 +1004,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         deadline = now_ms() + timeout_ms
         request = operation.change_members(op)
         call = await self._call(request, None, None, min(timeout_ms, self._timeout_ms))
-        assert call.result is not None
-        response = request.decode(call.result)
+        response = request.decode(call.fields)
         change_may_have_started = call.has_unanswered_attempt
         while not response["done"]:
             change_may_have_started |= response["node_id"] != 0
@@ -1030,8 +1028,7 @@ class AsyncMetadataStore(AsyncStoreBase):
                     raise
                 raise uncertain_member_change_error(error) from None
             else:
-                assert call.result is not None
-                response = request.decode(call.result)
+                response = request.decode(call.fields)
                 change_may_have_started |= call.has_unanswered_attempt
         return response
 

@@ -297,6 +297,12 @@ class Call:
             return self.hedge_at  # the usual order, for which `min` is too slow
         return min(self.wait_until, self.hedge_at, self.probe_at)
 
+    @property
+    def fields(self) -> WireArray:
+        """The `result` of a call that has succeeded."""
+        assert self.result is not None
+        return self.result
+
     def close(self) -> int:
         """Release the call's serial, and return the number of freed write permits."""
         return 0 if self._serial is None else self._session.end_write(self._serial)

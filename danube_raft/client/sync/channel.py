@@ -183,13 +183,7 @@ class Channel:
     def _close_link(self, endpoint: str) -> None:
         link = self._links.get(endpoint)
         if link is not None:
-            self._set_links(
-                {
-                    other_endpoint: other_link
-                    for other_endpoint, other_link in self._links.items()
-                    if other_link is not link
-                }
-            )
+            self._set_links({name: other for name, other in self._links.items() if other is not link})
             link.close()
 
     def _close_lost_link(self, link: Link) -> HandshakeFailure:

@@ -112,10 +112,9 @@ class StoreBase:
                 self._discover_cluster(started_at, deadline)
                 timeout_ms = max(1, round(deadline - now_ms()))
             try:
-                call = self._pool.run(
+                return self._pool.run(
                     endpoints, request.op, request.args, timeout_ms, consistency, cluster_id=cluster_id
                 )
-                break
             except ClusterIdMismatch:
                 # The request was not applied. The client may now switch to another cluster or endpoint.
                 has_switched_cluster = cluster_id not in (0, self._pool.session.cluster_id)
@@ -124,7 +123,6 @@ class StoreBase:
                     raise
             sleep_ms(cluster.RETRY_DELAY_MS)
             started_at = now_ms()
-        return call
 
     def _prepare_request(self, is_write: bool, started_at: float, deadline: float) -> None:
         """Update the client's revision, members and cluster, as far as they are unknown or old."""
@@ -157,8 +155,7 @@ class StoreBase:
             members_call = self._pool.run(
                 self._endpoints, "members", (), max(1, min(cluster.POLL_TIMEOUT_MS, round(remaining_ms)))
             )
-            assert members_call.result is not None
-            result = MembersOp.read_result(members_call.result)
+            result = MembersOp.read_result(members_call.fields)
             self._endpoints.add_members([member["client_addr"] for member in result.members])
             leader_ids = [member["node_id"] for member in result.members if member["is_leader"]]
             self._endpoints.leader_index = self._endpoints.index_by_node_id.get(leader_ids[0]) if leader_ids else None
@@ -212,15 +209,12 @@ class StoreBase:
             time_per_endpoint_ms = round((poll_deadline - now_ms()) / (len(addresses) - endpoint_index))
             with suppress(DanubeRaftError):
                 timeout_ms = max(1, min(cluster.POLL_TIMEOUT_MS, time_per_endpoint_ms))
-                poll_call = self._pool.run(single_endpoint, "leadership_poll", (), timeout_ms, single_attempt=True)
-                assert poll_call.result is not None
+                call = self._pool.run(single_endpoint, "leadership_poll", (), timeout_ms, single_attempt=True)
                 # On this host, a discovered member address may lead to a node of another cluster.
-                if is_configured_endpoint or poll_call.cluster_id == self._pool.session.cluster_id:
-                    leader_id = LeadershipPollOp.read_result(poll_call.result).leader_id
+                if is_configured_endpoint or call.cluster_id == self._pool.session.cluster_id:
+                    leader_id = LeadershipPollOp.read_result(call.fields).leader_id
                     replies.append(
-                        cluster.PollReply(
-                            endpoint_index, poll_call.cluster_id, poll_call.revision, poll_call.node_id, leader_id
-                        )
+                        cluster.PollReply(endpoint_index, call.cluster_id, call.revision, call.node_id, leader_id)
                     )
         return replies
 
@@ -249,9 +243,8 @@ class StoreBase:
                     raise
                 # The listing has failed over to a node that lags behind its first page.
                 call = self._call(next_request, SESSION, cluster_id=cluster_id)
-            assert call.result is not None
             cluster_id = call.cluster_id
-            page = next_request.decode(call.result)._replace(cluster_id=cluster_id)
+            page = next_request.decode(call.fields)._replace(cluster_id=cluster_id)
             yield page
             next_request = page.next_request
             # The session has seen the revision of the first page, so a lagging node waits until it has caught up.
@@ -313,15 +306,9 @@ class StoreBase:
             elif not self._endpoints.is_cluster_selected:
                 self._discover_cluster(now_ms(), now_ms() + self._timeout_ms)
             session = self._pool.session
-            endpoint_count = len(self._endpoints.addresses)
+            watch_cluster_id, endpoint_count = watch_cluster_id or session.cluster_id, len(self._endpoints.addresses)
             protocol = WatchProtocol(
-                session,
-                self._codec,
-                options,
-                start_revision,
-                watch_cluster_id or session.cluster_id,
-                now_ms(),
-                endpoint_count,
+                session, self._codec, options, start_revision, watch_cluster_id, now_ms(), endpoint_count
             )
             return WatchConnection(connect, protocol, self._endpoints)
 

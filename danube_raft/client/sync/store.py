@@ -466,9 +466,8 @@ class MetadataStore(StoreBase):
             except Compacted as error:
                 next_request = partial(request_sequence.throw, error)
                 continue
-            assert call.result is not None
             cluster_id = call.cluster_id
-            next_request = partial(request_sequence.send, (request.decode(call.result), call.revision))
+            next_request = partial(request_sequence.send, (request.decode(call.fields), call.revision))
 
     # ---------------------------------------------------------------- bulk reads and writes
 
@@ -625,9 +624,9 @@ class MetadataStore(StoreBase):
             try:
                 # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
                 # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
-                probe_consistency = LINEARIZABLE if bulk_pipeline.has_timed_out else consistency
-                probe_call = self._call(operation.empty_read(), probe_consistency, cluster_id=cluster_id)
-                cluster_id, bulk_pipeline.has_timed_out = probe_call.cluster_id, False
+                read_consistency = LINEARIZABLE if bulk_pipeline.has_timed_out else consistency
+                read_call = self._call(operation.empty_read(), read_consistency, cluster_id=cluster_id)
+                cluster_id, bulk_pipeline.has_timed_out = read_call.cluster_id, False
                 pool.run_pipeline(bulk_pipeline)
             except DanubeRaftError as error:
                 if bulk_pipeline.has_started:
@@ -993,8 +992,7 @@ class MetadataStore(StoreBase):
         deadline = now_ms() + timeout_ms
         request = operation.change_members(op)
         call = self._call(request, None, None, min(timeout_ms, self._timeout_ms))
-        assert call.result is not None
-        response = request.decode(call.result)
+        response = request.decode(call.fields)
         change_may_have_started = call.has_unanswered_attempt
         while not response["done"]:
             change_may_have_started |= response["node_id"] != 0
@@ -1018,8 +1016,7 @@ class MetadataStore(StoreBase):
                     raise
                 raise uncertain_member_change_error(error) from None
             else:
-                assert call.result is not None
-                response = request.decode(call.result)
+                response = request.decode(call.fields)
                 change_may_have_started |= call.has_unanswered_attempt
         return response
 
