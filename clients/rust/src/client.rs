@@ -105,7 +105,7 @@ impl Builder {
 /// another connection for every 500 watches. Requests and watches move from a slow node to a faster one.
 ///
 /// Clones are cheap and share the connections, the session and the I/O thread. The thread exits once all clones and
-/// their watches, mirrors and leases are dropped, and the leases revoked.
+/// their watches, mirrors and leases are dropped, and the leases revoked, unless other clients share it.
 ///
 /// # Cancellation
 /// A request starts when its future is first polled, and continues whether or not the future is polled again. Dropping

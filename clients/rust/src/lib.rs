@@ -11,7 +11,7 @@
 //! ```
 //!
 //! - [`Client`] reads and writes keys. It discovers the cluster's members and retries failed requests on other nodes.
-//!   Retried writes are deduplicated, so no write is applied twice.
+//!   Retried writes are deduplicated, except in rare cases long after their session has expired.
 //! - [`Client::watch`] streams changes in order, without gaps or duplicates, and survives node failures.
 //! - [`Client::mirror`] keeps a live copy of a prefix in memory, so reads need no network round trip.
 //! - [`Client::lease`] and [`Client::lock`] return leases and locks that a background task renews.
