@@ -161,6 +161,11 @@ impl Client {
         self.0.call(self.0.request(op, arguments)).await
     }
 
+    /// Sends a request whose result starts with a number.
+    async fn request_u64(&self, op: &'static str, arguments: Arguments) -> Result<u64> {
+        self.send_request(op, arguments).await?.result.read_u64()
+    }
+
     /// Runs an operation of several steps on the I/O thread. `operation` receives a clone of this client.
     pub(crate) async fn run_on_io_thread<T, F>(&self, operation: impl FnOnce(Client) -> F + Send + 'static) -> Result<T>
     where
@@ -251,7 +256,7 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if the delete was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn delete(&self, key: &str) -> Result<bool> {
-        Ok(self.send_request("delete", vec![key.into()]).await?.result.read_u64()? > 0)
+        Ok(self.request_u64("delete", vec![key.into()]).await? > 0)
     }
 
     /// Deletes all keys that start with `prefix`, and returns their number.
@@ -262,10 +267,7 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if the delete was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<u64> {
-        self.send_request("delete_prefix", vec![prefix.into()])
-            .await?
-            .result
-            .read_u64()
+        self.request_u64("delete_prefix", vec![prefix.into()]).await
     }
 
     /// Writes `new` to a key if the key's current state matches `expected`.
@@ -281,10 +283,8 @@ impl Client {
             Expected::Revision(revision) => revision.into(),
             Expected::Value(value) => value.into(),
         };
-        let mut result = self
-            .send_request("compare_and_swap", vec![key.into(), expected, new.into().into()])
-            .await?
-            .result;
+        let arguments = vec![key.into(), expected, new.into().into()];
+        let mut result = self.send_request("compare_and_swap", arguments).await?.result;
         let is_swapped = result.read_bool()?;
         let put_result = PutResult::read(&mut result)?;
         Ok(if is_swapped {
@@ -337,10 +337,8 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if no IDs were allocated, and [`Error::Uncertain`] if the outcome is unknown.
     pub async fn allocate_ids(&self, counter: &str, count: u64) -> Result<u64> {
-        self.send_request("allocate_id", vec![counter.into(), count.into()])
-            .await?
-            .result
-            .read_u64()
+        let arguments = vec![counter.into(), count.into()];
+        self.request_u64("allocate_id", arguments).await
     }
 
     /// Runs a transaction: evaluates its conditions and applies one of its two branches atomically.
@@ -379,11 +377,8 @@ impl Client {
     /// Returns [`Reason::LeaseNotFound`] if the lease has expired or was revoked, or another [`Error`] if the request
     /// fails.
     pub async fn renew_lease(&self, lease: u64) -> Result<()> {
-        check_renewal_reply(
-            self.send_request("lease_keep_alive", vec![Value::Array(vec![lease.into()])])
-                .await?,
-            lease,
-        )
+        let arguments = vec![Value::Array(vec![lease.into()])];
+        check_renewal_reply(self.send_request("lease_keep_alive", arguments).await?, lease)
     }
 
     /// Revokes a lease and deletes its keys in one revision. Returns the number of deleted keys.
@@ -391,10 +386,7 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if the request was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn revoke_lease(&self, lease: u64) -> Result<u64> {
-        self.send_request("lease_revoke", vec![lease.into()])
-            .await?
-            .result
-            .read_u64()
+        self.request_u64("lease_revoke", vec![lease.into()]).await
     }
 
     /// Returns the TTL, the remaining time and the key count of a lease.
@@ -403,10 +395,8 @@ impl Client {
     /// Returns [`Reason::LeaseNotFound`] if the lease has expired or was revoked, or another [`Error`] if the request
     /// fails.
     pub async fn lease_info(&self, lease: u64) -> Result<LeaseInfo> {
-        let mut result = self
-            .send_request("lease_time_to_live", vec![lease.into()])
-            .await?
-            .result;
+        let arguments = vec![lease.into()];
+        let mut result = self.send_request("lease_time_to_live", arguments).await?.result;
         Ok(LeaseInfo {
             lease,
             ttl: Duration::from_millis(result.read_u64()?),
@@ -493,23 +483,15 @@ impl<'a> IntoFuture for Put<'a> {
     fn into_future(self) -> RequestFuture<'a, PutResult> {
         Box::pin(async move {
             let (key, value, with_previous) = (self.key.into(), self.value.into(), self.with_previous.into());
-            let mut reply = match (self.ttl, self.lease) {
-                (None, lease) => {
-                    self.client
-                        .send_request("put", vec![key, value, with_previous, lease.into()])
-                        .await?
-                }
-                (Some(ttl), 0) => {
-                    self.client
-                        .send_request(
-                            "put_with_ttl",
-                            vec![key, value, milliseconds(ttl)?.into(), with_previous],
-                        )
-                        .await?
-                }
+            let (op, arguments) = match (self.ttl, self.lease) {
+                (None, lease) => ("put", vec![key, value, with_previous, lease.into()]),
+                (Some(ttl), 0) => (
+                    "put_with_ttl",
+                    vec![key, value, milliseconds(ttl)?.into(), with_previous],
+                ),
                 _ => return Err(Error::invalid("a put cannot have both a lease and a TTL")),
             };
-            PutResult::read(&mut reply.result)
+            PutResult::read(&mut self.client.send_request(op, arguments).await?.result)
         })
     }
 }
@@ -551,13 +533,7 @@ impl<'a> IntoFuture for Get<'a> {
             let dispatcher = &self.client.0;
             let mut request = dispatcher.request("get", vec![self.key.into(), nil_or(self.revision)]);
             request.consistency = self.consistency.map(Consistency::name).or(request.consistency);
-            dispatcher
-                .call(request)
-                .await?
-                .result
-                .read_array()?
-                .map(Record::read)
-                .transpose()
+            Record::read_optional(&mut dispatcher.call(request).await?.result)
         })
     }
 }

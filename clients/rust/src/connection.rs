@@ -127,14 +127,12 @@ impl HandshakeTimeout {
         let started_at = Instant::now();
         let result = timeout(limit.min(MAX_HANDSHAKE_TIMEOUT), handshake).await.ok();
         match result {
-            None => {}
+            None => self.count.store(count.saturating_add(1), Ordering::Relaxed),
             Some(Err(Failure::Lost(_))) if started_at.elapsed() >= HANDSHAKE_TIMEOUT_MIN => self.record_drop(),
             Some(_) => *lock_mutex(&self.backoff) = None,
         }
-        match result {
-            None => self.count.store(count.saturating_add(1), Ordering::Relaxed),
-            Some(Ok(_)) => self.count.store(0, Ordering::Relaxed),
-            Some(Err(_)) => {}
+        if let Some(Ok(_)) = result {
+            self.count.store(0, Ordering::Relaxed);
         }
         result
     }
@@ -297,26 +295,23 @@ async fn connect(
         Ok((halves, _)) => return Ok(halves),
         Err(failure) => failure,
     };
-    match (failure, key) {
-        (Failure::AuthFailed(cause), Some(key)) => {
-            // Reading the key file may block, and other clients share this thread.
-            let (keyring, name) = (keyring.clone(), endpoint.clone());
-            let _ = spawn_blocking(move || keyring.record_rejection(&name, &key)).await;
-            Err(Failure::AuthFailed(format!("{endpoint} {cause}")))
-        }
-        (Failure::AuthFailed(cause), None) => Err(Failure::AuthFailed(format!("{endpoint} {cause}"))),
-        (other, _) => Err(other),
+    let Failure::AuthFailed(cause) = failure else {
+        return Err(failure);
+    };
+    if let Some(key) = key {
+        // Reading the key file may block, and other clients share this thread.
+        let (keyring, name) = (keyring.clone(), endpoint.clone());
+        let _ = spawn_blocking(move || keyring.record_rejection(&name, &key)).await;
     }
+    Err(Failure::AuthFailed(format!("{endpoint} {cause}")))
 }
 
 /// Configures TCP so that the kernel detects a dead peer, whether the connection is idle or sending.
 fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
-    let probe_interval = DEAD_PEER_TIMEOUT / 4;
-    let keepalive = TcpKeepalive::new()
-        .with_time(2 * probe_interval)
-        .with_interval(probe_interval);
+    let interval = DEAD_PEER_TIMEOUT / 4;
+    let keepalive = TcpKeepalive::new().with_time(2 * interval).with_interval(interval);
     #[cfg(not(windows))]
     let keepalive = keepalive.with_retries(2);
     socket.set_tcp_keepalive(&keepalive)?;
@@ -354,14 +349,11 @@ impl PendingRequests {
     fn deliver(&self, response: Response) {
         let mut table = lock_mutex(&self.0);
         let id = response.id;
-        let is_last_response = match table.requests.get(&id) {
-            Some((notifier, expected_responses)) => {
-                let is_last_response = *expected_responses == ExpectedResponses::One || response.result.is_err();
-                !notifier.send(Notification::Response(response)) || is_last_response
-            }
-            None => false,
+        let Some((notifier, expected_responses)) = table.requests.get(&id) else {
+            return;
         };
-        if is_last_response {
+        let is_last_response = *expected_responses == ExpectedResponses::One || response.result.is_err();
+        if !notifier.send(Notification::Response(response)) || is_last_response {
             table.requests.remove(&id);
         }
     }

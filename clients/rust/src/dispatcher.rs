@@ -243,9 +243,7 @@ impl Dispatcher {
                 Box::pin(self.discover_cluster(deadline)).await?;
             }
             request.timeout = time_left(deadline);
-            let result = self
-                .run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT, queue_position.take())
-                .await;
+            let result = self.run_attempts(&request, None, queue_position.take()).await;
             let Err(Error::Rejected(Reason::ClusterIdMismatch, _)) = result else {
                 return result.map_err(|error| self.explain_slow_dns(error));
             };
@@ -263,10 +261,7 @@ impl Dispatcher {
     async fn refresh_revision(&self, deadline: Instant) {
         let mut request = self.request("range", empty_range_arguments());
         (request.timeout, request.consistency) = (time_left(deadline), Some("linearizable"));
-        drop(
-            self.run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT, None)
-                .await,
-        );
+        drop(self.run_attempts(&request, None, None).await);
         self.endpoints.record_refresh();
     }
 
@@ -275,10 +270,7 @@ impl Dispatcher {
     pub async fn discover_members(&self, time_limit: Duration) {
         let mut request = self.request("members", Vec::new());
         request.timeout = DISCOVERY_TIMEOUT.min(time_limit).max(Duration::from_millis(1));
-        let Ok(mut reply) = self
-            .run_attempts(&self.endpoints, &request, CONNECT_TIMEOUT, None)
-            .await
-        else {
+        let Ok(mut reply) = self.run_attempts(&request, None, None).await else {
             return;
         };
         let (Value::Array(members), is_from_leader) = (reply.result.next(), reply.result.next()) else {
@@ -286,9 +278,7 @@ impl Dispatcher {
         };
         let addresses: Vec<String> = members
             .iter()
-            .flat_map(|member| member.as_map().into_iter().flatten())
-            .filter(|(name, _)| name.as_str() == Some("client_addr"))
-            .filter_map(|(_, address)| address.as_str().map(str::to_owned))
+            .filter_map(|member| member["client_addr"].as_str().map(str::to_owned))
             .collect();
         self.endpoints.add_members(&addresses);
         if is_from_leader.as_bool() != Some(true) {
@@ -331,12 +321,8 @@ impl Dispatcher {
             let is_trusted = |status: &EndpointStatus| {
                 status.index < configured_count || status.cluster_id == self.session.cluster_id()
             };
-            let statuses: Vec<EndpointStatus> = join_all(queries)
-                .await
-                .into_iter()
-                .flatten()
-                .filter(is_trusted)
-                .collect();
+            let mut statuses: Vec<_> = join_all(queries).await.into_iter().flatten().collect();
+            statuses.retain(is_trusted);
             if !statuses.is_empty() {
                 return statuses;
             }
@@ -355,10 +341,8 @@ impl Dispatcher {
         let mut request = self.request("leadership_poll", Vec::new());
         (request.timeout, request.is_single_attempt) = (DISCOVERY_TIMEOUT.min(time_limit), true);
         let endpoint = Endpoints::new(vec![name.clone()]);
-        let mut reply = self
-            .run_attempts(&endpoint, &request, connect_timeout, None)
-            .await
-            .ok()?;
+        let target = Some((&endpoint, connect_timeout));
+        let mut reply = self.run_attempts(&request, target, None).await.ok()?;
         Some(EndpointStatus {
             index,
             cluster_id: reply.cluster_id,
@@ -386,14 +370,15 @@ impl Dispatcher {
         (None, semaphore.acquire().await.ok(), None)
     }
 
-    /// Runs a request against these endpoints. If the future is dropped, attempts already sent may still take effect.
+    /// Runs a request against the client's endpoints, or against a `target` with its own connect timeout. If the
+    /// future is dropped, attempts already sent may still take effect.
     async fn run_attempts(
         &self,
-        endpoints: &Endpoints,
         request: &Request,
-        connect_timeout: Duration,
+        target: Option<(&Endpoints, Duration)>,
         queue_position: Option<QueuePosition<'_>>,
     ) -> Result<Reply> {
+        let (endpoints, connect_timeout) = target.unwrap_or((&self.endpoints, CONNECT_TIMEOUT));
         let (started_at, start_uptime) = (Instant::now(), state::uptime());
         let deadline = started_at + request.timeout;
         let admission = async {
@@ -437,7 +422,7 @@ impl Dispatcher {
             if queued_attempt.is_none() {
                 if now >= call.wait_until {
                     for hedge in queued_hedges.drain(..).filter(|hedge| hedge.send_token.claim()) {
-                        call.on_hedge_withdrawn(hedge.id);
+                        call.on_hedge_withdrawn(hedge.attempt.id);
                     }
                 }
                 if let Some(connection) = connection.as_ref().filter(|_| call.is_late(now)) {
@@ -480,7 +465,7 @@ impl Dispatcher {
                 };
                 match receive_until(wake_at, next_notification).await.flatten() {
                     Some(Notification::Sent(id, sent_at)) => {
-                        if queued_attempt.take_if(|attempt| attempt.id == id).is_some() {
+                        if queued_attempt.take_if(|queued| queued.attempt.id == id).is_some() {
                             call.on_sent(sent_at);
                         }
                     }
@@ -490,32 +475,32 @@ impl Dispatcher {
                         }
                     }
                     Some(Notification::Lost(id, failure)) => {
-                        if let Some(unsent_attempt) = queued_attempt.take_if(|attempt| attempt.id == id) {
-                            call.may_bypass &= !self.is_connected(&unsent_attempt.endpoint);
+                        if let Some(unsent) = queued_attempt.take_if(|queued| queued.attempt.id == id) {
+                            call.may_bypass &= !self.is_connected(&unsent.attempt.endpoint);
                         }
                         call.on_connection_failure(id, failure, Instant::now())?;
                     }
                     None => break,
                 }
             }
-            let Some(unsent_attempt) = &mut queued_attempt else {
+            let Some(unsent) = &mut queued_attempt else {
                 continue;
             };
-            let (now, is_connected) = (Instant::now(), self.is_connected(&unsent_attempt.endpoint));
+            let (now, is_connected) = (Instant::now(), self.is_connected(&unsent.attempt.endpoint));
             let attempt_deadline = if is_connected {
-                unsent_attempt.send_deadline
+                unsent.attempt.send_deadline
             } else {
-                unsent_attempt.connect_deadline
+                unsent.attempt.connect_deadline
             };
             if now < attempt_deadline {
-                unsent_attempt.next_check_at = attempt_deadline;
+                unsent.next_check_at = attempt_deadline;
             } else if is_connected && !call.try_take_turn(now) {
-                unsent_attempt.next_check_at = call.next_recheck_at(now);
-            } else if let Some(withdrawn_attempt) = queued_attempt.take_if(|attempt| attempt.send_token.claim()) {
+                unsent.next_check_at = call.next_recheck_at(now);
+            } else if let Some(withdrawn) = queued_attempt.take_if(|attempt| attempt.send_token.claim()) {
                 if is_connected {
                     call.on_stalled(now);
                 } else {
-                    call.on_connection_failure(withdrawn_attempt.id, Failure::Lost(String::new()), now)?;
+                    call.on_connection_failure(withdrawn.attempt.id, Failure::Lost(String::new()), now)?;
                 }
             }
         }
@@ -523,8 +508,9 @@ impl Dispatcher {
 }
 
 /// Puts an attempt into the send queue of a connection, which reports on it to `inbox`.
-fn enqueue_attempt(attempt: Attempt, connection: &Connection, inbox: &Inbox<Notification>) -> QueuedAttempt {
-    let message = Message::new(attempt.id, attempt.body, ExpectedResponses::One, inbox.sender());
+fn enqueue_attempt(mut attempt: Attempt, connection: &Connection, inbox: &Inbox<Notification>) -> QueuedAttempt {
+    let body = std::mem::take(&mut attempt.body);
+    let message = Message::new(attempt.id, body, ExpectedResponses::One, inbox.sender());
     let (id, send_token) = (message.id, message.send_token.clone());
     if !connection.send(message) {
         inbox
@@ -532,23 +518,18 @@ fn enqueue_attempt(attempt: Attempt, connection: &Connection, inbox: &Inbox<Noti
             .send(Notification::Lost(id, Failure::Lost(String::new())));
     }
     QueuedAttempt {
-        id,
-        endpoint: attempt.endpoint,
         next_check_at: attempt.connect_deadline.min(attempt.send_deadline),
-        connect_deadline: attempt.connect_deadline,
-        send_deadline: attempt.send_deadline,
+        attempt,
         send_token,
     }
 }
 
 /// An attempt that has not been sent yet. Dropping it withdraws the attempt, so that it cannot take effect later.
 struct QueuedAttempt {
-    id: u64,
-    endpoint: Arc<str>,
+    /// Its body has moved to the send queue.
+    attempt: Attempt,
     /// When the request next checks whether the attempt was sent or has timed out.
     next_check_at: Instant,
-    connect_deadline: Instant,
-    send_deadline: Instant,
     send_token: SendToken,
 }
 
@@ -735,14 +716,7 @@ mod tests {
         let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
         let request = dispatcher.request(op, arguments);
         let mut writes: Vec<_> = (0..2_000)
-            .map(|_| {
-                Box::pin(unconstrained(dispatcher.run_attempts(
-                    &dispatcher.endpoints,
-                    &request,
-                    WAIT_LIMIT,
-                    None,
-                )))
-            })
+            .map(|_| Box::pin(unconstrained(dispatcher.run_attempts(&request, None, None))))
             .collect();
         assert!(writes.iter_mut().all(|write| write.now_or_never().is_none()));
         drop(writes);

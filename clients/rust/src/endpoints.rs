@@ -24,8 +24,8 @@ use crate::session::Session;
 use crate::silence::Silence;
 
 /// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
-const PROBE_BACKOFF_MIN: Duration = Duration::from_millis(20);
-const MAX_PROBE_BACKOFF: Duration = Duration::from_millis(200);
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(20);
+const MAX_RECONNECT_BACKOFF: Duration = Duration::from_millis(200);
 /// The delay before the first member discovery. Short-lived clients skip discovery.
 const FIRST_DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between member discoveries while the client is in use.
@@ -40,12 +40,12 @@ const MAX_REVISION_AGE: Duration = Duration::from_secs(60);
 
 /// The endpoints in order of preference, shared by all requests of a client.
 ///
-/// An unreachable endpoint is marked *down*. After a delay, one request probes it, and the others use it again only
+/// An unreachable endpoint is marked *down*. After a delay, one request tries it, and the others use it again only
 /// once it has responded. Otherwise hundreds of requests would keep connecting to a cluster that is down.
 #[derive(Debug)]
 pub(crate) struct Endpoints(Mutex<EndpointsState>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct EndpointsState {
     /// The configured endpoints, followed by the discovered endpoints.
     names: Vec<Arc<str>>,
@@ -55,7 +55,7 @@ struct EndpointsState {
     has_responded: bool,
     /// Whether the client has determined which cluster to use.
     is_cluster_known: bool,
-    /// For each endpoint index that is down: the time of the next probe, and the delay after that probe.
+    /// For each endpoint index that is down: the time of the next attempt, and the delay after that attempt.
     down_endpoints: HashMap<usize, (Instant, Duration)>,
     next_discovery_at: Option<Instant>,
     /// The latest time to which the next discovery can be postponed.
@@ -106,23 +106,10 @@ impl Endpoints {
     pub fn new(names: Vec<Arc<str>>) -> Endpoints {
         Endpoints(Mutex::new(EndpointsState {
             configured_count: names.len(),
-            preferred_index: 0,
-            has_responded: false,
             // A single endpoint belongs to one cluster only.
             is_cluster_known: names.len() == 1,
-            down_endpoints: HashMap::new(),
-            next_discovery_at: None,
-            discovery_deadline: None,
-            revision_confirmed_at: None,
-            has_refreshed_since_write: false,
-            last_write_latency: Duration::ZERO,
-            last_request_latency: Duration::ZERO,
-            hedging: Hedging::default(),
-            pacing: Pacing::default(),
-            retry_budget: RetryBudget::default(),
-            silence: Silence::default(),
-            last_write: None,
             names,
+            ..EndpointsState::default()
         }))
     }
 
@@ -232,18 +219,14 @@ impl Endpoints {
                 Some((retry_at, _)) if *retry_at > now => continue,
                 Some((retry_at, backoff)) => {
                     *retry_at = now + *backoff;
-                    *backoff = MAX_PROBE_BACKOFF.min(2 * *backoff);
+                    *backoff = MAX_RECONNECT_BACKOFF.min(2 * *backoff);
                 }
                 None => {}
             }
             return Ok((candidate, state.names[candidate].clone()));
         }
-        Err(state
-            .down_endpoints
-            .values()
-            .map(|(retry_at, _)| *retry_at)
-            .min()
-            .unwrap_or(now))
+        let retry_times = state.down_endpoints.values().map(|(retry_at, _)| *retry_at);
+        Err(retry_times.min().unwrap_or(now))
     }
 
     /// Marks an endpoint as down. New requests start with the next endpoint.
@@ -251,7 +234,7 @@ impl Endpoints {
         lock_mutex(&self.0)
             .down_endpoints
             .entry(index)
-            .or_insert((now + PROBE_BACKOFF_MIN, 2 * PROBE_BACKOFF_MIN));
+            .or_insert((now + RECONNECT_BACKOFF_MIN, 2 * RECONNECT_BACKOFF_MIN));
         self.deprioritize(index);
     }
 
@@ -401,41 +384,25 @@ pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses:
     let Some(first_status) = statuses.first() else {
         return Ok(());
     };
-    let current_cluster_id = session.cluster_id();
-    session.adopt_cluster(
-        clusters_with_leader
-            .first()
-            .copied()
-            .unwrap_or(if current_cluster_id == 0 {
-                first_status.cluster_id
-            } else {
-                current_cluster_id
-            }),
-    );
+    if let Some(cluster_id) = clusters_with_leader.first() {
+        session.adopt_cluster(*cluster_id);
+    } else if session.cluster_id() == 0 {
+        session.adopt_cluster(first_status.cluster_id);
+    }
     let cluster_id = session.cluster_id();
-    let cluster_statuses: Vec<&EndpointStatus> = statuses
-        .iter()
-        .filter(|status| status.cluster_id == cluster_id)
-        .collect();
-    let Some(newest_revision) = cluster_statuses.iter().map(|status| status.revision).max() else {
+    let cluster_statuses = || statuses.iter().filter(|status| status.cluster_id == cluster_id);
+    let Some(newest_revision) = cluster_statuses().map(|status| status.revision).max() else {
         return Ok(());
     };
     session.observe_revision(cluster_id, newest_revision);
-    let mut candidate_indexes: Vec<usize> = cluster_statuses
-        .iter()
-        .filter(|status| status.has_leader)
-        .map(|status| status.index)
-        .collect();
-    if candidate_indexes.is_empty() {
+    let mut candidates: Vec<_> = cluster_statuses().filter(|status| status.has_leader).collect();
+    if candidates.is_empty() {
         // Without a leader, a lagging node cannot catch up.
-        candidate_indexes = cluster_statuses
-            .iter()
-            .filter(|status| status.revision == newest_revision)
-            .map(|status| status.index)
-            .collect();
+        candidates.extend(cluster_statuses().filter(|status| status.revision == newest_revision));
     }
-    if !candidate_indexes.contains(&endpoints.preferred_index()) {
-        endpoints.prefer(candidate_indexes[0]);
+    let preferred_index = endpoints.preferred_index();
+    if candidates.iter().all(|status| status.index != preferred_index) {
+        endpoints.prefer(candidates[0].index);
     }
     Ok(())
 }
@@ -486,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn down_endpoint_is_probed_by_one_request_with_backoff() {
+    fn down_endpoint_is_tried_by_one_request_with_backoff() {
         let endpoints = endpoints("a:1");
         let mut now = Instant::now();
         endpoints.mark_down(0, now);

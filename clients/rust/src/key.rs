@@ -58,7 +58,7 @@ impl fmt::Debug for Secret {
 }
 
 /// A client's access keys and their source. There are two during a cluster key rotation, otherwise at most one.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct LoadedKeys {
     pub access_keys: Vec<UserKey>,
     pub source: String,
@@ -91,36 +91,21 @@ impl Keyring {
     pub fn key_for_endpoint(&self, endpoint: &str) -> (Option<UserKey>, String) {
         let state = lock_mutex(&self.state);
         let (keys, next_key_by_endpoint) = &*state;
-        (
-            next_key_by_endpoint.get(endpoint).or(keys.access_keys.first()).cloned(),
-            keys.source.clone(),
-        )
+        let key = next_key_by_endpoint.get(endpoint).or(keys.access_keys.first());
+        (key.cloned(), keys.source.clone())
     }
 
     /// Records that the endpoint rejected this access key: reloads the keys and selects the next one.
     pub fn record_rejection(&self, endpoint: &Arc<str>, key: &UserKey) {
-        let reloaded_keys = self.source.load();
-        let mut state = lock_mutex(&self.state);
-        let (keys, next_key_by_endpoint) = &mut *state;
-        if let Ok(reloaded_keys) = reloaded_keys {
-            let user_keys: Vec<UserKey> = reloaded_keys
-                .access_keys
-                .into_iter()
-                .filter(|other| other.secret == key.secret)
-                .collect();
-            if !user_keys.is_empty() {
-                keys.access_keys = user_keys;
-            }
+        let mut user_keys = self.source.load().unwrap_or_default().access_keys;
+        user_keys.retain(|other| other.secret == key.secret);
+        let (LoadedKeys { access_keys, .. }, next_key_by_endpoint) = &mut *lock_mutex(&self.state);
+        if !user_keys.is_empty() {
+            *access_keys = user_keys;
         }
-        let position = keys
-            .access_keys
-            .iter()
-            .position(|candidate| candidate == key)
-            .map_or(0, |position| position + 1);
-        next_key_by_endpoint.insert(
-            endpoint.clone(),
-            keys.access_keys[position % keys.access_keys.len()].clone(),
-        );
+        let index = access_keys.iter().position(|candidate| candidate == key);
+        let next_index = index.map_or(0, |index| (index + 1) % access_keys.len());
+        next_key_by_endpoint.insert(endpoint.clone(), access_keys[next_index].clone());
     }
 }
 
@@ -128,10 +113,7 @@ impl KeySource {
     #[allow(deprecated)] // `home_dir` was deprecated until Rust 1.87
     pub fn load(&self) -> Result<LoadedKeys> {
         match self {
-            KeySource::Nothing => Ok(LoadedKeys {
-                access_keys: Vec::new(),
-                source: String::new(),
-            }),
+            KeySource::Nothing => Ok(LoadedKeys::default()),
             KeySource::Text(Secret(text)) => parse_keys(text, "the text passed to Builder::key"),
             KeySource::File(path) => read_key_file(path),
             KeySource::Environment => from_environment(|name| std::env::var(name).ok(), std::env::home_dir()),
@@ -187,13 +169,9 @@ fn read_key_file(path: &Path) -> Result<LoadedKeys> {
     let display_path = path.display();
     let read_error = |error: std::io::Error| {
         let is_denied = error.kind() == std::io::ErrorKind::PermissionDenied;
-        let remedy = describe_other_owner(path)
-            .filter(|_| is_denied)
-            .map(|text| format!("; {text}"));
-        Error::invalid(format!(
-            "key file {display_path} cannot be read: {error}{}",
-            remedy.unwrap_or_default()
-        ))
+        let remedy = describe_other_owner(path).filter(|_| is_denied);
+        let suffix = remedy.map(|text| format!("; {text}")).unwrap_or_default();
+        Error::invalid(format!("key file {display_path} cannot be read: {error}{suffix}"))
     };
     #[cfg(unix)]
     {
@@ -205,10 +183,8 @@ fn read_key_file(path: &Path) -> Result<LoadedKeys> {
             )));
         }
     }
-    parse_keys(
-        &String::from_utf8_lossy(&std::fs::read(path).map_err(read_error)?),
-        &display_path.to_string(),
-    )
+    let contents = std::fs::read(path).map_err(read_error)?;
+    parse_keys(&String::from_utf8_lossy(&contents), &display_path.to_string())
 }
 
 /// Parses the contents of a key file. The preferred access key comes first.
@@ -236,26 +212,19 @@ fn parse_line(line: &str, source: &str) -> Result<UserKey> {
             format!("{source} is not an access key: expected a line that starts with {ACCESS_KEY_PREFIX}")
         }));
     };
-    let corrupt_error = || {
-        Error::invalid(format!(
-            "{source}: the access key is corrupt or truncated; copy the whole line again"
-        ))
-    };
+    let key_error = |cause| Error::invalid(format!("{source}: the access key {cause}"));
+    let corrupt_error = || key_error("is corrupt or truncated; copy the whole line again");
     let data = URL_SAFE.decode(encoded_key).map_err(|_| corrupt_error())?;
     let (data, checksum) = data.split_last_chunk::<4>().ok_or_else(corrupt_error)?;
     if data.len() != 1 + 2 * KEY_BYTES || crc32fast::hash(data) != u32::from_be_bytes(*checksum) {
         return Err(corrupt_error());
     }
     if data[0] != KEY_FORMAT_VERSION {
-        return Err(Error::invalid(format!(
-            "{source}: the access key was generated by a newer version of danube-raft; upgrade this client"
-        )));
+        return Err(key_error(
+            "was generated by a newer version of danube-raft; upgrade this client",
+        ));
     }
-    let key_at = |offset: usize| {
-        data[offset..offset + KEY_BYTES]
-            .try_into()
-            .expect("the length was checked")
-    };
+    let key_at = |offset: usize| *data[offset..].first_chunk().expect("the length was checked");
     Ok(UserKey {
         server_key: key_at(1),
         secret: key_at(1 + KEY_BYTES),

@@ -9,7 +9,7 @@ use crate::call::uncertain_membership_change;
 use crate::client::Client;
 use crate::error::{Error, Reason, Result};
 use crate::state::deadline_after;
-use crate::wire::unexpected_response;
+use crate::wire::{unexpected_response, Arguments};
 
 /// The interval at which a pending membership change is polled.
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -46,20 +46,12 @@ pub struct Status {
     pub applied_index: u64,
 }
 
-/// Looks up a field in a map. Returns nil if the field is missing.
-fn field<'a>(map: &'a Value, name: &str) -> &'a Value {
-    &map[name]
-}
-
 fn u64_field(map: &Value, name: &str) -> Result<u64> {
-    field(map, name).as_u64().ok_or_else(unexpected_response)
+    map[name].as_u64().ok_or_else(unexpected_response)
 }
 
 fn string_field(map: &Value, name: &str) -> Result<String> {
-    field(map, name)
-        .as_str()
-        .map(str::to_owned)
-        .ok_or_else(unexpected_response)
+    map[name].as_str().map(str::to_owned).ok_or_else(unexpected_response)
 }
 
 impl Client {
@@ -70,7 +62,7 @@ impl Client {
     pub async fn status(&self) -> Result<Status> {
         let status = self.send_request("status", Vec::new()).await?.result.next();
         // A node that is still starting omits some fields.
-        let u64_field = |name| field(&status, name).as_u64().unwrap_or(0);
+        let u64_field = |name: &str| status[name].as_u64().unwrap_or(0);
         Ok(Status {
             node_id: u64_field("node_id"),
             leader_id: u64_field("leader_id"),
@@ -93,8 +85,8 @@ impl Client {
                 raft_address: string_field(row, "raft_addr")?,
                 client_address: string_field(row, "client_addr")?,
                 is_voter: string_field(row, "kind")? == "voter",
-                is_leader: field(row, "is_leader").as_bool().unwrap_or(false),
-                is_reachable: field(row, "reachable").as_bool(),
+                is_leader: row["is_leader"].as_bool().unwrap_or(false),
+                is_reachable: row["reachable"].as_bool(),
             })
         };
         rows.iter().map(decode_member).collect()
@@ -154,44 +146,24 @@ impl Client {
         self.change_members("transfer", node, false, max_wait).await
     }
 
-    async fn change_members(
-        &self,
-        action: &'static str,
-        node: &str,
-        as_learner: bool,
-        max_wait: Duration,
-    ) -> Result<u64> {
-        let node = node.to_owned();
-        self.run_on_io_thread(move |client| async move {
-            client
-                .drive_membership_change(action, &node, as_learner, max_wait)
-                .await
-        })
-        .await
+    async fn change_members(&self, action: &str, node: &str, as_learner: bool, max_wait: Duration) -> Result<u64> {
+        let arguments = vec![action.into(), node.into(), as_learner.into()];
+        let is_target_open = node.is_empty();
+        self.run_on_io_thread(move |client| client.drive_change(arguments, is_target_open, max_wait))
+            .await
     }
 
     /// Repeats the request for a membership change until the change completes.
-    async fn drive_membership_change(
-        &self,
-        action: &str,
-        node: &str,
-        as_learner: bool,
-        max_wait: Duration,
-    ) -> Result<u64> {
+    async fn drive_change(self, arguments: Arguments, is_target_open: bool, max_wait: Duration) -> Result<u64> {
         let deadline = deadline_after(max_wait);
-        let arguments = vec![action.into(), node.into(), as_learner.into()];
         let mut request = self.0.request("change_members", arguments);
         let mut last_progress: Option<Value> = None;
         let mut may_have_started = false;
         loop {
             let remaining_time = deadline.saturating_duration_since(Instant::now());
             if remaining_time.is_zero() {
-                let (address, cause) = last_progress.map_or_else(Default::default, |progress| {
-                    (
-                        string_field(&progress, "raft_addr").unwrap_or_default(),
-                        string_field(&progress, "waiting").unwrap_or_default(),
-                    )
-                });
+                let progress = last_progress.unwrap_or(Value::Nil);
+                let [address, cause] = ["raft_addr", "waiting"].map(|name| progress[name].as_str().unwrap_or_default());
                 return Err(Error::Uncertain(format!(
                     "membership change did not complete within {max_wait:?}: {address}: {cause}. The cluster may still \
                      complete it; repeat the request to keep waiting"
@@ -202,12 +174,12 @@ impl Client {
                 Ok(mut reply) => {
                     let progress = reply.result.next();
                     let node_id = u64_field(&progress, "node_id")?;
-                    if field(&progress, "done").as_bool() == Some(true) {
+                    if progress["done"].as_bool() == Some(true) {
                         return Ok(node_id);
                     }
                     may_have_started |= node_id != 0 || reply.has_lost_attempt;
                     request.cluster_id = reply.cluster_id;
-                    if node.is_empty() && node_id != 0 {
+                    if is_target_open && node_id != 0 {
                         // Pin the target that the leader chose, because a new leader would choose another target.
                         request.arguments[1] = node_id.to_string().into();
                     }

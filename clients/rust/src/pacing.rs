@@ -94,11 +94,7 @@ impl Pacing {
         };
         let mut turn_at = outage.previous_turn_at + outage.turn_delay.min(max_delay);
         if let Some(last_turn_at) = deadline.and_then(|deadline| deadline.checked_sub(LAST_TURN.min(max_delay))) {
-            if self
-                .failed_at_by_index
-                .values()
-                .any(|failed_at| *failed_at < last_turn_at)
-            {
+            if self.failed_at_by_index.values().any(|time| *time < last_turn_at) {
                 turn_at = turn_at.min(last_turn_at);
             }
         }

@@ -39,6 +39,11 @@ impl Record {
         })
     }
 
+    /// Reads a record or nil.
+    pub(crate) fn read_optional(fields: &mut Fields) -> Result<Option<Record>> {
+        fields.read_array()?.map(Record::read).transpose()
+    }
+
     /// Reads an array of records.
     pub(crate) fn read_all(fields: &mut Fields, binary_keys: BinaryKeys) -> Result<Vec<Record>> {
         let records = fields.read_rows(|row| Record::read_unless_skipped(row, binary_keys))?;
@@ -118,11 +123,8 @@ impl Event {
         let Some(record) = Record::read_unless_skipped(record, binary_keys)? else {
             return Ok(None);
         };
-        Ok(Some(Event {
-            kind,
-            record,
-            previous: fields.read_array()?.map(Record::read).transpose()?,
-        }))
+        let previous = Record::read_optional(&mut fields)?;
+        Ok(Some(Event { kind, record, previous }))
     }
 }
 
@@ -151,7 +153,7 @@ impl PutResult {
         Ok(PutResult {
             revision: fields.read_u64()?,
             version: fields.read_u64()?,
-            previous: fields.read_array()?.map(Record::read).transpose()?,
+            previous: Record::read_optional(fields)?,
         })
     }
 }

@@ -78,6 +78,10 @@ pub struct Step {
 }
 
 impl Step {
+    fn new(name: &'static str, arguments: Arguments) -> Step {
+        Step { name, arguments }
+    }
+
     /// Writes a value to a key. Produces [`Output::Written`].
     #[must_use]
     pub fn put(key: &str, value: impl Into<Vec<u8>>) -> Step {
@@ -87,10 +91,7 @@ impl Step {
     /// Writes a value to a key and attaches the key to a lease. Produces [`Output::Written`].
     #[must_use]
     pub fn put_with_lease(key: &str, value: impl Into<Vec<u8>>, lease: u64) -> Step {
-        Step {
-            name: "put",
-            arguments: vec![key.into(), value.into().into(), false.into(), lease.into()],
-        }
+        Step::new("put", vec![key.into(), value.into().into(), false.into(), lease.into()])
     }
 
     /// Writes a new version of an existing key, with the same value and the same lease or TTL.
@@ -104,46 +105,31 @@ impl Step {
     /// Deletes a key. Produces [`Output::Removed`].
     #[must_use]
     pub fn delete(key: &str) -> Step {
-        Step {
-            name: "delete",
-            arguments: vec![key.into()],
-        }
+        Step::new("delete", vec![key.into()])
     }
 
     /// Deletes all keys that start with `prefix`. Produces [`Output::Removed`].
     #[must_use]
     pub fn delete_prefix(prefix: &str) -> Step {
-        Step {
-            name: "delete_prefix",
-            arguments: vec![prefix.into()],
-        }
+        Step::new("delete_prefix", vec![prefix.into()])
     }
 
     /// Allocates `count` consecutive IDs from a counter. Produces [`Output::Allocated`].
     #[must_use]
     pub fn allocate_ids(counter: &str, count: u64) -> Step {
-        Step {
-            name: "allocate_id",
-            arguments: vec![counter.into(), count.into()],
-        }
+        Step::new("allocate_id", vec![counter.into(), count.into()])
     }
 
     /// Reads a key. Produces [`Output::Read`].
     #[must_use]
     pub fn get(key: &str) -> Step {
-        Step {
-            name: "get",
-            arguments: vec![key.into()],
-        }
+        Step::new("get", vec![key.into()])
     }
 
     /// Lists up to `limit` records whose keys start with `prefix`. Produces [`Output::Listed`].
     #[must_use]
     pub fn range(prefix: &str, limit: Option<u64>) -> Step {
-        Step {
-            name: "range",
-            arguments: vec![prefix.into(), nil_or(limit)],
-        }
+        Step::new("range", vec![prefix.into(), nil_or(limit)])
     }
 
     fn encode(&self) -> Value {
@@ -155,7 +141,7 @@ impl Step {
             "put" => Output::Written(PutResult::read(&mut fields)?),
             "delete" | "delete_prefix" => Output::Removed(fields.read_u64()?),
             "allocate_id" => Output::Allocated(fields.read_u64()?),
-            "get" => Output::Read(fields.read_array()?.map(Record::read).transpose()?),
+            "get" => Output::Read(Record::read_optional(&mut fields)?),
             _ => Output::Listed {
                 records: Record::read_all(&mut fields, binary_keys)?,
                 more: fields.read_bool()?,

@@ -537,12 +537,9 @@ impl<'a> Call<'a> {
 
     /// Waits until the order of the writes calls for `next_hedge` or `next_attempt`.
     pub async fn wait_for_write_order(&self) {
+        let can_hedge = !self.has_refused_hedge;
         match &self.queue_position {
-            Some(position) => {
-                position
-                    .wait_until_due(!self.has_refused_hedge, self.is_awaiting_turn)
-                    .await;
-            }
+            Some(position) => position.wait_until_due(can_hedge, self.is_awaiting_turn).await,
             None => std::future::pending().await,
         }
     }
@@ -550,12 +547,8 @@ impl<'a> Call<'a> {
     /// Returns the hedge to send now, if any. Afterwards, `hedge_at` is later than `now` or `None`.
     pub fn next_hedge(&mut self, now: Instant) -> Result<Option<Attempt>> {
         let is_slow = self.hedge_at.take_if(|hedge_at| *hedge_at <= now).is_some();
-        if !is_slow
-            && self
-                .hedgeable_position()
-                .and_then(QueuePosition::due_endpoint)
-                .is_none()
-        {
+        let hedgeable_position = self.queue_position.as_ref().filter(|_| !self.has_refused_hedge);
+        if !is_slow && hedgeable_position.and_then(QueuePosition::due_endpoint).is_none() {
             return Ok(None);
         }
         let send_deadline = self
@@ -607,11 +600,6 @@ impl<'a> Call<'a> {
         }
         let position = self.queue_position.as_ref()?;
         position.due_endpoint().inspect(|index| position.mark_sent(*index))
-    }
-
-    /// Returns the write's position if it can be hedged.
-    fn hedgeable_position(&self) -> Option<&QueuePosition<'a>> {
-        self.queue_position.as_ref().filter(|_| !self.has_refused_hedge)
     }
 
     /// Records that a hedge was never sent, and never will be.
@@ -830,11 +818,8 @@ impl<'a> Call<'a> {
             return Ok(false);
         }
         // A client that has had responses before keeps trying, because an endpoint that is down may recover.
-        let is_rejected_by_all = (0..self.endpoints.count()).all(|endpoint_index| {
-            self.auth_failure_counts
-                .get(&endpoint_index)
-                .is_some_and(|failure_count| *failure_count >= MAX_AUTH_FAILURES)
-        });
+        let is_rejected_by = |index| self.auth_failure_counts.get(&index) >= Some(&MAX_AUTH_FAILURES);
+        let is_rejected_by_all = (0..self.endpoints.count()).all(is_rejected_by);
         if self.endpoints.has_responded() && !is_rejected_by_all {
             return Ok(true);
         }
@@ -847,11 +832,8 @@ impl<'a> Call<'a> {
     /// Fails if the request is bound to `cluster_id` but the client has switched to another cluster.
     fn check_cluster_unchanged(&self, cluster_id: u64) -> Result<()> {
         let current_cluster_id = self.session.cluster_id();
-        if cluster_id == 0
-            || current_cluster_id == 0
-            || cluster_id == current_cluster_id
-            || self.request.is_cluster_independent()
-        {
+        let has_switched = cluster_id != 0 && ![0, cluster_id].contains(&current_cluster_id);
+        if !has_switched || self.request.is_cluster_independent() {
             return Ok(());
         }
         let op = self.request.op;
@@ -889,22 +871,14 @@ impl<'a> Call<'a> {
         if !self.request.is_cluster_independent() && (self.min_revision.is_none() || !may_be_duplicate) {
             self.min_revision = self.session.seen_revision();
         }
-        let min_revision = self.min_revision;
-        if let Some((cluster_id, _)) = min_revision {
+        if let Some((cluster_id, _)) = self.min_revision {
             self.cluster_id = cluster_id;
         }
-        let session = self
-            .write
-            .as_ref()
-            .map(|write| (self.session.client_id, write.serial, self.session.low_water()));
-        let timeout_ms = milliseconds(remaining_time).max(1);
-        let header = Header {
-            id,
-            timeout_ms,
-            consistency,
-            min_revision,
-            session,
-        };
+        let mut header = Header::new(id, milliseconds(remaining_time).max(1), consistency);
+        header.min_revision = self.min_revision;
+        if let Some(write) = &self.write {
+            header.session = Some((self.session.client_id, write.serial, self.session.low_water()));
+        }
         let body = encode(self.request.op, &header, &arguments);
         self.request_bytes = body.len();
         if body.len() <= MAX_REQUEST_BYTES {
@@ -1001,19 +975,14 @@ impl<'a> Call<'a> {
             return Error::Rejected(Reason::Overloaded, message);
         }
         if self.attempts.is_empty() {
-            return if self.auth_error.is_empty() {
-                let cause = if self.connection_error.is_empty() {
-                    String::new()
-                } else {
-                    format!(": {}", self.connection_error)
-                };
-                Error::Rejected(
-                    Reason::NoConnection,
-                    format!("no connection to {endpoint_names} {time_limit_text}; the request was not sent{cause}"),
-                )
-            } else {
-                Error::Rejected(Reason::Unauthenticated, self.auth_error.clone())
-            };
+            if !self.auth_error.is_empty() {
+                return Error::Rejected(Reason::Unauthenticated, self.auth_error.clone());
+            }
+            let mut message = format!("no connection to {endpoint_names} {time_limit_text}; the request was not sent");
+            if !self.connection_error.is_empty() {
+                message = format!("{message}: {}", self.connection_error);
+            }
+            return Error::Rejected(Reason::NoConnection, message);
         }
         // A connection that never produced a response may lead to the wrong port, such as the Raft port.
         let hint = if self.endpoints.has_responded() {
@@ -1021,18 +990,12 @@ impl<'a> Call<'a> {
         } else {
             "; check that the cluster has a leader and that the endpoints are client ports"
         };
-        if self.may_have_applied() {
-            return Error::Uncertain(format!(
-                "no response to {op} from {endpoint_names} {time_limit_text}; it may have been applied{hint}"
-            ));
+        let message = format!("no response to {op} from {endpoint_names} {time_limit_text}");
+        match &self.error {
+            _ if self.may_have_applied() => Error::Uncertain(format!("{message}; it may have been applied{hint}")),
+            Some(error) => error.clone(),
+            None => Error::Rejected(Reason::Timeout, message + hint),
         }
-        let timeout_error = || {
-            Error::Rejected(
-                Reason::Timeout,
-                format!("no response to {op} from {endpoint_names} {time_limit_text}{hint}"),
-            )
-        };
-        self.error.clone().unwrap_or_else(timeout_error)
     }
 }
 

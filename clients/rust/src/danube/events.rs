@@ -175,13 +175,8 @@ impl EventStream {
     async fn restart_watch(&mut self, cause: &str) -> MetadataError {
         tracing::warn!("restarting the watch on {:?}: {cause}", self.prefix);
         let operation_name = format!("restart the watch on {}", self.prefix);
-        let new_stream = match retry(
-            &operation_name,
-            |_| true,
-            || EventStream::try_open(&self.store, &self.prefix, None),
-        )
-        .await
-        {
+        let open = || EventStream::try_open(&self.store, &self.prefix, None);
+        let new_stream = match retry(&operation_name, |_| true, open).await {
             Ok(new_stream) => new_stream,
             Err(error) => return to_metadata_error(error),
         };

@@ -150,14 +150,9 @@ impl Drop for LockGuard<'_> {
 }
 
 async fn campaign(store: &Store, broker_id: u64, held_lock: &Mutex<Option<Lock>>) {
+    let request = store.client().lock(ELECTION_LOCK).ttl(LOCK_TTL);
     loop {
-        match store
-            .client()
-            .lock(ELECTION_LOCK)
-            .ttl(LOCK_TTL)
-            .value(broker_id.to_string())
-            .await
-        {
+        match request.clone().value(broker_id.to_string()).await {
             Ok(lock) => {
                 tracing::info!("broker {broker_id} is now the leader");
                 let lock_loss = lock.when_lost();

@@ -200,13 +200,9 @@ impl MetadataStore for Store {
             |error: &Error| is_outage(error) && (is_registration || started_at.elapsed() + RETRY_DELAY < ttl);
         let operation_name = format!("renew {key}");
         let renewal = retry(&operation_name, should_retry, || self.renew_ttl_key(key, &value, ttl));
-        let PutResult {
-            mut revision, previous, ..
-        } = self
-            .history
-            .run_unless_stopped(renewal)
-            .await
-            .map_err(to_metadata_error)?;
+        let result = self.history.run_unless_stopped(renewal).await;
+        let written = result.map_err(to_metadata_error)?;
+        let (mut revision, previous) = (written.revision, written.previous);
         if is_registration {
             self.registration.record_renewal(ttl);
             // The nodes create no event for a put that only renews a TTL.

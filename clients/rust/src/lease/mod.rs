@@ -412,11 +412,8 @@ async fn keep_renewing(shared: &SharedLease) {
 async fn renew_with_retries(shared: &SharedLease, next_renewal_at: Instant) {
     loop {
         let started_at = uptime();
-        match shared
-            .client
-            .keep_alive(shared.lease_id, shared.renewal_timeout())
-            .await
-        {
+        let renewal = shared.client.keep_alive(shared.lease_id, shared.renewal_timeout());
+        match renewal.await {
             Ok(()) => return shared.record_renewal(started_at),
             Err(error) if error.reason() == Some(Reason::LeaseNotFound) || shared.is_cluster_replaced() => {
                 lock_mutex(&shared.renewal).is_deleted = true;

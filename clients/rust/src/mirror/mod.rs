@@ -215,11 +215,7 @@ impl Mirror {
     pub fn range(&self, prefix: &str) -> Result<Vec<Arc<Record>>> {
         // Cloning the set is cheap, and keeps a long listing from blocking updates.
         let entries = self.view()?.entries.clone();
-        let entries_from_prefix = entries.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
-        Ok(entries_from_prefix
-            .take_while(|entry| entry.0.key.starts_with(prefix))
-            .map(|entry| entry.0.clone())
-            .collect())
+        Ok(records_under(&entries, prefix).collect())
     }
 
     /// Returns the first record, in key order, whose key starts with `prefix`.
@@ -227,14 +223,7 @@ impl Mirror {
     /// # Errors
     /// If the mirror has failed permanently, returns the cause.
     pub fn first(&self, prefix: &str) -> Result<Option<Arc<Record>>> {
-        let view = self.view()?;
-        let first = view
-            .entries
-            .range::<_, str>((Bound::Included(prefix), Bound::Unbounded))
-            .next();
-        Ok(first
-            .filter(|entry| entry.0.key.starts_with(prefix))
-            .map(|entry| entry.0.clone()))
+        Ok(records_under(&self.view()?.entries, prefix).next())
     }
 
     /// Returns the number of records in the mirror.
@@ -424,12 +413,8 @@ impl Updater {
         }
         // The new prefix is listed first, because it is the one that may be denied.
         let mut prefixes = vec![prefix.clone()];
-        prefixes.extend(
-            view.prefixes
-                .iter()
-                .filter(|other| !other.starts_with(&prefix))
-                .cloned(),
-        );
+        let other_prefixes = view.prefixes.iter().filter(|other| !other.starts_with(&prefix));
+        prefixes.extend(other_prefixes.cloned());
         if prefixes.len() > MAX_PREFIXES {
             prefixes = vec![String::new()];
         }
@@ -538,12 +523,8 @@ impl Updater {
 impl fmt::Debug for View {
     /// Omits the records, because there may be thousands.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "{} records at revision {}",
-            self.entries.len(),
-            self.revision
-        )
+        let record_count = self.entries.len();
+        write!(formatter, "{record_count} records at revision {}", self.revision)
     }
 }
 
@@ -564,6 +545,11 @@ impl View {
             self.size_bytes -= record_bytes(&old_entry.0);
         }
     }
+}
+
+fn records_under<'a>(entries: &'a OrdSet<Entry>, prefix: &'a str) -> impl Iterator<Item = Arc<Record>> + 'a {
+    let later_entries = entries.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
+    later_entries.map_while(move |entry| entry.0.key.starts_with(prefix).then(|| entry.0.clone()))
 }
 
 fn record_bytes(record: &Record) -> usize {

@@ -220,6 +220,13 @@ async fn start_watch(
     } else {
         cluster_id
     };
+    let (task, watch) = create_watch(Client(dispatcher, binary_keys), arguments, start_revision, cluster_id);
+    tokio::spawn(task.run());
+    Ok(watch)
+}
+
+fn create_watch(client: Client, arguments: Arguments, start_revision: u64, cluster_id: u64) -> (WatchTask, Watch) {
+    let Client(dispatcher, binary_keys) = client;
     let (batch_sender, receiver) = unbounded_channel();
     let shared = Arc::new(SharedWatchState::default());
     let task = WatchTask {
@@ -239,8 +246,7 @@ async fn start_watch(
         connect_timeout: CONNECT_TIMEOUT,
         transfer_timeout: PROGRESS_TIMEOUT,
     };
-    tokio::spawn(task.run());
-    Ok(Watch {
+    let watch = Watch {
         receiver,
         shared,
         events: VecDeque::new(),
@@ -248,7 +254,8 @@ async fn start_watch(
         revision: start_revision - 1,
         is_connected_to_node: false,
         is_closed: false,
-    })
+    };
+    (task, watch)
 }
 
 /// The state shared between a [`Watch`] and its background task.
@@ -335,13 +342,9 @@ impl Watch {
             (self.received_revision, self.is_connected_to_node) = (batch.revision, batch.is_connected_to_node);
             self.events = batch.events.into();
             self.shared.queued_batch_count.fetch_sub(1, Ordering::Relaxed);
-            let previous_unconsumed_bytes = self
-                .shared
-                .unconsumed_bytes
-                .fetch_sub(batch.size_bytes, Ordering::Relaxed);
-            if previous_unconsumed_bytes >= CREDIT_WINDOW_BYTES / 2
-                && previous_unconsumed_bytes - batch.size_bytes < CREDIT_WINDOW_BYTES / 2
-            {
+            let unconsumed_bytes = &self.shared.unconsumed_bytes;
+            let old_bytes = unconsumed_bytes.fetch_sub(batch.size_bytes, Ordering::Relaxed);
+            if old_bytes >= CREDIT_WINDOW_BYTES / 2 && old_bytes - batch.size_bytes < CREDIT_WINDOW_BYTES / 2 {
                 self.shared.task_wakeup.notify_one();
             }
         }
@@ -379,12 +382,9 @@ impl Stream for Watch {
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
             }
-            if let Some(first) = self.events.front() {
-                // These events are delivered one at a time, so their revision is not complete yet.
-                self.revision = first.record.mod_revision - 1;
-            }
         }
         let event = self.events.pop_front();
+        // The events are delivered one at a time, so the revision of the next one is not complete yet.
         self.revision = match self.events.front() {
             Some(next_event) => next_event.record.mod_revision - 1,
             None => self.received_revision,
@@ -406,17 +406,14 @@ struct WatchPosition {
 impl WatchPosition {
     /// Accepts events up to revision `last_revision`, which continues in the next frame if `has_more` is set. Returns
     /// the events of the complete revisions.
-    fn advance(&mut self, received: Vec<Event>, last_revision: u64, has_more: bool) -> Vec<Event> {
+    fn advance(&mut self, mut received: Vec<Event>, last_revision: u64, has_more: bool) -> Vec<Event> {
         if last_revision < self.next_revision {
             // A progress mark can arrive between the frames of a large revision.
             return Vec::new();
         }
         let mut events = std::mem::take(&mut self.partial_revision_events);
-        events.extend(
-            received
-                .into_iter()
-                .filter(|event| event.record.mod_revision >= self.next_revision),
-        );
+        received.retain(|event| event.record.mod_revision >= self.next_revision);
+        events.append(&mut received);
         if !has_more {
             self.next_revision = last_revision + 1;
             return events;
@@ -579,12 +576,8 @@ impl WatchTask {
         // Wait for the connection.
         let connect_deadline = Instant::now() + self.connect_timeout + self.dispatcher.endpoints.grace();
         match receive_until(connect_deadline, inbox.receive()).await {
-            Some(Notification::Lost(_, failure)) => {
-                return match failure {
-                    Failure::AuthFailed(cause) => DisconnectReason::AuthFailed(cause),
-                    Failure::Lost(_) => DisconnectReason::Unreachable,
-                }
-            }
+            Some(Notification::Lost(_, Failure::AuthFailed(cause))) => return DisconnectReason::AuthFailed(cause),
+            Some(Notification::Lost(_, Failure::Lost(_))) => return DisconnectReason::Unreachable,
             Some(_) => self.connect_timeout = CONNECT_TIMEOUT,
             // The request is waiting in the send queue.
             None if node_watch.connection.is_connected() => {}
@@ -697,11 +690,7 @@ impl WatchTask {
 
     /// Sends a read that succeeds only if the watch can resume at this endpoint, and returns its request ID.
     fn check_position(&self, endpoint_index: usize, notifier: Sender<Notification>) -> u64 {
-        let seen_revision = self
-            .dispatcher
-            .session
-            .seen_revision()
-            .map_or(0, |(_, revision)| revision);
+        let (_, seen_revision) = self.dispatcher.session.seen_revision().unwrap_or_default();
         // A watch may start at a future revision.
         let revision = seen_revision.min(self.position.next_revision - 1).max(1);
         let endpoint = &self.dispatcher.endpoints.names()[endpoint_index];
@@ -763,11 +752,8 @@ impl WatchTask {
     async fn decode_frame(&mut self, frame: &mut Fields, size_bytes: u64) -> Result<(Vec<Event>, u64, u64)> {
         if frame.read_u64()? != 0 {
             let last_revision = frame.read_u64()?;
-            return Ok((
-                self.position.advance(Vec::new(), last_revision, false),
-                last_revision,
-                0,
-            ));
+            let events = self.position.advance(Vec::new(), last_revision, false);
+            return Ok((events, last_revision, 0));
         }
         let (mut rows, mut events) = (frame.read_array()?.ok_or_else(unexpected_response)?, Vec::new());
         let mut row_count = 0;
@@ -779,11 +765,8 @@ impl WatchTask {
             }
         }
         let (last_revision, has_more) = (frame.read_u64()?, frame.read_bool()?);
-        Ok((
-            self.position.advance(events, last_revision, has_more),
-            last_revision,
-            size_bytes,
-        ))
+        let events = self.position.advance(events, last_revision, has_more);
+        Ok((events, last_revision, size_bytes))
     }
 
     /// Passes events to the application. `size_bytes` is the credit that is freed when it consumes them.

@@ -57,11 +57,6 @@ impl Header {
 /// Encodes a request.
 pub(crate) fn encode(op: &str, header: &Header, arguments: &[Value]) -> Vec<u8> {
     let mut buffer = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + payload_bytes(arguments));
-    let (client_id, serial, low_water) = header
-        .session
-        .map_or((None, None, None), |(client_id, serial, low_water)| {
-            (Some(client_id), Some(serial), Some(low_water))
-        });
     let min_revision = header
         .min_revision
         .map(|(cluster_id, revision)| Value::Array(vec![cluster_id.into(), revision.into()]));
@@ -72,9 +67,9 @@ pub(crate) fn encode(op: &str, header: &Header, arguments: &[Value]) -> Vec<u8> 
         nil_or((header.timeout_ms > 0).then_some(header.timeout_ms)),
         nil_or(header.consistency),
         nil_or(min_revision),
-        nil_or(client_id),
-        nil_or(serial),
-        nil_or(low_water),
+        nil_or(header.session.map(|(client_id, _, _)| client_id)),
+        nil_or(header.session.map(|(_, serial, _)| serial)),
+        nil_or(header.session.map(|(_, _, low_water)| low_water)),
     ];
     let field_count = u32::try_from(fields.len() + arguments.len()).expect("a request has few arguments");
     rmp::encode::write_array_len(&mut buffer, field_count).expect("writing to a Vec cannot fail");
@@ -117,17 +112,11 @@ pub(crate) struct Response {
 #[derive(Debug)]
 pub(crate) struct MalformedResponse;
 
-impl From<rmpv::decode::Error> for MalformedResponse {
-    fn from(_: rmpv::decode::Error) -> MalformedResponse {
-        MalformedResponse
-    }
-}
-
 impl Response {
     /// Decodes the next response and advances `frame` past it.
     pub fn decode(frame: &mut &[u8]) -> std::result::Result<Response, MalformedResponse> {
         let initial_frame_length = frame.len();
-        let Value::Array(fields) = read_value_with_max_depth(frame, MAX_NESTING_DEPTH)? else {
+        let Ok(Value::Array(fields)) = read_value_with_max_depth(frame, MAX_NESTING_DEPTH) else {
             return Err(MalformedResponse);
         };
         let mut fields = Fields(fields.into_iter());

@@ -137,6 +137,14 @@ fn greeting(mechanism: &[u8]) -> [u8; GREETING_BYTES] {
     greeting
 }
 
+/// Returns the halves of a connection that is not encrypted yet.
+fn split_stream(stream: TcpStream) -> (Writer, Reader) {
+    let ((read_half, stream), encryptor, decryptor) = (stream.into_split(), None, None);
+    let writer = Writer { stream, encryptor };
+    let stream = BufReader::with_capacity(1 << 16, read_half);
+    (writer, Reader { stream, decryptor })
+}
+
 /// Exchanges greetings and, with an access key, authenticates both sides. `key_source` appears in errors.
 pub(crate) async fn perform_handshake(
     stream: TcpStream,
@@ -144,8 +152,8 @@ pub(crate) async fn perform_handshake(
     key_source: &str,
 ) -> Result<(Writer, Reader), Failure> {
     let started_at = Instant::now();
-    let (read_half, mut write_half) = stream.into_split();
-    let mut read_half = BufReader::with_capacity(1 << 16, read_half);
+    let (mut writer, mut reader) = split_stream(stream);
+    let (write_half, read_half) = (&mut writer.stream, &mut reader.stream);
     let greeting = greeting(if key.is_some() { b"CURVE" } else { b"NULL" });
     // Withhold the mechanism for now. On a mismatch, the node would disconnect before it reveals its own mechanism.
     write_half.write_all(&greeting[..MECHANISM_RANGE.start]).await?;
@@ -181,27 +189,13 @@ pub(crate) async fn perform_handshake(
     write_half.write_all(&greeting[MECHANISM_RANGE.start..]).await?;
 
     let Some(key) = key else {
-        write_frame(
-            &mut write_half,
-            COMMAND_FLAG,
-            &[b"\x05READY", SOCKET_PROPERTIES].concat(),
-        )
-        .await?;
-        expect_command(&mut read_half, b"\x05READY", key_source).await?;
-        return Ok((
-            Writer {
-                stream: write_half,
-                encryptor: None,
-            },
-            Reader {
-                stream: read_half,
-                decryptor: None,
-            },
-        ));
+        write_frame(write_half, COMMAND_FLAG, &[b"\x05READY", SOCKET_PROPERTIES].concat()).await?;
+        expect_command(read_half, b"\x05READY", key_source).await?;
+        return Ok((writer, reader));
     };
     let mut handshake = Handshake::new(key);
-    write_frame(&mut write_half, COMMAND_FLAG, &handshake.hello()).await?;
-    let welcome = match expect_command(&mut read_half, b"\x07WELCOME", key_source).await {
+    write_frame(write_half, COMMAND_FLAG, &handshake.hello()).await?;
+    let welcome = match expect_command(read_half, b"\x07WELCOME", key_source).await {
         // The node disconnected after its greeting, so it probably could not decrypt HELLO. A node that is shutting
         // down does the same, but not repeatedly.
         Err(Failure::Lost(_)) if started_at.elapsed() < MAX_REJECTION_DELAY => {
@@ -214,18 +208,10 @@ pub(crate) async fn perform_handshake(
         other => other?,
     };
     let initiate = handshake.initiate(&welcome, SOCKET_PROPERTIES)?;
-    write_frame(&mut write_half, COMMAND_FLAG, &initiate).await?;
-    let (encryptor, decryptor) = handshake.ready(&expect_command(&mut read_half, b"\x05READY", key_source).await?)?;
-    Ok((
-        Writer {
-            stream: write_half,
-            encryptor: Some(encryptor),
-        },
-        Reader {
-            stream: read_half,
-            decryptor: Some(decryptor),
-        },
-    ))
+    write_frame(write_half, COMMAND_FLAG, &initiate).await?;
+    let (encryptor, decryptor) = handshake.ready(&expect_command(read_half, b"\x05READY", key_source).await?)?;
+    (writer.encryptor, reader.decryptor) = (Some(encryptor), Some(decryptor));
+    Ok((writer, reader))
 }
 
 /// Reads the next frame, which must be the command `name`, and returns its body.
@@ -260,20 +246,13 @@ pub(crate) mod tests {
     pub async fn accept(listener: &TcpListener) -> (Writer, Reader) {
         let (stream, _) = listener.accept().await.unwrap();
         stream.set_nodelay(true).unwrap();
-        let (read_half, mut stream) = stream.into_split();
-        let mut read_half = BufReader::new(read_half);
-        stream.write_all(&greeting(b"NULL")).await.unwrap();
+        let (mut writer, mut reader) = split_stream(stream);
+        let (write_half, read_half) = (&mut writer.stream, &mut reader.stream);
+        write_half.write_all(&greeting(b"NULL")).await.unwrap();
         read_half.read_exact(&mut [0; GREETING_BYTES]).await.unwrap();
-        write_frame(&mut stream, COMMAND_FLAG, b"\x05READY").await.unwrap();
-        expect_command(&mut read_half, b"\x05READY", "").await.unwrap();
-        let (encryptor, decryptor) = (None, None);
-        (
-            Writer { stream, encryptor },
-            Reader {
-                stream: read_half,
-                decryptor,
-            },
-        )
+        write_frame(write_half, COMMAND_FLAG, b"\x05READY").await.unwrap();
+        expect_command(read_half, b"\x05READY", "").await.unwrap();
+        (writer, reader)
     }
 
     /// Greets the next client as a node that requires an access key, and reads at most `read_limit` bytes.
