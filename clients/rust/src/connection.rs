@@ -433,19 +433,12 @@ pub(crate) mod tests {
     use super::*;
     use crate::inbox::Inbox;
     use crate::key::KeySource;
-    use crate::wire::zmtp::tests::{accept, listen};
+    use crate::wire::zmtp::tests::{accept, listen, with_timeout, WAIT_LIMIT};
 
-    const WAIT_LIMIT: Duration = Duration::from_secs(10);
-
-    fn open(endpoint: &str) -> Connection {
-        let keyring = Arc::new(Keyring::new(KeySource::Nothing).unwrap());
-        Connection::open(
-            endpoint.into(),
-            keyring,
-            HandshakeTimeout::default(),
-            Arc::default(),
-            IoThread::default(),
-        )
+    pub fn open(endpoint: &str, key_source: KeySource) -> Connection {
+        let keyring = Arc::new(Keyring::new(key_source).unwrap());
+        let (handshake_timeout, io_thread) = (HandshakeTimeout::default(), IoThread::default());
+        Connection::open(endpoint.into(), keyring, handshake_timeout, Arc::default(), io_thread)
     }
 
     fn message(id: u64, size: usize, inbox: &Inbox<Notification>) -> Message {
@@ -508,7 +501,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn lost_connection_notifies_all_pending_requests() {
         let (listener, endpoint) = listen().await;
-        let connection = open(&endpoint);
+        let connection = open(&endpoint, KeySource::Nothing);
         let mut inbox = Inbox::new();
         // More data than the kernel buffers for a node that does not read.
         let ids = 1..=20;
@@ -532,7 +525,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn message_withdrawn_from_the_send_queue_is_not_sent() {
         let (listener, endpoint) = listen().await;
-        let connection = open(&endpoint);
+        let connection = open(&endpoint, KeySource::Nothing);
         let mut inbox = Inbox::new();
         let withdrawn_message = message(1, 10, &inbox);
         assert!(withdrawn_message.send_token.claim());
@@ -545,10 +538,10 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn connection_closes_when_its_last_handle_is_dropped() {
         let (listener, endpoint) = listen().await;
-        let connection = open(&endpoint);
+        let connection = open(&endpoint, KeySource::Nothing);
         let (_writer, mut reader) = accept(&listener).await;
         drop(connection);
-        assert!(timeout(WAIT_LIMIT, reader.receive()).await.unwrap().is_err());
+        assert!(with_timeout(reader.receive()).await.is_err());
     }
 
     #[tokio::test]
@@ -567,12 +560,9 @@ pub(crate) mod tests {
     async fn unresolvable_host_name_is_reported() {
         // The name is syntactically invalid, so no DNS query is sent.
         let mut inbox = Inbox::new();
-        assert!(open("a..b:7750").send(message(1, 1, &inbox)));
+        assert!(open("a..b:7750", KeySource::Nothing).send(message(1, 1, &inbox)));
         match next(&mut inbox).await {
-            Notification::Lost(1, failure) => assert!(
-                matches!(&failure, Failure::Lost(cause) if cause.starts_with("cannot resolve \"a..b\"")),
-                "{failure:?}"
-            ),
+            Notification::Lost(1, Failure::Lost(cause)) if cause.starts_with("cannot resolve \"a..b\"") => {}
             other => panic!("{other:?}"),
         }
     }
@@ -580,16 +570,10 @@ pub(crate) mod tests {
     /// Shutting down a runtime closes its connections, so that no request waits on them forever.
     #[test]
     fn connection_closes_when_its_runtime_shuts_down() {
-        let runtime = || {
-            tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .unwrap()
-        };
-        let owner_runtime = runtime();
+        let owner_runtime = tokio::runtime::Runtime::new().unwrap();
         let (connection, _listener) = owner_runtime.block_on(async {
             let (listener, endpoint) = listen().await;
-            (open(&endpoint), listener)
+            (open(&endpoint, KeySource::Nothing), listener)
         });
         assert!(!connection.is_closed());
         drop(owner_runtime);

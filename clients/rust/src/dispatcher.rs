@@ -560,21 +560,16 @@ fn time_left(deadline: Instant) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures_util::FutureExt as _;
-    use tokio::net::TcpListener;
     use tokio::task::unconstrained;
     use tokio::time::{advance, timeout};
 
     use super::*;
     use crate::key::KeySource;
-    use crate::watch::tests::{hold_clock, start_two_nodes};
-    use crate::wire::zmtp::tests::{accept, listen};
-    use crate::wire::zmtp::Reader;
-
-    const WAIT_LIMIT: Duration = Duration::from_secs(10);
-    const CLUSTER_ID: u64 = 9;
+    use crate::watch::tests::{hold_clock, start_two_nodes, FakeNode, CLUSTER_ID};
+    use crate::window::MAX_WINDOW_PERMITS;
+    use crate::wire::zmtp::tests::{accept, listen, with_timeout, WAIT_LIMIT};
 
     fn dispatcher(names: &[&str], timeout: Duration) -> Arc<Dispatcher> {
         let endpoints = Endpoints::parse(&names.join(",")).unwrap();
@@ -586,77 +581,61 @@ mod tests {
         dispatcher.request("put", vec!["/k".into(), Value::Binary(b"v".to_vec())])
     }
 
-    /// The operations and IDs of the requests in the next frame.
-    async fn receive_requests(reader: &mut Reader) -> Vec<(String, u64)> {
-        let frame = timeout(WAIT_LIMIT, reader.receive()).await.unwrap().unwrap();
-        let (mut remainder, mut received) = (&*frame, Vec::new());
-        while !remainder.is_empty() {
-            let request = rmpv::decode::read_value(&mut remainder).unwrap();
-            received.push((request[1].as_str().unwrap().to_owned(), request[2].as_u64().unwrap()));
-        }
-        received
+    async fn start_node(timeout: Duration) -> (Arc<Dispatcher>, FakeNode) {
+        let node = FakeNode::start().await;
+        (dispatcher(&[&node.endpoint], timeout), node)
     }
 
-    fn encode_response(id: u64) -> Vec<u8> {
-        let fields = [1, id, 0, CLUSTER_ID, 1, 1, 4, 4].map(Value::from).to_vec();
-        let mut body = Vec::new();
-        rmpv::encode::write_value(&mut body, &Value::Array(fields)).unwrap();
-        body
+    async fn renew(dispatcher: &Dispatcher) {
+        let renewal = dispatcher.request("lease_keep_alive", Vec::new());
+        dispatcher.execute(renewal).await.unwrap();
     }
 
     #[tokio::test]
     async fn cancelled_write_is_not_sent_later() {
-        let (listener, endpoint) = listen().await;
-        let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+        let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
         let mut cancelled_put = Box::pin(dispatcher.call(put(&dispatcher)));
         assert!((&mut cancelled_put).now_or_never().is_none());
         drop(cancelled_put);
-        let node = async {
-            let (mut writer, mut reader) = accept(&listener).await;
-            let received = receive_requests(&mut reader).await;
-            writer.send(&encode_response(received[0].1)).await.unwrap();
-            received
+        let serve = async {
+            let request = with_timeout(node.next()).await;
+            assert_eq!(request.op, "get");
+            node.respond(request.id, Vec::new()).await;
         };
         let read = dispatcher.call(dispatcher.request("get", vec!["/k".into()]));
-        let (result, received) = futures_util::future::join(read, node).await;
-        assert_eq!(result.unwrap().cluster_id, CLUSTER_ID);
-        assert_eq!(received.len(), 1);
-        assert_eq!(received[0].0, "get");
+        assert_eq!(tokio::join!(read, serve).0.unwrap().cluster_id, CLUSTER_ID);
+        assert_eq!(node.drain(&dispatcher).await, [""; 0]);
     }
 
     #[tokio::test]
     async fn only_first_write_after_idle_time_refreshes_the_revision() {
-        let (listener, endpoint) = listen().await;
-        let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+        let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
         dispatcher.endpoints.is_revision_old(Instant::now());
         tokio::time::pause();
         advance(Duration::from_secs(600)).await;
         tokio::time::resume();
-        let node = async {
-            let (mut writer, mut reader) = accept(&listener).await;
-            let mut ops = Vec::new();
+        let mut ops = Vec::new();
+        let serve = async {
             while ops.iter().filter(|op| *op == "put").count() < 2 {
-                let (op, id) = receive_requests(&mut reader).await.remove(0);
-                writer.send(&encode_response(id)).await.unwrap();
-                ops.push(op);
+                let request = with_timeout(node.next()).await;
+                node.respond(request.id, Vec::new()).await;
+                ops.push(request.op);
             }
-            ops.retain(|op| op != "members");
-            (ops, writer, reader)
         };
         let writes = async {
             dispatcher.execute(put(&dispatcher)).await.unwrap();
             dispatcher.execute(put(&dispatcher)).await.unwrap();
         };
-        let ((), (ops, ..)) = futures_util::future::join(writes, node).await;
+        tokio::join!(writes, serve);
+        ops.retain(|op| op != "members");
         assert_eq!(ops, ["range", "put", "put"]);
     }
 
     /// Runs one put per round-trip time, each after a minute without a write, and returns which puts succeeded.
     async fn put_after_idle_times(round_trips_ms: &[u64]) -> Vec<bool> {
         let _clock_guard = hold_clock();
-        let (listener, endpoint) = listen().await;
-        let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(500));
-        let (mut link, mut successes) = (None, Vec::new());
+        let (dispatcher, mut node) = start_node(Duration::from_millis(500)).await;
+        let mut successes = Vec::new();
         for &round_trip_ms in round_trips_ms {
             advance(Duration::from_secs(62)).await;
             // Leaves only the refresh to precede the put.
@@ -665,18 +644,14 @@ mod tests {
             let client = dispatcher.clone();
             let write = tokio::spawn(async move { client.execute(put(&client)).await });
             let deadline = Instant::now() + dispatcher.timeout;
-            if link.is_none() {
-                link = Some(accept(&listener).await);
-            }
-            let (writer, reader) = link.as_mut().unwrap();
-            let (op, mut id) = receive_requests(reader).await.remove(0);
-            if op == "range" {
+            let mut request = with_timeout(node.next()).await;
+            if request.op == "range" {
                 advance(preparation_timeout + Duration::from_millis(2)).await;
-                id = receive_requests(reader).await[0].1;
+                request = node.expect_request("put").await;
             }
             advance(Duration::from_millis(round_trip_ms)).await;
             if Instant::now() < deadline {
-                writer.send(&encode_response(id)).await.unwrap();
+                node.respond(request.id, Vec::new()).await;
             }
             successes.push(write.await.unwrap().is_ok());
         }
@@ -695,14 +670,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_read_shortens_the_next_preparation() {
         let _clock_guard = hold_clock();
-        let (listener, endpoint) = listen().await;
-        let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(500));
+        let (dispatcher, mut node) = start_node(Duration::from_millis(500)).await;
         let client = dispatcher.clone();
         let read = tokio::spawn(async move { client.execute(client.request("range", empty_range_arguments())).await });
-        let (mut writer, mut reader) = accept(&listener).await;
-        let id = receive_requests(&mut reader).await[0].1;
+        let id = node.expect_request("range").await.id;
         advance(Duration::from_millis(300)).await;
-        writer.send(&encode_response(id)).await.unwrap();
+        node.respond(id, Vec::new()).await;
         assert!(read.await.unwrap().is_ok());
         for is_write in [false, true] {
             let timeout = dispatcher.endpoints.preparation_timeout(is_write, dispatcher.timeout);
@@ -712,8 +685,7 @@ mod tests {
 
     /// Starts 2,000 copies of a write, and counts those that get a serial while no response arrives.
     async fn count_admitted(op: &'static str, arguments: Arguments) -> u64 {
-        let (_listener, endpoint) = listen().await;
-        let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+        let (dispatcher, _node) = start_node(WAIT_LIMIT).await;
         let request = dispatcher.request(op, arguments);
         let mut writes: Vec<_> = (0..2_000)
             .map(|_| Box::pin(unconstrained(dispatcher.run_attempts(&request, None, None))))
@@ -758,11 +730,8 @@ mod tests {
                 "{error}"
             );
         }
-        assert!(
-            started_at.elapsed() < Duration::from_secs(3),
-            "{:?}",
-            started_at.elapsed()
-        );
+        let elapsed = started_at.elapsed();
+        assert!(elapsed < Duration::from_secs(3), "{elapsed:?}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -781,11 +750,8 @@ mod tests {
             result = short_call => result.unwrap_err(),
         };
         assert_eq!(error.reason(), Some(Reason::NoConnection));
-        assert!(
-            started_at.elapsed() < Duration::from_millis(500),
-            "{:?}",
-            started_at.elapsed()
-        );
+        let elapsed = started_at.elapsed();
+        assert!(elapsed < Duration::from_millis(500), "{elapsed:?}");
     }
 
     #[test]
@@ -796,8 +762,8 @@ mod tests {
             // Lookups wait for the only blocking thread.
             let (lookup_guard, release_signal) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || release_signal.recv());
-            let (listener, endpoint) = listen().await;
-            let name = endpoint.replace("127.0.0.1", "localhost");
+            let mut node = FakeNode::start().await;
+            let name = node.endpoint.replace("127.0.0.1", "localhost");
             let dispatcher = dispatcher(&[&name], WAIT_LIMIT);
             let mut request = put(&dispatcher);
             request.timeout = Duration::from_secs(1);
@@ -806,12 +772,11 @@ mod tests {
             assert!(error.message().contains(&format!("DNS lookup of {name}")), "{error}");
 
             drop(lookup_guard);
-            let (mut writer, mut reader) = timeout(WAIT_LIMIT, accept(&listener)).await.unwrap();
+            node.connection = Some(with_timeout(accept(&node.listener)).await);
             tokio::spawn(async move {
                 loop {
-                    for (_, id) in receive_requests(&mut reader).await {
-                        writer.send(&encode_response(id)).await.unwrap();
-                    }
+                    let id = node.next().await.id;
+                    node.respond(id, Vec::new()).await;
                 }
             });
             dispatcher.execute(put(&dispatcher)).await.unwrap();
@@ -828,15 +793,12 @@ mod tests {
         let nodes = async {
             node.expect_request("put").await;
             advance(FIRST_HEDGE_DELAY).await;
-            let hedge = other_node.expect_request("put").await;
-            other_node.respond(hedge.id, Vec::new()).await;
+            other_node.serve("put", Vec::new()).await;
         };
         let started_at = Instant::now();
         let (result, ()) = tokio::join!(dispatcher.execute(put(&dispatcher)), nodes);
-        assert_eq!(
-            (result.unwrap().endpoint_index, dispatcher.endpoints.preferred_index()),
-            (1, 1)
-        );
+        assert_eq!(result.unwrap().endpoint_index, 1);
+        assert_eq!(dispatcher.endpoints.preferred_index(), 1);
         assert_eq!(started_at.elapsed(), FIRST_HEDGE_DELAY);
     }
 
@@ -860,65 +822,48 @@ mod tests {
         assert_eq!(other_node.drain(&dispatcher).await, [""; 0]);
     }
 
-    /// Responds to every message with garbage.
-    async fn serve_garbage(listener: TcpListener, connections: Arc<AtomicUsize>) {
-        loop {
-            let (mut writer, mut reader) = accept(&listener).await;
-            connections.fetch_add(1, Ordering::Relaxed);
-            tokio::spawn(async move {
-                while reader.receive().await.is_ok() && writer.send(b"\xc1\xff what?").await.is_ok() {}
-            });
-        }
-    }
-
     #[tokio::test]
     async fn garbage_responses_cause_a_bounded_number_of_reconnects() {
         let (listener, endpoint) = listen().await;
-        let connections = Arc::new(AtomicUsize::new(0));
-        let node = tokio::spawn(serve_garbage(listener, connections.clone()));
+        let mut count = 0;
+        let serve_garbage = async {
+            loop {
+                let (mut writer, mut reader) = accept(&listener).await;
+                count += 1;
+                while reader.receive().await.is_ok() && writer.send(b"\xc1\xff what?").await.is_ok() {}
+            }
+        };
         let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(1_500));
         let started_at = Instant::now();
-        let error = timeout(WAIT_LIMIT, dispatcher.call(put(&dispatcher)))
-            .await
-            .unwrap()
-            .unwrap_err();
+        let error = tokio::select! {
+            result = with_timeout(dispatcher.call(put(&dispatcher))) => result.unwrap_err(),
+            never = serve_garbage => never,
+        };
         assert!(
             matches!(error, Error::Uncertain(_)),
             "the peer may have applied the write: {error}"
         );
         assert!(started_at.elapsed() >= Duration::from_millis(1_500));
-        let count = connections.load(Ordering::Relaxed);
         assert!((2..30).contains(&count), "{count} connections");
-        node.abort();
     }
 
     #[tokio::test]
     async fn maximum_timeout_does_not_overflow() {
-        let (listener, endpoint) = listen().await;
-        let dispatcher = dispatcher(&[&endpoint], Duration::MAX);
-        let node = async {
-            let (mut writer, mut reader) = accept(&listener).await;
-            let received = receive_requests(&mut reader).await;
-            writer.send(&encode_response(received[0].1)).await.unwrap();
-            (writer, reader)
-        };
-        let (result, _node) = futures_util::future::join(dispatcher.call(put(&dispatcher)), node).await;
+        let (dispatcher, mut node) = start_node(Duration::MAX).await;
+        let (result, ()) = tokio::join!(dispatcher.call(put(&dispatcher)), node.serve("put", Vec::new()));
         assert_eq!(result.unwrap().revision, 4);
     }
 
     #[tokio::test]
     async fn full_send_queue_is_not_a_connection_failure() {
-        let (listener, endpoint) = listen().await;
-        let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(500));
-        let (connection, mut inbox) = (dispatcher.connection(&endpoint.into()), Inbox::new());
+        let (dispatcher, node) = start_node(Duration::from_millis(500)).await;
+        let (connection, mut inbox) = (dispatcher.connection(&node.endpoint.into()), Inbox::new());
         // More data than the kernel buffers for a node that does not read.
         let message = Message::new(0, vec![0; 64 << 20], ExpectedResponses::Nothing, inbox.sender());
         assert!(connection.send(message));
-        let _node = accept(&listener).await;
-        assert!(matches!(
-            crate::connection::tests::next(&mut inbox).await,
-            Notification::Sent(..)
-        ));
+        let _link = accept(&node.listener).await;
+        let notification = crate::connection::tests::next(&mut inbox).await;
+        assert!(matches!(notification, Notification::Sent(..)));
         let error = dispatcher.call(put(&dispatcher)).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::Overloaded), "{error}");
     }
@@ -927,21 +872,11 @@ mod tests {
     async fn renewal_uses_a_second_connection_only_behind_a_backlog() {
         let _clock_guard = hold_clock();
         for (weight, size_bytes, has_backlog) in [(16, 64 << 10, false), (17, 0, true), (1, 65 << 10, true)] {
-            let (listener, endpoint) = listen().await;
-            let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
-            dispatcher.connection(&endpoint.into());
-            let mut links = vec![accept(&listener).await];
+            let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
+            node.drain(&dispatcher).await;
+            let _unread_link = node.connection.take_if(|_| has_backlog);
             let _writes = dispatcher.write_window.acquire(weight, size_bytes).await;
-            let node = async {
-                if has_backlog {
-                    links.push(accept(&listener).await);
-                }
-                let (writer, reader) = links.last_mut().unwrap();
-                let id = receive_requests(reader).await[0].1;
-                writer.send(&encode_response(id)).await.unwrap();
-            };
-            let renewal = dispatcher.execute(dispatcher.request("lease_keep_alive", Vec::new()));
-            tokio::join!(renewal, node).0.unwrap();
+            tokio::join!(renew(&dispatcher), node.serve("lease_keep_alive", Vec::new()));
         }
     }
 
@@ -949,18 +884,13 @@ mod tests {
     #[tokio::test]
     async fn renewal_uses_the_first_connection_if_no_second_opens() {
         for is_refused in [true, false] {
-            let (listener, endpoint) = listen().await;
-            let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
-            dispatcher.connection(&endpoint.into());
-            let (mut writer, mut reader) = accept(&listener).await;
-            let _listener = (!is_refused).then_some(listener);
+            let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
+            node.drain(&dispatcher).await;
+            if is_refused {
+                node.listener = listen().await.0;
+            }
             let _writes = dispatcher.write_window.acquire(17, 0).await;
-            let node = async {
-                let id = receive_requests(&mut reader).await[0].1;
-                writer.send(&encode_response(id)).await.unwrap();
-            };
-            let renewal = dispatcher.execute(dispatcher.request("lease_keep_alive", Vec::new()));
-            tokio::join!(renewal, node).0.unwrap();
+            tokio::join!(renew(&dispatcher), node.serve("lease_keep_alive", Vec::new()));
         }
     }
 
@@ -968,21 +898,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn renewal_moves_to_a_new_connection_and_accepts_a_late_response() {
         let _clock_guard = hold_clock();
-        let (listener, endpoint) = listen().await;
-        let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
-        let node = async {
-            let (mut writer, mut reader) = accept(&listener).await;
-            let id = receive_requests(&mut reader).await[0].1;
+        let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
+        let serve = async {
+            let id = node.expect_request("lease_keep_alive").await.id;
             advance(Duration::from_millis(1_010)).await;
-            receive_requests(&mut reader).await;
+            node.expect_request("lease_keep_alive").await;
             advance(Duration::from_millis(1_510)).await;
-            let mut new_link = accept(&listener).await;
-            receive_requests(&mut new_link.1).await;
-            writer.send(&encode_response(id)).await.unwrap();
-            (writer, new_link)
+            let mut new_link = with_timeout(accept(&node.listener)).await;
+            with_timeout(new_link.1.receive()).await.unwrap();
+            node.respond(id, Vec::new()).await;
+            new_link
         };
-        let renewal = dispatcher.execute(dispatcher.request("lease_keep_alive", Vec::new()));
-        tokio::join!(renewal, node).0.unwrap();
+        tokio::join!(renew(&dispatcher), serve);
     }
 
     #[tokio::test]
@@ -997,15 +924,10 @@ mod tests {
     #[tokio::test]
     async fn lease_renewal_does_not_wait_behind_reads() {
         let dispatcher = dispatcher(&["a:1"], WAIT_LIMIT);
-        let _reads = dispatcher
-            .read_window
-            .acquire(crate::window::MAX_WINDOW_PERMITS, 0)
-            .await;
+        let _reads = dispatcher.read_window.acquire(MAX_WINDOW_PERMITS, 0).await;
         let is_admitted = |op| {
-            dispatcher
-                .acquire_permits(&dispatcher.request(op, Vec::new()))
-                .now_or_never()
-                .is_some()
+            let request = dispatcher.request(op, Vec::new());
+            dispatcher.acquire_permits(&request).now_or_never().is_some()
         };
         assert!(!is_admitted("get") && is_admitted("lease_keep_alive"));
         dispatcher.lease_renewal_permits.forget_permits(MAX_IN_FLIGHT_RENEWALS);

@@ -418,13 +418,15 @@ mod tests {
         Endpoints::parse(names).unwrap()
     }
 
-    fn status(index: usize, cluster_id: u64, has_leader: bool, revision: u64) -> EndpointStatus {
-        EndpointStatus {
+    /// Reports the index, the cluster, whether it has a leader, and the revision of each endpoint.
+    fn discover(session: &Session, endpoints: &Endpoints, rows: &[(usize, u64, bool, u64)]) -> Result<()> {
+        let to_status = |&(index, cluster_id, has_leader, revision): &_| EndpointStatus {
             index,
             cluster_id,
             has_leader,
             revision,
-        }
+        };
+        choose_cluster(session, endpoints, &rows.iter().map(to_status).collect::<Vec<_>>())
     }
 
     #[test]
@@ -522,11 +524,11 @@ mod tests {
     fn endpoints_of_two_clusters_with_leaders_are_rejected() {
         let (session, endpoints) = (Session::new(), endpoints("a:1,b:1,c:1"));
         let statuses = [
-            status(0, CLUSTER_ID, true, 5),
-            status(1, OTHER_CLUSTER_ID, true, 5),
-            status(2, CLUSTER_ID, false, 5),
+            (0, CLUSTER_ID, true, 5),
+            (1, OTHER_CLUSTER_ID, true, 5),
+            (2, CLUSTER_ID, false, 5),
         ];
-        let error = choose_cluster(&session, &endpoints, &statuses).unwrap_err();
+        let error = discover(&session, &endpoints, &statuses).unwrap_err();
         assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
         assert!(error.message().contains("cluster 9 at a:1, c:1; cluster 11 at b:1"));
         assert!(!endpoints.is_cluster_known());
@@ -537,51 +539,31 @@ mod tests {
     fn client_switches_clusters_only_if_the_other_has_a_leader() {
         let (session, endpoints) = (Session::new(), endpoints("a:1,b:1"));
         session.observe_revision(OTHER_CLUSTER_ID, 7);
-        choose_cluster(
-            &session,
-            &endpoints,
-            &[status(0, CLUSTER_ID, false, 50), status(1, OTHER_CLUSTER_ID, false, 5)],
-        )
-        .unwrap();
-        assert_eq!(
-            (session.seen_revision(), endpoints.preferred_index()),
-            (Some((OTHER_CLUSTER_ID, 7)), 1)
-        );
-        choose_cluster(
-            &session,
-            &endpoints,
-            &[status(0, CLUSTER_ID, true, 50), status(1, OTHER_CLUSTER_ID, false, 5)],
-        )
-        .unwrap();
-        assert_eq!(
-            (session.seen_revision(), endpoints.preferred_index()),
-            (Some((CLUSTER_ID, 50)), 0)
-        );
+        for (has_leader, seen_revision, index) in [(false, (OTHER_CLUSTER_ID, 7), 1), (true, (CLUSTER_ID, 50), 0)] {
+            let statuses = [(0, CLUSTER_ID, has_leader, 50), (1, OTHER_CLUSTER_ID, false, 5)];
+            discover(&session, &endpoints, &statuses).unwrap();
+            assert_eq!(session.seen_revision(), Some(seen_revision));
+            assert_eq!(endpoints.preferred_index(), index);
+        }
     }
 
     #[test]
     fn session_starts_at_the_highest_reported_revision() {
         let (session, endpoints) = (Session::new(), endpoints("a:1,b:1,c:1"));
-        choose_cluster(&session, &endpoints, &[]).unwrap();
+        discover(&session, &endpoints, &[]).unwrap();
         assert!(!endpoints.is_cluster_known(), "no endpoint has responded");
         let statuses = [
-            status(0, CLUSTER_ID, false, 3),
-            status(1, CLUSTER_ID, true, 8),
-            status(2, CLUSTER_ID, true, 9),
+            (0, CLUSTER_ID, false, 3),
+            (1, CLUSTER_ID, true, 8),
+            (2, CLUSTER_ID, true, 9),
         ];
-        choose_cluster(&session, &endpoints, &statuses).unwrap();
+        discover(&session, &endpoints, &statuses).unwrap();
         assert!(endpoints.is_cluster_known());
-        assert_eq!(
-            (session.seen_revision(), endpoints.preferred_index()),
-            (Some((CLUSTER_ID, 9)), 1)
-        );
+        assert_eq!(session.seen_revision(), Some((CLUSTER_ID, 9)));
+        assert_eq!(endpoints.preferred_index(), 1);
         // Without a leader, a node that lags cannot catch up.
-        choose_cluster(
-            &session,
-            &endpoints,
-            &[status(0, CLUSTER_ID, false, 3), status(2, CLUSTER_ID, false, 9)],
-        )
-        .unwrap();
+        let statuses = [(0, CLUSTER_ID, false, 3), (2, CLUSTER_ID, false, 9)];
+        discover(&session, &endpoints, &statuses).unwrap();
         assert_eq!(endpoints.preferred_index(), 2);
     }
 }

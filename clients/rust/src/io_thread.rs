@@ -193,9 +193,8 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::watch::tests::FakeNode;
+    use crate::wire::zmtp::tests::{with_timeout, WAIT_LIMIT};
     use crate::Client;
-
-    const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
     /// Blocks a client's I/O thread, as a process pause does, until the returned guard is dropped.
     pub fn pause(client: &Client) -> Sender<()> {
@@ -257,9 +256,9 @@ pub(crate) mod tests {
             pending::<Result<()>>().await
         }));
         assert!((&mut job).now_or_never().is_none());
-        timeout(WAIT_LIMIT, start_signal).await.unwrap().unwrap();
+        with_timeout(start_signal).await.unwrap();
         drop(job);
-        assert!(timeout(WAIT_LIMIT, drop_signal).await.unwrap().is_err());
+        assert!(with_timeout(drop_signal).await.is_err());
     }
 
     #[tokio::test]
@@ -281,8 +280,7 @@ pub(crate) mod tests {
         let watch = store.watch("/a").from(5).await.unwrap();
         let lease = crate::lease::tests::grant(&mut node, store, Duration::from_secs(60)).await;
         drop((mirror, watch, lease));
-        let revocation = node.expect_request("lease_revoke").await;
-        node.respond(revocation.id, vec![0.into()]).await;
+        node.serve("lease_revoke", vec![0.into()]).await;
         assert_eq!(exit.recv_timeout(WAIT_LIMIT), Err(RecvTimeoutError::Disconnected));
     }
 
@@ -293,14 +291,10 @@ pub(crate) mod tests {
                 yield_now().await;
             }
         };
-        assert_eq!(
-            receive_until(Instant::now(), read(SOCKET_DRAIN_YIELD_COUNT)).await,
-            Some(())
-        );
-        assert_eq!(
-            receive_until(Instant::now(), read(2 * SOCKET_DRAIN_YIELD_COUNT)).await,
-            None
-        );
+        for (factor, expected) in [(1, Some(())), (2, None)] {
+            let response = read(factor * SOCKET_DRAIN_YIELD_COUNT);
+            assert_eq!(receive_until(Instant::now(), response).await, expected);
+        }
     }
 
     #[tokio::test]

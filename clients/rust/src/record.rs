@@ -186,17 +186,10 @@ mod tests {
 
     #[test]
     fn debug_output_shows_utf8_values_as_text() {
-        let debug_output = |value: &[u8]| {
-            let value = value.to_vec();
-            format!(
-                "{:?}",
-                Record {
-                    value,
-                    ..Record::default()
-                }
-            )
-        };
-        assert!(debug_output(b"b1").contains(r#"value: "b1", create_revision: 0"#));
-        assert!(debug_output(b"\xff1").contains("value: [255, 49], "));
+        let mut record = Record::default();
+        record.value.extend(b"b1");
+        assert!(format!("{record:?}").contains(r#"value: "b1", create_revision: 0"#));
+        record.value[0] = 0xff;
+        assert!(format!("{record:?}").contains("value: [255, 49], "));
     }
 }

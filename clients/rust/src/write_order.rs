@@ -321,9 +321,6 @@ mod tests {
         let _writes: Vec<_> = (0..30).map(|value| start_write(&dispatcher, value)).collect();
         assert_eq!(node.drain(&dispatcher).await.len(), 30);
         drop(node);
-        assert_eq!(
-            drain_values(&mut other_node, &dispatcher).await,
-            (0..30).collect::<Vec<_>>()
-        );
+        assert_eq!(drain_values(&mut other_node, &dispatcher).await, Vec::from_iter(0..30));
     }
 }

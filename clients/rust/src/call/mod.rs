@@ -1000,4 +1000,4 @@ impl<'a> Call<'a> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

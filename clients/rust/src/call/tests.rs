@@ -3,18 +3,14 @@
 use std::sync::{Arc, LazyLock};
 
 use futures_util::FutureExt as _;
-use rmpv::Value;
 
 use super::*;
-use crate::wire::Fields;
+use crate::watch::tests::{encode_response, CLUSTER_ID};
 
-const CLUSTER_ID: u64 = 9;
-const SERIAL_INDEX: usize = 7;
+pub const SERIAL_INDEX: usize = 7;
 const ARGUMENTS_OFFSET: usize = 9;
 /// Every call starts at this time, so that the calls of one test do not depend on how long the test runs.
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-
-type NodeResult = std::result::Result<Fields, ErrorResponse>;
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
@@ -22,10 +18,8 @@ fn ms(ms: u64) -> Duration {
 
 /// A call and its clock.
 struct Harness {
-    session: &'static Session,
     endpoints: &'static Endpoints,
     call: Call<'static>,
-    started_at: Instant,
     now: Instant,
     /// The endpoints that the attempts were sent to.
     attempted_endpoints: Vec<Arc<str>>,
@@ -37,7 +31,7 @@ struct SentRequest {
     fields: Vec<Value>,
 }
 
-fn request(op: &'static str, timeout_ms: u64) -> Request {
+pub fn request(op: &'static str, timeout_ms: u64) -> Request {
     let arguments = match op {
         "put" => vec!["/k".into(), Value::Binary(b"v".to_vec())],
         "lock" => vec!["/l".into(), 1.into(), 0.into(), Value::Binary(Vec::new())],
@@ -59,28 +53,67 @@ fn leak<T>(value: T) -> &'static T {
 }
 
 fn start_call(op: &'static str, names: &str) -> Harness {
-    start_call_in(leak(Session::new()), names, request(op, 5_000))
+    start_request(names, request(op, 5_000))
+}
+
+fn start_request(names: &str, request: Request) -> Harness {
+    start_call_in(leak(Session::new()), names, request)
 }
 
 fn start_call_in(session: &'static Session, names: &str, request: Request) -> Harness {
-    let endpoints = leak(Endpoints::parse(names).unwrap());
-    let write = request
-        .is_write()
-        .then(|| session.start_write().now_or_never().unwrap());
-    let now = *START;
-    Harness {
-        session,
-        endpoints,
-        call: Call::new(session, endpoints, leak(request), write, CONNECT_TIMEOUT, now),
-        started_at: now,
-        now,
-        attempted_endpoints: Vec::new(),
-    }
+    Harness::new(session, leak(Endpoints::parse(names).unwrap()), leak(request))
+}
+
+fn session_at(revision: u64) -> &'static Session {
+    let session = leak(Session::new());
+    session.observe_revision(CLUSTER_ID, revision);
+    session
+}
+
+pub fn new_call<'a>(session: &'a Session, endpoints: &'a Endpoints, request: &'a Request, now: Instant) -> Call<'a> {
+    let start_write = || session.start_write().now_or_never().unwrap();
+    let write = request.is_write().then(start_write);
+    Call::new(session, endpoints, request, write, CONNECT_TIMEOUT, now)
+}
+
+/// A response at revision 4.
+pub fn response(id: u64, status: u64, result: &[Value]) -> Response {
+    Response::decode(&mut &*encode_response(id, status, result)).unwrap()
 }
 
 impl Harness {
+    fn new(session: &'static Session, endpoints: &'static Endpoints, request: &'static Request) -> Harness {
+        Harness {
+            endpoints,
+            call: new_call(session, endpoints, request, *START),
+            now: *START,
+            attempted_endpoints: Vec::new(),
+        }
+    }
+
+    fn poll(&mut self) -> Result<Option<Attempt>> {
+        self.call.next_attempt(self.now)
+    }
+
+    /// Waits for the next attempt, and does not report it as sent.
+    fn await_attempt(&mut self) -> Result<Attempt> {
+        for _ in 0..1_000 {
+            match self.poll()? {
+                Some(attempt) => return Ok(attempt),
+                None => self.wait(),
+            }
+        }
+        panic!("the call waits forever");
+    }
+
+    /// Waits until `wait_until`, and sends the attempt that is due then.
+    fn resend(&mut self) -> SentRequest {
+        self.wait();
+        self.send()
+    }
+
     fn elapsed(&self) -> Duration {
-        self.now - self.started_at
+        self.now - *START
     }
 
     /// Sends the attempt that is due now.
@@ -96,17 +129,8 @@ impl Harness {
     }
 
     fn respond(&mut self, id: u64, cluster_id: u64, revision: u64) -> Result<Option<Reply>> {
-        self.deliver(id, cluster_id, revision, Ok(Fields::from_values(vec![4.into()])))
-    }
-
-    fn deliver(&mut self, id: u64, cluster_id: u64, revision: u64, result: NodeResult) -> Result<Option<Reply>> {
-        let response = Response {
-            id,
-            cluster_id,
-            revision,
-            result,
-            size: 1,
-        };
+        let mut response = response(id, 0, &[4.into()]);
+        (response.cluster_id, response.revision) = (cluster_id, revision);
         self.call.receive(response, self.now)
     }
 
@@ -115,8 +139,8 @@ impl Harness {
         let query = self.send();
         assert_eq!(query.fields[1].as_str(), Some("status"));
         let limits = max_request_bytes.map(|limit| ("max_request_bytes".into(), limit.into()));
-        let result = Fields::from_values(vec![Value::Map(limits.into_iter().collect())]);
-        assert!(self.deliver(query.id, CLUSTER_ID, 4, Ok(result))?.is_none());
+        let result = vec![Value::Map(limits.into_iter().collect())];
+        assert!(self.call.receive(response(query.id, 0, &result), self.now)?.is_none());
         Ok(())
     }
 
@@ -125,12 +149,8 @@ impl Harness {
     }
 
     fn reject_with(&mut self, id: u64, status: u64, details: Value, revision: u64) -> Result<()> {
-        let error_response = ErrorResponse {
-            status,
-            message: format!("status {status}"),
-            details,
-        };
-        let reply = self.deliver(id, CLUSTER_ID, revision, Err(error_response))?;
+        let response = response(id, status, &[format!("status {status}").into(), details]);
+        let reply = self.call.receive(Response { revision, ..response }, self.now)?;
         assert!(reply.is_none(), "an error response completed the call");
         Ok(())
     }
@@ -182,11 +202,7 @@ fn rejected_membership_change_is_uncertain_after_a_lost_attempt() {
 #[test]
 fn write_fails_over_from_a_silent_endpoint_with_the_same_serial() {
     let mut harness = start_call("put", "a:1,b:2,c:3");
-    let mut requests = Vec::new();
-    for _ in 0..3 {
-        harness.wait();
-        requests.push(harness.send());
-    }
+    let requests = [harness.send(), harness.resend(), harness.resend()];
     assert_eq!(harness.elapsed(), ms(1_000 + 1_500), "each retry waits longer");
     assert_eq!(harness.attempted_endpoints, ["a:1", "b:2", "c:3"].map(Arc::from));
     assert!(requests.iter().all(|attempt| u64_field(attempt, SERIAL_INDEX) == 1));
@@ -202,41 +218,29 @@ fn write_fails_over_from_a_silent_endpoint_with_the_same_serial() {
 fn late_success_of_an_earlier_attempt_completes_the_call() {
     let mut harness = start_call("put", "a:1,b:2,c:3");
     let first = harness.send();
-    harness.wait();
-    harness.send();
+    harness.resend();
     assert!(
         harness.respond(first.id + 100, CLUSTER_ID, 4).unwrap().is_none(),
         "an unknown ID is ignored"
     );
     assert!(harness.respond(first.id, CLUSTER_ID, 4).unwrap().is_some());
     assert_eq!(harness.endpoints.preferred_index(), 1, "the client does not move back");
-    assert_eq!(harness.session.seen_revision(), Some((CLUSTER_ID, 4)));
+    assert_eq!(harness.call.session.seen_revision(), Some((CLUSTER_ID, 4)));
 }
 
 #[test]
 fn late_rejection_applies_only_to_its_own_attempt() {
     for is_second_rejected in [false, true] {
-        let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 1_500));
+        let mut harness = start_request("a:1,b:2", request("put", 1_500));
         let first = harness.send();
-        harness.wait();
-        let second = harness.send();
+        let second = harness.resend();
         harness.reject(first.id, 14).unwrap();
-        assert_eq!(
-            harness
-                .call
-                .next_attempt(harness.now)
-                .unwrap()
-                .map(|attempt| attempt.id),
-            None
-        );
+        assert!(harness.poll().unwrap().is_none());
         if is_second_rejected {
             harness.reject(second.id, 13).unwrap();
-            harness.now = harness.started_at + ms(1_500);
-            let error = harness.call.next_attempt(harness.now).unwrap_err();
-            assert_eq!(error.reason(), Some(Reason::Overloaded));
+            assert_eq!(harness.error_at_deadline().reason(), Some(Reason::Overloaded));
         } else {
-            harness.now = harness.started_at + ms(1_500);
-            assert!(is_uncertain(&harness.call.next_attempt(harness.now).unwrap_err()));
+            assert!(is_uncertain(&harness.error_at_deadline()));
         }
     }
 }
@@ -245,18 +249,13 @@ fn late_rejection_applies_only_to_its_own_attempt() {
 fn write_is_never_rejected_while_an_attempt_may_have_applied() {
     // No leader, a generic rejection, no space, a cluster ID mismatch, a fatal error.
     for status in [12, 1, 21, 18, 150] {
-        let mut harness = start_call_in(leak(Session::new()), "a:1,b:2,c:3", request("put", 2_000));
+        let mut harness = start_request("a:1,b:2,c:3", request("put", 2_000));
         harness.send();
-        harness.wait();
-        while harness.elapsed() < ms(2_000) {
-            match harness.call.next_attempt(harness.now).unwrap() {
-                Some(attempt) => {
-                    harness.call.on_sent(harness.now);
-                    harness.reject(attempt.id, status).unwrap();
-                }
-                None => harness.wait(),
-            }
+        while let Ok(attempt) = harness.await_attempt() {
+            harness.call.on_sent(harness.now);
+            harness.reject(attempt.id, status).unwrap();
         }
+        assert_eq!(harness.elapsed(), ms(2_000));
         assert!(is_uncertain(&harness.run_until_error()), "after {status}");
     }
 }
@@ -270,8 +269,7 @@ fn deterministic_rejection_fails_a_write_despite_a_lost_attempt() {
     ] {
         let mut harness = start_call("put", "a:1,b:2");
         harness.send();
-        harness.wait();
-        let second = harness.send();
+        let second = harness.resend();
         assert_eq!(harness.reject(second.id, status).unwrap_err().reason(), Some(reason));
     }
 }
@@ -288,10 +286,10 @@ fn transient_error_is_retried_with_exponential_backoff() {
             backoff_max / 2 <= backoff && backoff <= backoff_max,
             "{backoff:?} instead of {backoff_max:?}"
         );
-        assert!(harness.call.next_attempt(harness.now).unwrap().is_none());
+        assert!(harness.poll().unwrap().is_none());
         // A lost connection does not shorten the backoff.
         harness.lose_connection(attempt.id);
-        assert!(harness.call.next_attempt(harness.now).unwrap().is_none());
+        assert!(harness.poll().unwrap().is_none());
         harness.wait();
         backoff_max *= 2;
     }
@@ -326,7 +324,7 @@ fn write_with_stale_serial_is_uncertain_immediately() {
 
 #[test]
 fn write_is_not_retried_after_the_deduplication_window() {
-    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 600_000));
+    let mut harness = start_request("a:1,b:2", request("put", 600_000));
     assert!(is_uncertain(&harness.run_until_error()));
     assert!(WRITE_RETRY_WINDOW < harness.elapsed() && harness.elapsed() <= WRITE_RETRY_WINDOW + 6 * ATTEMPT_TIMEOUT);
     assert!(harness.call.current_attempt_started_at <= *START + WRITE_RETRY_WINDOW);
@@ -337,9 +335,9 @@ fn host_suspend_time_counts_towards_the_write_retry_window() {
     let mut harness = start_call("put", "a:1,b:2");
     harness.send();
     harness.call.suspended_time = WRITE_RETRY_WINDOW;
-    assert!(harness.call.next_attempt(harness.now).unwrap().is_none());
+    assert!(harness.poll().unwrap().is_none());
     harness.wait();
-    assert!(is_uncertain(&harness.call.next_attempt(harness.now).unwrap_err()));
+    assert!(is_uncertain(&harness.poll().unwrap_err()));
 }
 
 #[test]
@@ -347,11 +345,7 @@ fn call_in_an_outage_tries_every_endpoint_shortly_before_its_deadline() {
     for names in ["a:1", "a:1,b:2,c:3"].repeat(50) {
         let mut harness = start_call("put", names);
         let mut untried_names = harness.endpoints.names();
-        while let Ok(attempt) = harness.call.next_attempt(harness.now) {
-            let Some(attempt) = attempt else {
-                harness.wait();
-                continue;
-            };
+        while let Ok(attempt) = harness.await_attempt() {
             if harness.elapsed() >= ms(4_500) {
                 untried_names.retain(|name| *name != attempt.endpoint);
             }
@@ -367,15 +361,13 @@ fn lost_connection_fails_over_immediately() {
     let first = harness.send();
     harness.lose_connection(first.id + 1);
     assert!(
-        harness.call.next_attempt(harness.now).unwrap().is_none(),
+        harness.poll().unwrap().is_none(),
         "another attempt's failure is ignored"
     );
     harness.lose_connection(first.id);
     let second = harness.send();
-    assert_eq!(
-        (&*harness.attempted_endpoints[1], u64_field(&second, SERIAL_INDEX)),
-        ("b:2", 1)
-    );
+    assert_eq!(&*harness.attempted_endpoints[1], "b:2");
+    assert_eq!(u64_field(&second, SERIAL_INDEX), 1);
     assert_eq!(harness.endpoints.preferred_index(), 1, "all requests skip the endpoint");
     assert!(
         is_uncertain(&harness.run_until_error()),
@@ -386,14 +378,12 @@ fn lost_connection_fails_over_immediately() {
 #[test]
 fn stalled_send_fails_over_without_marking_the_endpoint_down() {
     let mut harness = start_call("put", "a:1,b:2");
-    let attempt = harness.call.next_attempt(harness.now).unwrap().unwrap();
+    let attempt = harness.poll().unwrap().unwrap();
     harness.now = attempt.send_deadline;
     harness.call.on_stalled(harness.now);
     harness.send();
-    assert_eq!(
-        (harness.elapsed(), &*harness.attempted_endpoints[0]),
-        (ATTEMPT_TIMEOUT, "b:2")
-    );
+    assert_eq!(harness.elapsed(), ATTEMPT_TIMEOUT);
+    assert_eq!(&*harness.attempted_endpoints[0], "b:2");
     assert_eq!(harness.endpoints.choose(0, harness.now).unwrap().0, 0);
     assert!(is_uncertain(&harness.run_until_error()), "the second attempt was sent");
 }
@@ -402,21 +392,16 @@ fn stalled_send_fails_over_without_marking_the_endpoint_down() {
 fn unreachable_endpoints_fail_with_no_connection() {
     let mut harness = start_call("put", "a:1,b:2");
     let mut ids = Vec::new();
-    let error = loop {
-        match harness.call.next_attempt(harness.now) {
-            Ok(Some(attempt)) => {
-                ids.push(attempt.id);
-                harness.now = attempt.connect_deadline;
-                harness.lose_connection(attempt.id);
-            }
-            Ok(None) => harness.wait(),
-            Err(error) => break error,
-        }
+    while let Ok(attempt) = harness.await_attempt() {
+        ids.push(attempt.id);
+        harness.now = attempt.connect_deadline;
+        harness.lose_connection(attempt.id);
         if ids.len() == 3 {
             let cause = Failure::Lost("no such host".to_owned());
             harness.call.on_connection_failure(ids[0], cause, harness.now).unwrap();
         }
-    };
+    }
+    let error = harness.poll().unwrap_err();
     assert_eq!(error.reason(), Some(Reason::NoConnection));
     assert!(error.message().contains("a:1, b:2") && error.message().ends_with("no such host"));
     assert_eq!(harness.elapsed(), ms(5_000));
@@ -424,110 +409,86 @@ fn unreachable_endpoints_fail_with_no_connection() {
 
 #[test]
 fn read_without_a_response_times_out() {
-    assert_eq!(
-        start_call("get", "a:1,b:2").run_until_error().reason(),
-        Some(Reason::Timeout)
-    );
+    let error = start_call("get", "a:1,b:2").run_until_error();
+    assert_eq!(error.reason(), Some(Reason::Timeout));
 }
 
 #[test]
 fn short_timeout_leaves_time_for_a_second_endpoint() {
-    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 500));
+    let mut harness = start_request("a:1,b:2", request("put", 500));
     harness.send();
-    harness.wait();
-    let second = harness.send();
+    let second = harness.resend();
     assert_eq!((harness.elapsed(), &*harness.attempted_endpoints[1]), (ms(250), "b:2"));
     assert!(harness.respond(second.id, CLUSTER_ID, 4).unwrap().is_some());
     assert_eq!(harness.endpoints.preferred_index(), 1);
-    let mut single_endpoint = start_call_in(leak(Session::new()), "a:1", request("put", 500));
+    let mut single_endpoint = start_request("a:1", request("put", 500));
     single_endpoint.send();
-    assert_eq!(single_endpoint.call.wait_until, single_endpoint.started_at + ms(500));
+    assert_eq!(single_endpoint.call.wait_until, *START + ms(500));
 }
 
 #[test]
 fn single_attempt_request_gets_the_full_timeout() {
-    let single_attempt = Request {
-        is_single_attempt: true,
-        ..request("get", 3_000)
-    };
-    let mut harness = start_call_in(leak(Session::new()), "a:1", single_attempt);
+    let mut single_attempt = request("get", 3_000);
+    single_attempt.is_single_attempt = true;
+    let mut harness = start_request("a:1", single_attempt);
     let attempt = harness.send();
-    assert_eq!(
-        (u64_field(&attempt, 3), harness.call.wait_until),
-        (3_000, harness.started_at + ms(3_000))
-    );
+    assert_eq!(u64_field(&attempt, 3), 3_000);
+    assert_eq!(harness.call.wait_until, *START + ms(3_000));
     harness.lose_connection(attempt.id);
-    assert_eq!(
-        harness.call.next_attempt(harness.now).unwrap_err().reason(),
-        Some(Reason::Timeout)
-    );
+    assert_eq!(harness.poll().unwrap_err().reason(), Some(Reason::Timeout));
 }
 
 #[test]
 fn attempt_carries_the_remaining_timeout() {
-    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 3_000));
+    let mut harness = start_request("a:1,b:2", request("put", 3_000));
     assert_eq!(u64_field(&harness.send(), 3), 3_000);
-    harness.wait();
-    assert_eq!(u64_field(&harness.send(), 3), 2_000);
-    let mut read = start_call_in(leak(Session::new()), "a:1,b:2", request("get", 3_000));
+    assert_eq!(u64_field(&harness.resend(), 3), 2_000);
+    let mut read = start_request("a:1,b:2", request("get", 3_000));
     assert_eq!(u64_field(&read.send(), 3), 1_000, "a read times out with its attempt");
 }
 
 #[test]
 fn lock_retry_carries_the_remaining_wait_time() {
-    let mut lock = request("lock", 5_000);
-    lock.arguments[LOCK_WAIT_ARGUMENT_INDEX] = 20_000.into();
-    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", lock);
+    let start_lock = |wait_ms: u64| {
+        let mut lock = request("lock", 5_000);
+        lock.arguments[LOCK_WAIT_ARGUMENT_INDEX] = wait_ms.into();
+        start_request("a:1,b:2", lock)
+    };
+    let (mut harness, wait_index) = (start_lock(20_000), ARGUMENTS_OFFSET + LOCK_WAIT_ARGUMENT_INDEX);
     let first = harness.send();
-    assert_eq!(u64_field(&first, ARGUMENTS_OFFSET + LOCK_WAIT_ARGUMENT_INDEX), 20_000);
+    assert_eq!(u64_field(&first, wait_index), 20_000);
     harness.now += ms(15_000);
     harness.lose_connection(first.id);
-    assert_eq!(
-        u64_field(&harness.send(), ARGUMENTS_OFFSET + LOCK_WAIT_ARGUMENT_INDEX),
-        5_000
-    );
-    assert_eq!(
-        harness.call.wait_until,
-        harness.started_at + ms(20_000) + ATTEMPT_TIMEOUT
-    );
-    let mut long_lock = request("lock", 5_000);
-    long_lock.arguments[LOCK_WAIT_ARGUMENT_INDEX] = 3_600_000.into();
-    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", long_lock);
+    assert_eq!(u64_field(&harness.send(), wait_index), 5_000);
+    assert_eq!(harness.call.wait_until, *START + ms(20_000) + ATTEMPT_TIMEOUT);
+    let mut harness = start_lock(3_600_000);
     harness.send();
-    assert_eq!(
-        harness.call.wait_until,
-        harness.started_at + MAX_SERVER_TIMEOUT + ATTEMPT_TIMEOUT
-    );
+    assert_eq!(harness.call.wait_until, *START + MAX_SERVER_TIMEOUT + ATTEMPT_TIMEOUT);
 }
 
 #[test]
 fn lock_retry_sends_the_rejection_revision_as_min_revision() {
-    let session = leak(Session::new());
-    session.observe_revision(CLUSTER_ID, 10);
+    let session = session_at(10);
     let mut harness = start_call_in(session, "a:1", request("lock", 5_000));
     let attempt = harness.send();
     harness.reject_with(attempt.id, 14, Value::Nil, 15).unwrap();
-    harness.wait();
     assert_eq!(
-        harness.send().fields[5],
+        harness.resend().fields[5],
         Value::Array(vec![CLUSTER_ID.into(), 15.into()])
     );
 }
 
 #[test]
 fn write_keeps_its_min_revision_while_an_attempt_is_unsettled() {
-    let session = leak(Session::new());
-    session.observe_revision(CLUSTER_ID, 10);
+    let session = session_at(10);
     let token = |revision: u64| Value::Array(vec![CLUSTER_ID.into(), revision.into()]);
     let mut harness = start_call_in(session, "a:1", request("put", 5_000));
     let rejected = harness.send();
     harness.reject_with(rejected.id, 14, Value::Nil, 15).unwrap();
-    harness.wait();
-    let uncertain = harness.send();
+    let uncertain = harness.resend();
     assert_eq!(uncertain.fields[5], token(15));
     harness.reject_with(uncertain.id, 100, Value::Nil, 20).unwrap();
-    harness.wait();
-    assert_eq!(harness.send().fields[5], token(15));
+    assert_eq!(harness.resend().fields[5], token(15));
 }
 
 #[test]
@@ -546,13 +507,12 @@ fn delete_prefix_extends_its_deadline_while_it_progresses() {
     let last = harness.send();
     harness.reject_with(last.id, 100, 100.into(), 4).unwrap();
     harness.now += ms(5_000);
-    assert!(is_uncertain(&harness.call.next_attempt(harness.now).unwrap_err()));
+    assert!(is_uncertain(&harness.poll().unwrap_err()));
 }
 
 #[test]
 fn cluster_id_mismatch_triggers_cluster_discovery() {
-    let session = leak(Session::new());
-    session.observe_revision(CLUSTER_ID, 10);
+    let session = session_at(10);
     let mut harness = start_call_in(session, "a:1", request("put", 5_000));
     let attempt = harness.send();
     let error = harness.reject(attempt.id, CLUSTER_ID_MISMATCH).unwrap_err();
@@ -578,8 +538,7 @@ fn response_from_another_cluster_fails_the_call() {
 
 #[test]
 fn write_is_never_retried_in_another_cluster() {
-    let session = leak(Session::new());
-    session.observe_revision(CLUSTER_ID, 10);
+    let session = session_at(10);
     let mut read = start_call_in(session, "a:1,b:2", request("get", 5_000));
     let mut write = start_call_in(session, "a:1,b:2", request("put", 5_000));
     read.send();
@@ -591,28 +550,28 @@ fn write_is_never_retried_in_another_cluster() {
     assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
 }
 
-fn start_large_put() -> Harness {
+fn sized_put(value_bytes: usize) -> Request {
     let mut put = request("put", 5_000);
-    put.arguments[1] = Value::Binary(vec![0; DEFAULT_MAX_REQUEST_BYTES]);
-    start_call_in(leak(Session::new()), "a:1,b:2", put)
+    put.arguments[1] = Value::Binary(vec![0; value_bytes]);
+    put
 }
 
 #[test]
 fn large_request_is_not_sent_to_nodes_with_default_limits() {
-    let mut harness = start_large_put();
+    let mut harness = start_request("a:1,b:2", sized_put(DEFAULT_MAX_REQUEST_BYTES));
     harness.report_limits(None).unwrap();
     let error = harness.report_limits(Some(DEFAULT_MAX_REQUEST_BYTES)).unwrap_err();
     assert_eq!(error.reason(), Some(Reason::RequestTooLarge));
 
     let mut txn = request("txn", 5_000);
     txn.arguments = vec![Value::Array(vec![Value::Nil; DEFAULT_MAX_TXN_OPS + 1])];
-    let error = start_call_in(leak(Session::new()), "a:1", txn).report_limits(None);
+    let error = start_request("a:1", txn).report_limits(None);
     assert_eq!(error.unwrap_err().reason(), Some(Reason::TooManyOperations));
 }
 
 #[test]
 fn lower_limit_of_another_node_leaves_a_large_write_uncertain() {
-    let mut harness = start_large_put();
+    let mut harness = start_request("a:1,b:2", sized_put(DEFAULT_MAX_REQUEST_BYTES));
     harness.report_limits(Some(MAX_REQUEST_BYTES)).unwrap();
     assert_eq!(harness.send().fields[1].as_str(), Some("put"));
     harness.wait();
@@ -626,25 +585,16 @@ fn lower_limit_of_another_node_leaves_a_large_write_uncertain() {
 fn oversized_retry_of_a_sent_write_is_uncertain() {
     let session = leak(Session::new());
     while session.request_id() < 125 {}
-    let mut put = request("put", 5_000);
-    put.arguments[1] = Value::Binary(vec![0; 70_000]);
-    let header = Header {
-        id: 127,
-        timeout_ms: 5_000,
-        session: Some((session.client_id, 1, 1)),
-        ..Header::default()
-    };
-    let sample_body = encode("put", &header, &put.arguments);
-    put.arguments[1] = Value::Binary(vec![0; MAX_REQUEST_BYTES - (sample_body.len() - 70_000)]);
+    let mut header = Header::new(127, 5_000, None);
+    header.session = Some((session.client_id, 1, 1));
+    let sample_body = encode("put", &header, &sized_put(70_000).arguments);
+    let put = sized_put(MAX_REQUEST_BYTES - (sample_body.len() - 70_000));
     let mut harness = start_call_in(session, "a:1,b:2", put.clone());
     harness.report_limits(Some(MAX_REQUEST_BYTES)).unwrap();
     harness.send();
     harness.lose_connection(harness.call.current_attempt_id);
     assert!(is_uncertain(&harness.run_until_error()));
-    let error = start_call_in(session, "a:1,b:2", put)
-        .call
-        .next_attempt(harness.now)
-        .unwrap_err();
+    let error = start_call_in(session, "a:1,b:2", put).poll().unwrap_err();
     assert_eq!(
         error.reason(),
         Some(Reason::RequestTooLarge),
@@ -660,12 +610,8 @@ fn auth_failure_is_final_unless_an_endpoint_may_recover() {
             harness.endpoints.mark_up(0);
         }
         let error = loop {
-            let attempt = match harness.call.next_attempt(harness.now) {
-                Ok(Some(attempt)) => attempt,
-                Ok(None) => {
-                    harness.wait();
-                    continue;
-                }
+            let attempt = match harness.await_attempt() {
+                Ok(attempt) => attempt,
                 Err(error) => break error,
             };
             let failure = match &*attempt.endpoint {
@@ -688,7 +634,7 @@ fn auth_failure_is_final_unless_an_endpoint_may_recover() {
 #[test]
 fn auth_failure_that_outlasts_its_attempt_ends_the_outage_and_is_reported() {
     let mut harness = start_call("get", "a:1");
-    let id = harness.call.next_attempt(harness.now).unwrap().unwrap().id;
+    let id = harness.poll().unwrap().unwrap().id;
     for failure in [Failure::Lost(String::new()), Failure::AuthFailed("no key".to_owned())] {
         harness.call.on_connection_failure(id, failure, harness.now).unwrap();
     }
@@ -701,24 +647,18 @@ fn auth_failure_after_a_sent_write_is_uncertain() {
     let mut harness = start_call("put", "a:1");
     let mut id = harness.send().id;
     let error = loop {
-        if let Err(error) =
-            harness
-                .call
-                .on_connection_failure(id, Failure::AuthFailed("a:1 needs a key".to_owned()), harness.now)
-        {
+        let failure = Failure::AuthFailed("a:1 needs a key".to_owned());
+        if let Err(error) = harness.call.on_connection_failure(id, failure, harness.now) {
             break error;
         }
-        harness.wait();
-        id = harness.call.next_attempt(harness.now).unwrap().unwrap().id;
+        id = harness.await_attempt().unwrap().id;
     };
     assert!(is_uncertain(&error));
 }
 
 /// Starts a request in a known cluster, and returns it with the ID of its first attempt when its hedge is due.
 fn start_slow_call(request: Request) -> (Harness, u64) {
-    let session = leak(Session::new());
-    session.adopt_cluster(CLUSTER_ID);
-    let mut harness = start_call_in(session, "a:1,b:2", request);
+    let mut harness = start_call_in(session_at(0), "a:1,b:2", request);
     let first_id = harness.send().id;
     harness.now = harness.call.hedge_at.unwrap();
     (harness, first_id)
@@ -734,9 +674,8 @@ impl Harness {
     }
 
     /// Responds with success, and returns whether that completes the call.
-    fn is_completed_by(&mut self, id: u64, result: Vec<Value>) -> bool {
-        let result = Ok(Fields::from_values(result));
-        self.deliver(id, CLUSTER_ID, 4, result).unwrap().is_some()
+    fn is_completed_by(&mut self, id: u64, result: &[Value]) -> bool {
+        self.call.receive(response(id, 0, result), self.now).unwrap().is_some()
     }
 }
 
@@ -783,7 +722,7 @@ fn write_is_rejected_only_if_its_hedge_was_withdrawn() {
 #[test]
 fn write_is_not_hedged_in_another_cluster_or_after_a_long_suspend() {
     let (mut harness, _) = start_slow_call(request("put", 5_000));
-    harness.session.adopt_cluster(CLUSTER_ID + 1);
+    harness.call.session.adopt_cluster(CLUSTER_ID + 1);
     assert_eq!(harness.hedge(), None);
 
     let (mut harness, _) = start_slow_call(request("put", 5_000));
@@ -800,34 +739,17 @@ fn write_is_not_hedged_in_another_cluster_or_after_a_long_suspend() {
 fn hedged_write_waits_for_the_records_that_a_duplicate_lacks() {
     let (key, yes, no) = (Value::from("/k"), Value::from(true), Value::from(false));
     let number = Value::from;
+    let put = |with_previous: bool| vec![key.clone(), key.clone(), with_previous.into()];
+    let put_with_ttl = vec![key.clone(), key.clone(), number(9), yes.clone()];
+    let renewal = vec![number(4), number(1), Value::Nil, yes.clone()];
     // The operation, its arguments, the result of a duplicate, and whether that result lacks records.
     let cases = [
         ("txn", vec![], vec![yes.clone()], true),
         ("txn", vec![], vec![yes.clone(), Value::Array(vec![])], false),
-        (
-            "put",
-            vec![key.clone(), key.clone(), yes.clone()],
-            vec![number(4), number(2)],
-            true,
-        ),
-        (
-            "put",
-            vec![key.clone(), key.clone(), yes.clone()],
-            vec![number(4), number(1)],
-            false,
-        ),
-        (
-            "put",
-            vec![key.clone(), key.clone(), no.clone()],
-            vec![number(4), number(2)],
-            false,
-        ),
-        (
-            "put_with_ttl",
-            vec![key.clone(), key.clone(), number(9), yes.clone()],
-            vec![number(4), number(1), Value::Nil, yes.clone()],
-            true,
-        ),
+        ("put", put(true), vec![number(4), number(2)], true),
+        ("put", put(true), vec![number(4), number(1)], false),
+        ("put", put(false), vec![number(4), number(2)], false),
+        ("put_with_ttl", put_with_ttl, renewal, true),
         ("compare_and_swap", vec![], vec![no.clone(), number(4), number(1)], true),
         ("compare_and_swap", vec![], vec![no, number(0), number(0)], false),
         ("compare_and_swap", vec![], vec![yes, number(4), number(1)], false),
@@ -838,55 +760,43 @@ fn hedged_write_waits_for_the_records_that_a_duplicate_lacks() {
             ..request(op, 5_000)
         });
         let hedge_id = harness.hedge().unwrap();
-        assert_eq!(
-            harness.is_completed_by(hedge_id, result.clone()),
-            !lacks_records,
-            "{op}"
-        );
+        let is_completed = harness.is_completed_by(hedge_id, &result);
+        assert_eq!(is_completed, !lacks_records, "{op}");
         if lacks_records {
             // The first attempt is lost, so only the incomplete result is left.
-            harness.wait();
-            let retry_id = harness.send().id;
-            assert!(harness.is_completed_by(retry_id, result), "{op}");
+            let retry_id = harness.resend().id;
+            assert!(harness.is_completed_by(retry_id, &result), "{op}");
         }
     }
 }
 
-fn start_bulk_put() -> Harness {
-    let mut put = request("put", 5_000);
-    put.arguments[1] = Value::Binary(vec![0; 500_000]);
-    start_call_in(leak(Session::new()), "a:1,b:2,c:3", put)
+/// Sends a put that only a deposit to the retry budget can cover.
+fn send_bulk_put(deposit_bytes: usize) -> Harness {
+    let mut harness = start_request("a:1,b:2,c:3", sized_put(500_000));
+    harness
+        .endpoints
+        .with_retry_budget(|budget| budget.deposit(deposit_bytes));
+    harness.send();
+    harness
 }
 
 impl Harness {
     /// Starts the same request again in the same client, and sends it at the start of the test.
     fn send_another(&self) -> Harness {
-        let (session, endpoints, request) = (self.session, self.endpoints, self.call.request);
-        let write = request
-            .is_write()
-            .then(|| session.start_write().now_or_never().unwrap());
-        let mut other = Harness {
-            call: Call::new(session, endpoints, request, write, CONNECT_TIMEOUT, *START),
-            attempted_endpoints: Vec::new(),
-            now: *START,
-            ..*self
-        };
+        let mut other = Harness::new(self.call.session, self.endpoints, self.call.request);
         other.send();
         other
     }
 
     /// Returns the retry that is due this long after the start, and reports it as sent.
     fn retry_at(&mut self, elapsed_ms: u64) -> Option<Attempt> {
-        self.now = self.started_at + ms(elapsed_ms);
-        self.call
-            .next_attempt(self.now)
-            .unwrap()
-            .inspect(|_| self.call.on_sent(self.now))
+        self.now = *START + ms(elapsed_ms);
+        self.poll().unwrap().inspect(|_| self.call.on_sent(self.now))
     }
 
     /// Records that the first node has completed another write this long after the start.
     fn complete_other_write(&self, elapsed_ms: u64) {
-        let time = self.started_at + ms(elapsed_ms);
+        let time = *START + ms(elapsed_ms);
         self.endpoints
             .with_silence(|silence| silence.record_completion(self.call.route(0), time, time));
     }
@@ -899,7 +809,7 @@ impl Harness {
             for (probe, count) in reads.chunks(2).zip(completed_read_counts) {
                 for (read, is_for_suspect) in &probe[..count] {
                     assert_eq!(*is_for_suspect, &*read.endpoint == "a:1");
-                    assert!(!self.is_completed_by(read.id, Vec::new()));
+                    assert!(!self.is_completed_by(read.id, &[]));
                 }
             }
             if let Some(retry) = self.call.next_attempt(self.now).ok()? {
@@ -912,9 +822,7 @@ impl Harness {
 #[test]
 fn bulk_writes_follow_a_retry_only_if_their_node_stays_silent() {
     for has_stall_ended in [false, true] {
-        let mut first = start_bulk_put();
-        first.endpoints.with_retry_budget(|budget| budget.deposit(600_000));
-        first.send();
+        let mut first = send_bulk_put(600_000);
         let mut follower = first.send_another();
         // The node has completed an earlier write after these were sent.
         first.complete_other_write(10);
@@ -922,7 +830,7 @@ fn bulk_writes_follow_a_retry_only_if_their_node_stays_silent() {
         let retry = first.retry_at(1_100).unwrap();
         assert!(follower.retry_at(1_100).is_none(), "the budget covers one retry");
         first.now += ms(50);
-        assert!(first.is_completed_by(retry.id, Vec::new()));
+        assert!(first.is_completed_by(retry.id, &[]));
         assert!(follower.retry_at(1_200).is_none(), "the node has 100 ms");
         if has_stall_ended {
             first.complete_other_write(1_210);
@@ -935,11 +843,7 @@ fn bulk_writes_follow_a_retry_only_if_their_node_stays_silent() {
 #[test]
 fn bulk_write_at_a_busy_node_is_retried_only_within_the_budget() {
     for deposit_bytes in [0, 600_000] {
-        let mut harness = start_bulk_put();
-        harness
-            .endpoints
-            .with_retry_budget(|budget| budget.deposit(deposit_bytes));
-        harness.send();
+        let mut harness = send_bulk_put(deposit_bytes);
         let mut other = harness.send_another();
         harness.complete_other_write(900);
         assert_eq!(harness.retry_at(1_000).is_some(), deposit_bytes > 0);
@@ -950,8 +854,7 @@ fn bulk_write_at_a_busy_node_is_retried_only_within_the_budget() {
 
 #[test]
 fn bulk_write_is_retried_as_often_as_the_budget_covers() {
-    let mut harness = start_bulk_put();
-    harness.endpoints.with_retry_budget(|budget| budget.deposit(600_000));
+    let mut harness = send_bulk_put(600_000);
     harness.run_until_error();
     assert_eq!(harness.call.attempts.len(), 2);
 }
@@ -962,17 +865,15 @@ fn bulk_write_fails_over_only_to_a_node_with_better_probes() {
         let counts = [combination % 3, combination / 3 % 3, combination / 9];
         let best_endpoint = if counts[1] >= counts[2] { "b:2" } else { "c:3" };
         let expected_retry = (counts[0] < counts[1].max(counts[2])).then(|| (ATTEMPT_TIMEOUT, best_endpoint.into()));
-        let mut harness = start_bulk_put();
-        harness.send();
+        let mut harness = send_bulk_put(0);
         assert_eq!(harness.find_retry(counts), expected_retry, "{counts:?}");
     }
 }
 
 #[test]
 fn bulk_write_leaves_a_lagging_node_that_completes_only_old_writes() {
-    let mut harness = start_bulk_put();
-    harness.send();
-    let (route, start) = (harness.call.route(0), harness.started_at);
+    let mut harness = send_bulk_put(0);
+    let (route, start) = (harness.call.route(0), *START);
     harness
         .endpoints
         .with_silence(|silence| silence.record_completion(route, start, start + ms(499)));
@@ -982,8 +883,7 @@ fn bulk_write_leaves_a_lagging_node_that_completes_only_old_writes() {
 #[test]
 fn calls_share_probes_and_a_late_overloaded_clears_the_suspect() {
     for (status, has_failed) in [(OVERLOADED, false), (12, true)] {
-        let mut harness = start_bulk_put();
-        harness.send();
+        let mut harness = send_bulk_put(0);
         let mut other = harness.send_another();
         harness.now += ms(500);
         let reads = harness.call.next_probes(harness.now).unwrap();
@@ -1015,8 +915,7 @@ fn write_is_not_late_at_the_usual_latency_of_a_busy_node() {
 
 #[test]
 fn dead_connection_causes_a_retry_on_a_new_one_without_budget() {
-    let mut first = start_bulk_put();
-    first.send();
+    let first = send_bulk_put(0);
     for mut harness in [first.send_another(), first] {
         harness.call.is_connection_dead = true;
         assert_eq!(harness.retry_at(1_000).unwrap().alive_since, Some(*START));
@@ -1066,9 +965,8 @@ fn hedge_is_charged_to_the_retry_budget() {
 
 #[test]
 fn overloaded_bulk_write_backs_off_longer() {
-    let mut harness = start_bulk_put();
-    let attempt = harness.send();
-    harness.reject(attempt.id, OVERLOADED).unwrap();
+    let mut harness = send_bulk_put(0);
+    harness.reject(harness.call.current_attempt_id, OVERLOADED).unwrap();
     harness.wait();
     assert!(harness.elapsed() >= MAX_UPLOAD_BACKOFF / 2);
 }

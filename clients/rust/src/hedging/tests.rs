@@ -3,19 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
-use futures_util::FutureExt as _;
 use rmpv::Value;
 
 use super::*;
 use crate::attempt::Attempt;
-use crate::call::{Call, Request, CONNECT_TIMEOUT};
+use crate::call::tests::{new_call, response, SERIAL_INDEX};
+use crate::call::Request;
 use crate::endpoints::Endpoints;
-use crate::error::{Error, ErrorResponse, Result};
+use crate::error::{Error, Result};
 use crate::session::Session;
-use crate::wire::{Fields, Response};
+use crate::watch::tests::CLUSTER_ID;
 
-const CLUSTER_ID: u64 = 9;
-const SERIAL_INDEX: usize = 7;
 const FAST_MS: u64 = 5;
 /// When a node becomes slow.
 const ONSET_MS: u64 = 3_000;
@@ -53,31 +51,9 @@ impl Run {
 }
 
 fn request(op: &'static str, value_bytes: usize) -> Request {
-    Request {
-        op,
-        arguments: vec!["/k".into(), Value::Binary(vec![0; value_bytes]), 0.into()],
-        timeout: Duration::from_secs(5),
-        consistency: None,
-        cluster_id: 0,
-        is_single_attempt: false,
-    }
-}
-
-fn response(id: u64, status: u64) -> Response {
-    let error_response = ErrorResponse {
-        status,
-        message: String::new(),
-        details: Value::Nil,
-    };
-    Response {
-        id,
-        cluster_id: CLUSTER_ID,
-        revision: 1,
-        result: (status == 0)
-            .then(|| Fields::from_values(Vec::new()))
-            .ok_or(error_response),
-        size: 1,
-    }
+    let mut request = crate::call::tests::request(op, 5_000);
+    request.arguments = vec!["/k".into(), Value::Binary(vec![0; value_bytes]), 0.into()];
+    request
 }
 
 fn read_arrival(attempt: &Attempt, time_ms: u64) -> Arrival {
@@ -100,14 +76,10 @@ fn run(request: &Request, count: u64, interval_ms: u64, mut serve: impl FnMut(Ar
             continue;
         }
         let now = origin + Duration::from_millis(time_ms);
-        let call = calls.entry(number).or_insert_with(|| {
-            let write = request
-                .is_write()
-                .then(|| session.start_write().now_or_never().unwrap());
-            Call::new(&session, &endpoints, request, write, CONNECT_TIMEOUT, now)
-        });
+        let start_call = || new_call(&session, &endpoints, request, now);
+        let call = calls.entry(number).or_insert_with(start_call);
         let mut advance = || {
-            if call.receive(response(id, status), now)?.is_some() {
+            if call.receive(response(id, status, &[]), now)?.is_some() {
                 return Ok(true);
             }
             let attempt = call.next_attempt(now)?.inspect(|_| call.on_sent(now));

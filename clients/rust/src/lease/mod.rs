@@ -435,29 +435,29 @@ pub(crate) mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::watch::tests::{hold_clock, put, FakeNode};
+    use crate::watch::tests::{hold_clock, listing, FakeNode};
+    use crate::wire::zmtp::tests::{with_timeout, WAIT_LIMIT};
 
     const LEASE_ID: u64 = 7;
     /// No renewal is due during a test.
     const LONG_TTL: Duration = Duration::from_secs(3600);
-    const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
-    async fn lease(node: &mut FakeNode, ttl: Duration) -> Lease {
+    async fn start_lease(ttl: Duration) -> (FakeNode, Lease) {
+        let mut node = FakeNode::start().await;
         let store = node.client();
-        grant(node, store, ttl).await
+        let lease = grant(&mut node, store, ttl).await;
+        (node, lease)
     }
 
     pub async fn grant(node: &mut FakeNode, store: Client, ttl: Duration) -> Lease {
         let grant_task = tokio::spawn(async move { store.lease(ttl).await });
-        let request = node.expect_request("lease_grant").await;
-        node.respond(request.id, vec![LEASE_ID.into()]).await;
+        node.serve("lease_grant", vec![LEASE_ID.into()]).await;
         grant_task.await.unwrap().unwrap()
     }
 
     #[tokio::test]
     async fn lease_hold_stops_polling_its_future_after_a_long_process_pause() {
-        let mut node = FakeNode::start().await;
-        let lease = lease(&mut node, Duration::from_secs(30)).await;
+        let (_node, lease) = start_lease(Duration::from_secs(30)).await;
         let steps = Cell::new(0);
         let work = poll_fn(|_| {
             steps.set(steps.get() + 1);
@@ -485,11 +485,8 @@ pub(crate) mod tests {
         };
         let shared = SharedLease::new(client.build().unwrap(), lease_id, LONG_TTL, uptime());
         // Postpone member discovery until after the test.
-        shared
-            .client
-            .0
-            .endpoints
-            .should_discover_members(Instant::now() + LONG_TTL);
+        let endpoints = &shared.client.0.endpoints;
+        endpoints.should_discover_members(Instant::now() + LONG_TTL);
         Arc::new(shared)
     }
 
@@ -565,16 +562,15 @@ pub(crate) mod tests {
         let request = node.expect_request("lease_grant").await;
         sleep(Duration::from_secs(2)).await;
         node.respond(request.id, vec![LEASE_ID.into()]).await;
-        let request = node.expect_request("lease_keep_alive").await;
-        node.respond(request.id, vec![Value::Array(vec![2_500.into()])]).await;
+        node.serve("lease_keep_alive", vec![Value::Array(vec![2_500.into()])])
+            .await;
         assert_ne!(grant_task.await.unwrap().unwrap().state(), State::Lost);
     }
 
     #[tokio::test]
     async fn lost_lease_is_revoked_only_after_its_owner_drops_it() {
-        let mut node = FakeNode::start().await;
-        let lease = lease(&mut node, Duration::from_secs(3)).await;
-        let error = timeout(WAIT_LIMIT, lease.lost()).await.unwrap();
+        let (mut node, lease) = start_lease(Duration::from_secs(3)).await;
+        let error = with_timeout(lease.lost()).await;
         assert!(error.message().contains("not renewed for 2s"), "{error}");
         let early_revocation = timeout(Duration::from_millis(200), node.expect_request("lease_revoke")).await;
         assert!(early_revocation.is_err(), "the owner may still be working");
@@ -588,26 +584,18 @@ pub(crate) mod tests {
         let mut node = FakeNode::start().await;
         let store = node.client();
         let lock_task = tokio::spawn(async move { store.lock("/l").await });
-        let request = node.expect_request("lease_grant").await;
-        node.respond(request.id, vec![LEASE_ID.into()]).await;
-        let request = node.expect_request("lock").await;
-        node.respond(request.id, vec![4.into(), 0.into()]).await;
+        node.serve("lease_grant", vec![LEASE_ID.into()]).await;
+        node.serve("lock", vec![4.into(), 0.into()]).await;
         let lock = lock_task.await.unwrap().unwrap();
-        let request = node.expect_request("range").await;
-        let record = put(&lock.key(), 5, 0).as_array().unwrap()[1].clone();
-        let records = Value::Array(vec![record]);
-        node.respond(request.id, vec![records, Value::Nil, 5.into(), 1.into()])
-            .await;
-        timeout(WAIT_LIMIT, lock.lost()).await.unwrap();
+        node.serve("range", listing(&lock.key(), 5)).await;
+        with_timeout(lock.lost()).await;
     }
 
     #[tokio::test]
     async fn lease_release_sends_only_one_revocation() {
-        let mut node = FakeNode::start().await;
-        let lease = lease(&mut node, WAIT_LIMIT).await;
+        let (mut node, lease) = start_lease(WAIT_LIMIT).await;
         let release_task = tokio::spawn(lease.release());
-        let request = node.expect_request("lease_revoke").await;
-        node.respond(request.id, vec![0.into()]).await;
+        node.serve("lease_revoke", vec![0.into()]).await;
         release_task.await.unwrap().unwrap();
         let next_request = timeout(Duration::from_millis(200), node.next()).await;
         assert!(next_request.is_err(), "{next_request:?}");
@@ -631,10 +619,8 @@ pub(crate) mod tests {
         let store = node.client();
         let mut lock_task = store.lock("/l").ttl(LONG_TTL).into_future();
         assert!((&mut lock_task).now_or_never().is_none());
-        let grant = node.expect_request("lease_grant").await;
-        node.respond(grant.id, vec![LEASE_ID.into()]).await;
-        let lock = node.expect_request("lock").await;
-        node.respond(lock.id, vec![4.into(), 0.into()]).await;
+        node.serve("lease_grant", vec![LEASE_ID.into()]).await;
+        node.serve("lock", vec![4.into(), 0.into()]).await;
         // The holder reads its key once it has acquired the lock.
         node.expect_request("range").await;
         drop(lock_task);
@@ -643,9 +629,8 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn lease_is_lost_while_the_io_thread_is_paused() {
-        let mut node = FakeNode::start().await;
         let ttl = Duration::from_secs(3);
-        let lease = lease(&mut node, ttl).await;
+        let (_node, lease) = start_lease(ttl).await;
         let _pause_guard = crate::io_thread::tests::pause(&lease.shared.client);
         std::thread::sleep(2 * ttl / 3);
         assert_eq!(lease.state(), State::Lost);

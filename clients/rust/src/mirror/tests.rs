@@ -4,10 +4,11 @@ use rmpv::Value;
 use tokio::time::timeout;
 
 use super::*;
-use crate::watch::tests::{count_yields, put, FakeNode};
+use crate::record::BinaryKeys;
+use crate::watch::tests::{count_yields, listing, put, FakeNode};
+use crate::wire::zmtp::tests::{with_timeout, WAIT_LIMIT};
+use crate::wire::Fields;
 use crate::Consistency;
-
-const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
 /// Creates an empty mirror at revision 4. Also returns the ID of its watch.
 pub async fn mirror(node: &mut FakeNode, store: &Client) -> (Mirror, u64) {
@@ -19,11 +20,8 @@ pub async fn mirror(node: &mut FakeNode, store: &Client) -> (Mirror, u64) {
         Some("session"),
         "a mirror never uses a stale read"
     );
-    node.respond(
-        request.id,
-        vec![Value::Array(Vec::new()), Value::Nil, 4.into(), 0.into()],
-    )
-    .await;
+    let empty_listing = vec![Value::Array(Vec::new()), Value::Nil, 4.into(), 0.into()];
+    node.respond(request.id, empty_listing).await;
     let watch = node.expect_request("watch").await.id;
     node.send_progress(watch, 4).await;
     (load_task.await.unwrap().unwrap(), watch)
@@ -40,7 +38,7 @@ async fn mirror_requests_progress_only_while_a_caller_waits() {
         node.expect_request("watch_progress").await;
         node.send_progress(watch, revision).await;
     }
-    timeout(WAIT_LIMIT, wait_task).await.unwrap().unwrap().unwrap();
+    with_timeout(wait_task).await.unwrap().unwrap();
     let error = mirror.wait_for(1_000, Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::Timeout));
     // Requests that were sent during the wait may arrive late.
@@ -60,8 +58,8 @@ async fn mirror_loads_with_a_session_read_despite_stale_consistency() {
         .key_file("")
         .consistency(Consistency::Stale);
     let (mirror, watch) = mirror(&mut node, &store.build().unwrap()).await;
-    node.send_events(watch, vec![put("/a1", 5, 1)], 5, false).await;
-    timeout(WAIT_LIMIT, mirror.wait(5)).await.unwrap().unwrap();
+    node.send_events(watch, vec![put("/a1", 5, 1)], false).await;
+    with_timeout(mirror.wait(5)).await.unwrap();
     assert_eq!(mirror.count(), Ok(1));
     assert_eq!(format!("{mirror:?}"), "Mirror(1 records at revision 5)");
 }
@@ -71,8 +69,8 @@ async fn mirror_reloads_after_a_compaction() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let (mut mirror, watch) = mirror(&mut node, &store).await;
-    node.send_events(watch, vec![put("/a1", 5, 1)], 5, false).await;
-    timeout(WAIT_LIMIT, mirror.wait(5)).await.unwrap().unwrap();
+    node.send_events(watch, vec![put("/a1", 5, 1)], false).await;
+    with_timeout(mirror.wait(5)).await.unwrap();
     node.send(watch, 7, vec!["compacted".into(), 8.into()]).await;
     let request = node.expect_request("range").await;
     assert_eq!(
@@ -80,12 +78,9 @@ async fn mirror_reloads_after_a_compaction() {
         Ok(1),
         "the mirror serves its old view during the reload"
     );
-    let record = put("/a2", 9, 1).as_array().unwrap()[1].clone();
-    let records = Value::Array(vec![record]);
-    node.respond(request.id, vec![records, Value::Nil, 9.into(), 1.into()])
-        .await;
+    node.respond(request.id, listing("/a2", 9)).await;
     while mirror.revision() < 9 {
-        timeout(WAIT_LIMIT, mirror.changed()).await.unwrap().unwrap();
+        with_timeout(mirror.changed()).await.unwrap();
     }
     assert_eq!(mirror.range("").unwrap()[0].key, "/a2");
     assert_eq!(node.expect_request("watch").await.arguments[1], 10.into());
@@ -101,35 +96,32 @@ async fn applying_a_large_revision_yields_to_other_tasks() {
         view: watch::channel(View::default()).0,
         progress_request_signal: Arc::default(),
     };
-    let event = |index| Event {
-        kind: Kind::Put,
-        record: Record {
-            key: format!("/a{index}"),
-            ..Record::default()
-        },
-        previous: None,
-    };
-    let events = (0..EVENT_COUNT).map(event).collect();
+    let mut rows = Fields::from_values((0..EVENT_COUNT).map(|index| put(&format!("/a{index}"), 5, 1)).collect());
+    let events = std::iter::from_fn(|| Event::read(rows.read_array().unwrap()?, BinaryKeys::Fail).unwrap()).collect();
     assert!(count_yields(updater.apply_events(events, 5, true)).await >= EVENT_COUNT / EVENTS_PER_YIELD - 1);
     assert_eq!(updater.view.borrow().entries.len(), EVENT_COUNT);
 }
 
-#[test]
-fn mirror_fails_reads_after_its_task_exits() {
-    let (task, view_receiver) = watch::channel(View::default());
-    let mut mirror = Mirror {
+fn mirror_without_task() -> (watch::Sender<View>, Mirror) {
+    let (view, view_receiver) = watch::channel(View::default());
+    let mirror = Mirror {
         view_receiver,
         progress_request_signal: Arc::default(),
         prefix_request_sender: mpsc::channel(1).0,
         io_thread: IoThread::default(),
     };
+    (view, mirror)
+}
+
+#[tokio::test]
+async fn mirror_fails_reads_after_its_task_exits() {
+    let (task, mut mirror) = mirror_without_task();
     assert_eq!(mirror.count(), Ok(0));
     drop(task);
     assert!(mirror.get("/a").is_err());
     assert_eq!(mirror.state(), State::Lost);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    assert!(runtime.block_on(mirror.wait(5)).is_err());
-    assert!(runtime.block_on(mirror.changed()).is_err());
+    assert!(mirror.wait(5).await.is_err());
+    assert!(mirror.changed().await.is_err());
 }
 
 /// The application's writer can block, for example on a full pipe.
@@ -145,12 +137,6 @@ fn debug_formatting_a_mirror_does_not_block_the_io_thread() {
         }
     }
 
-    let (view, view_receiver) = watch::channel(View::default());
-    let mirror = Mirror {
-        view_receiver,
-        progress_request_signal: Arc::default(),
-        prefix_request_sender: mpsc::channel(1).0,
-        io_thread: IoThread::default(),
-    };
+    let (view, mirror) = mirror_without_task();
     fmt::write(&mut Output(&view), format_args!("{mirror:?}")).expect("an update was blocked");
 }

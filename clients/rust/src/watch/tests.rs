@@ -5,11 +5,10 @@ use tokio::time::{advance, timeout};
 
 use super::*;
 use crate::session::random_below;
-use crate::wire::zmtp::tests::{accept, demand_access_key, listen};
+use crate::wire::zmtp::tests::{accept, demand_access_key, listen, with_timeout, WAIT_LIMIT};
 use crate::wire::zmtp::{Reader, Writer};
 
-const WAIT_LIMIT: Duration = Duration::from_secs(10);
-const CLUSTER_ID: u64 = 9;
+pub const CLUSTER_ID: u64 = 9;
 
 /// A request as received by the fake node.
 #[derive(Debug)]
@@ -22,9 +21,9 @@ pub struct ReceivedRequest {
 
 /// A scripted node at the other end of a client's connection.
 pub struct FakeNode {
-    listener: TcpListener,
+    pub listener: TcpListener,
     pub endpoint: String,
-    connection: Option<(Writer, Reader)>,
+    pub connection: Option<(Writer, Reader)>,
     received: VecDeque<ReceivedRequest>,
 }
 
@@ -81,6 +80,12 @@ impl FakeNode {
         self.received.pop_front().unwrap()
     }
 
+    /// Responds to the next request for this operation.
+    pub async fn serve(&mut self, op: &str, result: Vec<Value>) {
+        let id = self.expect_request(op).await.id;
+        self.respond(id, result).await;
+    }
+
     pub async fn respond(&mut self, id: u64, result: Vec<Value>) {
         self.send(id, 0, result).await;
     }
@@ -90,8 +95,9 @@ impl FakeNode {
         writer.send(&encode_response(id, status, &result)).await.unwrap();
     }
 
-    pub async fn send_events(&mut self, watch: u64, events: Vec<Value>, last_revision: u64, has_more: bool) {
-        let result = vec![0.into(), Value::Array(events), last_revision.into(), has_more.into()];
+    pub async fn send_events(&mut self, watch: u64, events: Vec<Value>, has_more: bool) {
+        let last_revision = events.last().unwrap()[1][3].clone();
+        let result = vec![0.into(), Value::Array(events), last_revision, has_more.into()];
         self.respond(watch, result).await;
     }
 
@@ -100,7 +106,7 @@ impl FakeNode {
     }
 }
 
-fn encode_response(id: u64, status: u64, result: &[Value]) -> Vec<u8> {
+pub fn encode_response(id: u64, status: u64, result: &[Value]) -> Vec<u8> {
     let header = [1, id, status, CLUSTER_ID, 1, 1, 4].map(Value::from);
     let mut body = Vec::new();
     rmpv::encode::write_value(&mut body, &Value::Array([&header[..], result].concat())).unwrap();
@@ -130,37 +136,31 @@ pub fn put(key: &str, revision: u64, size: usize) -> Value {
     Value::Array(vec![0.into(), Value::Array(record), Value::Nil])
 }
 
+/// The result of a listing whose only key was created at `revision`.
+pub fn listing(key: &str, revision: u64) -> Vec<Value> {
+    let records = Value::Array(vec![put(key, revision, 1)[1].clone()]);
+    vec![records, Value::Nil, revision.into(), 1.into()]
+}
+
 /// The keys of the next events, and the revision after them.
 async fn next_keys(changes: &mut Watch) -> (Vec<String>, u64) {
     loop {
-        let events = timeout(WAIT_LIMIT, changes.changes()).await.unwrap().unwrap().unwrap();
+        let events = with_timeout(changes.changes()).await.unwrap().unwrap();
         if !events.is_empty() {
-            return (
-                events.into_iter().map(|event| event.record.key).collect(),
-                changes.revision(),
-            );
+            let keys = events.into_iter().map(|event| event.record.key);
+            return (keys.collect(), changes.revision());
         }
     }
 }
 
-fn watch_task(store: &Client) -> WatchTask {
-    WatchTask {
-        dispatcher: store.0.clone(),
-        arguments: Vec::new(),
-        binary_keys: BinaryKeys::Fail,
-        position: WatchPosition {
-            next_revision: 5,
-            partial_revision_events: Vec::new(),
-        },
-        cluster_id: CLUSTER_ID,
-        shared: Arc::default(),
-        batch_sender: unbounded_channel().0,
-        is_connected_to_node: true,
-        has_worked: true,
-        failover_count: 0,
-        connect_timeout: CONNECT_TIMEOUT,
-        transfer_timeout: PROGRESS_TIMEOUT,
-    }
+/// Starts a node and a watch there. Also returns the ID of the watch.
+async fn open_watch(start_revision: u64) -> (FakeNode, Client, Watch, u64) {
+    let mut node = FakeNode::start().await;
+    let store = node.client();
+    let changes = store.watch("/a").from(start_revision).await.unwrap();
+    let request = node.expect_request("watch").await;
+    assert_eq!(request.arguments[2], CREDIT_WINDOW_BYTES.into());
+    (node, store, changes, request.id)
 }
 
 fn keys(names: &[&str]) -> Vec<String> {
@@ -169,22 +169,19 @@ fn keys(names: &[&str]) -> Vec<String> {
 
 #[tokio::test]
 async fn revision_split_across_frames_arrives_whole_despite_progress_marks() {
-    let mut node = FakeNode::start().await;
-    let store = node.client();
-    let mut changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.expect_request("watch").await.id;
+    let (mut node, _store, mut changes, watch) = open_watch(5).await;
     node.send_progress(watch, 4).await;
-    node.send_events(watch, vec![put("/a1", 5, 1), put("/a2", 6, 1)], 6, true)
+    node.send_events(watch, vec![put("/a1", 5, 1), put("/a2", 6, 1)], true)
         .await;
     node.send_progress(watch, 5).await;
-    node.send_events(watch, vec![put("/a3", 6, 1)], 6, true).await;
+    node.send_events(watch, vec![put("/a3", 6, 1)], true).await;
     node.send_progress(watch, 5).await;
-    node.send_events(watch, vec![put("/a4", 6, 1), put("/a5", 7, 1)], 7, false)
+    node.send_events(watch, vec![put("/a4", 6, 1), put("/a5", 7, 1)], false)
         .await;
     assert_eq!(next_keys(&mut changes).await, (keys(&["/a1"]), 5));
     assert_eq!(next_keys(&mut changes).await, (keys(&["/a2", "/a3", "/a4", "/a5"]), 7));
     // With `latest`, the rest of a revision may be superseded before it is sent.
-    node.send_events(watch, vec![put("/a6", 8, 1)], 8, true).await;
+    node.send_events(watch, vec![put("/a6", 8, 1)], true).await;
     node.send_progress(watch, 9).await;
     assert_eq!(next_keys(&mut changes).await, (keys(&["/a6"]), 9));
 }
@@ -222,25 +219,19 @@ async fn serve_with_faults(mut node: FakeNode, history: Vec<(u64, String)>) {
         let from = request.arguments[1].as_u64().unwrap();
         let mut offset = history.partition_point(|(revision, _)| *revision < from);
         while random_below(8) > 0 {
-            let next_revision = history
-                .get(offset)
-                .map_or(final_revision + 1, |(revision, _)| *revision);
+            let revision_at = |offset: usize| history.get(offset).map_or(final_revision + 1, |event| event.0);
             if random_below(3) == 0 {
-                node.send_progress(request.id, next_revision - 1).await;
+                node.send_progress(request.id, revision_at(offset) - 1).await;
             }
             let end_offset = history
                 .len()
                 .min(offset + 1 + usize::try_from(random_below(6)).unwrap());
             if offset < end_offset {
-                let last_revision = history[end_offset - 1].0;
-                let has_more = history
-                    .get(end_offset)
-                    .is_some_and(|(revision, _)| *revision == last_revision);
+                let has_more = revision_at(end_offset) == revision_at(end_offset - 1);
                 let events = history[offset..end_offset]
                     .iter()
                     .map(|(revision, key)| put(key, *revision, 1));
-                node.send_events(request.id, events.collect(), last_revision, has_more)
-                    .await;
+                node.send_events(request.id, events.collect(), has_more).await;
                 offset = end_offset;
             }
         }
@@ -267,15 +258,12 @@ async fn events_arrive_once_and_in_order_under_random_faults() {
     while delivered.len() < history.len() {
         let reads_single_event = random_below(2) == 0;
         let events = if reads_single_event {
-            vec![timeout(WAIT_LIMIT, changes.next()).await.unwrap().unwrap().unwrap()]
+            vec![with_timeout(changes.next()).await.unwrap().unwrap()]
         } else {
-            timeout(WAIT_LIMIT, changes.changes()).await.unwrap().unwrap().unwrap()
+            with_timeout(changes.changes()).await.unwrap().unwrap()
         };
-        delivered.extend(
-            events
-                .into_iter()
-                .map(|event| (event.record.mod_revision, event.record.key)),
-        );
+        let records = events.into_iter().map(|event| event.record);
+        delivered.extend(records.map(|record| (record.mod_revision, record.key)));
         assert_eq!(delivered, history[..delivered.len()]);
         // A new watch could continue from here, and would miss nothing.
         let complete_count = history.partition_point(|(revision, _)| *revision <= changes.revision());
@@ -286,30 +274,18 @@ async fn events_arrive_once_and_in_order_under_random_faults() {
 
 #[tokio::test]
 async fn future_start_revision_does_not_raise_the_session_revision() {
-    let mut node = FakeNode::start().await;
-    let store = node.client();
-    let mut changes = store.watch("/a").from(1_000).await.unwrap();
-    let watch = node.expect_request("watch").await.id;
+    let (mut node, store, mut changes, watch) = open_watch(1_000).await;
     node.send_progress(watch, 4).await;
-    assert_eq!(
-        timeout(WAIT_LIMIT, changes.changes()).await.unwrap(),
-        Some(Ok(Vec::new()))
-    );
+    assert_eq!(with_timeout(changes.changes()).await, Some(Ok(Vec::new())));
     assert_eq!(store.0.session.seen_revision(), Some((CLUSTER_ID, 4)));
 }
 
 #[tokio::test]
 async fn flow_control_credit_is_granted_as_events_are_consumed() {
-    let mut node = FakeNode::start().await;
-    let store = node.client();
-    let mut changes = store.watch("/a").from(5).await.unwrap();
-    let received = node.expect_request("watch").await;
-    let (watch, size) = (
-        received.id,
-        usize::try_from(received.arguments[2].as_u64().unwrap()).unwrap(),
-    );
+    let (mut node, _store, mut changes, watch) = open_watch(5).await;
+    let size = usize::try_from(CREDIT_WINDOW_BYTES).unwrap();
     // Each frame ends in the middle of a revision, as with many large ones.
-    node.send_events(watch, vec![put("/a1", 5, size), put("/a2", 6, 1)], 6, true)
+    node.send_events(watch, vec![put("/a1", 5, size), put("/a2", 6, 1)], true)
         .await;
     let early_credit = timeout(Duration::from_millis(200), node.expect_request("watch_credit")).await;
     assert!(
@@ -320,22 +296,16 @@ async fn flow_control_credit_is_granted_as_events_are_consumed() {
     let arguments = node.expect_request("watch_credit").await.arguments;
     assert!(arguments[1].as_u64().unwrap() >= size as u64);
     // A partial revision cannot be consumed, so its credit is returned immediately.
-    node.send_events(watch, vec![put("/a3", 6, size)], 6, true).await;
+    node.send_events(watch, vec![put("/a3", 6, size)], true).await;
     let arguments = node.expect_request("watch_credit").await.arguments;
     assert!(arguments[1].as_u64().unwrap() >= size as u64);
 }
 
 #[tokio::test]
 async fn resumed_watch_withholds_credit_for_unconsumed_events() {
-    let mut node = FakeNode::start().await;
-    let store = node.client();
-    let mut changes = store.watch("/a").from(5).await.unwrap();
-    let received = node.expect_request("watch").await;
-    let (watch, size) = (
-        received.id,
-        usize::try_from(received.arguments[2].as_u64().unwrap()).unwrap(),
-    );
-    node.send_events(watch, vec![put("/a1", 5, size)], 5, false).await;
+    let (mut node, _store, mut changes, watch) = open_watch(5).await;
+    let size = usize::try_from(CREDIT_WINDOW_BYTES).unwrap();
+    node.send_events(watch, vec![put("/a1", 5, size)], false).await;
     node.send(watch, 13, vec!["full".into(), Value::Nil]).await;
     let arguments = node.expect_request("watch").await.arguments;
     assert_eq!((arguments[1].as_u64(), arguments[2].as_u64()), (Some(6), Some(0)));
@@ -346,10 +316,7 @@ async fn resumed_watch_withholds_credit_for_unconsumed_events() {
 
 #[tokio::test]
 async fn progress_request_is_sent_once_and_causes_no_failover() {
-    let mut node = FakeNode::start().await;
-    let store = node.client();
-    let changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.expect_request("watch").await.id;
+    let (mut node, _store, changes, watch) = open_watch(5).await;
     node.expect_request("watch_progress").await;
     node.send_progress(watch, 4).await;
     changes.request_progress();
@@ -361,10 +328,7 @@ async fn progress_request_is_sent_once_and_causes_no_failover() {
 
 #[tokio::test]
 async fn dropped_watch_is_cancelled_on_the_node() {
-    let mut node = FakeNode::start().await;
-    let store = node.client();
-    let changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.expect_request("watch").await.id;
+    let (mut node, _store, changes, watch) = open_watch(5).await;
     node.send_progress(watch, 4).await;
     drop(changes);
     let arguments = node.expect_request("watch_cancel").await.arguments;
@@ -373,14 +337,11 @@ async fn dropped_watch_is_cancelled_on_the_node() {
 
 #[tokio::test]
 async fn unread_watch_queues_a_bounded_number_of_progress_marks() {
-    let mut node = FakeNode::start().await;
-    let store = node.client();
-    let mut changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.expect_request("watch").await.id;
+    let (mut node, store, mut changes, watch) = open_watch(5).await;
     for revision in 4..1_000 {
         node.send_progress(watch, revision).await;
     }
-    node.send_events(watch, vec![put("/a1", 1_000, 1)], 1_000, false).await;
+    node.send_events(watch, vec![put("/a1", 1_000, 1)], false).await;
     while store.0.session.seen_revision() != Some((CLUSTER_ID, 1_000)) {
         tokio::task::yield_now().await;
     }
@@ -392,13 +353,12 @@ async fn unread_watch_queues_a_bounded_number_of_progress_marks() {
 async fn client_that_only_watches_discovers_new_members() {
     let mut node = FakeNode::start().await;
     let store = node.client();
-    let task = watch_task(&store);
+    let task = create_watch(store.clone(), Vec::new(), 5, CLUSTER_ID).0;
     tokio::time::pause();
     task.maybe_discover_members();
     tokio::time::advance(Duration::from_secs(60)).await;
     tokio::time::resume();
     task.maybe_discover_members();
-    let received = node.expect_request("members").await;
     let text = |name: &str, value: &str| (name.into(), value.into());
     let member = vec![
         ("node_id".into(), 1.into()),
@@ -406,14 +366,14 @@ async fn client_that_only_watches_discovers_new_members() {
         text("client_addr", "b:2"),
         text("kind", "voter"),
     ];
-    node.respond(received.id, vec![Value::Array(vec![Value::Map(member)])])
-        .await;
+    let members = Value::Array(vec![Value::Map(member)]);
+    node.serve("members", vec![members]).await;
     let discovery = async {
         while store.0.endpoints.count() < 2 {
             tokio::task::yield_now().await;
         }
     };
-    timeout(WAIT_LIMIT, discovery).await.unwrap();
+    with_timeout(discovery).await;
 }
 
 #[tokio::test]
@@ -425,14 +385,14 @@ async fn reading_a_large_revision_yields_to_other_tasks() {
         .map(|number| put(&format!("/a{number}"), 5, 1))
         .collect();
 
-    let mut task = watch_task(&store);
+    let mut task = create_watch(store.clone(), Vec::new(), 5, CLUSTER_ID).0;
     let frame = encode_response(1, 0, &[0.into(), Value::Array(events.clone()), 5.into(), false.into()]);
     let mut frame = Response::decode(&mut &*frame).unwrap().result.unwrap();
     assert!(count_yields(task.decode_frame(&mut frame, 1)).await >= EVENT_COUNT / EVENTS_PER_YIELD - 1);
 
     let mut changes = store.watch("/a").from(5).await.unwrap();
     let watch = node.expect_request("watch").await.id;
-    node.send_events(watch, events, 5, false).await;
+    node.send_events(watch, events, false).await;
     changes.next().await.unwrap().unwrap();
     let read_remaining = async {
         for _ in 1..EVENT_COUNT {
@@ -442,15 +402,12 @@ async fn reading_a_large_revision_yields_to_other_tasks() {
     assert!(count_yields(read_remaining).await >= EVENT_COUNT / EVENTS_PER_YIELD - 1);
 }
 
-#[test]
-fn watch_returns_an_error_after_its_task_panics() {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let start_watch = async { Client::new("127.0.0.1:1").unwrap().watch("/a").from(5).await };
-    let mut changes = runtime.block_on(start_watch).unwrap();
+#[tokio::test]
+async fn watch_returns_an_error_after_its_task_panics() {
     // A task that panics drops its sender.
-    changes.receiver = unbounded_channel().1;
-    assert!(runtime.block_on(changes.next()).unwrap().is_err());
-    assert_eq!(runtime.block_on(changes.next()), None);
+    let (_, mut changes) = create_watch(FakeNode::start().await.client(), Vec::new(), 5, CLUSTER_ID);
+    assert!(changes.next().await.unwrap().is_err());
+    assert_eq!(changes.next().await, None);
 }
 
 /// Stops Tokio's paused clock from advancing automatically while a test waits for a socket. After `WAIT_LIMIT` of real
@@ -490,13 +447,13 @@ impl FakeNode {
             let message = Message::new(0, body, ExpectedResponses::One, inbox.sender());
             dispatcher.connection(&self.endpoint.as_str().into()).send(message);
             loop {
-                match timeout(WAIT_LIMIT, self.next()).await.unwrap() {
+                match with_timeout(self.next()).await {
                     request if request.op == "end" => break,
                     request => requests.push(request),
                 }
             }
             self.respond(0, Vec::new()).await;
-            while let Notification::Sent(..) = timeout(WAIT_LIMIT, inbox.receive()).await.unwrap() {}
+            while let Notification::Sent(..) = with_timeout(inbox.receive()).await {}
         }
         requests
     }
@@ -641,13 +598,9 @@ async fn write_replaces_a_check_only_at_its_own_node() {
     for (write_index, check_delay_ms) in [(0, 500), (1, 200)] {
         advance(Duration::from_millis(300)).await;
         dispatcher.endpoints.prefer(write_index);
-        let serve = async |node: &mut FakeNode| {
-            let id = node.expect_request("delete").await.id;
-            node.respond(id, Vec::new()).await;
-        };
+        let write_node = if write_index == 0 { &mut node } else { &mut other_node };
         let write = dispatcher.execute(dispatcher.request("delete", Vec::new()));
-        let (result, ()) = tokio::join!(write, serve(if write_index == 0 { &mut node } else { &mut other_node }));
-        result.unwrap();
+        tokio::join!(write, write_node.serve("delete", Vec::new())).0.unwrap();
         let check = await_check(&mut node, &dispatcher, check_delay_ms).await;
         node.respond(check.id, Vec::new()).await;
         node.drain(&dispatcher).await;
@@ -672,9 +625,7 @@ async fn watch_leaves_a_lagging_node_unless_the_faster_node_has_compacted() {
     }
     node.expect_request("watch_cancel").await;
     let request = other_node.expect_request("watch").await;
-    other_node
-        .send_events(request.id, vec![put("/a", 5, 1)], 5, false)
-        .await;
+    other_node.send_events(request.id, vec![put("/a", 5, 1)], false).await;
     assert_eq!(request.arguments[1], 5.into());
     assert_eq!(watch.changes().await.unwrap().unwrap().len(), 1, "a move is no outage");
     assert_eq!(dispatcher.endpoints.preferred_index(), 1);
@@ -710,11 +661,8 @@ async fn check_on_a_dead_connection_is_hedged_on_a_new_connection() {
     let _watches = start_watches(&dispatcher, &mut node, 1).await;
     let old_connection = dispatcher.connection(&other_node.endpoint.as_str().into());
     crate::wire::zmtp::tests::drop_packets(&node.connection.as_ref().unwrap().0);
-    other_node.connection = {
-        let new_link = timeout(WAIT_LIMIT, accept(&other_node.listener)).await.unwrap();
-        assert!(old_connection.is_connected());
-        Some(new_link)
-    };
+    other_node.connection = Some(with_timeout(accept(&other_node.listener)).await);
+    assert!(old_connection.is_connected());
     other_node.expect_request("range").await;
 }
 
@@ -726,13 +674,11 @@ async fn watch_resumes_after_another_server_has_held_the_port() {
         &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
         b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01CURVE",
     ] {
-        let mut node = FakeNode::start().await;
-        let _watch = node.client().watch("/").from(5).await.unwrap();
-        let subscription = node.expect_request("watch").await;
-        node.send_progress(subscription.id, 4).await;
+        let (mut node, _store, _changes, watch) = open_watch(5).await;
+        node.send_progress(watch, 4).await;
         node.connection = None;
         for _ in 0..=MAX_AUTH_FAILURES {
-            let (mut stream, _) = timeout(WAIT_LIMIT, node.listener.accept()).await.unwrap().unwrap();
+            let (mut stream, _) = with_timeout(node.listener.accept()).await.unwrap();
             stream.write_all(&[greeting, &[0; 64]].concat()).await.unwrap();
             // The client may reset the connection.
             let _ = stream.read_to_end(&mut Vec::new()).await;

@@ -193,43 +193,27 @@ mod tests {
     #[test]
     fn replayed_truncated_and_corrupt_messages_are_rejected() {
         let (client_key, server_key) = (SecretKey::generate(&mut OsRng), SecretKey::generate(&mut OsRng));
-        let key = SalsaBox::new(&server_key.public_key(), &client_key);
+        let key = Arc::new(SalsaBox::new(&server_key.public_key(), &client_key));
         let (first, second) = (encrypt_as_node(&key, 2, b"first"), encrypt_as_node(&key, 3, b""));
         let mut decryptor = Decryptor {
-            key: Arc::new(key),
+            key: key.clone(),
             nonce_counter: 1,
         };
         assert_eq!(decryptor.decrypt(first.clone()).unwrap(), b"first");
-        assert!(
-            decryptor.decrypt(first.clone()).is_err(),
-            "a replayed message is rejected"
-        );
+        assert!(decryptor.decrypt(first).is_err(), "a replayed message is rejected");
         for end in 0..second.len() {
             assert!(decryptor.decrypt(second[..end].to_vec()).is_err());
         }
-        let mut corrupt = encrypt_as_node(&SalsaBox::new(&server_key.public_key(), &client_key), 4, b"third");
+        let mut corrupt = encrypt_as_node(&key, 4, b"third");
         *corrupt.last_mut().unwrap() ^= 1;
         assert!(decryptor.decrypt(corrupt).is_err());
-        assert_eq!(
-            decryptor
-                .decrypt(encrypt_as_node(
-                    &SalsaBox::new(&server_key.public_key(), &client_key),
-                    5,
-                    b""
-                ))
-                .unwrap(),
-            b""
-        );
+        assert_eq!(decryptor.decrypt(encrypt_as_node(&key, 5, b"")).unwrap(), b"");
     }
 
     #[test]
     fn handshake_rejects_malformed_welcome_and_ready_commands() {
-        let key = UserKey {
-            server_key: [1; 32],
-            secret: [2; 32],
-        };
         for length in [0, 15, 16, 100, 160, 1_000] {
-            let mut handshake = Handshake::new(&key);
+            let mut handshake = Handshake::new(&crate::wire::zmtp::tests::KEY);
             assert_eq!(handshake.hello().len(), 200);
             assert!(handshake.initiate(&vec![7; length], b"").is_err());
             assert!(handshake.ready(&vec![7; length]).is_err());

@@ -228,12 +228,8 @@ mod tests {
 
     #[test]
     fn encoding_matches_the_protocol_documentation() {
-        let header = Header {
-            id: 1,
-            timeout_ms: 5_000,
-            session: Some((77, 1, 1)),
-            ..Header::default()
-        };
+        let mut header = Header::new(1, 5_000, None);
+        header.session = Some((77, 1, 1));
         let request = encode("put", &header, &["/a".into(), Value::Binary(b"v".to_vec())]);
         assert_eq!(request, from_hex("9b01a370757401cd1388c0c04d0101a22f61c40176"));
         let frame = from_hex(
@@ -247,16 +243,12 @@ mod tests {
             (2, 8_841_614_744_016_904, 2, 44)
         );
         let mut record = first.result.unwrap().read_array().unwrap().unwrap();
-        assert_eq!(
-            (record.read_string(), record.read_bytes()),
-            (Ok("/a".to_owned()), Ok(Some(b"v".to_vec())))
-        );
+        assert_eq!(record.read_string(), Ok("/a".to_owned()));
+        assert_eq!(record.read_bytes(), Ok(Some(b"v".to_vec())));
         let second = Response::decode(&mut remainder).unwrap();
         let error_response = second.result.unwrap_err();
-        assert_eq!(
-            (error_response.status, &*error_response.message),
-            (3, "key must not be empty")
-        );
+        assert_eq!(error_response.status, 3);
+        assert_eq!(&*error_response.message, "key must not be empty");
         assert!(remainder.is_empty());
     }
 
@@ -293,15 +285,11 @@ mod tests {
             let mut remainder = &*frame;
             while !remainder.is_empty() {
                 let initial_frame_length = remainder.len();
-                match Response::decode(&mut remainder) {
-                    Ok(response) => {
-                        assert!(
-                            remainder.len() < initial_frame_length
-                                && response.size == initial_frame_length - remainder.len()
-                        );
-                    }
-                    Err(MalformedResponse) => break,
-                }
+                let Ok(response) = Response::decode(&mut remainder) else {
+                    break;
+                };
+                assert!(remainder.len() < initial_frame_length);
+                assert_eq!(response.size, initial_frame_length - remainder.len());
             }
         }
     }

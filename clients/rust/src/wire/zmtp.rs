@@ -240,7 +240,11 @@ pub(crate) mod tests {
 
     use super::*;
 
-    const WAIT_LIMIT: Duration = Duration::from_secs(10);
+    pub const WAIT_LIMIT: Duration = Duration::from_secs(10);
+    pub const KEY: UserKey = UserKey {
+        server_key: [1; 32],
+        secret: [2; 32],
+    };
 
     /// Accepts a connection as a node with authentication disabled does.
     pub async fn accept(listener: &TcpListener) -> (Writer, Reader) {
@@ -269,7 +273,15 @@ pub(crate) mod tests {
         (listener, address)
     }
 
-    async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    /// Returns the client's and the node's end of a connection.
+    async fn connect() -> ((Writer, Reader), (Writer, Reader)) {
+        let (listener, address) = listen().await;
+        let handshake = perform_handshake(TcpStream::connect(address).await.unwrap(), None, "");
+        let (client, node) = with_timeout(futures_util::future::join(handshake, accept(&listener))).await;
+        (client.unwrap(), node)
+    }
+
+    pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
         timeout(WAIT_LIMIT, future).await.expect("timed out")
     }
 
@@ -306,10 +318,7 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn frames_of_every_size_arrive_intact() {
-        let (listener, address) = listen().await;
-        let client = async { perform_handshake(TcpStream::connect(address).await.unwrap(), None, "").await };
-        let (client, (_writer, mut reader)) = with_timeout(futures_util::future::join(client, accept(&listener))).await;
-        let (mut writer, _reader) = client.unwrap();
+        let ((mut writer, _reader), (_writer, mut reader)) = connect().await;
         for size in [0, 1, 255, 256, 65_535, 65_536, 3 << 20] {
             let body: Vec<u8> = (0..size).map(|offset: u32| offset.to_le_bytes()[0]).collect();
             let sent = async { writer.send(&body).await.unwrap() };
@@ -361,26 +370,16 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn disconnect_during_greeting_is_not_an_auth_failure() {
-        let key = UserKey {
-            server_key: [1; 32],
-            secret: [2; 32],
-        };
         for sent in [Vec::new(), greeting(b"NULL")[..20].to_vec()] {
-            for key in [None, Some(&key)] {
-                assert!(matches!(
-                    handshake_with_fake_peer(sent.clone(), key, 12).await,
-                    Err(Failure::Lost(_))
-                ));
+            for key in [None, Some(&KEY)] {
+                let result = handshake_with_fake_peer(sent.clone(), key, 12).await;
+                assert!(matches!(result, Err(Failure::Lost(_))));
             }
         }
     }
 
     #[tokio::test]
     async fn handshake_timeout_of_a_busy_node_is_not_an_auth_failure() {
-        let key = UserKey {
-            server_key: [1; 32],
-            secret: [2; 32],
-        };
         let (listener, address) = listen().await;
         let node = async {
             let _stream = demand_access_key(&listener, HELLO_BYTES).await;
@@ -388,31 +387,19 @@ pub(crate) mod tests {
             tokio::time::advance(Duration::from_secs(3)).await;
             tokio::time::resume();
         };
-        let client = perform_handshake(TcpStream::connect(address).await.unwrap(), Some(&key), "");
+        let client = perform_handshake(TcpStream::connect(address).await.unwrap(), Some(&KEY), "");
         let (result, ()) = with_timeout(futures_util::future::join(client, node)).await;
         assert!(matches!(result, Err(Failure::Lost(_))));
     }
 
     #[tokio::test]
     async fn missing_unexpected_or_wrong_access_key_is_reported() {
-        let key = UserKey {
-            server_key: [1; 32],
-            secret: [2; 32],
-        };
+        let unexpected_key = "does not use access keys, but this client has one (a.key)";
+        let wrong_key = "failed the handshake with the access key from a.key";
         for (mechanism, key, read_limit, expected_message) in [
             (&b"CURVE"[..], None, NO_READ_LIMIT, "requires an access key"),
-            (
-                b"NULL",
-                Some(&key),
-                NO_READ_LIMIT,
-                "does not use access keys, but this client has one (a.key)",
-            ),
-            (
-                b"CURVE",
-                Some(&key),
-                HELLO_BYTES,
-                "failed the handshake with the access key from a.key",
-            ),
+            (b"NULL", Some(&KEY), NO_READ_LIMIT, unexpected_key),
+            (b"CURVE", Some(&KEY), HELLO_BYTES, wrong_key),
         ] {
             match handshake_with_fake_peer(greeting(mechanism).to_vec(), key, read_limit).await {
                 Err(Failure::AuthFailed(cause)) => assert!(cause.contains(expected_message), "{cause}"),
@@ -424,11 +411,7 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn truncated_frame_is_an_error() {
-        let (listener, address) = listen().await;
-        let client = async { perform_handshake(TcpStream::connect(address).await.unwrap(), None, "").await };
-        let (client, (mut writer, node_reader)) =
-            with_timeout(futures_util::future::join(client, accept(&listener))).await;
-        let (_writer, mut reader) = client.unwrap();
+        let ((_writer, mut reader), (mut writer, node_reader)) = connect().await;
         writer.stream.write_all(b"\0\x05abc").await.unwrap();
         drop(writer);
         drop(node_reader);
