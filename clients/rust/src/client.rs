@@ -408,13 +408,11 @@ impl Client {
 
 /// Checks a keep-alive response, which reports a TTL of 0 for a lease that does not exist.
 pub(crate) fn check_renewal_reply(mut reply: Reply, lease: u64) -> Result<()> {
-    match reply.result.read_array()?.map(|mut ttls| ttls.read_u64()) {
-        Some(Ok(ttl)) if ttl > 0 => Ok(()),
-        _ => Err(Error::Rejected(
-            Reason::LeaseNotFound,
-            format!("lease {lease} does not exist or has expired"),
-        )),
+    if let Some(Ok(1..)) = reply.result.read_array()?.map(|mut ttls| ttls.read_u64()) {
+        return Ok(());
     }
+    let message = format!("lease {lease} does not exist or has expired");
+    Err(Error::Rejected(Reason::LeaseNotFound, message))
 }
 
 pub(crate) fn milliseconds(duration: Duration) -> Result<u64> {

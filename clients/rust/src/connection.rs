@@ -227,7 +227,7 @@ async fn run_connection(
     mut messages: UnboundedReceiver<Message>,
     progress: &Progress,
 ) {
-    let pending_requests = PendingRequests::default();
+    let pending_requests = Mutex::new(PendingRequests::default());
     // The first message of the next frame.
     let mut deferred_message = None;
     let failure = match connect(&endpoint, &keyring, &handshake_timeout, progress).await {
@@ -245,7 +245,7 @@ async fn run_connection(
     tracing::debug!("{endpoint}: {failure:?}");
     messages.close();
     // The IDs grow in sending order, which the retries should keep.
-    let lost_requests: BTreeMap<_, _> = lock_mutex(&pending_requests.0).requests.drain().collect();
+    let lost_requests: BTreeMap<_, _> = lock_mutex(&pending_requests).requests.drain().collect();
     for (id, (notifier, _)) in lost_requests {
         notifier.send(Notification::Lost(id, failure.clone()));
     }
@@ -322,39 +322,33 @@ fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
 
 /// The requests that are waiting for responses, by request ID.
 #[derive(Debug, Default)]
-struct PendingRequests(Mutex<PendingRequestTable>);
-
-#[derive(Debug, Default)]
-struct PendingRequestTable {
+struct PendingRequests {
     requests: HashMap<u64, (Sender<Notification>, ExpectedResponses)>,
     /// The table size at which abandoned requests are removed.
     sweep_threshold: usize,
 }
 
 impl PendingRequests {
-    fn add(&self, message: &Message) {
+    fn add(&mut self, message: &Message) {
         if message.expected_responses == ExpectedResponses::Nothing {
             return;
         }
-        let mut table = lock_mutex(&self.0);
-        if table.requests.len() >= table.sweep_threshold {
-            table.requests.retain(|_, (notifier, _)| !notifier.is_closed());
-            table.sweep_threshold = 2 * table.requests.len() + MAX_FRAME_REQUESTS;
+        if self.requests.len() >= self.sweep_threshold {
+            self.requests.retain(|_, (notifier, _)| !notifier.is_closed());
+            self.sweep_threshold = 2 * self.requests.len() + MAX_FRAME_REQUESTS;
         }
-        table
-            .requests
+        self.requests
             .insert(message.id, (message.notifier.clone(), message.expected_responses));
     }
 
-    fn deliver(&self, response: Response) {
-        let mut table = lock_mutex(&self.0);
+    fn deliver(&mut self, response: Response) {
         let id = response.id;
-        let Some((notifier, expected_responses)) = table.requests.get(&id) else {
+        let Some((notifier, expected_responses)) = self.requests.get(&id) else {
             return;
         };
         let is_last_response = *expected_responses == ExpectedResponses::One || response.result.is_err();
         if !notifier.send(Notification::Response(response)) || is_last_response {
-            table.requests.remove(&id);
+            self.requests.remove(&id);
         }
     }
 }
@@ -365,7 +359,7 @@ async fn send_all(
     batching: &Batching,
     messages: &mut UnboundedReceiver<Message>,
     deferred_message: &mut Option<Message>,
-    pending_requests: &PendingRequests,
+    pending_requests: &Mutex<PendingRequests>,
 ) -> Failure {
     loop {
         let mut next_message = match deferred_message.take() {
@@ -387,7 +381,7 @@ async fn send_all(
             }
             if message.send_token.claim() {
                 message_count += 1;
-                pending_requests.add(&message);
+                lock_mutex(pending_requests).add(&message);
                 // Report this before writing, so that it precedes the response on the same channel.
                 message
                     .notifier
@@ -404,7 +398,7 @@ async fn send_all(
     }
 }
 
-async fn receive_all(mut reader: Reader, pending_requests: &PendingRequests, progress: &Progress) -> Failure {
+async fn receive_all(mut reader: Reader, pending_requests: &Mutex<PendingRequests>, progress: &Progress) -> Failure {
     let mut bytes_since_yield = 0;
     loop {
         let frame = match reader.receive().await {
@@ -415,7 +409,7 @@ async fn receive_all(mut reader: Reader, pending_requests: &PendingRequests, pro
         let mut undecoded_bytes = &*frame;
         while !undecoded_bytes.is_empty() {
             match Response::decode(&mut undecoded_bytes) {
-                Ok(response) => pending_requests.deliver(response),
+                Ok(response) => lock_mutex(pending_requests).deliver(response),
                 Err(_) => return Failure::Lost("the peer is not a danube-raft node".to_owned()),
             }
         }
@@ -546,14 +540,14 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn abandoned_requests_are_removed_from_the_pending_table() {
-        let pending_requests = PendingRequests::default();
+        let mut pending_requests = PendingRequests::default();
         let inbox = Inbox::new();
         pending_requests.add(&message(0, 1, &inbox));
         for id in 1..=10_000 {
             pending_requests.add(&message(id, 1, &Inbox::new()));
         }
-        let table = lock_mutex(&pending_requests.0);
-        assert!(table.requests.contains_key(&0) && table.requests.len() <= 2 * MAX_FRAME_REQUESTS);
+        let requests = pending_requests.requests;
+        assert!(requests.contains_key(&0) && requests.len() <= 2 * MAX_FRAME_REQUESTS);
     }
 
     #[tokio::test]
@@ -570,7 +564,8 @@ pub(crate) mod tests {
     /// Shutting down a runtime closes its connections, so that no request waits on them forever.
     #[test]
     fn connection_closes_when_its_runtime_shuts_down() {
-        let owner_runtime = tokio::runtime::Runtime::new().unwrap();
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let owner_runtime = builder.enable_all().build().unwrap();
         let (connection, _listener) = owner_runtime.block_on(async {
             let (listener, endpoint) = listen().await;
             (open(&endpoint, KeySource::Nothing), listener)

@@ -143,10 +143,10 @@ impl Dispatcher {
             !connections.is_empty()
         });
         let connections = pool.entry(endpoint.clone()).or_default();
-        if let Some((_, connection)) = connections
-            .iter()
-            .find(|(other, connection)| *other == lane && connection.watch_count() < MAX_WATCHES_PER_CONNECTION)
-        {
+        let is_usable = |(other, connection): &&(Lane, Connection)| {
+            *other == lane && connection.watch_count() < MAX_WATCHES_PER_CONNECTION
+        };
+        if let Some((_, connection)) = connections.iter().find(is_usable) {
             return connection.clone();
         }
         let handshake_timeout = lock_mutex(&self.handshake_timeouts)
@@ -359,10 +359,8 @@ impl Dispatcher {
             "lease_confirm" => &self.lease_confirmation_permits,
             _ if request.is_write() => {
                 let size_bytes = payload_bytes(&request.arguments);
-                let permit = self
-                    .write_window
-                    .acquire(write_weight(request.op, size_bytes), size_bytes)
-                    .await;
+                let weight = write_weight(request.op, size_bytes);
+                let permit = self.write_window.acquire(weight, size_bytes).await;
                 return (Some(permit), None, Some(self.session.start_write().await));
             }
             _ => return (Some(self.read_window.acquire(1, 0).await), None, None),
@@ -396,19 +394,13 @@ impl Dispatcher {
         let mut call = Call::new(&self.session, endpoints, request, write, connect_timeout, started_at);
         call.queue_position = queue_position;
         let admitted_at = Instant::now();
-        let result = self.drive_call(&mut call, request, started_at, start_uptime).await;
+        let result = self.drive_call(&mut call, start_uptime).await;
         permit.inspect(|permit| permit.record_latency(admitted_at.elapsed(), result.is_err()));
         result
     }
 
     /// Performs the I/O of a call until it has an outcome.
-    async fn drive_call(
-        &self,
-        call: &mut Call<'_>,
-        request: &Request,
-        started_at: Instant,
-        start_uptime: Duration,
-    ) -> Result<Reply> {
+    async fn drive_call(&self, call: &mut Call<'_>, start_uptime: Duration) -> Result<Reply> {
         let mut inbox = Inbox::new();
         let mut queued_attempt: Option<QueuedAttempt> = None;
         let mut queued_hedges: Vec<QueuedAttempt> = Vec::new();
@@ -416,8 +408,8 @@ impl Dispatcher {
         // The connection of the current attempt, and all others that may deliver a late response.
         let (mut connection, mut other_connections) = (None::<Connection>, Vec::new());
         loop {
-            let (now, lane) = (Instant::now(), self.select_lane(request, call.may_bypass));
-            call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - started_at));
+            let (now, lane) = (Instant::now(), self.select_lane(call.request, call.may_bypass));
+            call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - call.started_at));
             // The call times out only here, after everything that has arrived was processed below.
             if queued_attempt.is_none() {
                 if now >= call.wait_until {
@@ -560,7 +552,6 @@ fn time_left(deadline: Instant) -> Duration {
 
 #[cfg(test)]
 mod tests {
-
     use futures_util::FutureExt as _;
     use tokio::task::unconstrained;
     use tokio::time::{advance, timeout};
@@ -788,7 +779,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn successful_hedge_completes_the_request_and_moves_the_client() {
-        let _clock_guard = hold_clock();
         let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
         let nodes = async {
             node.expect_request("put").await;
@@ -804,7 +794,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hedge_of_a_rejected_write_is_never_sent() {
-        let _clock_guard = hold_clock();
         let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
         let mut request = put(&dispatcher);
         request.timeout = Duration::from_secs(1);

@@ -164,6 +164,10 @@ mod tests {
         session.start_write().now_or_never()
     }
 
+    fn fill_window(session: &Session) -> Vec<InFlightWrite<'_>> {
+        std::iter::from_fn(|| try_start_write(session)).collect()
+    }
+
     #[test]
     fn low_water_mark_is_the_oldest_write_serial_in_flight() {
         let session = Session::new();
@@ -188,9 +192,7 @@ mod tests {
             "the first write is still in flight"
         );
         drop(first);
-        let writes: Vec<_> = (0..SERIAL_WINDOW_SIZE)
-            .map_while(|_| try_start_write(&session))
-            .collect();
+        let writes = fill_window(&session);
         assert_eq!(writes.len(), SERIAL_WINDOW_SIZE, "all slots are free again");
         assert!(try_start_write(&session).is_none());
     }
@@ -198,18 +200,13 @@ mod tests {
     #[test]
     fn cancelled_wait_for_the_serial_window_leaks_no_slot() {
         let session = Session::new();
-        let writes: Vec<_> = (0..SERIAL_WINDOW_SIZE)
-            .map(|_| try_start_write(&session).unwrap())
-            .collect();
+        let writes = fill_window(&session);
         for _ in 0..3 {
             let mut pending_write = Box::pin(session.start_write());
             assert!((&mut pending_write).now_or_never().is_none());
         }
         drop(writes);
-        assert_eq!(
-            (0..SERIAL_WINDOW_SIZE).map_while(|_| try_start_write(&session)).count(),
-            SERIAL_WINDOW_SIZE
-        );
+        assert_eq!(fill_window(&session).len(), SERIAL_WINDOW_SIZE);
         assert_eq!(session.low_water(), 2 * SERIAL_WINDOW_SIZE as u64 + 1);
     }
 

@@ -200,7 +200,7 @@ mod tests {
     use tokio::time::{advance, Instant};
 
     use crate::dispatcher::Dispatcher;
-    use crate::watch::tests::{hold_clock, start_two_nodes, FakeNode};
+    use crate::watch::tests::{start_two_nodes, FakeNode};
 
     /// Only the last of these is hedged for its own sake.
     const OPS: [&str; 3] = ["delete_prefix", "lease_revoke", "put"];
@@ -225,7 +225,7 @@ mod tests {
         const WRITE_COUNT: usize = 20;
         let mut duplicate_count = 0;
         for seed in 0..12 {
-            let (_clock_guard, mut random) = (hold_clock(), Rng::with_seed(seed));
+            let mut random = Rng::with_seed(seed);
             let (dispatcher, node, other_node) = start_two_nodes().await;
             if seed % 2 == 0 {
                 // The first writes must refresh the revision and discover the members.
@@ -266,7 +266,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writes_leave_a_frozen_node_without_waiting_for_responses() {
-        let _clock_guard = hold_clock();
         let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
         let writes: Vec<_> = (0..30).map(|value| start_write(&dispatcher, value)).collect();
         assert_eq!(node.drain(&dispatcher).await.len(), 30);
@@ -282,7 +281,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn late_write_fails_over_only_after_the_bulk_write_ahead_of_it() {
-        let _clock_guard = hold_clock();
         let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
         let request = dispatcher.request("put", vec![0.into(), vec![0_u8; 70_000].into()]);
         let writer = dispatcher.clone();
@@ -300,7 +298,6 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn write_waits_for_small_writes_that_the_budget_does_not_cover() {
-        let _clock_guard = hold_clock();
         let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
         let _writes: Vec<_> = (0..300).map(|value| start_write(&dispatcher, value)).collect();
         let requests = node.drain_requests(&dispatcher).await;
@@ -316,11 +313,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn writes_of_a_lost_connection_are_retried_in_order() {
-        let _clock_guard = hold_clock();
         let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
         let _writes: Vec<_> = (0..30).map(|value| start_write(&dispatcher, value)).collect();
         assert_eq!(node.drain(&dispatcher).await.len(), 30);
         drop(node);
-        assert_eq!(drain_values(&mut other_node, &dispatcher).await, Vec::from_iter(0..30));
+        let values = drain_values(&mut other_node, &dispatcher).await;
+        assert_eq!(values, (0..30).collect::<Vec<_>>());
     }
 }

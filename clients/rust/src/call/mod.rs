@@ -195,14 +195,14 @@ pub(crate) struct Call<'a> {
     pub queue_position: Option<QueuePosition<'a>>,
     session: &'a Session,
     endpoints: &'a Endpoints,
-    request: &'a Request,
+    pub request: &'a Request,
     /// The cluster that the request is bound to, or 0 if it is not known yet.
     cluster_id: u64,
     /// The `min_revision` of the last attempt.
     min_revision: Option<(u64, u64)>,
     write: Option<InFlightWrite<'a>>,
     connect_timeout: Duration,
-    started_at: Instant,
+    pub started_at: Instant,
     last_progress_at: Instant,
     deadline: Instant,
     /// The time until which a node may block on a lock request.
@@ -586,14 +586,11 @@ impl<'a> Call<'a> {
     /// Reserves a hedge if the attempt is slow, and returns the endpoint whose hedge may be sent now.
     fn select_hedge_endpoint(&mut self, is_slow: bool, now: Instant) -> Option<usize> {
         if is_slow {
-            let position = self.queue_position.as_ref();
-            match (
-                self.endpoints
-                    .reserve_hedge(self.endpoint_index, position.is_some(), now),
-                position,
-            ) {
+            let (position, endpoints) = (self.queue_position.as_ref(), self.endpoints);
+            let hedge_index = endpoints.reserve_hedge(self.endpoint_index, position.is_some(), now);
+            match (hedge_index, position) {
                 (Some(endpoint_index), None) => return Some(endpoint_index),
-                (Some(endpoint_index), Some(position)) => position.request_hedge(endpoint_index, self.endpoints),
+                (Some(endpoint_index), Some(position)) => position.request_hedge(endpoint_index, endpoints),
                 // By the time the attempt is twice as old, another request's hedge may have found a faster node.
                 (None, _) => self.hedge_at = Some(now + (now - self.current_attempt_started_at)),
             }
@@ -888,10 +885,8 @@ impl<'a> Call<'a> {
         if self.may_have_applied() {
             return Err(self.final_error());
         }
-        let message = format!(
-            "the request is too large: {} bytes, limit {MAX_REQUEST_BYTES}",
-            body.len()
-        );
+        let size = body.len();
+        let message = format!("the request is too large: {size} bytes, limit {MAX_REQUEST_BYTES}");
         Err(Error::Rejected(Reason::RequestTooLarge, message))
     }
 

@@ -28,7 +28,7 @@ struct Harness {
 /// A request as received by the node.
 struct SentRequest {
     id: u64,
-    fields: Vec<Value>,
+    fields: Value,
 }
 
 pub fn request(op: &'static str, timeout_ms: u64) -> Request {
@@ -121,9 +121,7 @@ impl Harness {
         let attempt = self.call.next_attempt(self.now).unwrap().expect("no attempt is due");
         self.call.on_sent(self.now);
         self.attempted_endpoints.push(attempt.endpoint);
-        let Value::Array(fields) = rmpv::decode::read_value(&mut &*attempt.body).unwrap() else {
-            panic!("a request is an array");
-        };
+        let fields = rmpv::decode::read_value(&mut &*attempt.body).unwrap();
         assert_eq!(fields[2].as_u64(), Some(attempt.id));
         SentRequest { id: attempt.id, fields }
     }
@@ -167,10 +165,8 @@ impl Harness {
     /// Drops all attempts until the call fails, and returns the error.
     fn run_until_error(&mut self) -> Error {
         for _ in 0..1_000 {
-            self.wait();
-            match self.call.next_attempt(self.now) {
-                Ok(Some(_)) => self.call.on_sent(self.now),
-                Ok(None) => {}
+            match self.await_attempt() {
+                Ok(_) => self.call.on_sent(self.now),
                 Err(error) => return error,
             }
         }
@@ -180,6 +176,11 @@ impl Harness {
 
 fn u64_field(attempt: &SentRequest, field: usize) -> u64 {
     attempt.fields[field].as_u64().unwrap()
+}
+
+/// The `min_revision` of a request.
+fn token(revision: u64) -> Value {
+    Value::Array(vec![CLUSTER_ID.into(), revision.into()])
 }
 
 fn is_uncertain(error: &Error) -> bool {
@@ -472,16 +473,12 @@ fn lock_retry_sends_the_rejection_revision_as_min_revision() {
     let mut harness = start_call_in(session, "a:1", request("lock", 5_000));
     let attempt = harness.send();
     harness.reject_with(attempt.id, 14, Value::Nil, 15).unwrap();
-    assert_eq!(
-        harness.resend().fields[5],
-        Value::Array(vec![CLUSTER_ID.into(), 15.into()])
-    );
+    assert_eq!(harness.resend().fields[5], token(15));
 }
 
 #[test]
 fn write_keeps_its_min_revision_while_an_attempt_is_unsettled() {
     let session = session_at(10);
-    let token = |revision: u64| Value::Array(vec![CLUSTER_ID.into(), revision.into()]);
     let mut harness = start_call_in(session, "a:1", request("put", 5_000));
     let rejected = harness.send();
     harness.reject_with(rejected.id, 14, Value::Nil, 15).unwrap();

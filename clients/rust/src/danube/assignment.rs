@@ -130,16 +130,14 @@ impl Assignments {
         last_marker.is_claimed = true;
         let source_key = last_marker
             .source_broker
-            .map(|broker| format!("{BROKERS_PREFIX}{broker}{topic}"));
+            .map(|id| format!("{BROKERS_PREFIX}{id}{topic}"));
         let existing_key = self
             .live_brokers()
             .into_iter()
             .map(|broker| format!("{BROKERS_PREFIX}{broker}{topic}"))
             .find(|key| Some(key) != source_key.as_ref() && self.key_exists(key));
-        let (marker_key, target_key) = (
-            format!("{UNASSIGNED_PREFIX}{topic}"),
-            existing_key.as_deref().unwrap_or(key),
-        );
+        let marker_key = format!("{UNASSIGNED_PREFIX}{topic}");
+        let target_key = existing_key.as_deref().unwrap_or(key);
         let mut conditions = vec![Condition::mod_revision(&marker_key, last_marker.revision)];
         conditions.extend(existing_key.as_deref().map(Condition::exists));
         let mut steps = vec![Step::put(target_key, value), Step::delete(&marker_key)];

@@ -3,7 +3,8 @@
 use danube_core::metadata::{MetadataError, WatchEvent};
 
 use crate::error::{Error, Reason};
-use crate::record::{Event, Kind, Record};
+use crate::record::{Event, Kind};
+use crate::watch::to_i64;
 
 pub(super) fn to_metadata_error(error: Error) -> MetadataError {
     match error {
@@ -17,20 +18,11 @@ pub(super) fn to_metadata_error(error: Error) -> MetadataError {
     }
 }
 
-pub(super) fn to_i64(number: u64) -> i64 {
-    i64::try_from(number).unwrap_or(i64::MAX)
-}
-
 impl From<Event> for WatchEvent {
     fn from(event: Event) -> WatchEvent {
-        let Record {
-            key,
-            value,
-            mod_revision,
-            version,
-            ..
-        } = event.record;
-        let (key, mod_revision, version) = (key.into_bytes(), Some(to_i64(mod_revision)), Some(to_i64(version)));
+        let (key, value) = (event.record.key.into_bytes(), event.record.value);
+        let mod_revision = Some(to_i64(event.record.mod_revision));
+        let version = Some(to_i64(event.record.version));
         match event.kind {
             Kind::Put => WatchEvent::Put {
                 key,

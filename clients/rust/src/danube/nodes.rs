@@ -67,19 +67,14 @@ impl Nodes {
 
     async fn node_status(&self) -> Result<ClusterStatusResponse> {
         let (status, members) = (self.store.client.status().await?, self.store.client.members().await?);
-        let member_ids = |is_voter| {
-            members
-                .iter()
-                .filter(move |member| member.is_voter == is_voter)
-                .map(|member| member.node_id)
-        };
+        let (voters, learners): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.is_voter);
         let responding_member = members.iter().find(|member| member.node_id == status.node_id);
         Ok(ClusterStatusResponse {
             leader_id: status.leader_id,
             current_term: status.term,
             last_applied: status.applied_index,
-            voters: member_ids(true).collect(),
-            learners: member_ids(false).collect(),
+            voters: voters.iter().map(|member| member.node_id).collect(),
+            learners: learners.iter().map(|member| member.node_id).collect(),
             self_node_id: status.node_id,
             raft_addr: responding_member.map_or_else(String::new, |member| member.raft_address.clone()),
         })
@@ -131,10 +126,8 @@ impl Nodes {
             return Err(Error::Rejected(Reason::Refused, message));
         }
         let members = self.store.client.members().await?;
-        if members
-            .iter()
-            .any(|member| member.is_voter && member.raft_address == address)
-        {
+        let mut voters = members.iter().filter(|member| member.is_voter);
+        if voters.any(|member| member.raft_address == address) {
             let message = format!(
                 "cannot add {address}: it is already a voter. Add nodes with `danube-raft members add`; brokers need \
                  not be added"

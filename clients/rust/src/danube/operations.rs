@@ -9,7 +9,7 @@ use futures_util::stream::{iter, once, select_with_strategy, unfold, PollNext, S
 use serde_json::Value;
 use tokio::time::{sleep, Instant};
 
-use super::conversion::{to_i64, to_metadata_error};
+use super::conversion::to_metadata_error;
 use super::events::EventStream;
 use super::key_space::{escaped_prefix, has_reserved_names, to_danube_key, to_stored_key};
 use super::keys::{registered_broker, LEADER_KEY, LOAD_REPORTS_PREFIX, UNASSIGNED_PREFIX};
@@ -20,6 +20,7 @@ use super::writer::{OutagePolicy, WriteCompletion};
 use crate::error::{Error, Reason};
 use crate::record::{PutResult, Record};
 use crate::transaction::{Condition, Step, Transaction};
+use crate::watch::to_i64;
 
 impl Store {
     /// Returns Danube's keys that start with `prefix`, in order and with their records.

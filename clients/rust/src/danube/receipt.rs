@@ -53,11 +53,8 @@ impl Receipt {
     pub async fn announce_support(&self, client: &Client, broker_id: &str, registration_ttl: Duration) -> Result<()> {
         self.broker_id.get_or_init(|| broker_id.to_owned());
         let key = format!("{ANNOUNCEMENTS_PREFIX}/{broker_id}");
-        client
-            .put(&key, "null")
-            .ttl(registration_ttl.saturating_mul(2))
-            .await
-            .map(drop)
+        let ttl = registration_ttl.saturating_mul(2);
+        client.put(&key, "null").ttl(ttl).await.map(drop)
     }
 
     /// Deletes the receipts of this broker's earlier processes, unless they have changed since this process created its

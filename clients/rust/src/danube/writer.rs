@@ -437,20 +437,16 @@ impl WriterTask {
                 Some(Output::Written(written)) => (self.serial, written.revision),
                 output => {
                     let record = output.and_then(into_record);
-                    (
-                        receipt_serial(record.as_ref()),
-                        record.map_or(0, |record| record.mod_revision),
-                    )
+                    let serial = receipt_serial(record.as_ref());
+                    (serial, record.map_or(0, |record| record.mod_revision))
                 }
             };
             self.history.acknowledge_serial(serial)?;
             let is_applied = serial == self.serial;
             if std::mem::replace(&mut self.receipt_revision, revision) == revision || is_applied {
                 let revision = if is_applied { revision } else { outcome.revision };
-                return Ok((
-                    WriteCompletion { is_applied, revision },
-                    outputs.map(into_record).collect(),
-                ));
+                let records = outputs.map(into_record).collect();
+                return Ok((WriteCompletion { is_applied, revision }, records));
             }
         }
     }

@@ -303,10 +303,8 @@ impl SharedLease {
 
     fn loss_error(&self) -> Error {
         let reason = lock_mutex(&self.renewal).loss_reason.clone().unwrap_or_default();
-        Error::Rejected(
-            Reason::LeaseNotFound,
-            format!("lost lease {}: {reason}", self.lease_id.id),
-        )
+        let message = format!("lost lease {}: {reason}", self.lease_id.id);
+        Error::Rejected(Reason::LeaseNotFound, message)
     }
 
     async fn lost(&self) -> Error {

@@ -195,13 +195,9 @@ impl<'a> IntoFuture for WatchRequest<'a> {
 }
 
 /// Determines the start revision and the cluster, and spawns the watch's task.
-async fn start_watch(
-    Client(dispatcher, binary_keys): Client,
-    arguments: Arguments,
-    start_revision: Option<u64>,
-    cluster_id: u64,
-) -> Result<Watch> {
-    let (start_revision, cluster_id) = match start_revision {
+async fn start_watch(client: Client, arguments: Arguments, from: Option<u64>, cluster_id: u64) -> Result<Watch> {
+    let dispatcher = &client.0;
+    let (start_revision, mut cluster_id) = match from {
         Some(0) => return Err(Error::invalid("the start revision of a watch must be at least 1")),
         Some(start_revision) => {
             dispatcher.discover_cluster(Instant::now() + dispatcher.timeout).await?;
@@ -215,12 +211,10 @@ async fn start_watch(
             (reply.revision + 1, reply.cluster_id)
         }
     };
-    let cluster_id = if cluster_id == 0 {
-        dispatcher.session.cluster_id()
-    } else {
-        cluster_id
-    };
-    let (task, watch) = create_watch(Client(dispatcher, binary_keys), arguments, start_revision, cluster_id);
+    if cluster_id == 0 {
+        cluster_id = dispatcher.session.cluster_id();
+    }
+    let (task, watch) = create_watch(client, arguments, start_revision, cluster_id);
     tokio::spawn(task.run());
     Ok(watch)
 }
@@ -447,6 +441,8 @@ struct WatchTask {
     /// See `MAX_TRANSFER_TIMEOUT`.
     transfer_timeout: Duration,
 }
+
+type NodeResult = std::result::Result<(), DisconnectReason>;
 
 /// The reason why a watch leaves a node.
 enum DisconnectReason {
@@ -720,11 +716,7 @@ impl WatchTask {
         node_watch.send_control("watch_credit", &arguments, ExpectedResponses::Nothing)
     }
 
-    async fn receive(
-        &mut self,
-        node_watch: &mut NodeWatch,
-        response: Response,
-    ) -> std::result::Result<(), DisconnectReason> {
+    async fn receive(&mut self, node_watch: &mut NodeWatch, response: Response) -> NodeResult {
         self.dispatcher.endpoints.with_pacing(Pacing::end_outage);
         if ![0, response.cluster_id].contains(&self.cluster_id) {
             return Err(DisconnectReason::WrongCluster(response.cluster_id));
@@ -770,7 +762,7 @@ impl WatchTask {
     }
 
     /// Passes events to the application. `size_bytes` is the credit that is freed when it consumes them.
-    fn deliver_events(&self, events: Vec<Event>, size_bytes: u64) -> std::result::Result<(), DisconnectReason> {
+    fn deliver_events(&self, events: Vec<Event>, size_bytes: u64) -> NodeResult {
         if events.is_empty()
             && self.is_connected_to_node
             && self.shared.queued_batch_count.load(Ordering::Relaxed) >= MAX_QUEUED_PROGRESS_MARKS
@@ -803,8 +795,8 @@ impl WatchTask {
     }
 }
 
-fn to_i64(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
+pub(crate) fn to_i64(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
 }
 
 /// A watch on one node. All its control requests use the request ID `control_request_id`.

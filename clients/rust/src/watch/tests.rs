@@ -25,6 +25,7 @@ pub struct FakeNode {
     pub endpoint: String,
     pub connection: Option<(Writer, Reader)>,
     received: VecDeque<ReceivedRequest>,
+    clock_guard: Option<std::sync::mpsc::Sender<()>>,
 }
 
 impl FakeNode {
@@ -35,6 +36,7 @@ impl FakeNode {
             endpoint,
             connection: None,
             received: VecDeque::new(),
+            clock_guard: None,
         }
     }
 
@@ -359,13 +361,9 @@ async fn client_that_only_watches_discovers_new_members() {
     tokio::time::advance(Duration::from_secs(60)).await;
     tokio::time::resume();
     task.maybe_discover_members();
-    let text = |name: &str, value: &str| (name.into(), value.into());
-    let member = vec![
-        ("node_id".into(), 1.into()),
-        text("raft_addr", "b:1"),
-        text("client_addr", "b:2"),
-        text("kind", "voter"),
-    ];
+    let fields = [("raft_addr", "b:1"), ("client_addr", "b:2"), ("kind", "voter")];
+    let mut member = fields.map(|(name, value)| (name.into(), value.into())).to_vec();
+    member.push(("node_id".into(), 1.into()));
     let members = Value::Array(vec![Value::Map(member)]);
     node.serve("members", vec![members]).await;
     let discovery = async {
@@ -379,8 +377,7 @@ async fn client_that_only_watches_discovers_new_members() {
 #[tokio::test]
 async fn reading_a_large_revision_yields_to_other_tasks() {
     const EVENT_COUNT: usize = 10 * EVENTS_PER_YIELD;
-    let mut node = FakeNode::start().await;
-    let store = node.client();
+    let store = FakeNode::start().await.client();
     let events: Vec<_> = (0..EVENT_COUNT)
         .map(|number| put(&format!("/a{number}"), 5, 1))
         .collect();
@@ -390,8 +387,7 @@ async fn reading_a_large_revision_yields_to_other_tasks() {
     let mut frame = Response::decode(&mut &*frame).unwrap().result.unwrap();
     assert!(count_yields(task.decode_frame(&mut frame, 1)).await >= EVENT_COUNT / EVENTS_PER_YIELD - 1);
 
-    let mut changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.expect_request("watch").await.id;
+    let (mut node, _store, mut changes, watch) = open_watch(5).await;
     node.send_events(watch, events, false).await;
     changes.next().await.unwrap().unwrap();
     let read_remaining = async {
@@ -419,8 +415,10 @@ pub fn hold_clock() -> std::sync::mpsc::Sender<()> {
 }
 
 /// Starts two nodes, and a client that prefers the first. Its tasks run wherever the test starts them.
+/// The second node holds the clock.
 pub async fn start_two_nodes() -> (Arc<Dispatcher>, FakeNode, FakeNode) {
-    let (first, second) = (FakeNode::start().await, FakeNode::start().await);
+    let (first, mut second) = (FakeNode::start().await, FakeNode::start().await);
+    second.clock_guard = Some(hold_clock());
     let builder = Client::builder(&format!("{},{}", first.endpoint, second.endpoint));
     let dispatcher = builder.key_file("").build().unwrap().0;
     dispatcher.session.observe_revision(CLUSTER_ID, 4);
@@ -487,7 +485,6 @@ async fn await_check(node: &mut FakeNode, dispatcher: &Dispatcher, delay_ms: u64
 
 #[tokio::test(start_paused = true)]
 async fn watches_on_a_healthy_node_share_one_check_until_they_are_dropped() {
-    let _clock_guard = hold_clock();
     let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
     let watches = start_watches(&dispatcher, &mut node, 20).await;
     for round in 0..3 {
@@ -510,7 +507,6 @@ async fn watches_on_a_healthy_node_share_one_check_until_they_are_dropped() {
 
 #[tokio::test(start_paused = true)]
 async fn heartbeat_postpones_the_check_from_when_the_node_was_current() {
-    let _clock_guard = hold_clock();
     let (dispatcher, mut node, _other_node) = start_two_nodes().await;
     let _watches = start_watches(&dispatcher, &mut node, 1).await;
     let check = await_check(&mut node, &dispatcher, 500).await;
@@ -528,7 +524,6 @@ async fn heartbeat_postpones_the_check_from_when_the_node_was_current() {
 
 #[tokio::test(start_paused = true)]
 async fn idle_watches_send_only_keep_alives_while_heartbeats_arrive() {
-    let _clock_guard = hold_clock();
     let (dispatcher, mut node, _other_node) = start_two_nodes().await;
     let watches = start_watches(&dispatcher, &mut node, 2).await;
     let check = await_check(&mut node, &dispatcher, 500).await;
@@ -564,7 +559,6 @@ async fn idle_watches_send_only_keep_alives_while_heartbeats_arrive() {
 
 #[tokio::test(start_paused = true)]
 async fn stream_of_delayed_heartbeats_is_renewed_early() {
-    let _clock_guard = hold_clock();
     let (dispatcher, mut node, _other_node) = start_two_nodes().await;
     let _watches = start_watches(&dispatcher, &mut node, 1).await;
     await_check(&mut node, &dispatcher, 500).await;
@@ -579,7 +573,6 @@ async fn stream_of_delayed_heartbeats_is_renewed_early() {
 
 #[tokio::test(start_paused = true)]
 async fn announced_interval_postpones_the_check() {
-    let _clock_guard = hold_clock();
     let (dispatcher, mut node, _other_node) = start_two_nodes().await;
     let _watches = start_watches(&dispatcher, &mut node, 1).await;
     let check = await_check(&mut node, &dispatcher, 500).await;
@@ -592,7 +585,6 @@ async fn announced_interval_postpones_the_check() {
 
 #[tokio::test(start_paused = true)]
 async fn write_replaces_a_check_only_at_its_own_node() {
-    let _clock_guard = hold_clock();
     let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
     let _watches = start_watches(&dispatcher, &mut node, 1).await;
     for (write_index, check_delay_ms) in [(0, 500), (1, 200)] {
@@ -609,7 +601,6 @@ async fn write_replaces_a_check_only_at_its_own_node() {
 
 #[tokio::test(start_paused = true)]
 async fn watch_leaves_a_lagging_node_unless_the_faster_node_has_compacted() {
-    let _clock_guard = hold_clock();
     let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
     let mut watch = start_watches(&dispatcher, &mut node, 1).await.remove(0);
     // The second round has four times the delay.
@@ -636,7 +627,6 @@ async fn watch_leaves_a_lagging_node_unless_the_faster_node_has_compacted() {
 
 #[tokio::test(start_paused = true)]
 async fn watch_stays_while_no_other_node_completes_its_check_first() {
-    let _clock_guard = hold_clock();
     let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
     let _watches = start_watches(&dispatcher, &mut node, 1).await;
     let no_leader = 12;

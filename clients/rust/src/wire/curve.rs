@@ -136,14 +136,10 @@ impl Encryptor {
         // The flags: no further frame follows.
         message.push(0);
         message.extend_from_slice(body);
-        let tag = self
-            .key
-            .encrypt_in_place_detached(
-                &nonce(b"CurveZMQMESSAGEC", &nonce_counter),
-                b"",
-                &mut message[tag_offset + TAG_BYTES..],
-            )
-            .expect("a frame is at most a few megabytes");
+        let nonce = nonce(b"CurveZMQMESSAGEC", &nonce_counter);
+        let plaintext = &mut message[tag_offset + TAG_BYTES..];
+        let result = self.key.encrypt_in_place_detached(&nonce, b"", plaintext);
+        let tag = result.expect("a frame is at most a few megabytes");
         message[tag_offset..tag_offset + TAG_BYTES].copy_from_slice(&tag);
         message
     }

@@ -68,20 +68,16 @@ impl Destination {
     /// The nodes check the permissions and limits of steps even if the conditions, as here, cannot hold.
     async fn dry_run(&self, steps: impl IntoIterator<Item = Step>) -> Result<()> {
         let impossible_conditions = [Condition::exists("/cluster/key"), Condition::absent("/cluster/key")];
-        let outcome = self
-            .client
-            .transact(&Transaction::when(impossible_conditions).then(steps))
-            .await;
+        let transaction = Transaction::when(impossible_conditions).then(steps);
+        let outcome = self.client.transact(&transaction).await;
         outcome.context("danube-raft does not accept the metadata")?;
         Ok(())
     }
 
     /// Returns the next writes, in batches. Fails if the destination holds Danube metadata that is not in the copy.
     async fn plan_batches(&self, copy: &MetadataCopy) -> Result<Vec<Vec<ConditionalWrite>>> {
-        let mut existing_values = self
-            .read_existing(copy)
-            .await
-            .context("failed to read from danube-raft")?;
+        let read_result = self.read_existing(copy).await;
+        let mut existing_values = read_result.context("failed to read from danube-raft")?;
         let (mut batches, mut batch_bytes): (Vec<Vec<ConditionalWrite>>, usize) = (Vec::new(), 0);
         for (key, value) in &copy.values {
             match existing_values.remove(key) {

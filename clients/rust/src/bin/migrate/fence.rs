@@ -102,11 +102,8 @@ impl Fence {
     pub async fn hold(mut self, output: &Output) -> Result<()> {
         let voter_count = self.voters.len();
         let (stopped_ids_sender, mut stopped_ids) = watch::channel(BTreeSet::new());
-        let renewals = try_join_all(
-            self.voters
-                .iter_mut()
-                .map(|voter| voter.hold(self.vote, &stopped_ids_sender, output)),
-        );
+        let voters = self.voters.iter_mut();
+        let renewals = try_join_all(voters.map(|voter| voter.hold(self.vote, &stopped_ids_sender, output)));
         tokio::select! {
             Err(error) = renewals => Err(error),
             _ = stopped_ids.wait_for(|stopped_ids| stopped_ids.len() == voter_count) => Ok(()),
@@ -132,15 +129,10 @@ impl Voter {
     /// Verifies that the voter runs at its address, so that no other Raft group is ever fenced.
     async fn connect(id: u64, address: String, credentials: &Credentials, time_limit: Duration) -> Result<Voter> {
         let mut client = RaftTransportClient::new(credentials.raft_channel(&address)?);
-        let node_info = call_with_timeout(time_limit, client.get_node_info(Empty {}))
-            .await
-            .with_context(|| {
-                format!(
-                    "failed to reach broker {id} at {address} (if it has failed permanently, remove it with \
-                 `danube-admin cluster remove-node`)"
-                )
-            })?;
-        let actual_id = node_info.node_id;
+        let node_info = call_with_timeout(time_limit, client.get_node_info(Empty {})).await;
+        let remedy = "if it has failed permanently, remove it with `danube-admin cluster remove-node`";
+        let describe_failure = || format!("failed to reach broker {id} at {address} ({remedy})");
+        let actual_id = node_info.with_context(describe_failure)?.node_id;
         ensure!(
             actual_id == id,
             "expected broker {id} at {address}, but found broker {actual_id}"

@@ -42,7 +42,7 @@ use crate::replica::Replica;
 use crate::transport::{is_port_open, CredentialOptions, Credentials};
 
 /// The address of a stopped container may drop connection attempts instead of rejecting them.
-const PORT_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Migrate the metadata of a running Danube cluster from its embedded store to danube-raft.
 ///
@@ -229,13 +229,13 @@ async fn check_resumable(copy: &MetadataCopy, options: &Options) -> Result<()> {
 
 /// Fails if a broker runs the embedded store, and records in the file that the copy is not final.
 async fn check_brokers_stopped(copy: &MetadataCopy, options: &Options) -> Result<()> {
-    let time_limit = PORT_PROBE_TIMEOUT.min(Duration::from_secs(options.timeout));
-    let probe = async |(id, address): (&u64, &String)| {
+    let time_limit = PORT_CHECK_TIMEOUT.min(Duration::from_secs(options.timeout));
+    let check_port = async |(id, address): (&u64, &String)| {
         let is_open = is_port_open(address, time_limit).await;
         is_open.then(|| format!("the Raft port of broker {id} accepts connections at {address}"))
     };
-    let probe_results = join_all(copy.brokers.iter().map(probe)).await;
-    let Some(cause) = probe_results.into_iter().flatten().next() else {
+    let causes = join_all(copy.brokers.iter().map(check_port)).await;
+    let Some(cause) = causes.into_iter().flatten().next() else {
         return Ok(());
     };
     if copy.is_final {
