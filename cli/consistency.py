@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from enum import StrEnum
 from typing import Annotated
 
+from danube_raft.errors import NoLeader, Timeout
+
 from .options import option_without_env
 from .output import warn
 
@@ -36,8 +38,6 @@ CopyConsistencyOption = Annotated[
 @contextmanager
 def explain_consistency(consistency: CopyConsistency, result_name: str) -> Iterator[None]:
     """Warn after a stale read, or add the remedy to the error of a linearizable read that lacked a quorum."""
-    from danube_raft.errors import NoLeader, Timeout
-
     try:
         yield
     except (NoLeader, Timeout) as error:

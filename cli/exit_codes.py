@@ -7,10 +7,7 @@ the normal way to stop them. Fatal errors have their own codes, starting at 10: 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from danube_raft.errors import DanubeRaftError
+from danube_raft import errors
 
 SUCCESS = 0
 FAILED = 1
@@ -22,10 +19,8 @@ INTERRUPTED = 130
 """128 plus the number of SIGINT, as in a shell."""
 
 
-def exit_code(error: DanubeRaftError) -> int:
+def exit_code(error: errors.DanubeRaftError) -> int:
     """The exit code of an error."""
-    from danube_raft import errors
-
     if isinstance(error, errors.Fatal):
         return error.exit_code
     if isinstance(error, errors.NoConnection | errors.NoLeader | errors.NotLeader | errors.Unauthenticated):

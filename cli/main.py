@@ -17,6 +17,7 @@ from typing import Annotated, Any
 import typer
 from typer.main import get_command
 
+from danube_raft.errors import DanubeRaftError, NoConnection, code_name
 from danube_raft.node.system.garbage_collection import defer_garbage_collection
 from danube_raft.node.system.inherited import reset_inherited_state
 
@@ -190,8 +191,6 @@ def _format_usage_error(error: Any) -> str:
 
 
 def _run(arguments: list[str]) -> int:
-    from danube_raft.errors import DanubeRaftError, NoConnection, code_name
-
     if sys.stdout is None:
         print_error("standard output is closed")
         return FAILED

@@ -26,6 +26,8 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
+from danube_raft.errors import InvalidArgument
+
 from .exit_codes import USAGE
 from .output import FORMATS, Format, warn
 
@@ -398,7 +400,6 @@ def _with_options(
 
 def _wait_for_endpoint_names(endpoints: str) -> None:
     from danube_raft.client.core.endpoints import Endpoints
-    from danube_raft.errors import InvalidArgument
     from danube_raft.net import wait_for_dns
 
     # A command reports invalid endpoints when it uses them.

@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import typer
 
+from danube_raft.errors import DanubeRaftError
+
 from .json_text import dump_json, parse_json
 
 if TYPE_CHECKING:
@@ -123,8 +125,6 @@ def warn(text: str) -> None:
 @contextmanager
 def warn_if_incomplete(command: str) -> Iterator[None]:
     """Warn if an error or Ctrl-C stops a command that writes many keys and can be run again."""
-    from danube_raft.errors import DanubeRaftError
-
     text = f"the {command} is incomplete, and some keys may have been written"
     try:
         yield

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Self
 
+from danube_raft.errors import DanubeRaftError
+
 from .output import escape_controls, truncate
 
 INITIAL_DELAY_S = 1.0
@@ -69,8 +71,6 @@ class ProgressBar:
                 _write_stderr(CLEAR_LINE)
 
     def _draw_loop(self, started_at: float) -> None:
-        from danube_raft.errors import DanubeRaftError
-
         is_terminal = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
         delay_s = INITIAL_DELAY_S
         while not self._stopped.wait(delay_s):

@@ -11,6 +11,7 @@ The steps apply in this order. Formats are detected from the content. Every comm
 
 from __future__ import annotations
 
+import hashlib
 import stat
 import sys
 import time
@@ -18,9 +19,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
+from tempfile import gettempdir
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+
+from danube_raft.errors import DanubeRaftError, InvalidArgument
 
 from .options import option_without_env
 from .output import escape_controls, warn
@@ -74,10 +78,7 @@ def staged_input(source: str, identity_file: str | None = None, content: Content
     Errors of the block name the source instead of that path. Raises typer.BadParameter if the source does not exist,
     S3Failed, and the errors of `encryption.decrypt` and `archive.extract`.
     """
-    import hashlib
-
     from danube_raft.backup import encryption
-    from danube_raft.errors import DanubeRaftError, InvalidArgument
     from danube_raft.offline import archive
 
     if source == identity_file == STDIN:
@@ -155,8 +156,6 @@ def _find_latest_name(location: Location) -> str:
 
 def _stage(chunks: Iterable[bytes], operation: str, name: str, cleanup: ExitStack) -> Path:
     """Write the result of an operation on the file `name` to a temporary file, which `cleanup` deletes."""
-    from tempfile import gettempdir
-
     from danube_raft.storage.files import disk_error
 
     directory = gettempdir()

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from danube_raft.errors import PortInUse
+
 from ..exit_codes import FAILED, SUCCESS
 from ..options import CLIENT_PORT, SetOption, command_group, option_without_env, parse_assignments, setting_option
 from ..output import print_line
@@ -60,7 +62,6 @@ def start(
     --set applies to every node. It cannot change addresses, seed nodes or data directories.
     """
     from danube_raft.config import parse_path
-    from danube_raft.errors import PortInUse
     from danube_raft.launch.embed.local_cluster import ClusterPlan, has_data, load_or_create_plan, running
     from danube_raft.node.system.signals import StopRequest
 

@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from danube_raft.errors import Compacted
+
 from ..options import Settings, with_settings
 from ..output import show_result
 from ..progress import ProgressBar
@@ -31,8 +33,6 @@ def compact(
     Current keys and values are not affected. Afterwards, reads at older revisions fail, and a watch must start at
     a later revision.
     """
-    from danube_raft.errors import Compacted
-
     with settings.store() as store:
         current_revision = store.revision(consistency="linearizable")
         revision = revision or current_revision

@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from danube_raft.errors import Overloaded
+
 from ..exit_codes import FAILED
 from ..options import Settings, duration_option, parse_duration_ms, with_settings
 from ..output import show
@@ -102,8 +104,6 @@ def _request_digest(store: MetadataStore, deadline: float) -> int:
 
     A node rejects the request if it is still hashing for an earlier digest.
     """
-    from danube_raft.errors import Overloaded
-
     while True:
         try:
             return store.digest()

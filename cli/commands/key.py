@@ -19,6 +19,8 @@ from typing import IO, TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from danube_raft.errors import ConfigInvalid
+
 from ..options import Settings, command_group, file_argument, option_without_env, with_settings
 from ..output import print_line, show_fields, warn
 
@@ -83,7 +85,6 @@ def show(
 
 def _is_cluster_key_file(file: Path) -> bool:
     """Whether a file has a cluster key, and not an access key. Raises ConfigInvalid if it has neither."""
-    from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import read_text
 
     # Without its NUL bytes, a file in an unsupported encoding still shows its type. The parser then names the cause.
@@ -112,7 +113,6 @@ def _describe_cluster_key(file: Path) -> dict[str, Any]:
 
 def _describe_access_key(file: str | Path | None, show_curve_keys: bool) -> dict[str, Any]:
     from danube_raft.client.core.keyring import load_keys
-    from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import public_key
 
     keys, key_source = load_keys(None, file)
@@ -135,7 +135,6 @@ def add_next(file: ClusterKeyFileArgument) -> None:
     Nodes and clients accept every key in their file and use the first, so the cluster key can be rotated without
     downtime.
     """
-    from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     keys = read_file(file, ClusterKey)
@@ -160,7 +159,6 @@ def switch(file: ClusterKeyFileArgument) -> None:
 
     The old cluster key is still accepted until you run `key retire`. Repeating the command changes nothing.
     """
-    from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     keys = read_file(file, ClusterKey)
@@ -188,7 +186,6 @@ def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
     Fails unless `key switch` has put the new cluster key first, a node at --endpoints responds with that key, and none
     with the old key. Repeating the command changes nothing.
     """
-    from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     keys = read_file(file, ClusterKey)
@@ -213,7 +210,6 @@ def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
 
 def _require_switched_nodes(settings: Settings, file: Path, keys: Sequence[ClusterKey]) -> None:
     from danube_raft.client.core.endpoints import Endpoints
-    from danube_raft.errors import ConfigInvalid
 
     from .key_refresh import find_port_key
 
@@ -348,7 +344,6 @@ def _make_access_key(cluster_key: ClusterKey, secret: bytes) -> UserKey:
 
 def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:
     """Write new key files that only their owner can read. Leaves no new file if one exists or cannot be written."""
-    from danube_raft.errors import ConfigInvalid
     from danube_raft.storage.files import sync_directory
     from danube_raft.wire.credentials import encode_key_file
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from danube_raft.errors import Compacted, Timeout
+
 if TYPE_CHECKING:
     from danube_raft.client.record import Event
     from danube_raft.client.sync.store import MetadataStore
@@ -40,8 +42,6 @@ def retained_changes(
     Raises Compacted if a compaction overtakes the read after the first event, and Timeout if no node serves the watch.
     If compacted changes are missing from the result, `on_compacted` finally receives their newest revision.
     """
-    from danube_raft.errors import Compacted, Timeout
-
     last_revision = to_revision or store.revision(consistency=consistency)
     first_revision, has_yielded_event = max(from_revision, compaction_revision(store) + 1), False
     while first_revision <= last_revision:

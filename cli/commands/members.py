@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from danube_raft.errors import DanubeRaftError
+
 from ..options import Settings, with_settings
 from ..output import Format, column_headers, escape_controls, show, show_result, warn
 from .node import UNKNOWN_VERSION, query_statuses
@@ -258,8 +260,6 @@ def _survey_members(store: MetadataStore, settings: Settings) -> list[MemberStat
 
 def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict[str | int, str | None]:
     """Return the version of each responding member, by its client address, or by its node ID if a peer relayed it."""
-    from danube_raft.errors import DanubeRaftError
-
     rows = [row for row in member_rows if row.get("reachable") is not False]
     versions: dict[str | int, str | None] = {}
     with replace(settings, timeout_ms=min(settings.timeout_ms, VERSION_TIMEOUT_MS)).store() as store:

@@ -2,14 +2,28 @@
 
 from __future__ import annotations
 
+import json
 import os
+import secrets
 import shlex
 import sys
+import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
+
+from danube_raft.errors import (
+    DanubeRaftError,
+    DiskFailed,
+    InvalidArgument,
+    NewerFormat,
+    NoConnection,
+    Timeout,
+    code_name,
+)
 
 from ..exit_codes import FAILED, NO_CONNECTION, SUCCESS
 from ..options import (
@@ -128,8 +142,6 @@ def _warn_about_faults(statuses: Sequence[EndpointStatus]) -> None:
 
 def _check_stop(settings: Settings, endpoints: Sequence[str], node: str, wait_ms: int) -> int:
     """Wait until `node` can stop, print the result, and return the exit code."""
-    import time
-
     from .stop_check import find_objection
 
     deadline = time.monotonic() + wait_ms / 1_000
@@ -234,7 +246,6 @@ def _read_snapshot(
     config: Config, snapshot: str, identity: str | None, skip_unsupported: bool, bump_revision: bool
 ) -> SurvivingState:
     """Read the --from snapshot. If it has unsupported items, lists them and raises InvalidArgument, unless skipped."""
-    from danube_raft.errors import InvalidArgument
     from danube_raft.node.memory_budget import apply_limit_setting, largest_store_bytes
     from danube_raft.node.system.host import read_memory_limit
     from danube_raft.offline.recover import read_snapshot, removal_hint
@@ -257,9 +268,6 @@ def _read_snapshot(
 
 
 def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: str | None) -> None:
-    import secrets
-    import time
-
     from danube_raft.offline.recover import create_cluster, read_data_dir
     from danube_raft.offline.saved_snapshot import read_configuration
     from danube_raft.storage.data_dir import locate_store
@@ -337,11 +345,6 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
     The first list has the endpoints that finished within `FAST_RESPONSE_WINDOW_S` of the fastest. The second has the
     same entries, followed by the entries of all other endpoints.
     """
-    import threading
-    import time
-
-    from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, code_name
-
     statuses: dict[int, EndpointStatus] = {}
     first_response_event = threading.Event()
 
@@ -389,7 +392,6 @@ def verify(
     Exit codes: 0 intact, 10 the directory is in use by a running node, 11 corrupt, 12 disk read error, 14 written by a
     newer version.
     """
-    from danube_raft.errors import DiskFailed, NewerFormat, code_name
     from danube_raft.offline.verify import exit_code, verify_data_dir
 
     node_config = _load_node_config({"config": config, "data_dir": data_dir, "set": assignments})
@@ -442,7 +444,5 @@ def _format_cell(value: Any) -> str:
     if value is None:
         return ""
     if isinstance(value, list | tuple | dict):
-        import json
-
         return json.dumps(value, separators=(",", ":"))
     return escape_controls(str(value))

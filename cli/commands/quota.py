@@ -8,6 +8,8 @@ from typing import Annotated
 
 import typer
 
+from danube_raft.errors import DanubeRaftError, ProtocolVersion
+
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..options import Settings, command_group, with_settings
 from ..output import Format, format_bytes, format_table, show_json, show_result, warn
@@ -34,8 +36,6 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
     LIVE is the size of the current values. HISTORY is the size of past versions and deleted keys, which `danube-raft
     compact` frees.
     """
-    from danube_raft.errors import DanubeRaftError, ProtocolVersion
-
     from ..diagnostics.space import describe_usage
 
     output_format, prefixes, groups = settings.format(), None, None
@@ -80,8 +80,6 @@ def set_quota(
     A quota below the size of the store discards nothing. Writes that need space then fail, while reads and deletes
     continue. A quota that does not fit in the memory of a voter is set with a warning.
     """
-    from danube_raft.errors import DanubeRaftError
-
     from ..diagnostics.memory import check_quota_fits_cluster
     from ..diagnostics.space import FULL_STORE_REMEDY, check_history_fits_quota
 

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from danube_raft.errors import InvalidArgument
+
 from ..exit_codes import NOT_FOUND
 from ..options import (
     KeyOrPrefix,
@@ -53,7 +55,6 @@ FromKeyOption = Annotated[bool, typer.Option("--from-key", help="Match KEY and e
 @contextmanager
 def open_admin_store(settings: Settings, user: str = "", role: str = "") -> Iterator[MetadataStore]:
     """Open the store for a change of this user or role. If either does not exist, the command exits with NOT_FOUND."""
-    from danube_raft.errors import InvalidArgument
     from danube_raft.kv.accounts import NO_SUCH_ROLE, NO_SUCH_USER
 
     try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import zip_longest
@@ -15,6 +16,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+
+from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..options import Settings, command_group, duration_option, option_without_env, parse_duration_ms, with_settings
@@ -92,7 +95,6 @@ def save(
 def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistency: str) -> tuple[str, SnapshotMeta]:
     """Save a snapshot from the first endpoint that can take one. Returns the endpoint and the snapshot's metadata."""
     from danube_raft.client.core.endpoints import Endpoints
-    from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout
     from danube_raft.net import expand_endpoint
 
     from .snapshot_download import save
@@ -167,8 +169,6 @@ def list_backups(
 
     With --latest, the exit code is 2 if there is no backup, or if the backups belong to several clusters.
     """
-    import time
-
     from danube_raft.backup.catalog import find_backups
     from danube_raft.backup.transfer import open_location
     from danube_raft.config.values import is_url

@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
+from danube_raft.errors import Rejected
+
 from ..exit_codes import FAILED
 from ..options import Settings, read_stdin, with_settings
 from ..output import escape_controls, format_key, format_value, key_to_json, record_to_json, show
@@ -122,8 +124,6 @@ def _build_txn(document: Any, location: str) -> Txn:
 
 def _parse_items(document: JsonObject, list_name: str, parse_item: Callable[[JsonObject], Any]) -> list[Any]:
     """Read the items of one list."""
-    from danube_raft.errors import Rejected
-
     items = document.get(list_name, [])
     if not isinstance(items, list):
         raise typer.BadParameter(f"{list_name} must be a list")

@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from danube_raft.errors import ConfigInvalid, DanubeRaftError, InvalidArgument, PermissionDenied, Rejected
+
 from ..confirmation import YesOption, confirm_changes
 from ..exit_codes import NOT_FOUND
 from ..options import Settings, command_group, parse_text_argument, read_stdin, with_settings
@@ -160,8 +162,6 @@ def add(
       danube-raft user add patroni --password
       danube-raft user add backup --snapshot
     """
-    from danube_raft.errors import InvalidArgument
-
     if password or no_key:
         _add_user_without_access_key(settings, name, password, read or [], write or [], admin, snapshot)
         return
@@ -225,8 +225,6 @@ def _format_command(*arguments: str) -> str:
 @contextmanager
 def _warn_if_uncertain(text: str) -> Iterator[None]:
     """Print a warning if the block fails in a way that leaves the outcome of its write unknown."""
-    from danube_raft.errors import DanubeRaftError, Rejected
-
     try:
         yield
     except (DanubeRaftError, KeyboardInterrupt) as error:
@@ -240,8 +238,6 @@ def _remove_user_if_rejected(
     store: MetadataStore, name: str, remedy: str, has_password: bool = False
 ) -> Iterator[None]:
     """Undo the first step of `user add` if the cluster rejects the second. `remedy` says how to complete the user."""
-    from danube_raft.errors import DanubeRaftError, Rejected
-
     try:
         yield
     except Rejected:
@@ -465,7 +461,6 @@ def _read_port_keys(settings: Settings) -> list[bytes]:
     from zmq.utils import z85
 
     from danube_raft.client.core.keyring import load_keys
-    from danube_raft.errors import ConfigInvalid
     from danube_raft.net import is_unix_endpoint
 
     if is_unix_endpoint(settings.endpoints):
@@ -496,7 +491,6 @@ def _add_key(
     The file is written first, so that the cluster never accepts an access key whose secret is lost. After a failure,
     the file is kept only if the cluster may have registered the access key.
     """
-    from danube_raft.errors import Rejected
     from danube_raft.wire.arguments import check_user_name
     from danube_raft.wire.credentials import UserKey, public_key
 
@@ -534,8 +528,6 @@ def _add_key(
 
 def _list_users_as_admin(store: MetadataStore) -> dict[str, Any]:
     """Return all users. Checks for an admin first, because the node's error would suggest that read access suffices."""
-    from danube_raft.errors import PermissionDenied
-
     if not store.whoami()["admin"]:
         raise PermissionDenied("only admins may add and change users: use admin.key")
     # A lagging node could omit a user, which `user add` would then overwrite or remove.

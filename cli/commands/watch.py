@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from danube_raft.errors import Rejected
+
 from ..options import (
     KeyOrPrefix,
     KeysOnlyOption,
@@ -133,8 +135,6 @@ def run_event_command(
         "DANUBE_RAFT_EVENT_REVISION": str(event.revision),
     }
     if exit_code := run_shell(command, event_environment, compact_json(event_to_json(event)).encode()):
-        from danube_raft.errors import Rejected
-
         remedy = f"to resume at this change, use --from-revision {event.revision}"
         if initial:
             # The revision of an existing key may have been compacted.
