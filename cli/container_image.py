@@ -109,7 +109,7 @@ def _find_restricted_setting(specified: Mapping[str, Any]) -> str | None:
 def _relies_on_wildcards(specified: Mapping[str, Any]) -> bool:
     """Whether the Raft port and the client port each have an address, as release 0.5.0's default command required.
 
-    Every release runs that command with its other ports on all interfaces, so peers and probes depend on them.
+    Every release runs that command with its other ports on all interfaces, so peers and health checks depend on them.
     """
     return all(specified.get(f"{port}_listen") or specified.get(f"{port}_advertise") for port in ("raft", "client"))
 
@@ -127,8 +127,8 @@ def _choose_restricted_address(listen_setting: str, specified: Mapping[str, Any]
 def _is_other_host(host: str) -> bool:
     """Whether no interface has this address, as with a proxy. False if the lookup fails, which the node reports."""
     try:
-        with socket.socket(socket.AF_INET6 if host.startswith("[") else socket.AF_INET) as probe:
-            probe.bind((host.strip("[]"), 0))
+        with socket.socket(socket.AF_INET6 if host.startswith("[") else socket.AF_INET) as test_socket:
+            test_socket.bind((host.strip("[]"), 0))
     except OSError as error:
         return error.errno == errno.EADDRNOTAVAIL
     return False

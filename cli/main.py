@@ -88,19 +88,9 @@ for _command in (
     export.export, history.history, restore, ui.ui, doctor.doctor, top.top, digest.digest, bench, compact.compact,
 ):  # fmt: skip
     app.command(_command.__name__.strip("_").replace("_", "-"))(_command)
-for _group in (
-    lease.app,
-    members.app,
-    node.app,
-    cluster.app,
-    quota.app,
-    snapshot.app,
-    key.app,
-    user.app,
-    role.app,
-    role.auth_app,
-):
-    app.add_typer(_group, cls=SuggestingGroup)
+for _module in (lease, members, node, cluster, quota, snapshot, key, user, role):
+    app.add_typer(_module.app, cls=SuggestingGroup)
+app.add_typer(role.auth_app, cls=SuggestingGroup)
 
 
 def _print_version(is_requested: bool) -> None:
@@ -217,16 +207,6 @@ def _run(arguments: list[str]) -> int:
     return SUCCESS
 
 
-def _flush_stdout(code: int) -> int:
-    """Flush stdout and return `code`. A broken stdout is replaced, so that Python does not report it at exit."""
-    try:
-        if sys.stdout is not None:
-            sys.stdout.flush()
-    except OSError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    return code
-
-
 def main(arguments: list[str] | None = None) -> None:
     """Run the command line and exit."""
     configure_stdout_encoding()
@@ -239,4 +219,10 @@ def main(arguments: list[str] | None = None) -> None:
     except OSError as error:
         print_error(": ".join(str(part) for part in (error.filename, error.strerror) if part) or str(error))
         code = FAILED
-    raise SystemExit(_flush_stdout(code))
+    try:
+        if sys.stdout is not None:
+            sys.stdout.flush()
+    except OSError:
+        # A broken stdout is replaced, so that Python does not report it at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    raise SystemExit(code)

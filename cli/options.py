@@ -29,7 +29,7 @@ import typer
 from danube_raft.errors import InvalidArgument
 
 from .exit_codes import USAGE
-from .output import FORMATS, Format, warn
+from .output import Format, warn
 
 if TYPE_CHECKING:
     from danube_raft.client.aio.store import AsyncMetadataStore
@@ -410,7 +410,7 @@ def _wait_for_endpoint_names(endpoints: str) -> None:
 def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
     """Validate the shared options and apply their defaults. Raises typer.BadParameter."""
     output = options.output and options.output.strip().lower()
-    if output is not None and output not in FORMATS:
+    if output not in (None, *(each.value for each in Format)):
         raise typer.BadParameter(f"--output {options.output!r}: expected simple, table or json")
     from danube_raft.client.core.call import MAX_TIMEOUT_MS
 
@@ -424,13 +424,8 @@ def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
         from .local_node import find_local_endpoint
 
         endpoints = find_local_endpoint(options.data_dir)
-    return Settings(
-        endpoints,
-        None if output is None else FORMATS[output],
-        timeout_ms,
-        options.key_file,
-        is_timeout_specified=bool(options.timeout),
-    )
+    output_format = None if output is None else Format(output)
+    return Settings(endpoints, output_format, timeout_ms, options.key_file, is_timeout_specified=bool(options.timeout))
 
 
 def _warn_about_misspelled_variables() -> None:
@@ -438,18 +433,11 @@ def _warn_about_misspelled_variables() -> None:
 
     Dissimilar names are not reported, because other software may define variables with the same prefix.
     """
-    known_env_variables = {
-        f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")
-    }
-    env_variables_to_check = {
-        name: value
-        for name, value in os.environ.items()
-        if name.startswith("DANUBE_RAFT_") and name not in known_env_variables
-    }
-    if env_variables_to_check:
+    known_names = {f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")}
+    if names := [name for name in os.environ if name.startswith("DANUBE_RAFT_") and name not in known_names]:
         from danube_raft.config import unknown_variable_warnings
 
-        for text in unknown_variable_warnings(env_variables_to_check, MIN_TYPO_SIMILARITY):
+        for text in unknown_variable_warnings({name: os.environ[name] for name in names}, MIN_TYPO_SIMILARITY):
             warn(text)
 
 

@@ -34,8 +34,6 @@ class Format(Enum):
     JSON = "json"
 
 
-FORMATS = {item.value: item for item in Format}
-
 # Characters that would break a line or a column, or control the terminal: C0, DEL, C1 and the line separators.
 _CONTROL_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}
 _CONTROL_ESCAPES |= {ord("\n"): "\\n", ord("\r"): "\\r", ord("\t"): "\\t", 0x2028: "\\u2028", 0x2029: "\\u2029"}
@@ -181,7 +179,7 @@ def column_headers(names: Iterable[str]) -> list[str]:
 
 def show_fields(fields: dict[str, Any], output_format: Format) -> None:
     """Print names with their values: as one object, as a table of two columns, or one per line."""
-    rows = [(name, ",".join(value) if isinstance(value, list) else str(value)) for name, value in fields.items()]
+    rows = [(name, ",".join(item) if isinstance(item, list | tuple) else str(item)) for name, item in fields.items()]
     show(output_format, fields, ("FIELD", "VALUE"), rows, (f"{name}: {escape_controls(value)}" for name, value in rows))
 
 
@@ -257,7 +255,11 @@ def event_to_json(event: Event) -> dict[str, Any]:
 def show_records(records: Iterable[Record], output_format: Format) -> None:
     """Print records as they arrive. Only the table format buffers them, to compute its column widths."""
     if output_format is Format.JSON:
-        show_json_list(map(record_to_json, records))
+        separator = "["
+        for record in records:
+            sys.stdout.write(separator + compact_json(record_to_json(record)))
+            separator = ","
+        print_line("[]" if separator == "[" else "]")
     elif output_format is Format.TABLE:
         rows = [
             (format_key(record.key), format_value(record.raw), record.version, record.mod_revision, record.lease or "")
@@ -269,12 +271,3 @@ def show_records(records: Iterable[Record], output_format: Format) -> None:
         for record in records:
             key = format_key(record.key)
             print_line(key if record.raw is None else f"{key}\t{format_value(record.raw)}")
-
-
-def show_json_list(values: Iterable[Any]) -> None:
-    """Print a list as one line of JSON, writing each value as it arrives."""
-    separator = "["
-    for value in values:
-        sys.stdout.write(separator + compact_json(value))
-        separator = ","
-    print_line("[]" if separator == "[" else "]")

@@ -27,12 +27,8 @@ CLEAR_LINE = "\r\x1b[K"
 
 def is_progress_enabled() -> bool:
     """Whether progress output is enabled. It can be disabled for cron jobs, whose output triggers mail."""
-    return sys.stderr is not None and os.environ.get("DANUBE_RAFT_PROGRESS", "").strip(" '\"").lower() not in (
-        "off",
-        "0",
-        "no",
-        "false",
-    )
+    setting = os.environ.get("DANUBE_RAFT_PROGRESS", "").strip(" '\"").lower()
+    return sys.stderr is not None and setting not in ("off", "0", "no", "false")
 
 
 class ProgressBar:
@@ -68,7 +64,7 @@ class ProgressBar:
         with self._write_lock:
             self._stopped.set()
             if self._is_bar_drawn:
-                _write_stderr(CLEAR_LINE)
+                write_stderr(CLEAR_LINE)
 
     def _draw_loop(self, started_at: float) -> None:
         is_terminal = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
@@ -82,7 +78,7 @@ class ProgressBar:
             with self._write_lock:
                 if not self._stopped.is_set():
                     self._is_bar_drawn = is_terminal
-                    _write_stderr(CLEAR_LINE + truncate(_terminal_width() - 1, text) if is_terminal else f"{text}\n")
+                    write_stderr(CLEAR_LINE + truncate(_terminal_width() - 1, text) if is_terminal else f"{text}\n")
 
     def format_line(self, elapsed_s: float, with_bar: bool) -> str:
         """Format the progress as one line."""
@@ -94,10 +90,9 @@ class ProgressBar:
                 parts.append(f"[{'#' * int(fraction * BAR_WIDTH):-<{BAR_WIDTH}}]")
             parts.append(f"{int(100 * fraction)} %,")
         if self.unit and (done or total):
-            done_and_total_texts = [
-                f"{amount / (1 << 20):,.1f}" if self.unit == "MiB" else f"{amount:,}" for amount in (done, total)
-            ]
-            parts.append(f"{' of '.join(done_and_total_texts) if total else done_and_total_texts[0]} {self.unit},")
+            amounts = (done, total) if total else (done,)
+            texts = [f"{amount / (1 << 20):,.1f}" if self.unit == "MiB" else f"{amount:,}" for amount in amounts]
+            parts.append(f"{' of '.join(texts)} {self.unit},")
         return " ".join([*parts, f"{elapsed_s:.0f} s"])
 
 
@@ -108,6 +103,7 @@ def _terminal_width() -> int:
     return 80
 
 
-def _write_stderr(text: str) -> None:
+def write_stderr(text: str) -> None:
+    """Write progress output, whose failure must not fail the command."""
     with suppress(OSError, ValueError):
         print(text, end="", file=sys.stderr, flush=True)

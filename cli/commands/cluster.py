@@ -112,24 +112,22 @@ def _supervise(selector: selectors.BaseSelector, members: list[LocalNode], data_
             if node is None:
                 return SUCCESS
             if node.number in starting_nodes:
-                progress_text = node.read_status()
-                if progress_text:
-                    print(f"node {node.number}: {progress_text}", file=sys.stderr, flush=True)
+                if progress_text := node.read_status():
+                    print(f"node {node.number}: {progress_text}", file=sys.stderr)
                     continue
                 starting_nodes.discard(node.number)
                 if not starting_nodes:
                     endpoints = ",".join(member.config.client_address for member in members)
                     print_line(f"ready endpoints={endpoints} data_dir={data_dir}")
-                    print(f"In another terminal: {_example_command(members[0])}", file=sys.stderr, flush=True)
+                    print(f"In another terminal: {_example_command(members[0])}", file=sys.stderr)
                     if members[0].config.etcd_listen:
                         etcd_endpoints = ",".join(member.config.etcd_listen for member in members)
-                        print(
-                            f"Or with etcdctl: export ETCDCTL_ENDPOINTS={etcd_endpoints}", file=sys.stderr, flush=True
-                        )
+                        print(f"Or with etcdctl: export ETCDCTL_ENDPOINTS={etcd_endpoints}", file=sys.stderr)
             else:
                 selector.unregister(selector_key.fileobj)
                 running_count -= 1
-                _report_node_exit(node)
+                command = shlex.join([*_cli_command(), "node", "start", "--config", str(node.config_path)])
+                print(f"node {node.number} has exited: see {node.log_path}. To restart it: {command}", file=sys.stderr)
     return FAILED
 
 
@@ -148,12 +146,3 @@ def _example_command(node: LocalNode) -> str:
     if node.config.client_address != f"127.0.0.1:{CLIENT_PORT}":
         command_words += ["--endpoints", node.config.client_address]
     return shlex.join([*command_words, "put", "/topics/orders", '{"partitions": 3}'])
-
-
-def _report_node_exit(node: LocalNode) -> None:
-    restart_command = shlex.join([*_cli_command(), "node", "start", "--config", str(node.config_path)])
-    print(
-        f"node {node.number} has exited: see {node.log_path}. To restart it: {restart_command}",
-        file=sys.stderr,
-        flush=True,
-    )

@@ -9,6 +9,7 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
@@ -43,7 +44,6 @@ from .watch import print_event
 if TYPE_CHECKING:
     from danube_raft.client.record import AuditRecord, Event
     from danube_raft.client.sync.store import MetadataStore
-    from danube_raft.client.sync.watch import Watch
 
 _EVENT_ROW = "{:<6}  {:>10}  {:<32}  {:<24}  {:<12}  {:<15}  {:<10}  {}"
 """The columns have fixed widths, because later events are not known yet."""
@@ -104,21 +104,13 @@ def history(
         if follow:
             from .history_stream import follow_changes
 
-            def open_watch(revision: int) -> Watch:
-                return store.watch(
-                    key,
-                    from_revision=revision,
-                    keys_only=keys_only,
-                    puts=not deletes,
-                    exact=not prefix,
-                    consistency=consistency,
-                )
-
+            open_watch = partial(
+                store.watch, key, keys_only=keys_only, puts=not deletes, exact=not prefix, consistency=consistency
+            )
             # Ctrl-C is the normal way to stop.
             with suppress(KeyboardInterrupt):
-                _show_events(
-                    follow_changes(store, open_watch, from_revision, current_revision, is_stale), output_format
-                )
+                changes = follow_changes(store, open_watch, from_revision, current_revision, is_stale)
+                _show_events(changes, output_format)
             return
         events = retained_changes(
             store,
@@ -132,15 +124,11 @@ def history(
             on_compacted=compaction_revisions.append,
         )
         if summary:
-            summaries = deque(_summarize_revisions(events), limit)
-            printed_count = _show_summaries(
-                list(_add_audit_records(store, summaries, output_format, is_stale)), output_format
-            )
+            summaries = _add_audit_records(store, deque(_summarize_revisions(events), limit), output_format, is_stale)
+            printed_count = _show_summaries(list(summaries), output_format)
         else:
-            listed_events = deque(events, limit) if limit else events
-            printed_count = _show_events(
-                _add_audit_records(store, listed_events, output_format, is_stale), output_format
-            )
+            changes = _add_audit_records(store, deque(events, limit) if limit else events, output_format, is_stale)
+            printed_count = _show_events(changes, output_format)
         should_suggest_prefix = not printed_count and not prefix and store.get(key, consistency=consistency) is None
     if not printed_count:
         hint = "; for all keys that start with it, use --prefix" if should_suggest_prefix else ""
@@ -176,16 +164,7 @@ def _show_summaries(summaries: list[tuple[RevisionSummary, AuditRecord | None]],
         headers = column_headers(RevisionSummary._fields)
         if output_format is Format.TABLE:
             headers += AUDIT_HEADERS
-        rows = [
-            [
-                summary.revision,
-                summary.puts,
-                summary.deletes,
-                format_key(summary.first_key),
-                *format_audit_cells(record),
-            ]
-            for summary, record in summaries
-        ]
+        rows = [[*numbers, format_key(key), *format_audit_cells(record)] for (*numbers, key), record in summaries]
         for text in format_table(headers, [row[: len(headers)] for row in rows]):
             print_line(text)
     return len(summaries)

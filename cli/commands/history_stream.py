@@ -26,7 +26,7 @@ RETRY_PAUSE_S = 0.5
 
 def follow_changes(
     store: MetadataStore,
-    open_watch: Callable[[int], Watch],
+    open_watch: Callable[..., Watch],
     from_revision: int | None,
     current_revision: int,
     is_stale: bool,
@@ -36,7 +36,7 @@ def follow_changes(
     can_start_later = from_revision is None
     while True:
         try:
-            with open_watch(next_revision) as watch:
+            with open_watch(from_revision=next_revision) as watch:
                 for events in _read_batches(watch):
                     records = _wait_for_audit_records(store, {event.revision for event in events}, is_stale)
                     for event in events:

@@ -31,11 +31,16 @@ app = command_group("key", "Generate, inspect and rotate cluster and access keys
 
 CLUSTER_KEY_FILE = "cluster.key"
 ADMIN_KEY_FILE = "admin.key"
+ADMIN_KEY_ADVICE = (
+    f"{ADMIN_KEY_FILE} contains your access key, which has all permissions: "
+    f"export DANUBE_RAFT_KEY_FILE={ADMIN_KEY_FILE}, or move it to ~/.config/danube-raft/key"
+)
 RESTART_ADVICE = (
     "Copy it to every host and restart the nodes one at a time, each after a yes from "
     "`danube-raft node status --can-stop any --wait 5m`"
 )
 FINISH_ROTATION_ADVICE = f"{RESTART_ADVICE}. Then check `danube-raft doctor`, and run `danube-raft key retire`"
+REFRESH_ADVICE = f"{RESTART_ADVICE}. Then run `danube-raft key refresh` on every access key file"
 SUCCESSOR_RANDOM_BYTES = 24
 """The rest of the secret is the tag. A thief of the old key must guess 192 bits, more than Curve25519's strength."""
 OLD_KEY_COMMENT_PREFIX = "# fingerprint of the old cluster key: "
@@ -59,7 +64,7 @@ def new() -> None:
         f"{CLUSTER_KEY_FILE} contains the cluster key: copy it to every host, and start each node with "
         f"--cluster-key-file {CLUSTER_KEY_FILE}"
     )
-    _print_admin_key_advice()
+    print_line(ADMIN_KEY_ADVICE)
 
 
 @app.command()
@@ -96,19 +101,17 @@ def _is_cluster_key_file(file: Path) -> bool:
     return "danube-cluster:" in text
 
 
-def _describe_cluster_key(file: Path) -> dict[str, Any]:
-    from danube_raft.wire import credentials
+def _read_cluster_keys(file: Path) -> tuple[ClusterKey, ...]:
+    from danube_raft.wire.credentials import ClusterKey, read_file
 
-    keys = credentials.read_file(file, credentials.ClusterKey)
-    return {
-        "file": str(file),
-        "for": "the nodes of a cluster",
-        "client_port": [
-            credentials.public_key(credentials.derive_secret(cluster_key.secret, credentials.CLIENT_PORT_LABEL))
-            for cluster_key in keys
-        ],
-        "admin": [_encode_z85(cluster_key.admin) for cluster_key in keys],
-    }
+    return read_file(file, ClusterKey)
+
+
+def _describe_cluster_key(file: Path) -> dict[str, Any]:
+    keys = _read_cluster_keys(file)
+    port_keys = [_encode_z85(_make_access_key(key, b"").port) for key in keys]
+    admin_keys = [_encode_z85(key.admin) for key in keys]
+    return {"file": str(file), "for": "the nodes of a cluster", "client_port": port_keys, "admin": admin_keys}
 
 
 def _describe_access_key(file: str | Path | None, show_curve_keys: bool) -> dict[str, Any]:
@@ -118,14 +121,11 @@ def _describe_access_key(file: str | Path | None, show_curve_keys: bool) -> dict
     keys, key_source = load_keys(None, file)
     if not keys:
         raise ConfigInvalid("no access key found: specify a key file")
-    server_public_key, secret = keys[0]
+    port_keys, secret = [_encode_z85(key.port) for key in keys], keys[0].secret
     if show_curve_keys:
         option_names = ("ZMQ_CURVE_SERVERKEY", "ZMQ_CURVE_PUBLICKEY", "ZMQ_CURVE_SECRETKEY")
-        return dict(
-            zip(option_names, (_encode_z85(server_public_key), public_key(secret), _encode_z85(secret)), strict=True)
-        )
-    server_public_keys = [_encode_z85(access_key.port) for access_key in keys]
-    return {"file": key_source, "for": "a user", "client_port": server_public_keys, "public_key": public_key(secret)}
+        return dict(zip(option_names, (port_keys[0], public_key(secret), _encode_z85(secret)), strict=True))
+    return {"file": key_source, "for": "a user", "client_port": port_keys, "public_key": public_key(secret)}
 
 
 @app.command("next")
@@ -135,22 +135,16 @@ def add_next(file: ClusterKeyFileArgument) -> None:
     Nodes and clients accept every key in their file and use the first, so the cluster key can be rotated without
     downtime.
     """
-    from danube_raft.wire.credentials import ClusterKey, read_file
-
-    keys = read_file(file, ClusterKey)
+    keys = _read_cluster_keys(file)
     if _is_switched(file, keys):
         raise ConfigInvalid(f"{file} already contains a new cluster key, and lists it first. {FINISH_ROTATION_ADVICE}")
     if len(keys) > 1:
         raise ConfigInvalid(
-            f"{file} already contains a new cluster key. {RESTART_ADVICE}. Then run `danube-raft key refresh` on every "
-            "access key file, and continue with `danube-raft key switch`"
+            f"{file} already contains a new cluster key. {REFRESH_ADVICE}, and continue with `danube-raft key switch`"
         )
     secret = _make_successor_secret(keys[0], secrets.token_bytes(SUCCESSOR_RANDOM_BYTES))
-    rewrite_key_file(file, [*keys, ClusterKey(secret, keys[0].admin)])
-    print_line(
-        f"added a new cluster key to {file}. {RESTART_ADVICE}. Then run `danube-raft key refresh` on every access key "
-        "file"
-    )
+    rewrite_key_file(file, [*keys, keys[0]._replace(secret=secret)])
+    print_line(f"added a new cluster key to {file}. {REFRESH_ADVICE}")
 
 
 @app.command()
@@ -159,9 +153,7 @@ def switch(file: ClusterKeyFileArgument) -> None:
 
     The old cluster key is still accepted until you run `key retire`. Repeating the command changes nothing.
     """
-    from danube_raft.wire.credentials import ClusterKey, read_file
-
-    keys = read_file(file, ClusterKey)
+    keys = _read_cluster_keys(file)
     if len(keys) == 1:
         raise ConfigInvalid(f"{file} contains only one cluster key: run `danube-raft key next` first")
     if _is_switched(file, keys):
@@ -186,16 +178,13 @@ def retire(settings: Settings, file: ClusterKeyFileArgument) -> None:
     Fails unless `key switch` has put the new cluster key first, a node at --endpoints responds with that key, and none
     with the old key. Repeating the command changes nothing.
     """
-    from danube_raft.wire.credentials import ClusterKey, read_file
-
-    keys = read_file(file, ClusterKey)
-    advice = f"{RESTART_ADVICE}. Then run `danube-raft key refresh` on every access key file"
+    keys = _read_cluster_keys(file)
     if len(keys) == 1:
         print_line(f"{file} is unchanged because it contains only one cluster key")
     elif _is_switched(file, keys):
         _require_switched_nodes(settings, file, keys)
         rewrite_key_file(file, keys[:1])
-        print_line(f"deleted the old cluster key from {file}. {advice}")
+        print_line(f"deleted the old cluster key from {file}. {REFRESH_ADVICE}")
     elif _is_successor(keys[1], keys[0]):
         raise ConfigInvalid(
             f"cannot retire the old cluster key, because {file} still lists it first: run `danube-raft key switch`, "
@@ -273,12 +262,12 @@ def refresh(
     The file gets one line for each cluster key that the nodes accept. Running clients reload the file when needed.
     If the members have different cluster keys, the command names them, changes nothing, and exits with code 2.
     """
-    from danube_raft.wire.credentials import ClusterKey, UserKey, read_file
+    from danube_raft.wire.credentials import UserKey, read_file
 
     from .key_refresh import fetch_current_keys
 
     keys = read_file(file, UserKey)
-    cluster_keys = read_file(cluster_key_file, ClusterKey) if cluster_key_file else ()
+    cluster_keys = _read_cluster_keys(cluster_key_file) if cluster_key_file else ()
     expected_keys = [_make_access_key(cluster_key, keys[0].secret) for cluster_key in cluster_keys]
     current_keys = fetch_current_keys(settings, file, keys, expected_keys)
     if current_keys != keys:
@@ -295,30 +284,21 @@ def refresh(
 @app.command()
 def admin(file: ClusterKeyFileArgument) -> None:
     """Generate a new admin.key to replace a lost one."""
-    from danube_raft.wire.credentials import ClusterKey, read_file
-
     secret = secrets.token_bytes(32)
-    keys = [ClusterKey(cluster_key.secret, _public_key(secret)) for cluster_key in read_file(file, ClusterKey)]
+    keys = [cluster_key._replace(admin=_public_key(secret)) for cluster_key in _read_cluster_keys(file)]
     create_key_files({ADMIN_KEY_FILE: [_make_access_key(cluster_key, secret) for cluster_key in keys]})
     try:
         rewrite_key_file(file, keys)
     finally:
         # An access key that the file does not authorize would look like a completed replacement.
-        if list(read_file(file, ClusterKey)) != keys:
+        if list(_read_cluster_keys(file)) != keys:
             Path(ADMIN_KEY_FILE).unlink()
     print_line(
         f"{file} now authorizes the new {ADMIN_KEY_FILE}. Copy it to every host and restart the nodes one at a time, "
         "each after /can-stop on its health port succeeds, which needs no access key: `curl -f "
         f"http://127.0.0.1:7850/can-stop`. The new {ADMIN_KEY_FILE} is then accepted, and the old one is rejected"
     )
-    _print_admin_key_advice()
-
-
-def _print_admin_key_advice() -> None:
-    print_line(
-        f"{ADMIN_KEY_FILE} contains your access key, which has all permissions: "
-        f"export DANUBE_RAFT_KEY_FILE={ADMIN_KEY_FILE}, or move it to ~/.config/danube-raft/key"
-    )
+    print_line(ADMIN_KEY_ADVICE)
 
 
 def _encode_z85(key: bytes) -> str:

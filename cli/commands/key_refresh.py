@@ -77,8 +77,8 @@ def fetch_current_keys(
 def find_port_key(settings: Settings, address: str, candidates: Sequence[str]) -> str | None:
     """Return the key that a client port uses, or None if that is unknown.
 
-    A port rejects an unknown client only after it has proved its own key, so a probe needs no access key. A Unix socket
-    or a slow port needs a request.
+    A port rejects an unknown client only after it has proved its own key, so a handshake needs no access key. A Unix
+    socket or a slow port needs a request.
     """
     for key in () if is_unix_endpoint(address) else candidates:
         if probe_client_port(address, CurveKey(key.encode(), *zmq.curve_keypair())) is PortState.RESPONSIVE:

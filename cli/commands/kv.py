@@ -41,6 +41,7 @@ from ..options import (
 )
 from ..output import (
     Format,
+    column_headers,
     fail,
     format_key,
     format_value,
@@ -156,12 +157,6 @@ def _reject_raw_with_text(raw: bool, text: bool) -> None:
         raise typer.BadParameter("use --raw or --text, not both")
 
 
-def _unquote_string(data: bytes) -> bytes:
-    """Return the content of a JSON string, and any other value unchanged."""
-    value = value_to_json(data)
-    return value.encode(errors="backslashreplace") if isinstance(value, str) else data
-
-
 @with_settings()
 def get(
     settings: Settings,
@@ -204,7 +199,9 @@ def get(
     if raw:
         sys.stdout.buffer.write(record.raw or b"")
     elif text:
-        sys.stdout.buffer.write(_unquote_string(record.raw or b"") + b"\n")
+        value = value_to_json(record.raw)
+        content = value.encode(errors="backslashreplace") if isinstance(value, str) else record.raw or b""
+        sys.stdout.buffer.write(content + b"\n")
     elif output_format is Format.JSON:
         fields = record_to_json(record)
         if keys_only:
@@ -228,24 +225,23 @@ def ls(
     Keys are listed like the entries of a directory. A child that has keys below it is shown with a trailing slash.
     """
     with settings.store() as store:
-        children = _list_children(
-            store, path if path[-1:] in ("/", b"/", "") else path + ("/" if isinstance(path, str) else b"/")
-        )
+        children = _list_children(store, path)
     lines = list(map(format_key, children))
     show(settings.format(), list(map(key_to_json, children)), ["KEY"], [[key] for key in lines], lines)
 
 
-def _list_children(store: MetadataStore, prefix: str | bytes) -> list[str | bytes]:
-    """List the direct children of `prefix`. If a page ends within a child, the next page skips the rest of it."""
+def _list_children(store: MetadataStore, path: str | bytes) -> list[str | bytes]:
+    """List the direct children of `path`. If a page ends within a child, the next page skips the rest of it."""
     from danube_raft.wire.byte_key import key_bytes, next_key, prefix_end, to_key
 
     children: dict[bytes, bool] = {}  # whether it has keys below it
-    start_key, end_key = to_key(key_bytes(prefix)), prefix_end(to_key(key_bytes(prefix)))
+    prefix = key_bytes(path).removesuffix(b"/") + b"/" if path else b""
+    start_key, end_key = to_key(prefix), prefix_end(to_key(prefix))
     while records := store.range(start_key, end_key, limit=LS_PAGE_KEYS, keys_only=True):
         for record in records:
             # A leading slash is not a separator.
             key = key_bytes(record.key)
-            slash_index = key.find(b"/", max(1, len(key_bytes(prefix))))
+            slash_index = key.find(b"/", max(1, len(prefix)))
             child = key if slash_index < 0 else key[:slash_index]
             children[child] = children.get(child, False) or slash_index >= 0
         if len(records) < LS_PAGE_KEYS:
@@ -284,11 +280,7 @@ def put(
         else:
             put_result = store.put_with_ttl(key, data, ttl_ms, prev=prev)
     fields: dict[str, Any] = {"key": key_to_json(key), "revision": put_result.revision, "version": put_result.version}
-    header, row, lines = (
-        ["KEY", "REVISION", "VERSION"],
-        [format_key(key), put_result.revision, put_result.version],
-        ["OK"],
-    )
+    header, row, lines = column_headers(fields), [format_key(key), put_result.revision, put_result.version], ["OK"]
     if ttl_ms is not None:
         fields["renewed"] = put_result.renewed
     if prev:
@@ -376,12 +368,10 @@ def cas(
     if ttl is not None and lease is not None:
         raise typer.BadParameter("use --ttl or --lease, not both")
     omits_expected_value = absent or revision is not None
-    if len(values) != (1 if omits_expected_value else 2):
-        raise typer.BadParameter(
-            "expected KEY NEW with --absent or --revision"
-            if omits_expected_value
-            else "expected KEY EXPECTED NEW, or KEY NEW with --absent or --revision"
-        )
+    if omits_expected_value and len(values) != 1:
+        raise typer.BadParameter("expected KEY NEW with --absent or --revision")
+    if not omits_expected_value and len(values) != 2:
+        raise typer.BadParameter("expected KEY EXPECTED NEW, or KEY NEW with --absent or --revision")
     if values.count("-") > 1:
         raise typer.BadParameter("only one of EXPECTED and NEW can come from stdin")
     ttl_ms = None if ttl is None else parse_duration_ms("--ttl", ttl)

@@ -20,16 +20,12 @@ from danube_raft.errors import DanubeRaftError
 
 from ..options import Settings, with_settings
 from ..output import Format, column_headers, escape_controls, show, show_result, warn
+from ..progress import CLEAR_LINE, write_stderr
 from .node import UNKNOWN_VERSION, query_statuses
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
     from danube_raft.wire.status import MemberChangeProgress, MemberStatus
-
-    class ListedMember(MemberStatus):
-        """A member with the version that it runs, if known."""
-
-        version: str | None
 
 
 app = typer.Typer(name="members", rich_markup_mode=None)
@@ -169,11 +165,8 @@ def _run_membership_change(
         warn("the cluster may still complete the change; run the same command again to wait for it")
         raise
     node_fields = {name: response[name] for name in ("raft_addr", "node_id")}
-    show_result(
-        settings.format(),
-        node_fields,
-        escape_controls(f"{_format_node(response)} {outcome_template.format(**response)}"),
-    )
+    outcome = escape_controls(f"{_format_node(response)} {outcome_template.format(**response)}")
+    show_result(settings.format(), node_fields, outcome)
 
 
 @contextmanager
@@ -189,10 +182,6 @@ def _progress_printer(warn_if_silent: bool) -> Iterator[Callable[[MemberChangePr
     last_reason = ""
     warn_at = time.monotonic() + NO_RESPONSE_WARNING_MS / 1000
 
-    def write(text: str) -> None:
-        with suppress(OSError):
-            print(text, end="", file=sys.stderr, flush=True)
-
     def print_progress(response: MemberChangeProgress) -> None:
         nonlocal last_reason, warn_if_silent
         if response["node_id"]:
@@ -200,33 +189,29 @@ def _progress_printer(warn_if_silent: bool) -> Iterator[Callable[[MemberChangePr
         elif warn_if_silent and time.monotonic() >= warn_at:
             warn_if_silent = False
             if is_terminal:
-                write("\r\x1b[K")
+                write_stderr(CLEAR_LINE)
             warn(NO_RESPONSE_WARNING.format(**response))
         text = _describe_change_progress(response)
         if is_terminal:
-            write(f"\r\x1b[K{text[: shutil.get_terminal_size().columns - 1]}")
+            write_stderr(CLEAR_LINE + text[: shutil.get_terminal_size().columns - 1])
         elif response["waiting"] != last_reason:
-            write(f"{text}\n")
+            write_stderr(f"{text}\n")
         last_reason = response["waiting"]
 
     try:
         yield print_progress
     finally:
         if is_terminal and last_reason:
-            write("\r\x1b[K")
+            write_stderr(CLEAR_LINE)
 
 
 def _describe_change_progress(response: MemberChangeProgress) -> str:
     """Describe what a change is waiting for, and how much data remains to be sent."""
-    parts, remaining_entries, remaining_bytes = (
-        [f"{_format_node(response)}: {response['waiting']}"],
-        response["entries"],
-        response["bytes"],
-    )
-    if remaining_entries is not None:
-        parts.append(f"{remaining_entries:,} entries remaining")
-    if remaining_bytes is not None:
-        parts.append(f"{remaining_bytes / (1 << 20):,.1f} MiB remaining")
+    parts = [f"{_format_node(response)}: {response['waiting']}"]
+    if response["entries"] is not None:
+        parts.append(f"{response['entries']:,} entries remaining")
+    if response["bytes"] is not None:
+        parts.append(f"{response['bytes'] / (1 << 20):,.1f} MiB remaining")
     return escape_controls(", ".join(parts))
 
 
@@ -241,10 +226,10 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
     if not any(row.get("is_leader") and row.get("match_index") is not None for row in rows):
         warn("the leader did not respond, so this member list comes from another node and may be stale")
     versions = _query_versions(rows, settings)
-    members_json: list[ListedMember] = [
+    members_json = [
         {**row, "version": versions.get(row["client_addr"]) or versions.get(row["node_id"])} for row in rows
     ]
-    display_rows: list[ListedMember] = [{**row, "version": row["version"] or UNKNOWN_VERSION} for row in members_json]
+    display_rows = [{**row, "version": row["version"] or UNKNOWN_VERSION} for row in members_json]
     cells = [[_format_cell(row.get(name)) for name in _COLUMNS] for row in display_rows]
     lines = (" ".join(map("{}={}".format, _COLUMNS, row)) for row in cells)
     show(settings.format(Format.TABLE), members_json, column_headers(_COLUMNS), cells, lines)
@@ -275,23 +260,12 @@ def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict
 
 def _show_history(store: MetadataStore, settings: Settings) -> None:
     changes = store.member_history()
-    rows = [
-        (
-            time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(change.wall_ms / 1000)),
-            change.action, change.raft_addr, change.node_id, change.reason,
-        )
-        for change in changes
-    ]  # fmt: skip
-    show(
-        settings.format(Format.TABLE),
-        [change._asdict() for change in changes],
-        ("TIME", "ACTION", "RAFT ADDR", "NODE ID", "REASON"),
-        rows,
-        (
-            escape_controls(f"{timestamp} {action} {address} (node {node}): {reason}")
-            for timestamp, action, address, node, reason in rows
-        ),
-    )
+    header, rows, lines = ("TIME", "ACTION", "RAFT ADDR", "NODE ID", "REASON"), [], []
+    for change in changes:
+        timestamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(change.wall_ms / 1000))
+        rows.append((timestamp, change.action, change.raft_addr, change.node_id, change.reason))
+        lines.append(f"{timestamp} {change.action} {change.raft_addr} (node {change.node_id}): {change.reason}")
+    show(settings.format(Format.TABLE), [each._asdict() for each in changes], header, rows, map(escape_controls, lines))
 
 
 def _format_cell(value: Any) -> str:

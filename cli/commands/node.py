@@ -127,17 +127,13 @@ def status(
     if output_format is Format.JSON:
         show_json(sorted(statuses, key=lambda endpoint_status: endpoints.index(endpoint_status["endpoint"])))
     else:
-        _warn_about_faults(statuses)
+        from danube_raft.node.condition import fault_reasons
+
+        for endpoint_status in statuses:
+            for reason in fault_reasons(endpoint_status):
+                warn(f"{endpoint_status['endpoint']}: {reason}")
     if all("error" in endpoint_status for endpoint_status in statuses):
         raise typer.Exit(NO_CONNECTION)
-
-
-def _warn_about_faults(statuses: Sequence[EndpointStatus]) -> None:
-    from danube_raft.node.condition import fault_reasons
-
-    for endpoint_status in statuses:
-        for reason in fault_reasons(endpoint_status):
-            warn(escape_controls(f"{endpoint_status['endpoint']}: {reason}"))
 
 
 def _check_stop(settings: Settings, endpoints: Sequence[str], node: str, wait_ms: int) -> int:
@@ -259,7 +255,7 @@ def _read_snapshot(
         state = read_snapshot(path, bump_revision, config.quota_bytes, capacity_bytes, config.max_request_bytes)
     if state.omissions and not skip_unsupported:
         for text in state.omissions:
-            warn(escape_controls(f"unsupported: {text}"))
+            warn(f"unsupported: {text}")
         raise InvalidArgument(
             f"cannot recover from {snapshot}: danube-raft does not support the items above, and nothing was changed. "
             "Remove them in etcd and take another snapshot, or use --skip-unsupported" + removal_hint(state)
@@ -290,7 +286,7 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
             for text in (*state.describe(), *plan.summary):
                 print_line(escape_controls(text))
             for text in state.list_clock_warnings(wall_ms):
-                warn(escape_controls(text))
+                warn(text)
             if old_identity is not None:
                 _confirm_node_id(old_identity.node_id, confirmed_node_id)
             with ProgressBar("writing the new cluster"):
@@ -366,14 +362,11 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
     deadline = time.monotonic() + FAST_RESPONSE_WINDOW_S
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    early_responder_indexes = [index for index in range(len(endpoints)) if index in statuses]
-    yield [statuses[index] for index in early_responder_indexes]
+    early_statuses = dict(sorted(statuses.copy().items()))
+    yield list(early_statuses.values())
     for thread in threads:
         thread.join()
-    yield [
-        statuses[index]
-        for index in [*early_responder_indexes, *(index for index in statuses if index not in early_responder_indexes)]
-    ]
+    yield list((early_statuses | statuses).values())
 
 
 @app.command()
@@ -410,14 +403,8 @@ def verify(
         for part, state, detail in rows
     ]
     lines.append(verdicts.get(verify_exit_code, "damaged: see above"))
-    component_results_json = [{"part": part, "state": state, "said": detail} for part, state, detail in rows]
-    show(
-        settings.format(),
-        {"sound": verify_exit_code == 0, "parts": component_results_json},
-        ("PART", "STATE", "DETAILS"),
-        rows,
-        lines,
-    )
+    parts = [{"part": part, "state": state, "said": detail} for part, state, detail in rows]
+    show(settings.format(), {"sound": verify_exit_code == 0, "parts": parts}, ("PART", "STATE", "DETAILS"), rows, lines)
     raise typer.Exit(verify_exit_code)
 
 

@@ -41,12 +41,12 @@ from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import MAX_REPLACED_CLUSTERS, Configuration, unpack_configuration
 from danube_raft.wire.peer import NodeInfo
 
-SEED_PROBE_TIMEOUT_MS = 1_000
+SEED_QUERY_TIMEOUT_MS = 1_000
 
 
 def check_seeds(config: Config) -> None:
     """Raise ConfigInvalid if the seed nodes have a cluster with a leader, or could bootstrap one without this node."""
-    replies = _probe_seeds(config)
+    replies = _query_seeds(config)
     for address, seed_info in replies.items():
         if seed_info.initialised and seed_info.leader_id:
             raise ConfigInvalid(
@@ -91,7 +91,7 @@ def plan_replacement(config: Config, cluster_id: int, configuration: Configurati
         return _replace_nothing(cluster_id, f"--raft-advertise is {own_address}, and not a member's ({choices})")
     replaced_ids = (cluster_id, *configuration.replaced_cluster_ids)[:MAX_REPLACED_CLUSTERS]
     is_separate, responder_times_ms = False, []
-    for address, info in _probe_members(config, sorted(member_addresses - {own_address})).items():
+    for address, info in _query_members(config, sorted(member_addresses - {own_address})).items():
         live_configuration = unpack_configuration(info.configuration) if info.configuration_index else configuration
         if {info.cluster_id, *live_configuration.replaced_cluster_ids}.isdisjoint(replaced_ids) or not info.initialised:
             continue
@@ -137,13 +137,13 @@ def _list_member_addresses(configuration: Configuration) -> set[str]:
     return {normalize_address(address) for address in addresses if is_address(address)}
 
 
-def _probe_members(config: Config, addresses: list[str]) -> dict[str, NodeInfo]:
+def _query_members(config: Config, addresses: list[str]) -> dict[str, NodeInfo]:
     """Return the replies by address. Raises ConfigInvalid if a member runs but does not reply."""
     if not addresses:
         return {}
     # Under etcd's flags, the command's settings lack the peer certificates, but the directory has the key.
     cluster_keys = read_cluster_keys(config) or read_delivered_keys(Path(config.data_dir))
-    replies = peer_probe.probe_seeds(replace(config, seed_nodes=tuple(addresses)), cluster_keys, SEED_PROBE_TIMEOUT_MS)
+    replies = peer_probe.probe_seeds(replace(config, seed_nodes=tuple(addresses)), cluster_keys, SEED_QUERY_TIMEOUT_MS)
     silent_addresses = [address for address in addresses if address not in replies]
     with ThreadPoolExecutor(len(addresses)) as threads:
         listeners = threads.map(partial(identify_listener, config), silent_addresses)
@@ -160,11 +160,11 @@ def _running_node_error(address: str) -> ConfigInvalid:
     )
 
 
-def _probe_seeds(config: Config) -> dict[str, NodeInfo]:
+def _query_seeds(config: Config) -> dict[str, NodeInfo]:
     """Return the replies by address. Raises ConfigInvalid if a seed runs, but this host lacks the key to query it."""
     cluster_keys = read_cluster_keys(config)
     if cluster_keys or not config.has_key_delivery:
-        return peer_probe.probe_seeds(config, cluster_keys, SEED_PROBE_TIMEOUT_MS)
+        return peer_probe.probe_seeds(config, cluster_keys, SEED_QUERY_TIMEOUT_MS)
     for address in config.seed_nodes:
         if (
             not is_same_address(address, config.raft_address)

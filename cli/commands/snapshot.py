@@ -21,7 +21,7 @@ from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLe
 
 from ..consistency import CopyConsistency, CopyConsistencyOption, explain_consistency
 from ..options import Settings, command_group, duration_option, option_without_env, parse_duration_ms, with_settings
-from ..output import Format, column_headers, escape_controls, show, show_fields, warn
+from ..output import Format, column_headers, show, show_fields, warn
 from ..progress import ProgressBar
 from ..snapshot_source import SOURCE_HELP, IdentityOption, select_latest, staged_input
 
@@ -143,7 +143,7 @@ def status(settings: Settings, file: SnapshotArgument, identity: IdentityOption 
         snapshot = load_native_or_etcd_snapshot(path, on_progress=progress.set_completed_count)
     warnings = snapshot.list_warnings(DEFAULT_MAX_REQUEST_BYTES)
     for text in (*warnings, *[f"unsupported: {reason}" for reason in snapshot.unsupported]):
-        warn(escape_controls(text))
+        warn(text)
     fields, output_format = snapshot.summary(), settings.format()
     if output_format is not Format.JSON:
         fields["time"] = fields["time"] or "unknown"

@@ -14,21 +14,17 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from tempfile import mkstemp
-from typing import IO, TYPE_CHECKING
 
 from danube_raft.backup.location import NAME_PREFIX, sync_and_evict
 from danube_raft.backup.snapshot_poll import SnapshotPoll
+from danube_raft.client.core.operation import SnapshotInfo
+from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import Corrupt, Timeout
 from danube_raft.storage.files import DISK, convert_os_errors
 from danube_raft.storage.snapshot_file import TEMP_SUFFIX, SnapshotMeta, verify
 
 from ..progress import ProgressBar
 from ..stream import DESCRIPTOR_DIRECTORY, move_to_memory_if_disk_is_full
-
-if TYPE_CHECKING:
-    from danube_raft.client.core.operation import SnapshotInfo
-    from danube_raft.client.sync.store import MetadataStore
-
 
 POLL_INTERVAL_S = 0.2
 MAX_ATTEMPTS = 3
@@ -94,10 +90,11 @@ def _download(
                 move_to_memory_if_disk_is_full(file, remote_meta.size_bytes)
             descriptor = os.open(temp_path, os.O_WRONLY | os.O_TRUNC)
             with os.fdopen(descriptor, "wb") as output:
-                is_complete = _write_chunks(store, remote_meta, output, progress)
+                while output.tell() < remote_meta.size_bytes:
+                    if not (chunk := store.snapshot_chunk(remote_meta, output.tell())):
+                        return None
+                    progress.done += output.write(chunk)
                 sync_and_evict(output)
-        if not is_complete:
-            return None
         progress.start_phase("checking the snapshot")
         meta = verify(temp_path)
         if (meta.index, meta.term, meta.size, meta.sha256) != remote_meta:
@@ -113,15 +110,3 @@ def _download(
         # On success, the file has already been renamed.
         with suppress(OSError):
             temp_path.unlink()
-
-
-def _write_chunks(store: MetadataStore, remote_meta: SnapshotInfo, output: IO[bytes], progress: ProgressBar) -> bool:
-    """Write all chunks to `output`. Returns False if the node no longer has the snapshot."""
-    offset = 0
-    while offset < remote_meta.size_bytes:
-        chunk = store.snapshot_chunk(remote_meta, offset)
-        if not chunk:
-            return False
-        output.write(chunk)
-        progress.done = offset = offset + len(chunk)
-    return True

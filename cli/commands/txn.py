@@ -14,6 +14,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
@@ -93,7 +94,10 @@ def txn(
     transaction = parse_txn(read_stdin())
     with settings.store(raw=compare_bytes) as store:
         outcome = store.txn(transaction)
-    _print_outcome(transaction, outcome, settings)
+    fields, rows = _format_outcome(transaction, outcome)
+    headline = "the conditions held" if outcome else "the conditions did not hold"
+    lines = ["\t".join(escape_controls(cell) for cell in row if cell) for row in rows]
+    show(settings.format(), fields, ("STEP", "KEY", "RESULT"), rows, [headline, *lines])
     if not outcome:
         raise typer.Exit(FAILED)
 
@@ -112,17 +116,11 @@ def _build_txn(document: Any, location: str) -> Txn:
 
     if not isinstance(document, dict) or not document.keys() <= {"compare", "then", "else"}:
         raise typer.BadParameter(f'expected one object with "compare", "then" and "else" {location}')
-    conditions: list[Condition] = []
-    for parsed_conditions in _parse_items(document, "compare", _parse_conditions):
-        conditions += parsed_conditions
-    return Txn(
-        tuple(conditions),
-        tuple(_parse_items(document, "then", _parse_step)),
-        tuple(_parse_items(document, "else", _parse_step)),
-    )
+    conditions = tuple(chain.from_iterable(_parse_items(document, "compare", _parse_conditions)))
+    return Txn(conditions, _parse_items(document, "then", _parse_step), _parse_items(document, "else", _parse_step))
 
 
-def _parse_items(document: JsonObject, list_name: str, parse_item: Callable[[JsonObject], Any]) -> list[Any]:
+def _parse_items(document: JsonObject, list_name: str, parse_item: Callable[[JsonObject], Any]) -> tuple[Any, ...]:
     """Read the items of one list."""
     items = document.get(list_name, [])
     if not isinstance(items, list):
@@ -137,7 +135,7 @@ def _parse_items(document: JsonObject, list_name: str, parse_item: Callable[[Jso
             )
         except (typer.BadParameter, Rejected) as error:
             raise typer.BadParameter(f"{list_name}[{index}]: {error.message}") from None
-    return parsed_items
+    return tuple(parsed_items)
 
 
 def _decode_key(value: Any) -> Any:
@@ -160,11 +158,8 @@ def _parse_conditions(item: JsonObject) -> list[Condition]:
     from danube_raft.wire.byte_key import prefix_end
 
     key_field = next((name for name in ("prefix", "start") if name in item), "key")
-    expected_fields = {
-        name: value
-        for name, value in item.items()
-        if name not in (key_field, "relation", "end" if key_field == "start" else key_field)
-    }
+    selectors = {key_field, "relation", "end"} if key_field == "start" else {key_field, "relation"}
+    expected_fields = {name: value for name, value in item.items() if name not in selectors}
     known_fields = transactions.FIELDS.keys() - {transactions.EXISTS if key_field != "key" else transactions.EMPTY}
     if key_field == "start":
         known_fields.remove(transactions.EMPTY)
@@ -223,14 +218,6 @@ def _parse_step(item: JsonObject) -> Step[Any]:
     return step
 
 
-def _print_outcome(transaction: Txn, outcome: Outcome, settings: Settings) -> None:
-    """Print whether the conditions held, and what each step returned."""
-    fields, rows = _format_outcome(transaction, outcome)
-    headline = "the conditions held" if outcome else "the conditions did not hold"
-    lines = ["\t".join(escape_controls(cell) for cell in row if cell) for row in rows]
-    show(settings.format(), fields, ("STEP", "KEY", "RESULT"), rows, [headline, *lines])
-
-
 def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[JsonObject, list[tuple[str, str, str]]]:
     """Format an outcome as JSON, and as table rows of step, key and result."""
     results: list[JsonObject] = []
@@ -250,8 +237,8 @@ def _format_outcome(transaction: Txn, outcome: Outcome) -> tuple[JsonObject, lis
 def _format_result(step_name: str, key: str | bytes, wire_result: WireArray, codec: Codec) -> _StepOutput:
     """Format the wire result of the step `step_name`, whose first argument is `key`."""
     from danube_raft.client.record import Record
-    from danube_raft.wire.key_operations import AllocateIdOp
-    from danube_raft.wire.transactions import GetStep, PutStep, RangeStep
+    from danube_raft.wire.key_operations import AllocateIdOp, DeleteOp, DeletePrefixOp
+    from danube_raft.wire.transactions import DeleteRangeStep, GetStep, PutStep, RangeStep
 
     def step_output(fields: JsonObject, text: str) -> _StepOutput:
         return _StepOutput(key, fields, [(key if isinstance(key, str) else format_key(key), text)])
@@ -278,17 +265,6 @@ def _format_result(step_name: str, key: str | bytes, wire_result: WireArray, cod
     if step_name == "allocate_id":
         first_id = AllocateIdOp.read_result(wire_result).first_id
         return step_output({"first": first_id}, str(first_id))
-    fields = _delete_result_to_json(step_name, wire_result, codec)
-    return step_output(fields, f"{fields['removed']} removed")
-
-
-def _delete_result_to_json(step_name: str, wire_result: WireArray, codec: Codec) -> JsonObject:
-    """Convert the wire result of `delete`, `delete_range` or `delete_prefix`."""
-    from danube_raft.client.record import Record
-    from danube_raft.wire.key_operations import DeleteOp, DeletePrefixOp
-    from danube_raft.wire.transactions import DeleteRangeStep
-
-    fields: JsonObject
     if step_name == "delete":
         result = DeleteOp.read_result(wire_result)
         fields = {"removed": result.removed_count}
@@ -298,9 +274,7 @@ def _delete_result_to_json(step_name: str, wire_result: WireArray, codec: Codec)
         range_result = DeleteRangeStep.read_result(wire_result)
         fields = {"removed": range_result.removed_count}
         if range_result.previous_records is not None:
-            fields["previous"] = [
-                record_to_json(Record.of(wire_record, codec)) for wire_record in range_result.previous_records
-            ]
+            fields["previous"] = [record_to_json(Record.of(each, codec)) for each in range_result.previous_records]
     else:
         fields = {"removed": DeletePrefixOp.read_result(wire_result).removed_count}
-    return fields
+    return step_output(fields, f"{fields['removed']} removed")

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from getpass import getpass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -72,6 +72,13 @@ SnapshotOption = Annotated[
 ]
 
 
+class _Permissions(NamedTuple):
+    read: list[str]
+    write: list[str]
+    admin: bool
+    snapshot: bool
+
+
 @app.command("list")
 @with_settings()
 def list_users(settings: Settings) -> None:
@@ -98,26 +105,18 @@ def show_user(settings: Settings, name: UserArgument) -> None:
 
 
 def _print_users(settings: Settings, users: dict[str, dict[str, Any]]) -> None:
-    header = ["USER", "ADMIN", "READ", "WRITE", "HOLDERS"]
-    rows = [
-        [
-            name,
-            "yes" if user["admin"] else "",
-            *(",".join(user[field_name]) for field_name in ("read", "write", "keys")),
-        ]
-        for name, user in users.items()
-    ]
+    fields_by_header = {"ADMIN": "admin", "READ": "read", "WRITE": "write", "HOLDERS": "keys"}
     # Scripts that expect five columns keep working on a cluster without roles and passwords.
     if any("roles" in user or "has_password" in user for user in users.values()):
-        header += ("ROLES", "PASSWORD")
-        for row, user in zip(rows, users.values(), strict=True):
-            row.extend((",".join(user.get("roles", ())), "yes" if user.get("has_password") else ""))
+        fields_by_header |= {"ROLES": "roles", "PASSWORD": "has_password"}
     if any("snapshot" in user for user in users.values()):
-        header.append("SNAPSHOT")
-        for row, user in zip(rows, users.values(), strict=True):
-            row.append("yes" if user.get("snapshot") else "")
+        fields_by_header["SNAPSHOT"] = "snapshot"
+    rows = []
+    for name, user in users.items():
+        values = map(user.get, fields_by_header.values())
+        rows.append([name, *("yes" if value is True else ",".join(value or ()) for value in values)])
     lines = ("\t".join(map(escape_controls, row)) for row in rows)
-    show(settings.format(Format.TABLE), users, header, rows, lines)
+    show(settings.format(Format.TABLE), users, ("USER", *fields_by_header), rows, lines)
 
 
 @app.command()
@@ -128,10 +127,7 @@ def whoami(settings: Settings) -> None:
         identity = store.whoami()
     if "roles" in identity:
         identity["roles"] = list(identity["roles"])
-    show_fields(
-        {name: list(value) if isinstance(value, tuple) else value for name, value in identity.items()},
-        settings.format(),
-    )
+    show_fields(identity, settings.format())
 
 
 @app.command()
@@ -162,8 +158,9 @@ def add(
       danube-raft user add patroni --password
       danube-raft user add backup --snapshot
     """
+    permissions = _Permissions(read or [], write or [], admin, snapshot)
     if password or no_key:
-        _add_user_without_access_key(settings, name, password, read or [], write or [], admin, snapshot)
+        _add_user_without_access_key(settings, name, password, permissions)
         return
 
     def create_user(store: MetadataStore) -> None:
@@ -175,25 +172,17 @@ def add(
             f"user {name} may have been added, without an access key. If {_format_command('show', name)} finds the "
             f"user, run {_format_command('key', 'add', name, name)}; otherwise run this command again"
         ):
-            _set_user(store, name, read or [], write or [], admin, snapshot)
+            _set_user(store, name, permissions)
 
     _add_key(settings, name, name, f"{name}.key", create_user)
 
 
-def _add_user_without_access_key(
-    settings: Settings,
-    name: str,
-    has_password: bool,
-    read_paths: list[str],
-    write_paths: list[str],
-    admin: bool,
-    snapshot: bool,
-) -> None:
+def _add_user_without_access_key(settings: Settings, name: str, has_password: bool, permissions: _Permissions) -> None:
     from danube_raft.wire.client import validate_before_sending
     from danube_raft.wire.user_operations import UserSetOp
 
-    has_permissions = bool(read_paths or write_paths or admin or snapshot)
-    if has_permissions:
+    read_paths, write_paths, admin, snapshot = permissions
+    if has_permissions := any(permissions):
         # A bad path must not leave a user behind.
         op = UserSetOp(name=name, read=tuple(read_paths), write=tuple(write_paths), admin=admin)
         validate_before_sending(op.declaration.name, op.to_wire())
@@ -214,7 +203,7 @@ def _add_user_without_access_key(
                 _remove_user_if_rejected(store, name, remedy, has_password),
                 _warn_if_uncertain(f"user {name} was added, but may have no permissions: {remedy}"),
             ):
-                _set_user(store, name, read_paths, write_paths, admin, snapshot)
+                _set_user(store, name, permissions)
     print_line(f"added user {escape_controls(name)}")
 
 
@@ -265,14 +254,12 @@ def _check_snapshot_permission_supported(store: MetadataStore) -> None:
         raise feature_level_error("the snapshot permission", features.SNAPSHOT_PERMISSION)
 
 
-def _set_user(
-    store: MetadataStore, name: str, read_paths: list[str], write_paths: list[str], admin: bool, snapshot: bool
-) -> None:
+def _set_user(store: MetadataStore, name: str, permissions: _Permissions) -> None:
     """Replace a user's paths and flags, and state what the snapshot permission discloses."""
-    if snapshot:
+    if permissions.snapshot:
         _check_snapshot_permission_supported(store)
-    store.set_user(name, read_paths, write_paths, admin=admin, snapshot=snapshot)
-    if snapshot and not admin:
+    store.set_user(name, **permissions._asdict())
+    if permissions.snapshot and not permissions.admin:
         warn(
             f"through a snapshot, user {name} can read all keys and values, and can guess the passwords of all users "
             "offline. Admins that have a password need a long, random password"
@@ -287,10 +274,8 @@ def _read_password(user_name: str) -> str | bytes:
             raise typer.BadParameter("standard input must contain only the password, on one line")
         return password
     try:
-        entered_password, repeated_password = (
-            getpass(f"Password for {escape_controls(user_name)}: "),
-            getpass("Repeat the password: "),
-        )
+        entered_password = getpass(f"Password for {escape_controls(user_name)}: ")
+        repeated_password = getpass("Repeat the password: ")
     except (EOFError, UnicodeError):
         raise typer.BadParameter("cannot read a password from the terminal") from None
     if entered_password != repeated_password:
@@ -357,12 +342,13 @@ def set_permissions(
     --admin and --snapshot are revoked unless you pass them. The user's access keys, password and roles are not changed.
     Prints the permissions that it removes, and asks for confirmation first if standard input is a terminal.
     """
+    permissions = _Permissions(read or [], write or [], admin, snapshot)
     with settings.store() as store:
 
         def find_removals() -> list[str]:
             if (user := _list_users_as_admin(store).get(name)) is None:
                 fail(f"user {name} does not exist", NOT_FOUND)
-            return _list_removed_permissions(user, read or [], write or [], admin, snapshot)
+            return _list_removed_permissions(user, permissions)
 
         removals, confirmed_removals = find_removals(), set[str]()
         is_interactive = not yes and sys.stdin is not None and sys.stdin.isatty()
@@ -371,18 +357,16 @@ def set_permissions(
             _print_removals("will remove", name, removals)
             confirm_changes("nothing was changed")
             removals, confirmed_removals = find_removals(), set(removals)
-        _set_user(store, name, read or [], write or [], admin, snapshot)
+        _set_user(store, name, permissions)
     _print_removals("removed", name, removals)
 
 
-def _list_removed_permissions(
-    user: dict[str, Any], read_paths: list[str], write_paths: list[str], admin: bool, snapshot: bool
-) -> list[str]:
+def _list_removed_permissions(user: dict[str, Any], permissions: _Permissions) -> list[str]:
     """Describe the flags that the user loses, and the paths that the new paths do not cover. Roles are not counted."""
     from danube_raft.kv.permissions import PathSet
 
-    readable, writable = PathSet(read_paths + write_paths), PathSet(write_paths)
-    flags = {"admin": admin, "snapshot": snapshot}
+    readable, writable = PathSet(permissions.read + permissions.write), PathSet(permissions.write)
+    flags = {"admin": permissions.admin, "snapshot": permissions.snapshot}
     removals = [f"the {flag} permission" for flag, is_kept in flags.items() if user.get(flag) and not is_kept]
     for path in dict.fromkeys((*user["write"], *user["read"])):
         lost_access = [] if readable.covers_path(path) else ["read"]

@@ -11,7 +11,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
@@ -96,29 +96,24 @@ def watch(
         has_command=command is not None,
     )
     output_format = settings.format()
-    event_count = 0
     if not prefix and key.endswith(("/", "*")):
         print(f"watching only the key {key}; for all keys that start with it, use --prefix", file=sys.stderr)
-    if command is None:
-        print_event_header(output_format)
-    try:
-        with settings.store() as store, ExitStack() as stack:
-            run_shell = _run_unguarded_shell
-            if command is not None and hasattr(os, "fork"):
-                from .watch_runner import ShellRunner
+    if command is None and output_format is Format.TABLE:
+        _print_row("EVENT", "REVISION", "KEY", "VALUE")
+    # Ctrl-C is the normal way to stop a watch.
+    with suppress(KeyboardInterrupt), settings.store() as store, ExitStack() as stack:
+        run_shell = _run_unguarded_shell
+        if command is not None and hasattr(os, "fork"):
+            from .watch_runner import ShellRunner
 
-                run_shell = stack.enter_context(ShellRunner()).run
-            for event in WatchEvents(store, settings, query):
-                if command is None:
-                    print_event(event, output_format)
-                else:
-                    run_event_command(run_shell, command, event, initial=initial)
-                event_count += 1
-                if event_count == count:
-                    return
-    except KeyboardInterrupt:
-        # Ctrl-C is the normal way to stop a watch.
-        return
+            run_shell = stack.enter_context(ShellRunner()).run
+        for event_count, event in enumerate(WatchEvents(store, settings, query), 1):
+            if command is None:
+                print_event(event, output_format)
+            else:
+                run_event_command(run_shell, command, event, initial=initial)
+            if event_count == count:
+                return
 
 
 def _run_unguarded_shell(command: str, variables: dict[str, str], stdin: bytes) -> int:
@@ -140,12 +135,6 @@ def run_event_command(
             # The revision of an existing key may have been compacted.
             remedy = f"to start from the current state, run the watch again; {remedy} instead of --initial"
         raise Rejected(f"the command exited with code {exit_code} for {format_key(event.key)}: {remedy}")
-
-
-def print_event_header(output_format: Format) -> None:
-    """Print the header for the events that follow, if the format has one."""
-    if output_format is Format.TABLE:
-        _print_row("EVENT", "REVISION", "KEY", "VALUE")
 
 
 def print_event(event: Event, output_format: Format) -> None:
