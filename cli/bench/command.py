@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import random
-from dataclasses import replace
+import time
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -46,11 +47,7 @@ class TargetNodes(StrEnum):
 def bench(
     settings: Settings,
     mode: Annotated[
-        BenchMode,
-        typer.Argument(
-            metavar="MODE",
-            help="put, get, or watch (puts while watchers receive the events).",
-        ),
+        BenchMode, typer.Argument(metavar="MODE", help="put, get, or watch (puts while watchers receive the events).")
     ],
     clients: Annotated[int, count_option("Number of clients; each has one request in flight.")] = 1,
     connections: Annotated[int, count_option("Number of connections, spread over the endpoints.")] = 1,
@@ -84,9 +81,11 @@ def bench(
         raise typer.BadParameter(f"--watchers works only with watch, not with {mode.value}")
     if total < clients:
         raise typer.BadParameter(f"--total {total}: each of the {clients} clients needs at least one request")
+    from danube_raft.client.core.keyring import Keyring
+
     from .cpu_time import STATUS_TIMEOUT_MS, CpuMeter, node_processes
     from .keyspace import KEPT_KEYS_PREFIX, delete_keys_on_exit, new_run_prefix
-    from .load import key_name
+    from .load import LoadGenerator, key_name
 
     key_prefix = KEPT_KEYS_PREFIX if keep else new_run_prefix()
     _check_value_size(value_size, key_name(key_prefix, keys), settings.timeout_ms, -(-clients // connections))
@@ -102,10 +101,12 @@ def bench(
         processes = node_processes(store)
         endpoints, metrics["leader"] = _select_endpoints(store, settings.endpoints, at)
     metrics["at"] = at.value
-    with contextlib.closing(_connect_load_generator(settings, endpoints, connections)) as load_generator:
+    keyring = Keyring(key_file=settings.key_file)
+    with contextlib.closing(LoadGenerator(endpoints, connections, settings.timeout_ms, keyring)) as load_generator:
         cpu_meter = CpuMeter(processes)
         key_indexes, value = _random_key_indexes(clients, total, keys), _make_value(value_size)
-        benchmark = Benchmark(load_generator, cpu_meter, key_indexes, key_prefix, keys, value, settings.timeout_ms)
+        key_names = [key_name(key_prefix, key_index) for key_index in range(keys)]
+        benchmark = Benchmark(load_generator, cpu_meter, key_indexes, key_prefix, key_names, value, settings.timeout_ms)
         with contextlib.nullcontext() if keep else delete_keys_on_exit(settings, load_generator, key_prefix):
             result, watch_metrics = benchmark.run(mode, read_consistency, watchers or DEFAULT_WATCHERS)
     metrics |= watch_metrics | summarize_run(result, cpu_meter) | {"measures": "server-capacity"}
@@ -138,14 +139,6 @@ def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes)
     if not selected_endpoints:
         raise DanubeRaftError(f"none of {', '.join(addresses)} is a {target}")
     return selected_endpoints, leader
-
-
-def _connect_load_generator(settings: Settings, endpoints: Sequence[str], connections: int) -> LoadGenerator:
-    from danube_raft.client.core.keyring import Keyring
-
-    from .load import LoadGenerator
-
-    return LoadGenerator(endpoints, connections, settings.timeout_ms, Keyring(key_file=settings.key_file))
 
 
 def _random_key_indexes(client_count: int, request_count: int, key_count: int) -> list[list[int]]:
@@ -186,28 +179,17 @@ def _check_value_size(value_size: int, key: str, timeout_ms: int, clients_per_co
         )
 
 
+@dataclass
 class Benchmark:
     """The three benchmark modes. `cpu_meter` measures the CPU time of the run itself, excluding setup."""
 
-    def __init__(
-        self,
-        load_generator: LoadGenerator,
-        cpu_meter: CpuMeter,
-        key_indexes: list[list[int]],
-        key_prefix: str,
-        key_count: int,
-        value: bytes,
-        timeout_ms: int,
-    ) -> None:
-        from .load import key_name
-
-        self._load_generator = load_generator
-        self._cpu_meter = cpu_meter
-        self._key_indexes = key_indexes
-        self._key_prefix = key_prefix
-        self._keys = [key_name(key_prefix, key_index) for key_index in range(key_count)]
-        self._value = value
-        self._timeout_ms = timeout_ms
+    load_generator: LoadGenerator
+    cpu_meter: CpuMeter
+    key_indexes: list[list[int]]
+    key_prefix: str
+    keys: list[str]
+    value: bytes
+    timeout_ms: int
 
     def run(self, mode: BenchMode, consistency: str, watcher_count: int) -> tuple[RunResult, dict[str, Any]]:
         """Run one mode; returns what it measured, and the figures about events."""
@@ -217,14 +199,14 @@ class Benchmark:
 
     def put(self) -> RunResult:
         """Puts of random keys."""
-        with self._cpu_meter:
-            return self._run_puts(self._key_indexes)
+        with self.cpu_meter:
+            return self._run_puts(self.key_indexes)
 
     def _run_puts(self, key_indexes: list[list[int]]) -> RunResult:
         from .load import put_templates
 
-        return self._load_generator.run(
-            put_templates(len(key_indexes), self._keys, self._value, self._timeout_ms), key_indexes
+        return self.load_generator.run(
+            put_templates(len(key_indexes), self.keys, self.value, self.timeout_ms), key_indexes
         )
 
     def get(self, consistency: str) -> RunResult:
@@ -233,28 +215,26 @@ class Benchmark:
 
         from .load import get_templates
 
-        writer_count = min(len(self._keys), 8 * len(self._load_generator.sockets))
+        writer_count = min(len(self.keys), 8 * len(self.load_generator.sockets))
         preload_result = self._run_puts(
-            [list(range(writer, len(self._keys), writer_count)) for writer in range(writer_count)]
+            [list(range(writer, len(self.keys), writer_count)) for writer in range(writer_count)]
         )
         if preload_result.first_error is not None:
             raise preload_result.first_error
-        reply = self._load_generator.get(self._key_prefix)
+        reply = self.load_generator.get(self.key_prefix)
         session_token = (reply[wire.REPLY_CLUSTER_ID], reply[wire.REPLY_REVISION])
-        templates = get_templates(len(self._key_indexes), self._keys, consistency, session_token, self._timeout_ms)
-        with self._cpu_meter:
-            return self._load_generator.run(templates, self._key_indexes)
+        templates = get_templates(len(self.key_indexes), self.keys, consistency, session_token, self.timeout_ms)
+        with self.cpu_meter:
+            return self.load_generator.run(templates, self.key_indexes)
 
     def watch(self, watcher_count: int) -> tuple[RunResult, dict[str, Any]]:
         """Put random keys and count the events that reach the watchers."""
-        import time
-
-        watchers = self._load_generator.watch([self._key_prefix] * watcher_count)
+        watchers = self.load_generator.watch([self.key_prefix] * watcher_count)
         started_at = time.perf_counter()
-        with self._cpu_meter:
-            result = self._run_puts(self._key_indexes)
+        with self.cpu_meter:
+            result = self._run_puts(self.key_indexes)
             expected_event_count = len(result.latencies) * watcher_count
-            self._load_generator.receive_events(
+            self.load_generator.receive_events(
                 lambda: sum(watchers.events) >= expected_event_count, WATCH_IDLE_TIMEOUT_S
             )
         event_count = sum(watchers.events)

@@ -89,8 +89,8 @@ def _is_local_address(address: str) -> bool:
     host = split_host_port(address).host.strip("[]")
     try:
         family, socket_type, protocol, _, bind_address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, socket_type, protocol) as probe_socket:
-            probe_socket.bind(bind_address)
+        with socket.socket(family, socket_type, protocol) as test_socket:
+            test_socket.bind(bind_address)
     except OSError:
         return False
     return True

@@ -18,6 +18,7 @@ import contextlib
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
 from typing import Any, NamedTuple
 
 import msgpack
@@ -73,10 +74,8 @@ def _encode_header(
 ) -> tuple[bytes, bytes]:
     """The bytes before and after the request id, up to the client id."""
     # The length of the array is the low half of its first byte.
-    msgpack_array_prefix = bytes([0x90 | field_count, wire.VERSION])
-    return msgpack_array_prefix + pack(op) + _MSGPACK_UINT32_TAG, pack(timeout_ms) + pack(consistency) + pack(
-        session_token
-    )
+    header_start = bytes([0x90 | field_count, wire.VERSION]) + pack(op) + _MSGPACK_UINT32_TAG
+    return header_start, pack(timeout_ms) + pack(consistency) + pack(session_token)
 
 
 def _pack_request(op: Operation[Any], request_id: int, timeout_ms: int | None = None) -> bytes:
@@ -131,11 +130,8 @@ class Watchers:
         self.events[watch_id] += len(frame.events)
         self.last_event_at = now
         self._unacknowledged_bytes[watch_id] += size_bytes
-        return (
-            self.build_flow_control_request(watch_id)
-            if self._unacknowledged_bytes[watch_id] >= WATCH_CREDIT_BYTES // 4
-            else b""
-        )
+        is_credit_due = self._unacknowledged_bytes[watch_id] >= WATCH_CREDIT_BYTES // 4
+        return self.build_flow_control_request(watch_id) if is_credit_due else b""
 
     def build_flow_control_request(self, watch_id: int) -> bytes:
         """The request that returns the credit that a watch has used.
@@ -221,18 +217,11 @@ class LoadGenerator:
         watch_count = len(prefixes)
         self.watchers = Watchers(watch_count)
         from_revision = self.get(prefixes[0])[wire.REPLY_REVISION] + 1
-        for socket_index, socket in enumerate(self.sockets):
-            requests = [
-                _pack_request(
-                    WatchOp(
-                        prefixes=(prefixes[watch_id - 1],), from_revision=from_revision, credit_bytes=WATCH_CREDIT_BYTES
-                    ),
-                    watch_id,
-                )
-                for watch_id in self._watch_ids(socket_index)
-            ]
-            if requests:
-                self._send(socket, b"".join(requests))
+        ops = [
+            WatchOp(prefixes=(prefix,), from_revision=from_revision, credit_bytes=WATCH_CREDIT_BYTES)
+            for prefix in prefixes
+        ]
+        self._send_for_each_watch(lambda watch_id: _pack_request(ops[watch_id - 1], watch_id))
         self._last_keep_alive_at = time.perf_counter()
         self.receive_events(lambda: self.watchers.open_watch_count == watch_count, self._timeout_ms / 1000)
         if self.watchers.open_watch_count < watch_count:
@@ -241,20 +230,16 @@ class LoadGenerator:
             )
         return self.watchers
 
-    def _watch_ids(self, socket_index: int) -> range:
-        """The watches that share a connection."""
-        return range(1, len(self.watchers.events))[socket_index :: len(self.sockets)]
+    def _send_for_each_watch(self, build_request: Callable[[int], bytes]) -> None:
+        """Send a request for each watch ID. The watches that share a connection share a message."""
+        for socket_index, socket in enumerate(self.sockets):
+            if watch_ids := range(1 + socket_index, len(self.watchers.events), len(self.sockets)):
+                self._send(socket, b"".join(map(build_request, watch_ids)))
 
     def _keep_watches_alive(self, now: float) -> None:
-        if now - self._last_keep_alive_at < KEEP_ALIVE_INTERVAL_S:
-            return
-        self._last_keep_alive_at = now
-        for socket_index, socket in enumerate(self.sockets):
-            flow_control_requests = b"".join(
-                map(self.watchers.build_flow_control_request, self._watch_ids(socket_index))
-            )
-            if flow_control_requests:
-                self._send(socket, flow_control_requests)
+        if now - self._last_keep_alive_at >= KEEP_ALIVE_INTERVAL_S:
+            self._last_keep_alive_at = now
+            self._send_for_each_watch(self.watchers.build_flow_control_request)
 
     def receive_events(self, is_done: Callable[[], bool], idle_timeout_s: float) -> None:
         """Receive watch frames until `is_done` returns true, or until no frame has arrived for `idle_timeout_s`."""
@@ -306,13 +291,8 @@ class LoadGenerator:
         try:
             started_at = time.perf_counter()
             for socket_index, socket in enumerate(self.sockets):
-                if socket_index < len(key_indexes):
-                    self._send(
-                        socket,
-                        group.encode_initial_requests(
-                            range(socket_index, len(key_indexes), len(self.sockets)), started_at
-                        ),
-                    )
+                if clients := range(socket_index, len(key_indexes), len(self.sockets)):
+                    self._send(socket, group.encode_initial_requests(clients, started_at))
             now = timeouts_checked_at = started_at
             while group.active_client_count:
                 for socket, _ in self._poller.poll(int(TIMEOUT_CHECK_INTERVAL_S * 1000)):
@@ -394,7 +374,8 @@ class ClientGroup:
                     f"{in_flight_ids[client]}"
                 )
             if reply[REPLY_STATUS]:
-                self._record_error(reply)
+                self.error_count += 1
+                self.first_error = self.first_error or decode_error(reply)
             else:
                 record_latency(now - sent_at[client])
             encoded_key_argument = next(key_parts[client], None)
@@ -420,20 +401,7 @@ class ClientGroup:
                 parts += (header_start, encoded_request_id, client_parts[client], encoded_key_argument)
         return b"".join(parts)
 
-    def _record_error(self, reply: WireReply) -> None:
-        self.error_count += 1
-        if self.first_error is None:
-            self.first_error = decode_error(reply)
-
     def check_timeouts(self, now: float, timeout_s: float) -> None:
         """Raise Timeout if a request has had no response for `timeout_s`."""
-        timed_out_requests = [
-            client
-            for client, request_id in enumerate(self._in_flight_ids)
-            if request_id and now - self._sent_at[client] > timeout_s
-        ]
-        if timed_out_requests:
-            raise Timeout(
-                f"{len(timed_out_requests)} requests got no response within {timeout_s:g} s; "
-                f"{len(self.latencies)} succeeded"
-            )
+        if count := sum(now - sent_at > timeout_s for sent_at in compress(self._sent_at, self._in_flight_ids)):
+            raise Timeout(f"{count} requests got no response within {timeout_s:g} s; {len(self.latencies)} succeeded")

@@ -30,7 +30,7 @@ from .data_loss import find_log_conflicts
 from .finding import NOTE, OK, PROBLEM, WARNING, Finding, findings_or_ok
 from .latency import has_slow_disk, has_slow_round_trips
 from .space import blame_history
-from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, NO_ROUTE_PROBES, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
+from .survey import CONNECTION_REFUSED, DNS_LOOKUP_FAILED, NO_ROUTE_STATES, PORT_OPEN, UNREACHABLE, Survey, SurveyedNode
 
 _READINESS_HINT = "its log shows what it is waiting for"
 _ADVERTISE_ADVICE = "check that its client_advertise address routes to its client_listen address"
@@ -48,7 +48,7 @@ _PATH_ADVICE = (
     "check the network between this host and the node for packet loss, its MTU with `ping -M do -s 1472`, and "
     "whether its processes are paused or overloaded"
 )
-_PROBE_DIAGNOSES = {
+_CLIENT_PORT_DIAGNOSES = {
     CONNECTION_REFUSED: (
         "its client port refuses connections",
         (
@@ -64,17 +64,14 @@ _PROBE_DIAGNOSES = {
     DNS_LOOKUP_FAILED: ("its hostname cannot be resolved", "check the spelling and this host's DNS settings"),
 }
 _OWN_HOST_ADVICE = "run `danube-raft doctor` on its host"
-_RAFT_PORT_DIAGNOSES = _PROBE_DIAGNOSES | {
-    CONNECTION_REFUSED: (
-        "its Raft port refuses connections",
-        _NO_PORT_ADVICE,
-    ),
+_RAFT_PORT_DIAGNOSES = _CLIENT_PORT_DIAGNOSES | {
+    CONNECTION_REFUSED: ("its Raft port refuses connections", _NO_PORT_ADVICE),
     PORT_OPEN: (
         "its Raft port accepts connections, so it may be starting, hung, or unable to reach the queried node",
         f"check its log, the network from its host, and that all nodes use the same cluster key; {_OWN_HOST_ADVICE}",
     ),
 }
-_ADDRESS_ERROR_BY_PROBE_RESULT = {
+_ADDRESS_ERROR_BY_PORT_STATE = {
     CONNECTION_REFUSED: "nothing listens at its advertised client address",
     PORT_OPEN: "its advertised client address accepts connections without responding",
     UNREACHABLE: "its advertised client address is unreachable from this host",
@@ -84,7 +81,7 @@ _ADDRESS_ERROR_BY_PROBE_RESULT = {
 
 def _is_down(node: SurveyedNode) -> bool:
     """Whether the host of a member refuses connections to all of its ports."""
-    return node.raft_port_probe == CONNECTION_REFUSED and node.client_port_probe in ("", CONNECTION_REFUSED)
+    return node.raft_port_state == CONNECTION_REFUSED and node.client_port_state in ("", CONNECTION_REFUSED)
 
 
 def _misses_pings(node: SurveyedNode, survey: Survey) -> bool:
@@ -95,25 +92,22 @@ def _misses_pings(node: SurveyedNode, survey: Survey) -> bool:
 
 
 def _diagnose_member_without_client_port(node: SurveyedNode) -> Finding:
-    if not node.raft_port_probe:
+    if not node.raft_port_state:
         level = WARNING if node.member.get("reachable") else PROBLEM
         return Finding(level, f"{node.name} was not checked: {node.error}", _OWN_HOST_ADVICE)
     if node.member.get("reachable"):
-        return Finding(
-            WARNING,
-            f"{node.name} was not checked: it participates in Raft, but did not send its status over the peer link",
-            f"it may be starting, or unable to reach the queried node: {_OWN_HOST_ADVICE}",
-        )
-    cause, advice = _RAFT_PORT_DIAGNOSES[node.raft_port_probe]
+        text = f"{node.name} was not checked: it participates in Raft, but did not send its status over the peer link"
+        return Finding(WARNING, text, f"it may be starting, or unable to reach the queried node: {_OWN_HOST_ADVICE}")
+    cause, advice = _RAFT_PORT_DIAGNOSES[node.raft_port_state]
     return Finding(PROBLEM, f"{node.name} is not responding over the peer link: {cause}", advice)
 
 
 def _diagnose_member_that_only_peers_reach(node: SurveyedNode) -> Finding:
     """Diagnose a member that the leader reaches, but whose status this host has not received."""
-    cause = f"it participates in Raft, but {_ADDRESS_ERROR_BY_PROBE_RESULT[node.client_port_probe]}"
-    if node.client_port_probe == PORT_OPEN:
-        advice = f"{_PROBE_DIAGNOSES[PORT_OPEN][1]}; {_ADVERTISE_ADVICE}"
-    elif node.client_port_probe == CONNECTION_REFUSED and node.has_relay_timed_out:
+    cause = f"it participates in Raft, but {_ADDRESS_ERROR_BY_PORT_STATE[node.client_port_state]}"
+    if node.client_port_state == PORT_OPEN:
+        advice = f"{_CLIENT_PORT_DIAGNOSES[PORT_OPEN][1]}; {_ADVERTISE_ADVICE}"
+    elif node.client_port_state == CONNECTION_REFUSED and node.has_relay_timed_out:
         advice = f"unless it is still starting, {_ADVERTISE_ADVICE}"
     else:
         remedy = (
@@ -142,7 +136,7 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
     is_reachable_by_leader = node.member.get("reachable")
     if node.is_replaced_by_empty_node and not is_reachable_by_leader:
         return Finding(PROBLEM, f"{node.name} is not serving: {node.error}, and that node is empty", _VOLUME_ADVICE)
-    if not node.client_port_probe:
+    if not node.client_port_state:
         advice = _ADVERTISE_ADVICE if is_reachable_by_leader else ""
         if node.has_rejected_key and node.member:
             advice = f"its cluster key file may differ: {ROLL_OUT_ADVICE}. Otherwise, {_ADVERTISE_ADVICE}"
@@ -153,14 +147,14 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
 
 
 def _diagnose_by_ports(node: SurveyedNode) -> Finding:
-    cause, advice = _PROBE_DIAGNOSES[node.client_port_probe]
-    if node.member.get("reachable") is False and node.client_port_probe == DNS_LOOKUP_FAILED:
+    cause, advice = _CLIENT_PORT_DIAGNOSES[node.client_port_state]
+    if node.member.get("reachable") is False and node.client_port_state == DNS_LOOKUP_FAILED:
         cause = "the leader cannot reach it, and its hostname cannot be resolved on this host"
         advice = "start the node if it is stopped; otherwise check its log, and the network and DNS between the nodes"
     elif _is_down(node):
         cause = "its client port and its Raft port refuse connections"
         advice = _NO_PORT_ADVICE
-    elif node.raft_port_probe == PORT_OPEN:
+    elif node.raft_port_state == PORT_OPEN:
         cause = "its Raft port is open, but its client port refuses connections"
         advice = (
             f"it may be starting, or waiting for its seed nodes or its disk: {_READINESS_HINT}. "
@@ -252,29 +246,17 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     elif not status.get("leader_id"):
         yield from _diagnose_leaderless(node, survey)
     elif status.get("serves") is False:
-        yield Finding(
-            PROBLEM,
-            f"{node.name}: {NOT_CAUGHT_UP_FINDING}",
-            "wait for it to catch up; its log shows the progress",
-        )
+        text = f"{node.name}: {NOT_CAUGHT_UP_FINDING}"
+        yield Finding(PROBLEM, text, "wait for it to catch up; its log shows the progress")
     elif (node.member.get("reachable") is False or _misses_pings(node, survey)) and has_slow_round_trips(node, survey):
-        yield Finding(
-            PROBLEM,
-            f"{node.name} responds to the leader too late",
-            "check the network between the two hosts for delay and packet loss, and whether either host pauses",
-        )
+        advice = "check the network between the two hosts for delay and packet loss, and whether either host pauses"
+        yield Finding(PROBLEM, f"{node.name} responds to the leader too late", advice)
     elif node.member.get("reachable") is False:
-        yield Finding(
-            PROBLEM,
-            f"the leader receives no messages from {node.name}",
-            "check the network between that node and the leader, and whether its host pauses",
-        )
+        text = f"the leader receives no messages from {node.name}"
+        yield Finding(PROBLEM, text, "check the network between that node and the leader, and whether its host pauses")
     elif _misses_pings(node, survey):
-        yield Finding(
-            PROBLEM,
-            f"{node.name} responds to the leader's heartbeats, but not to large messages",
-            "check the network between the two hosts for packet loss, and its MTU with `ping -M do -s 1472`",
-        )
+        advice = "check the network between the two hosts for packet loss, and its MTU with `ping -M do -s 1472`"
+        yield Finding(PROBLEM, f"{node.name} responds to the leader's heartbeats, but not to large messages", advice)
     for fault in condition.faults:
         finding = _reason_to_finding(node, condition.reason(fault))
         yield blame_history(finding, status) if fault in (FULL_STORE, LOW_MEMORY) else finding
@@ -285,17 +267,17 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
 
 def _diagnose_advertised_address(node: SurveyedNode) -> Iterator[Finding]:
     """Report a member that has responded, but not at its advertised address."""
-    probe_result = node.advertised_port_probe
-    if not probe_result or (probe_result == PORT_OPEN and not node.relayed_node_id):
+    port_state = node.advertised_port_state
+    if not port_state or (port_state == PORT_OPEN and not node.relayed_node_id):
         return
     route = "through a peer" if node.relayed_node_id else f"at {node.endpoint}"
     if node.completes_handshakes:
         yield Finding(WARNING, f"{node.name} responds {route}; {_NO_STATUS_CAUSE}", _PATH_ADVICE)
         return
     yield Finding(
-        NOTE if probe_result in NO_ROUTE_PROBES else WARNING,
-        f"{node.name} responds {route}, but {_ADDRESS_ERROR_BY_PROBE_RESULT[probe_result]}",
-        f"{_PATH_ADVICE}; {_TUNNEL_ADVICE}" if probe_result == PORT_OPEN else _TUNNEL_ADVICE,
+        NOTE if port_state in NO_ROUTE_STATES else WARNING,
+        f"{node.name} responds {route}, but {_ADDRESS_ERROR_BY_PORT_STATE[port_state]}",
+        f"{_PATH_ADVICE}; {_TUNNEL_ADVICE}" if port_state == PORT_OPEN else _TUNNEL_ADVICE,
     )
 
 
@@ -308,12 +290,9 @@ def check_nodes(survey: Survey) -> list[Finding]:
     ]
     node_count, leader = len(survey.nodes), survey.leader
     leader_text = "" if leader is None else f"; {leader.name} is the leader in term {leader.status['term']}"
-    return [
-        *findings_or_ok(
-            findings, f"{'the only node is' if node_count == 1 else f'all {node_count} nodes are'} ready{leader_text}"
-        ),
-        *(finding for node in survey.responding_nodes for finding in _diagnose_advertised_address(node)),
-    ]
+    subject = "the only node is" if node_count == 1 else f"all {node_count} nodes are"
+    address_findings = [finding for node in survey.responding_nodes for finding in _diagnose_advertised_address(node)]
+    return findings_or_ok(findings, f"{subject} ready{leader_text}") + address_findings
 
 
 def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
@@ -356,11 +335,8 @@ def _diagnose_quorum_loss(
         return Finding(PROBLEM, f"{health_text}: {effect}", advice)
     unknown_voters_text = f"the state of {unknown_voter_count} more is unknown"
     if survey.leader_name:
-        return Finding(
-            WARNING,
-            f"{health_text}; {unknown_voters_text}, but {survey.leader_name} is the leader",
-            "run `danube-raft doctor` on the leader's host",
-        )
+        text = f"{health_text}; {unknown_voters_text}, but {survey.leader_name} is the leader"
+        return Finding(WARNING, text, "run `danube-raft doctor` on the leader's host")
     return Finding(
         PROBLEM,
         f"{health_text}: writes from this host fail; {unknown_voters_text}",
@@ -375,10 +351,8 @@ def check_quorum(survey: Survey) -> list[Finding]:
         return []
     voter_count, healthy_count, unknown_count = len(voter_health), voter_health.count(True), voter_health.count(None)
     quorum = voter_count // 2 + 1
-    tolerable_failure_count, health_text = (
-        healthy_count - quorum,
-        f"{healthy_count} of {voter_count} voters are healthy (quorum is {quorum})",
-    )
+    tolerable_failure_count = healthy_count - quorum
+    health_text = f"{healthy_count} of {voter_count} voters are healthy (quorum is {quorum})"
     if survey.leader is not None and "spare_voters" in survey.leader.status:
         # During a membership change, the leader also considers the previous voters.
         tolerable_failure_count = min(tolerable_failure_count, survey.leader.status["spare_voters"])
@@ -388,10 +362,8 @@ def check_quorum(survey: Survey) -> list[Finding]:
         text = f"{healthy_count} of {voter_count} voters respond but have no leader: the cluster cannot accept writes"
         return [Finding(PROBLEM, text, _advise_on_quorum(survey))]
     if tolerable_failure_count:
-        text = (
-            f"{health_text}: the cluster tolerates {tolerable_failure_count} "
-            f"{'failure' if tolerable_failure_count == 1 else 'failures'}"
-        )
+        noun = "failure" if tolerable_failure_count == 1 else "failures"
+        text = f"{health_text}: the cluster tolerates {tolerable_failure_count} {noun}"
     else:
         text = f"{health_text}: {'one more' if healthy_count < voter_count else 'any'} failure stops writes"
     if healthy_count < voter_count:
@@ -404,9 +376,7 @@ def check_quorum(survey: Survey) -> list[Finding]:
         )
         return [Finding(WARNING, text, f"{step} before you stop any node")]
     if not tolerable_failure_count or voter_count % 2 == 0:
-        advice = (
-            f"to tolerate one more failure, grow to {voter_count + 1 + voter_count % 2} voters with `danube-raft "
-            "members add`"
-        )
+        next_odd_count = voter_count + 1 + voter_count % 2
+        advice = f"to tolerate one more failure, grow to {next_odd_count} voters with `danube-raft members add`"
         return [Finding(NOTE, text, advice)]
     return [Finding(OK, text)]

@@ -16,17 +16,11 @@ def check_backups(survey: Survey) -> list[Finding]:
     for node in backup_nodes:
         diagnostics = node.diagnostics
         if diagnostics["backup_at_ms"]:
-            latest_backups.append(
-                (age_ms := max(0, diagnostics["wall_ms"] - diagnostics["backup_at_ms"]), diagnostics["backup_bytes"])
-            )
+            age_ms = max(0, diagnostics["wall_ms"] - diagnostics["backup_at_ms"])
+            latest_backups.append((age_ms, diagnostics["backup_bytes"]))
         if diagnostics.get("backup_retention_failed"):
-            findings.append(
-                Finding(
-                    WARNING,
-                    f"{node.name} {diagnostics['backup_error']}",
-                    "check that the node may delete files in backup_dir, which grows until a retry succeeds",
-                )
-            )
+            advice = "check that the node may delete files in backup_dir, which grows until a retry succeeds"
+            findings.append(Finding(WARNING, f"{node.name} {diagnostics['backup_error']}", advice))
         elif diagnostics["backup_error"]:
             last_success = (
                 f"the last successful backup is {format_duration(age_ms)} old"
@@ -42,24 +36,14 @@ def check_backups(survey: Survey) -> list[Finding]:
                 )
             )
         elif diagnostics["backup_at_ms"] and age_ms > 2 * diagnostics["backup_ms"] + 60_000:
-            findings.append(
-                Finding(
-                    WARNING,
-                    f"the latest backup of {node.name} is {format_duration(age_ms)} old",
-                    "check that its backup_dir is responsive",
-                )
-            )
+            text = f"the latest backup of {node.name} is {format_duration(age_ms)} old"
+            findings.append(Finding(WARNING, text, "check that its backup_dir is responsive"))
     reporter = max(backup_nodes, key=lambda node: node.diagnostics.get("backups_future_dated", 0))
     if count := reporter.diagnostics.get("backups_future_dated"):
         text = f"backups dated in the future, by the clock of {reporter.name}: {count}"
         findings.append(Finding(WARNING, text, "check the clocks; retention deletes these backups first"))
     if not latest_backups:
-        return findings or [
-            Finding(
-                NOTE,
-                "the first backup has not been written yet",
-                "if this persists, check that backup_dir is responsive",
-            )
-        ]
+        advice = "if this persists, check that backup_dir is responsive"
+        return findings or [Finding(NOTE, "the first backup has not been written yet", advice)]
     age_ms, size_bytes = min(latest_backups)
     return findings_or_ok(findings, f"the latest backup is {format_duration(age_ms)} old ({format_bytes(size_bytes)})")

@@ -34,8 +34,6 @@ def check_certificates(survey: Survey) -> list[Finding]:
                 expiry_text = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_at_s))
                 text = f"a certificate in {setting} of {node.name} {expiry_verb} on {expiry_text}"
                 findings.append(Finding(level, text, "replace it; the node reloads the file automatically"))
-    return (
-        findings_or_ok(findings, f"the next certificate expires in {int(min(days_until_expiry)):,} days")
-        if days_until_expiry
-        else findings
-    )
+    if not days_until_expiry:
+        return findings
+    return findings_or_ok(findings, f"the next certificate expires in {int(min(days_until_expiry)):,} days")

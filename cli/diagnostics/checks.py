@@ -48,13 +48,8 @@ def check_permissions(survey: Survey) -> list[Finding]:
     """Explain why most checks were skipped, if no node returned diagnostics."""
     if not survey.responding_nodes or survey.nodes_with_diagnostics:
         return []
-    return [
-        Finding(
-            NOTE,
-            "skipped the checks of disks, hosts, elections, restarts and etcd ports",
-            "they require an admin's access key and nodes newer than 0.1.0",
-        )
-    ]
+    text = "skipped the checks of disks, hosts, elections, restarts and etcd ports"
+    return [Finding(NOTE, text, "they require an admin's access key and nodes newer than 0.1.0")]
 
 
 CHECKS: dict[str, Callable[[Survey], list[Finding]]] = {

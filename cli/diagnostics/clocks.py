@@ -28,18 +28,11 @@ def check_clocks(survey: Survey) -> list[Finding]:
     ]
     if len(clocks) < 2:
         return []
-    earliest_clock, latest_clock = min(clocks), max(clocks)
-    skew_ms = latest_clock.offset_ms - earliest_clock.offset_ms
-    skew_error_margin_ms = (earliest_clock.round_trip_ms + latest_clock.round_trip_ms) / 2
+    earliest, latest = min(clocks), max(clocks)
+    skew_ms = latest.offset_ms - earliest.offset_ms
+    skew_error_margin_ms = (earliest.round_trip_ms + latest.round_trip_ms) / 2
     if skew_ms - skew_error_margin_ms > MAX_CLOCK_SKEW_MS:
-        text = (
-            f"the clock of {latest_clock.node_name} is {format_duration(skew_ms)} ahead of {earliest_clock.node_name}"
-        )
-        return [
-            Finding(
-                WARNING,
-                text,
-                "synchronize the clocks (NTP); skew affects log timestamps and the backup schedule, but not TTLs",
-            )
-        ]
+        text = f"the clock of {latest.node_name} is {format_duration(skew_ms)} ahead of {earliest.node_name}"
+        advice = "synchronize the clocks (NTP); skew affects log timestamps and the backup schedule, but not TTLs"
+        return [Finding(WARNING, text, advice)]
     return [Finding(OK, f"clock skew is below {format_duration(skew_ms + skew_error_margin_ms + 1)}")]

@@ -1,7 +1,7 @@
 """The `doctor` check that the endpoints and the members' addresses all lead to one cluster.
 
 The cluster with more nodes may be the one that was bootstrapped by mistake, so the finding favors neither, unless a
-recovery has replaced one of them. Each node probes its own `seed_nodes`, and reports another cluster there as a fault
+recovery has replaced one of them. Each node queries its own `seed_nodes`, and reports another cluster there as a fault
 (`node/condition.py`).
 """
 

@@ -35,13 +35,8 @@ def doctor(settings: Settings) -> None:
         )
         for check, level, text, advice in results
     )
-    show(
-        settings.format(),
-        [result._asdict() for result in results],
-        ("CHECK", "LEVEL", "FINDING", "ADVICE"),
-        results,
-        lines,
-    )
+    header = ("CHECK", "LEVEL", "FINDING", "ADVICE")
+    show(settings.format(), [result._asdict() for result in results], header, results, lines)
     if not survey.responding_nodes:
         raise typer.Exit(NO_CONNECTION)
     if any(result.level == PROBLEM for result in results):

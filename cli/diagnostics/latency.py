@@ -135,10 +135,8 @@ def check_round_trips(survey: Survey) -> list[Finding]:
         for node_id, round_trip_ms in round_trip_times
         if (level := _severity_level(round_trip_ms, ROUND_TRIP_THRESHOLDS)) != OK
     ]
-    return findings_or_ok(
-        findings,
-        f"round trips from the leader take at most {max(1, *(rtt_ms for _, rtt_ms in round_trip_times))} ms",
-    )
+    slowest_ms = max(1, *(rtt_ms for _, rtt_ms in round_trip_times))
+    return findings_or_ok(findings, f"round trips from the leader take at most {slowest_ms} ms")
 
 
 def check_write_latency(survey: Survey) -> list[Finding]:
@@ -158,15 +156,7 @@ def check_write_latency(survey: Survey) -> list[Finding]:
         )
         if latency is not None and (level := _severity_level(latency.mean_ms, WRITE_THRESHOLDS)) != OK:
             text = f"a write on {node.name} takes {latency.describe()}"
-            findings.append(
-                Finding(
-                    level,
-                    text,
-                    "run `danube-raft top` to find the source of the load, which can also slow disks and links",
-                )
-            )
-    return (
-        findings_or_ok(findings, f"{requests_per_s:,.0f} requests/s; `danube-raft top` lists them by client")
-        if survey.nodes_with_diagnostics
-        else []
-    )
+            advice = "run `danube-raft top` to find the source of the load, which can also slow disks and links"
+            findings.append(Finding(level, text, advice))
+    ok_text = f"{requests_per_s:,.0f} requests/s; `danube-raft top` lists them by client"
+    return findings_or_ok(findings, ok_text) if survey.nodes_with_diagnostics else []

@@ -88,16 +88,9 @@ def check_memory(survey: Survey) -> list[Finding]:
                 f"{node.name} has {format_bytes(max(0, free_bytes))} of memory available, and a snapshot or a large "
                 f"delete may need {format_bytes(needed_bytes)}"
             )
-            findings.append(
-                Finding(
-                    PROBLEM if free_bytes < MIN_FREE_MEMORY_BYTES else WARNING,
-                    text,
-                    "give its host or container more memory",
-                )
-            )
+            level = PROBLEM if free_bytes < MIN_FREE_MEMORY_BYTES else WARNING
+            findings.append(Finding(level, text, "give its host or container more memory"))
+    if not free_bytes_per_node:
+        return findings
     subject = "each node" if len(free_bytes_per_node) == len(survey.nodes) else "each node that reports its memory"
-    return (
-        findings_or_ok(findings, f"{subject} has at least {format_bytes(min(free_bytes_per_node))} available")
-        if free_bytes_per_node
-        else findings
-    )
+    return findings_or_ok(findings, f"{subject} has at least {format_bytes(min(free_bytes_per_node))} available")

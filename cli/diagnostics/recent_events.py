@@ -12,6 +12,7 @@ from .survey import Survey
 
 RECENT_EVENT_WINDOW_MS = 900_000
 """How long an election or a restart is reported as a warning."""
+_WINDOW_TEXT = f"in the last {format_duration(RECENT_EVENT_WINDOW_MS)}"
 ELECTION_CAUSE_WINDOW_MS = 30_000
 """A loss of leadership at most this long before an election is reported as its cause."""
 _ADVICE_BY_RESTART_CODE = {
@@ -24,11 +25,7 @@ def check_elections(survey: Survey) -> list[Finding]:
     """Report the latest election, preferably with the cause that the previous leader logged."""
     recent_events = [line for line in merge_election_events(survey) if line.age_ms < RECENT_EVENT_WINDOW_MS]
     if not recent_events:
-        return (
-            [Finding(OK, f"no elections in the last {format_duration(RECENT_EVENT_WINDOW_MS)}")]
-            if survey.nodes_with_diagnostics
-            else []
-        )
+        return [Finding(OK, f"no elections {_WINDOW_TEXT}")] if survey.nodes_with_diagnostics else []
     newest_event = recent_events[0]
     previous_term = max(
         (line.term for line in recent_events if line.event == "elected" and line.term < newest_event.term), default=0
@@ -42,21 +39,11 @@ def check_elections(survey: Survey) -> list[Finding]:
     )
     cause = next(leadership_losses, newest_event)
     election_count = sum(line.event == "elected" for line in recent_events)
-    count_text = (
-        f" ({election_count} elections in the last {format_duration(RECENT_EVENT_WINDOW_MS)})"
-        if election_count > 1
-        else ""
-    )
+    count_text = f" ({election_count} elections {_WINDOW_TEXT})" if election_count > 1 else ""
     text = f"{format_duration(cause.age_ms)} ago, {cause.text}{count_text}"
     if cause.cause_code == PLANNED_TRANSFER:
         return [Finding(NOTE, text)]
-    return [
-        Finding(
-            WARNING,
-            text,
-            "if it recurs, fix that cause; each node logs every election",
-        )
-    ]
+    return [Finding(WARNING, text, "if it recurs, fix that cause; each node logs every election")]
 
 
 def check_restarts(survey: Survey) -> list[Finding]:
@@ -78,11 +65,7 @@ def check_restarts(survey: Survey) -> list[Finding]:
             )
             advice = _ADVICE_BY_RESTART_CODE.get(diagnostics["restart_code"], "check its log")
             findings.append(Finding(WARNING, *separate_remedy(text, advice)))
-    return (
-        findings_or_ok(findings, f"no restarts in the last {format_duration(RECENT_EVENT_WINDOW_MS)}")
-        if survey.nodes_with_diagnostics
-        else []
-    )
+    return findings_or_ok(findings, f"no restarts {_WINDOW_TEXT}") if survey.nodes_with_diagnostics else []
 
 
 def check_snapshot_and_digest_jobs(survey: Survey) -> list[Finding]:

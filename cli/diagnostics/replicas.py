@@ -37,29 +37,21 @@ def check_learners(survey: Survey) -> list[Finding]:
 def check_lag(survey: Survey) -> list[Finding]:
     """Report running nodes that lag in replicating or applying the log."""
     findings = []
-    lags = [
-        (node, lag_entries)
-        for node in survey.responding_nodes
-        if (lag_entries := node.member.get("lag_entries")) is not None
-    ]
-    for node, entries_behind_leader in lags:
+    nodes = [node for node in survey.responding_nodes if node.member.get("lag_entries") is not None]
+    for node in nodes:
+        entries_behind_leader = node.member["lag_entries"] or 0
         unapplied_entries = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
         if entries_behind_leader > MAX_LAG_ENTRIES:
             text = f"{node.name} lags the leader by {entries_behind_leader:,} entries"
             findings.append(Finding(WARNING, text, "if the lag does not shrink, check its disk and its network"))
         elif unapplied_entries > MAX_LAG_ENTRIES:
-            findings.append(
-                Finding(
-                    WARNING,
-                    f"{node.name} has {unapplied_entries:,} committed entries left to apply",
-                    "check for CPU contention on its host",
-                )
-            )
+            text = f"{node.name} has {unapplied_entries:,} committed entries left to apply"
+            findings.append(Finding(WARNING, text, "check for CPU contention on its host"))
     # A few large entries are enough for a node to fall behind. The check of the nodes reports that with its cause.
     is_any_node_behind = any(
         not node.condition.can_persist or node.status.get("serves") is False for node in survey.responding_nodes
     )
-    if is_any_node_behind or not lags:
+    if is_any_node_behind or not nodes:
         return findings
     return findings_or_ok(findings, "no reachable node lags significantly")
 

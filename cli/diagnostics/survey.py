@@ -38,16 +38,16 @@ from .legacy_texts import add_missing_codes, is_out_of_memory_rejection
 T = TypeVar("T")
 R = TypeVar("R")
 
-PROBE_TIMEOUT_S = 0.5
-"""Timeout of the TCP connection probe that is sent to an unresponsive node."""
+CONNECT_TIMEOUT_S = 0.5
+"""Timeout of the TCP connection that tests an unresponsive node."""
 RECOUNT_ATTEMPTS, RECOUNT_INTERVAL_S = 15, 0.1
 """Enough for three rounds of the pings by which a leader counts the healthy voters."""
 SLOW_LOOKUP_MS = 500
 """An unresponsive node whose name takes this long to resolve is queried again at its IP address."""
 
 CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED = "refuses", "hangs", "unreachable", "unresolved"
-NO_ROUTE_PROBES = (UNREACHABLE, DNS_LOOKUP_FAILED)
-"""The probe results that are normal behind a tunnel or outside a container network."""
+NO_ROUTE_STATES = (UNREACHABLE, DNS_LOOKUP_FAILED)
+"""The port states that are normal behind a tunnel or outside a container network."""
 
 
 @dataclass
@@ -74,14 +74,14 @@ class SurveyedNode:
     """For a node that did not respond at its client port: whether the small messages of a handshake pass."""
     relayed_node_id: int = 0
     """The node's ID if another node relays the queries; otherwise 0."""
-    client_port_probe: str = ""
+    client_port_state: str = ""
     """For an unresponsive node: CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE or DNS_LOOKUP_FAILED."""
     is_at_connection_limit: bool = False
     """For an unresponsive node: whether it rejects new clients. With a cluster key, it still accepts admins."""
-    raft_port_probe: str = ""
-    """For a member that refuses clients, or whose relayed query timed out: the result of probing its Raft port."""
-    advertised_port_probe: str = ""
-    """For a member that responds, but not at its advertised address: the result of probing that address."""
+    raft_port_state: str = ""
+    """For a member that refuses clients, or whose relayed query timed out: the state of its Raft port."""
+    advertised_port_state: str = ""
+    """For a member that responds, but not at its advertised address: the state of that address."""
     has_relay_timed_out: bool = False
     """For an unresponsive member with a client address: whether it did not respond over the peer link either."""
     is_replaced_by_empty_node: bool = False
@@ -178,11 +178,11 @@ def map_concurrently(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
         return list(threads.map(function, items))
 
 
-def _probe_port(endpoint: str) -> str:
-    """Probe a port with a TCP connection, to distinguish an exited process, a hung process and an unreachable host."""
+def _test_port(endpoint: str) -> str:
+    """Test a port with a TCP connection, to distinguish an exited process, a hung process and an unreachable host."""
     host, port = split_host_port(endpoint)
     try:
-        socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S).close()
+        socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
     except ConnectionRefusedError:
         return CONNECTION_REFUSED
     except (socket.gaierror, UnicodeError):
@@ -196,17 +196,17 @@ def _should_relay(row: MemberStatus, node: SurveyedNode | None) -> bool:
     """Whether a member may respond over the peer link. `node` is the result of querying its client address."""
     if node is None:
         return True
-    if not node.client_port_probe or node.is_at_connection_limit:
+    if not node.client_port_state or node.is_at_connection_limit:
         return False
-    return node.client_port_probe in NO_ROUTE_PROBES if row["reachable"] is None else row["reachable"]
+    return node.client_port_state in NO_ROUTE_STATES if row["reachable"] is None else row["reachable"]
 
 
-def _probe_raft_or_advertised_port(node: SurveyedNode) -> None:
+def _test_raft_or_advertised_port(node: SurveyedNode) -> None:
     """Check the member's other address where the endpoint alone would mislead."""
-    if node.client_port_probe == CONNECTION_REFUSED:
-        node.raft_port_probe = _probe_port(node.member["raft_addr"])
+    if node.client_port_state == CONNECTION_REFUSED:
+        node.raft_port_state = _test_port(node.member["raft_addr"])
     elif node.status and not node.relayed_node_id and node.member["client_addr"] not in ("", node.endpoint):
-        node.advertised_port_probe = _probe_port(node.name)
+        node.advertised_port_state = _test_port(node.name)
 
 
 def _choose_cluster_id(nodes: list[SurveyedNode]) -> int:
@@ -260,16 +260,15 @@ class Surveyor:
 
     def _query_cluster(self) -> Survey:
         endpoints = list(chain.from_iterable(map_concurrently(expand_endpoint, self._endpoints)))
-        nodes_by_endpoint = self._query_new_endpoints([*endpoints, *(row["client_addr"] for row in self._members)], {})
+        nodes_by_endpoint = self._query_endpoints([*endpoints, *(row["client_addr"] for row in self._members)])
         cluster_id = _choose_cluster_id(list(nodes_by_endpoint.values()))
         _mark_nodes_of_other_clusters(nodes_by_endpoint.values(), cluster_id)
         self._members = self._find_members(Survey(list(nodes_by_endpoint.values())))
         if not self._members:
             return Survey(list(nodes_by_endpoint.values()))
         nodes_by_id = {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
-        nodes_by_endpoint = self._query_new_endpoints(
-            [row["client_addr"] for row in self._members if row["node_id"] not in nodes_by_id], nodes_by_endpoint
-        )
+        addresses = [row["client_addr"] for row in self._members if row["node_id"] not in nodes_by_id]
+        nodes_by_endpoint |= self._query_endpoints(address for address in addresses if address not in nodes_by_endpoint)
         _mark_nodes_of_other_clusters(nodes_by_endpoint.values(), cluster_id)
         nodes_by_id |= {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
         if any(row["reachable"] and row["client_addr"] and row["node_id"] not in nodes_by_id for row in self._members):
@@ -296,7 +295,7 @@ class Surveyor:
             # Several members may advertise one address.
             nodes.append(replace(node, member=row))
         if self._wants_diagnostics:
-            map_concurrently(_probe_raft_or_advertised_port, nodes)
+            map_concurrently(_test_raft_or_advertised_port, nodes)
         member_endpoints = {node.endpoint for node in nodes}
         other_nodes = [node for node in nodes_by_endpoint.values() if node.endpoint not in member_endpoints]
         survey = Survey(nodes + [node for node in other_nodes if node.other_cluster_status])
@@ -366,9 +365,9 @@ class Surveyor:
             node = SurveyedNode(relay.endpoint, relayed_node_id=row["node_id"])
             has_timed_out = isinstance(self._fetch_reports(node), Timeout)
             if direct_node is None:
-                node.raft_port_probe = _probe_port(row["raft_addr"]) if has_timed_out else ""
+                node.raft_port_state = _test_port(row["raft_addr"]) if has_timed_out else ""
             elif node.status:
-                node.advertised_port_probe = direct_node.client_port_probe
+                node.advertised_port_state = direct_node.client_port_state
                 node.completes_handshakes = direct_node.completes_handshakes
             else:
                 return replace(direct_node, has_relay_timed_out=has_timed_out)
@@ -395,45 +394,36 @@ class Surveyor:
             ),
             default=None,
         )
-        if (
-            source_node is not None
-            and source_node.status.get("members")
-            and (source_node.is_leader or not source_node.status["leader_id"])
-        ):
-            return list(source_node.status["members"])
         if source_node is not None:
+            own_rows = list(source_node.status.get("members") or ())
+            if own_rows and (source_node.is_leader or not source_node.status["leader_id"]):
+                return own_rows
             with suppress(DanubeRaftError):
                 # The request may reach an empty node, which lists no members, or a node of another cluster.
                 if not any(node.other_cluster_status for node in survey.nodes) and (rows := self._store.members()):
                     return rows
-            if source_node.status.get("members"):
-                return list(source_node.status["members"])
+            if own_rows:
+                return own_rows
         return [row | {"is_leader": False, "reachable": None, "lag_entries": None} for row in self._members]
 
-    def _query_new_endpoints(
-        self, endpoints: Iterable[str], nodes_by_endpoint: dict[str, SurveyedNode]
-    ) -> dict[str, SurveyedNode]:
-        new_endpoints = [
-            endpoint for endpoint in dict.fromkeys(endpoints) if endpoint and endpoint not in nodes_by_endpoint
-        ]
-        return nodes_by_endpoint | dict(
-            zip(new_endpoints, map_concurrently(self._query_node, new_endpoints), strict=True)
-        )
+    def _query_endpoints(self, endpoints: Iterable[str]) -> dict[str, SurveyedNode]:
+        unique_endpoints = dict.fromkeys(filter(None, endpoints))
+        return dict(zip(unique_endpoints, map_concurrently(self._query_node, unique_endpoints), strict=True))
 
     def _query_node(self, endpoint: str) -> SurveyedNode:
         node = SurveyedNode(endpoint)
         if not isinstance(self._fetch_reports(node), NoConnection | Timeout) or is_unix_endpoint(endpoint):
             return node
-        node.client_port_probe = _probe_port(endpoint)
+        node.client_port_state = _test_port(endpoint)
         started_at = time.monotonic()
-        if node.client_port_probe != PORT_OPEN or not (address := resolve(endpoint)):
+        if node.client_port_state != PORT_OPEN or not (address := resolve(endpoint)):
             return node
         if (lookup_ms := 1_000 * (time.monotonic() - started_at)) >= SLOW_LOOKUP_MS and address != endpoint:
             return replace(self._query_node(address), slow_lookup_ms=lookup_ms)
         key = None if self._keyring is None else self._keyring.key_for_endpoint(endpoint)
         port_state = probe_client_port(address, key)
         if port_state is PortState.CONNECTION_LIMIT:
-            # Heavy packet loss can mislead one probe.
+            # Heavy packet loss can mislead one test.
             port_state = probe_client_port(address, key)
         node.is_at_connection_limit = port_state is PortState.CONNECTION_LIMIT
         node.completes_handshakes = port_state is PortState.RESPONSIVE

@@ -69,14 +69,9 @@ class SortColumn(StrEnum):
 
 def _sort_key(row: dict[str, Any], sort_column: SortColumn) -> tuple[float, float, int]:
     bytes_per_s = row["received_bytes_per_s"] + row["sent_bytes_per_s"]
-    sort_column_value = (
-        bytes_per_s
-        if sort_column is SortColumn.BYTES
-        else row["watches"]
-        if sort_column is SortColumn.WATCHES
-        else row[f"{sort_column}_per_s"]
-    )
-    return sort_column_value, bytes_per_s, row["watches"]
+    values = {SortColumn.BYTES: bytes_per_s, SortColumn.WATCHES: row["watches"]}
+    value = values[sort_column] if sort_column in values else row[f"{sort_column}_per_s"]
+    return value, bytes_per_s, row["watches"]
 
 
 def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn = SortColumn.REQUESTS) -> ClusterLoad:
@@ -103,10 +98,8 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
     )
     usages = {name: usage for name, usage in responses.items() if not isinstance(usage, DanubeRaftError)}
     if not usages:
-        raise min(
-            (response for response in responses.values() if isinstance(response, DanubeRaftError)),
-            key=lambda error: isinstance(error, NoConnection),
-        )
+        errors = (response for response in responses.values() if isinstance(response, DanubeRaftError))
+        raise min(errors, key=lambda error: isinstance(error, NoConnection))
     slowest_requests: list[NodeSlowRequest] = [
         {**request, "node": name} for name, usage in usages.items() for request in usage["slowest"]
     ]
@@ -178,6 +171,7 @@ def format_load(load: ClusterLoad, limit: int) -> list[str]:
     rate_headers = ("REQ/S", "WRITES/S", "ERR/S", "IN/S", "OUT/S", "WATCHES")
     missing_nodes_text = f"; no data from {', '.join(load['missing'])}" if load["missing"] else ""
     client_rows = [[_format_client(row), row["user"] or "-", *_format_rates(row)] for row in load["clients"][:limit]]
+    prefix_rows = [[truncate(40, row["prefix"]), *_format_rates(row)] for row in load["prefixes"][:limit]]
     slow_request_rows = [
         [
             format_duration(row["took_ms"]),
@@ -195,10 +189,7 @@ def format_load(load: ClusterLoad, limit: int) -> list[str]:
         "",
         *format_table(("CLIENT", "USER", *rate_headers), client_rows),
         "",
-        *format_table(
-            ("PREFIX", *rate_headers),
-            [[truncate(40, row["prefix"]), *_format_rates(row)] for row in load["prefixes"][:limit]],
-        ),
+        *format_table(("PREFIX", *rate_headers), prefix_rows),
         "",
         *format_table(("SLOWEST", "OP", "KEY", "CLIENT", "USER", "NODE"), slow_request_rows),
     ]
@@ -240,10 +231,8 @@ def top(
             if not is_interactive:
                 break
             width, height = shutil.get_terminal_size()
-            print_line(
-                CLEAR_SCREEN
-                + "\n".join(truncate(width, text) for text in format_load(load, limit or max(1, (height - 9) // 3)))
-            )
+            lines = format_load(load, limit or max(1, (height - 9) // 3))
+            print_line(CLEAR_SCREEN + "\n".join(truncate(width, text) for text in lines))
             survey = surveyor.collect()
         if output_format is Format.JSON:
             show_json(load | {table: load[table][:limit] for table in ("clients", "prefixes", "slowest")})

@@ -13,11 +13,8 @@ def check_users_prefix(survey: Survey) -> list[Finding]:
     nodes = [node for node in survey.nodes_with_state if "user_copies" in node.diagnostics]
     if not nodes:
         return []
-    most_up_to_date_node = max(nodes, key=lambda node: node.status.get("applied_index", 0))
-    user_copy_count, application_key_count = (
-        most_up_to_date_node.diagnostics["user_copies"],
-        most_up_to_date_node.diagnostics["other_users_keys"],
-    )
+    node = max(nodes, key=lambda node: node.status.get("applied_index", 0))
+    user_copy_count, application_key_count = node.diagnostics["user_copies"], node.diagnostics["other_users_keys"]
     if not (user_copy_count and application_key_count):
         return []
     text = (
@@ -25,6 +22,6 @@ def check_users_prefix(survey: Survey) -> list[Finding]:
         f"an application's keys ({application_key_count:,})"
     )
     advice = "unless clients of release 0.1.0 list the users, run `danube-raft user copies disable`"
-    if most_up_to_date_node.status.get("feature_level", features.BASE) < features.OPTIONAL_USER_COPIES:
+    if node.status.get("feature_level", features.BASE) < features.OPTIONAL_USER_COPIES:
         advice += f" once the cluster has reached feature level {features.OPTIONAL_USER_COPIES}"
     return [Finding(NOTE, text, advice)]

@@ -71,7 +71,7 @@ def read_options_file(path: Path, problems: Problems | None = None) -> EtcdOptio
                 unknown_keys.append(key)
             elif value != "" or not (FLAGS[flag_name].type is URLS or flag_name in _FLAGS_WITH_EMPTY_DEFAULT):
                 try:
-                    options.assign(FLAGS[flag_name], _to_flag_syntax(FLAGS[flag_name], value, origin), origin)
+                    options.assign(FLAGS[flag_name], _to_flag_syntax(FLAGS[flag_name], value, origin), origin, found)
                 except ValueError as error:
                     options.reject(FLAGS[flag_name], str(error), found)
     if unknown_keys:

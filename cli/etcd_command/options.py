@@ -56,14 +56,13 @@ class EtcdOptions:
         """Return how to refer to a flag in a message."""
         return self.origins.get(name, f"--{name}")
 
-    def assign(self, flag: Flag, text: str, origin: str) -> None:
-        """Parse and store a value. Raises ValueError with a complete message."""
-        try:
-            value = flag.type.parse(text)
-        except ValueError as error:
-            raise ValueError(f"invalid value {text!r} for {origin}: {error}") from None
+    def assign(self, flag: Flag, text: str, origin: str, problems: Problems) -> None:
+        """Parse and store a value, or reject it."""
         name = flag.current_name or flag.name
-        self.values[name], self.origins[name] = value, origin
+        try:
+            self.values[name], self.origins[name] = flag.type.parse(text), origin
+        except ValueError as error:
+            self.reject(flag, f"invalid value {text!r} for {origin}: {error}", problems)
 
     def reject(self, flag: Flag | None, message: str, problems: Problems) -> None:
         """Record an error. The flag that it is about, if known, counts as specified with an unknown value."""
@@ -102,10 +101,7 @@ def parse_command_line(arguments: Sequence[str], problems: Problems | None = Non
         else:
             if not equals_sign:
                 text = "true" if flag.type.is_switch else remaining.pop(0)
-            try:
-                options.assign(flag, text, f"--{name}")
-            except ValueError as error:
-                options.reject(flag, str(error), found)
+            options.assign(flag, text, f"--{name}", found)
     # A flag whose value is missing takes the next flag as its value, and leaves the value of that flag behind.
     if found.messages and (problems is None or remaining):
         raise FlagSyntaxError(found.describe())
@@ -145,10 +141,7 @@ def apply_variables(options: EtcdOptions, environment: Mapping[str, str], proble
                 conflict = f"conflicting environment variable {variable} is shadowed by the flag --{flag.name}"
                 options.reject(flag, f"{conflict}: remove one of them", found)
             elif text and options.origins.get(flag.current_name or flag.name) not in command_line_flags:
-                try:
-                    options.assign(flag, text, variable)
-                except ValueError as error:
-                    options.reject(flag, str(error), found)
+                options.assign(flag, text, variable, found)
     if unrecognized_variables:
         # The values are not logged, because some images keep passwords in such variables.
         options.warnings.append(

@@ -21,7 +21,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from danube_raft.errors import InvalidArgument, Rejected
-from danube_raft.wire.limits import MAX_ADVANCED_ID
+from danube_raft.wire import arguments
+from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX, LEGACY_USERS_PREFIX, USERS_PREFIX
+from danube_raft.wire.byte_key import key_bytes, to_key
+from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, MAX_ADVANCED_ID
 
 from ..output import compact_json
 from .revision_order import KeyChange
@@ -60,14 +63,6 @@ class Dump:
 
     def classify_entry(self, entry: KeyChange) -> None:
         """Classify one key."""
-        from danube_raft.wire.arguments import (
-            COUNTER_MARKER_KEYS_PREFIX,
-            COUNTERS_PREFIX,
-            LEGACY_USERS_PREFIX,
-            USERS_PREFIX,
-        )
-        from danube_raft.wire.byte_key import to_key
-
         key, value, lease = to_key(entry.key), entry.value or b"", entry.lease
         if not isinstance(key, str):
             self._add_entry(key, entry)
@@ -100,9 +95,7 @@ class Dump:
             self.rejected_keys[key] = "the key appears more than once in the file, with different values"
 
     def _add_counter(self, key: str, value: bytes) -> None:
-        from danube_raft.wire import arguments
-
-        name = key.removeprefix(arguments.COUNTERS_PREFIX)
+        name = key.removeprefix(COUNTERS_PREFIX)
         try:
             arguments.check_counter_name("the counter", name)
         except Rejected as error:
@@ -117,8 +110,6 @@ class Dump:
 
 def format_dump(records: Iterable[Record]) -> Iterator[str]:
     """Yield the dump of `records` in chunks, without a final newline. No chunk precedes the first record."""
-    from danube_raft.wire.byte_key import key_bytes
-
     key_count, header = 0, '{"kvs":['
     for record in records:
         fields: dict[str, str | int] = {
@@ -174,8 +165,6 @@ def _decode_entry(item: Any, index: int) -> KeyChange:
 
 def rejection_reason(key: str | bytes) -> str | None:
     """Return the reason why this key cannot be written, or None if it can."""
-    from danube_raft.wire import arguments
-
     try:
         arguments.check_key("the key", key)
     except Rejected as error:
@@ -190,8 +179,6 @@ def fits_request(key: bytes, value: bytes, max_request_bytes: int) -> bool:
 
 def read_request_limit(status: NodeStatus) -> int:
     """A node's `max_request_bytes`. Releases that do not report it have the default."""
-    from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
-
     return status.get("max_request_bytes", DEFAULT_MAX_REQUEST_BYTES)
 
 

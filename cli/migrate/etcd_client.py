@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Generator, Mapping
+from contextlib import suppress
 from threading import Lock
 from typing import TYPE_CHECKING, Any
 
@@ -44,11 +45,9 @@ class EtcdClient:
         self._server_index = 0
         self._grpc_transports: dict[int, GrpcTransport] = {}
         """By index in `servers`. A server is removed once it turns out to have only a gateway."""
-        try:
+        with suppress(ImportError):
             from . import etcd_grpc
-        except ImportError:
-            pass
-        else:
+
             self._grpc_transports = {
                 server_index: etcd_grpc.GrpcTransport(server, self._timeout_s)
                 for server_index, server in enumerate(self.servers)
@@ -109,10 +108,8 @@ class EtcdClient:
 
     def _call(self, server_index: int, method: EtcdMethod, request: Message, token: str) -> Message:
         if grpc_transport := self._grpc_transports.get(server_index):
-            try:
+            with suppress(GrpcUnsupported):
                 return self._expect_single_response(server_index, list(grpc_transport.exchange(method, request, token)))
-            except GrpcUnsupported:
-                pass
         gateway = Gateway(self.servers[server_index], self._timeout_s)
         response = self._expect_single_response(server_index, list(gateway.exchange(method, request, token)))
         if grpc_transport:

@@ -115,7 +115,7 @@ class KeyCopy:
     def _delete_stale_keys(self) -> None:
         """Delete the keys that an earlier pass or run has written and this pass has not."""
         self._preexisting_keys = set()
-        stale_keys = []
+        deletes: list[Step[Any]] = []
         for record in self._list_local_keys():
             key = key_bytes(record.key)
             if key.startswith(_IMPORT_RECORD_PREFIX):
@@ -126,13 +126,11 @@ class KeyCopy:
             if key in self.keys:
                 continue
             if is_imported:
-                stale_keys.append(record.key)
+                deletes.append(Key(record.key).delete())
             else:
                 self._preexisting_keys.add(key)
-        for offset in range(0, len(stale_keys), _MAX_CHANGES_PER_COMMIT):
-            self._import_record.commit(
-                [Key(key).delete() for key in stale_keys[offset : offset + _MAX_CHANGES_PER_COMMIT]]
-            )
+        for offset in range(0, len(deletes), _MAX_CHANGES_PER_COMMIT):
+            self._import_record.commit(deletes[offset : offset + _MAX_CHANGES_PER_COMMIT])
 
     def _write_changes(self, changes: list[KeyChange]) -> None:
         self.leases.grant(change.lease for change in changes)
@@ -141,9 +139,7 @@ class KeyCopy:
             self._progress.done = len(self.keys)
 
     def _write_batch(self, batch: list[KeyChange]) -> None:
-        writable_changes = [
-            writable_change for change in batch if (writable_change := self._to_writable_change(change))
-        ]
+        writable_changes = list(filter(None, map(self._to_writable_change, batch)))
         if not writable_changes:
             return
         try:

@@ -184,8 +184,6 @@ def _convert_field(field: Any, value: Any) -> Any:
     if isinstance(value, int):
         enum_value = field.enum_type and field.enum_type.values_by_number.get(value)
         return enum_value.name if enum_value else value
-    return (
-        _message_to_dict(value)
-        if isinstance(value, Protobuf)
-        else [_convert_field(field, element) for element in value]
-    )
+    if isinstance(value, Protobuf):
+        return _message_to_dict(value)
+    return [_convert_field(field, element) for element in value]

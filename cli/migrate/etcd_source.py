@@ -8,7 +8,6 @@ from __future__ import annotations
 import base64
 from collections.abc import Iterator
 from contextlib import closing
-from typing import NamedTuple
 
 from .etcd_client import EtcdClient
 from .etcd_server import (
@@ -35,13 +34,6 @@ TARGET_PAGE_BYTES = 2 << 20
 """The size that pages aim for. The gateway of some etcd versions rejects a response above 4 MiB."""
 ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
 LEASE_ID_MODULUS = 2**64
-
-
-class EtcdEvents(NamedTuple):
-    """Changes that a watch delivered together. They are complete up to this revision."""
-
-    revision: int
-    changes: list[KeyChange]
 
 
 class EtcdSource(EtcdClient):
@@ -86,8 +78,8 @@ class EtcdSource(EtcdClient):
         """The ids of all leases."""
         return {int(lease["ID"]) % LEASE_ID_MODULUS for lease in self.call(LIST_LEASES).get("leases", ())}
 
-    def watch(self, revision: int, on_connect: ConnectCallback) -> Iterator[EtcdEvents]:
-        """All changes from this revision on, as they happen. Raises EtcdRequestError when the watch is closed."""
+    def watch(self, revision: int, on_connect: ConnectCallback) -> Iterator[list[KeyChange]]:
+        """All changes from this revision on, in whole revisions. Raises EtcdRequestError when the watch is closed."""
         # This call renews a stale token and selects a server that is available.
         self.revision()
         request = {"create_request": {**ALL_KEYS, "start_revision": str(revision), "fragment": True}}
@@ -102,7 +94,7 @@ class EtcdSource(EtcdClient):
                     _to_key_change(event["kv"], event.get("type") == "DELETE") for event in message.get("events", ())
                 )
                 if changes and not message.get("fragment"):
-                    yield EtcdEvents(changes[-1].mod_revision, changes)
+                    yield changes
                     changes = []
         raise EtcdRequestError("the server closed the watch", UNAVAILABLE)
 

@@ -63,9 +63,7 @@ class ImportRecord:
             # A record that was exported from another cluster lists the revisions of that cluster.
             if is_same_etcd and fields["cluster_id"] == self._cluster_id:
                 self._servers.update(fields["servers"])
-                self._revision_ranges = [
-                    [int(first_revision), int(last_revision)] for first_revision, last_revision in fields["revisions"]
-                ]
+                self._revision_ranges = [[int(first), int(last)] for first, last in fields["revisions"]]
                 self._add_revision(record.mod_revision)
 
     def commit(self, steps: list[Step[Any]]) -> None:

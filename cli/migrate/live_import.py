@@ -18,15 +18,7 @@ from contextlib import closing, contextmanager, suppress
 from threading import Condition, Thread
 from typing import TYPE_CHECKING, Any
 
-from danube_raft.errors import (
-    Compacted,
-    DanubeRaftError,
-    NoConnection,
-    NoLeader,
-    Overloaded,
-    Timeout,
-    Uncertain,
-)
+from danube_raft.errors import Compacted, DanubeRaftError, NoConnection, NoLeader, Overloaded, Timeout, Uncertain
 
 from ..exit_codes import FAILED
 from ..output import Format, print_line, show_json, warn
@@ -34,12 +26,13 @@ from ..progress import ProgressBar
 from .etcd_client import is_token_error
 from .etcd_copy import KeyCopy
 from .etcd_server import COMPACTED, UNAVAILABLE, EtcdRequestError
-from .etcd_source import EtcdEvents, EtcdSource, total_bytes
+from .etcd_source import EtcdSource, total_bytes
 from .lease_copy import LeaseCopy
 from .user_copy import UserCopy
 
 if TYPE_CHECKING:
     from ..options import Settings
+    from .revision_order import KeyChange
 
 POLL_INTERVAL_S = 1.0
 """Interval between two checks of etcd's revision."""
@@ -63,7 +56,7 @@ class WatchThread:
     """A thread that buffers the changes in etcd from a revision on."""
 
     def __init__(self, source: EtcdSource, from_revision: int) -> None:
-        self._buffer: list[EtcdEvents] = []
+        self._buffer: list[KeyChange] = []
         self._buffered_bytes = 0
         self._failure: EtcdRequestError | None = None
         self._state_changed = Condition()
@@ -71,32 +64,28 @@ class WatchThread:
         self._is_closed = False
         Thread(target=self._receive_events, args=(source, from_revision), daemon=True).start()
 
-    def drain(self, timeout_s: float) -> EtcdEvents | None:
-        """Remove all buffered changes; None: there were none in time.
+    def drain(self, timeout_s: float) -> list[KeyChange]:
+        """Remove and return all buffered changes. The list is empty if none arrive in time.
 
         Raises EtcdRequestError after the last change of a failed watch.
         """
         with self._state_changed:
             self._state_changed.wait_for(lambda: self._buffer or self._failure, timeout_s)
-            if not self._buffer:
-                if self._failure:
-                    raise self._failure
-                return None
-            buffered_events, self._buffer, self._buffered_bytes = self._buffer, [], 0
+            if self._failure and not self._buffer:
+                raise self._failure
+            changes, self._buffer, self._buffered_bytes = self._buffer, [], 0
             self._state_changed.notify_all()
-        return EtcdEvents(
-            buffered_events[-1].revision, [change for events in buffered_events for change in events.changes]
-        )
+        return changes
 
     def _receive_events(self, source: EtcdSource, from_revision: int) -> None:
         try:
-            for events in source.watch(from_revision, self._on_connect):
+            for changes in source.watch(from_revision, self._on_connect):
                 with self._state_changed:
                     self._state_changed.wait_for(lambda: self._buffered_bytes < MAX_BUFFER_BYTES or self._is_closed)
                     if self._is_closed:
                         return
-                    self._buffer.append(events)
-                    self._buffered_bytes += total_bytes(events.changes) + CHANGE_OVERHEAD_BYTES * len(events.changes)
+                    self._buffer += changes
+                    self._buffered_bytes += total_bytes(changes) + CHANGE_OVERHEAD_BYTES * len(changes)
                     self._state_changed.notify_all()
         except EtcdRequestError as error:
             with self._state_changed:
@@ -183,9 +172,9 @@ class EtcdFollower:
         stall_deadline = time.monotonic() + STALL_TIMEOUT_S
         while key_copy.revision < target_revision or time.monotonic() < earliest_stop_time:
             self._watch = self._watch or WatchThread(self._source, key_copy.revision + 1)
-            if events := self._watch.drain(POLL_INTERVAL_S):
-                key_copy.apply(events.changes)
-                key_copy.revision = max(key_copy.revision, events.revision)
+            if changes := self._watch.drain(POLL_INTERVAL_S):
+                key_copy.apply(changes)
+                key_copy.revision = max(key_copy.revision, changes[-1].mod_revision)
                 stall_deadline = time.monotonic() + STALL_TIMEOUT_S
             elif key_copy.revision < target_revision and time.monotonic() > stall_deadline:
                 raise EtcdRequestError(
@@ -282,11 +271,8 @@ def _follow_until_interrupt(
                 warn(f"{last_error}; retrying")
             time.sleep(POLL_INTERVAL_S)
             continue
-        if (
-            is_copy_complete
-            and key_copy.revision > reported_revision
-            and time.monotonic() > reported_at + REPORT_INTERVAL_S
-        ):
+        is_report_due = time.monotonic() > reported_at + REPORT_INTERVAL_S
+        if is_copy_complete and is_report_due and key_copy.revision > reported_revision:
             reported_revision, reported_at, last_error = key_copy.revision, time.monotonic(), ""
             report.show("in step with etcd")
 

@@ -19,13 +19,7 @@ from danube_raft.client.record import Record
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, Outcome, Txn, when
 from danube_raft.config import Config
-from danube_raft.errors import (
-    DanubeRaftError,
-    InvalidArgument,
-    LeaseNotFound,
-    PermissionDenied,
-    RequestTooLarge,
-)
+from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
 from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, next_key, prefix_end, to_key
@@ -113,11 +107,9 @@ class RestoreScope:
         """An ordinary key may also start with /counters/. Only a counter has a mark."""
         if not has_prefix(record.key, COUNTERS_PREFIX) or not _COUNTER_VALUE_PATTERN.fullmatch(record.raw or b""):
             return False
+        marker_key = COUNTER_MARKER_KEYS_PREFIX.encode() + key_bytes(record.key)[len(COUNTERS_PREFIX) :]
         try:
-            return (
-                self.store.get(COUNTER_MARKER_KEYS_PREFIX.encode() + key_bytes(record.key)[len(COUNTERS_PREFIX) :])
-                is not None
-            )
+            return self.store.get(marker_key) is not None
         except PermissionDenied:
             return True
 
@@ -131,10 +123,7 @@ class RestoreScope:
         if not is_one_revision and not self.status.get("history_retention_ms"):
             # A restore writes one event per revision.
             max_events = min(max_events, self.status.get("history_retention_revisions") or max_events)
-        return HistoryLimits(
-            max_events,
-            self.status.get("history_max_bytes", defaults.history_max_bytes),
-        )
+        return HistoryLimits(max_events, self.status.get("history_max_bytes", defaults.history_max_bytes))
 
     def alive_leases(self) -> set[int]:
         """The IDs of the leases that this user may attach keys to."""

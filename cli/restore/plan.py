@@ -145,11 +145,7 @@ def build_plan(
         if key.startswith(_COUNTER_MARKS_PREFIX) or (only_missing and current is not None):
             # Advancing a counter creates its mark.
             continue
-        if (
-            target is not None
-            and current is not None
-            and (target.value, target.lease) == (current.value, current.lease)
-        ):
+        if target and current and (target.value, target.lease) == (current.value, current.lease):
             plan.unchanged_count += 1
         elif target is None and key in unsupported_keys:
             plan.skip(SkipReason.TOO_LARGE, key)

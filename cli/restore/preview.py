@@ -31,10 +31,11 @@ def format_plan_lines(plan: RestorePlan, undo_obstacles: list[UndoObstacle], *, 
     yield from _format_omitted_count(len(plan.counters), limit, "to advance")
     for reason, keys in plan.skipped.items():
         yield f"skip {_format_key_count(len(keys))}, because {reason}:"
-        yield from (f"  {_format_raw_key(key)}" for key in keys[:limit])
+        yield from (f"  {format_key(key)}" for key in keys[:limit])
         yield from _format_omitted_count(len(keys), limit, "to skip")
     totals = ", ".join(f"{len(changes):,} to {action}" for action, changes in changes_by_action.items())
-    yield f"{totals}, {plan.unchanged_count:,} unchanged, {_count_skipped(plan):,} skipped"
+    skipped_count = sum(map(len, plan.skipped.values()))
+    yield f"{totals}, {plan.unchanged_count:,} unchanged, {skipped_count:,} skipped"
     for reason_text in undo_obstacles:
         yield f"warning: this restore cannot be fully undone, because {reason_text}"
 
@@ -45,23 +46,18 @@ def plan_to_json(plan: RestorePlan, undo_obstacles: list[UndoObstacle]) -> dict[
         action.value: [_raw_key_to_json(change.key) for change in changes]
         for action, changes in _group_by_action(plan).items()
     }
-    return (
-        keys_by_action
-        | _common_json_fields(plan)
-        | {"undo_limits": [obstacle.name.lower() for obstacle in undo_obstacles]}
-    )
+    undo_limits = [obstacle.name.lower() for obstacle in undo_obstacles]
+    return keys_by_action | _common_json_fields(plan) | {"undo_limits": undo_limits}
 
 
 def format_result_lines(plan: RestorePlan, tally: RestoreTally) -> Iterator[str]:
     """List every previewed change that was not applied, then the totals."""
     if tally.conflicting_keys:
         yield f"skipped {_format_key_count(len(tally.conflicting_keys))} that changed after the preview:"
-        yield from (f"  {_format_raw_key(key)}" for key in tally.conflicting_keys)
+        yield from (f"  {format_key(key)}" for key in tally.conflicting_keys)
     if tally.rejected_keys:
         yield f"skipped {_format_key_count(len(tally.rejected_keys))} that the cluster rejected:"
-        yield from (
-            f"  {_format_raw_key(key)}: {escape_controls(message)}" for key, message in tally.rejected_keys.items()
-        )
+        yield from (f"  {format_key(key)}: {escape_controls(message)}" for key, message in tally.rejected_keys.items())
     totals = ", ".join(f"{count:,} {action}d" for action, count in tally.applied_counts.items())
     counters_text = f", counters advanced: {len(plan.counters):,}" if plan.counters else ""
     skipped_keys = {*chain.from_iterable(plan.skipped.values()), *tally.conflicting_keys, *tally.rejected_keys}
@@ -73,7 +69,7 @@ def format_interrupted_restore(plan: RestorePlan, tally: RestoreTally) -> Iterat
     keys = [*tally.conflicting_keys, *tally.rejected_keys, *(change.key for change in tally.unconfirmed_changes)]
     keys += [(COUNTERS_PREFIX + name).encode() for name in plan.counters]
     yield f"{_format_key_count(len(keys))} may not have been restored:"
-    yield from (f"  {_format_raw_key(key)}" for key in keys[:MAX_LISTED_KEYS])
+    yield from (f"  {format_key(key)}" for key in keys[:MAX_LISTED_KEYS])
     yield from _format_omitted_count(len(keys), MAX_LISTED_KEYS, "to restore")
 
 
@@ -99,10 +95,8 @@ def _group_by_action(plan: RestorePlan) -> dict[RestoreAction, list[KeyRestore]]
 
 
 def _format_key_change(change: KeyRestore) -> str:
-    values_text = " -> ".join(
-        _format_version(version) for version in (change.current, change.target) if version is not None
-    )
-    return f"{change.action}  {_format_raw_key(change.key)}  {values_text}"
+    values_text = " -> ".join(_format_version(version) for version in (change.current, change.target) if version)
+    return f"{change.action}  {format_key(change.key)}  {values_text}"
 
 
 def _format_version(version: KeyVersion) -> str:
@@ -115,16 +109,8 @@ def _format_omitted_count(count: int, limit: int | None, description: str) -> It
         yield f"... and {count - limit:,} more {description} (--dry-run lists all keys)"
 
 
-def _count_skipped(plan: RestorePlan) -> int:
-    return sum(map(len, plan.skipped.values()))
-
-
 def _format_key_count(count: int) -> str:
     return f"{count:,} key{'s' * (count != 1)}"
-
-
-def _format_raw_key(key: bytes) -> str:
-    return format_key(to_key(key))
 
 
 def _raw_key_to_json(key: bytes) -> Any:

@@ -62,8 +62,10 @@ def ui(
     ):
         print_line(server.address)
         if not no_browser and _has_display():
+            import webbrowser
+
             redirect_url = cleanup.enter_context(_temporary_redirect_page(server.address))
-            threading.Thread(target=_open_browser, args=(redirect_url,), daemon=True).start()
+            threading.Thread(target=webbrowser.open, args=(redirect_url,), daemon=True).start()
         server.serve_forever()
 
 
@@ -87,9 +89,3 @@ def _temporary_redirect_page(address: str) -> Iterator[str]:
         file.write(f'<!doctype html><meta http-equiv="refresh" content="0; url={address}"><title>danube-raft</title>')
         file.flush()
         yield Path(file.name).as_uri()
-
-
-def _open_browser(address: str) -> None:
-    import webbrowser
-
-    webbrowser.open(address)

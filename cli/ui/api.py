@@ -167,10 +167,9 @@ class UiApi:
         identity, user_permissions = self._load_caller()
         if user_permissions.find_missing(permissions.read_prefix(to_key(prefix))) is None:
             return None
-        paths = {path.removesuffix("*").encode() for path in (*identity["read"], *identity["write"])}
-        paths |= {
-            path.encode() + b"/" for path in (*identity["read"], *identity["write"]) if not path.endswith(("*", "/"))
-        }
+        granted_paths = (*identity["read"], *identity["write"])
+        paths = {path.removesuffix("*").encode() for path in granted_paths}
+        paths |= {path.encode() + b"/" for path in granted_paths if not path.endswith(("*", "/"))}
         grants = (grant for role in (user_permissions.roles or {}).values() for grant in role)
         paths |= {grant.key for grant in grants if grant.access != WRITE_ACCESS}
         return sorted(path for path in paths if path.startswith(prefix))
@@ -340,12 +339,10 @@ class UiApi:
         """A record with its lease, and whether the user may write the key."""
         key = to_key(key_field(query, "key"))
         record = self._store.get(key)
+        write_key = permissions.RequiredPermission(permissions.WRITE, key)
         response: dict[str, Any] = {
             "key": key_json(key),
-            "may_write": self._load_caller().permissions.find_missing(
-                (permissions.RequiredPermission(permissions.WRITE, key),)
-            )
-            is None,
+            "may_write": self._load_caller().permissions.find_missing((write_key,)) is None,
             "record": None if record is None else record_json(record, None),
         }
         if record is not None and record.lease:
@@ -380,13 +377,9 @@ class UiApi:
         clients that parse the value. A new key expires after the duration `ttl`, if that is set.
         """
         key, revision = to_key(key_field(fields, "key")), parse_number(fields.get("revision", ""))
+        text, is_base64 = fields.get("value", ""), fields.get("encoding") == "base64"
         try:
-            text = fields.get("value", "")
-            raw = (
-                base64.b64decode("".join(text.split()), validate=True)
-                if fields.get("encoding") == "base64"
-                else text.encode()
-            )
+            raw = base64.b64decode("".join(text.split()), validate=True) if is_base64 else text.encode()
         except ValueError:
             raise InvalidArgument(f"the value is not valid {fields.get('encoding', 'text')}") from None
         ttl_ms = _parse_ttl_ms(fields.get("ttl", ""))

@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import io
+from collections import defaultdict
 from collections.abc import Mapping
 from itertools import chain
 from typing import Any
@@ -122,22 +123,19 @@ def _plan_import(
 ) -> tuple[RestorePlan, dict[str, list[bytes]]]:
     """The writes of an import, and the keys that it skips, by reason."""
     dump.select_entries(scope.max_request_bytes, include_leased=False)
-    skipped_keys: dict[str, list[bytes]] = {
+    skipped_keys: dict[str, list[bytes]] = defaultdict(list)
+    skipped_keys |= {
         "the key is a counter, which only `danube-raft import` advances": [
             (COUNTERS_PREFIX + name).encode() for name in dump.counters
         ],
         "the key had a lease or a TTL, so only `danube-raft import --lease-ttl` imports it": dump.skipped_leased_keys,
     }
-
-    def skip(reason: str, key: bytes) -> None:
-        skipped_keys.setdefault(reason, []).append(key)
-
     for key, reason in dump.rejected_keys.items():
-        skip(reason, key_bytes(key))
+        skipped_keys[reason].append(key_bytes(key))
     versions = []
     for entry in dump.entries.values():
         if user_permissions.find_missing(permissions.write_key(to_key(entry.key), reveals_value=True)) is not None:
-            skip("you lack the permission to read and write the key", entry.key)
+            skipped_keys["you lack the permission to read and write the key"].append(entry.key)
         else:
             versions.append(KeyVersion(entry.key, entry.value or b"", 0, entry.mod_revision))
     versions.sort()

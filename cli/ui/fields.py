@@ -15,7 +15,7 @@ from typing import Any
 
 from danube_raft.client.record import Record
 from danube_raft.errors import InvalidArgument
-from danube_raft.wire.byte_key import key_bytes, to_key
+from danube_raft.wire.byte_key import key_bytes
 
 from ..output import format_key
 
@@ -40,7 +40,7 @@ def parse_number(text: str) -> int:
 
 def key_json(key: str | bytes) -> dict[str, str]:
     """A key's id and display text."""
-    return {"id": key_bytes(key).hex(), "text": format_key(to_key(key_bytes(key)))}
+    return {"id": key_bytes(key).hex(), "text": format_key(key_bytes(key))}
 
 
 def value_json(raw: bytes | None, max_characters: int | None = None) -> dict[str, Any]:

@@ -26,7 +26,7 @@ MAX_MATCHES = 100
 
 def key_contains_text(key: str | bytes, text: str) -> bool:
     """Whether the key, as it is displayed, contains the text. Case is ignored."""
-    return text.casefold() in format_key(to_key(key_bytes(key))).casefold()
+    return text.casefold() in format_key(key_bytes(key)).casefold()
 
 
 def _permitted_key_ranges(permissions: EffectivePermissions, search_span: Span) -> list[Span]:

@@ -200,7 +200,7 @@ def test_healthy_cluster_has_no_problems_or_warnings(healthy_survey):
         ("diagnostics", {"snapshots_failed_at_ms": 999_000, "wall_ms": 10**6}, "jobs", "warning", "snapshot"),
         (
             "__dict__",
-            {"advertised_port_probe": CONNECTION_REFUSED},
+            {"advertised_port_state": CONNECTION_REFUSED},
             "nodes",
             "warning",
             "nothing listens at its advertised",
@@ -225,7 +225,7 @@ def test_each_fault_yields_one_finding_with_node_and_advice(healthy_survey, part
 def test_quorum_finding_severity_rises_as_more_voters_fail(healthy_survey):
     findings = []
     for node in healthy_survey.nodes[1:]:
-        node.status, node.diagnostics, node.client_port_probe, node.member["reachable"] = (
+        node.status, node.diagnostics, node.client_port_state, node.member["reachable"] = (
             {},
             {},
             CONNECTION_REFUSED,
@@ -282,11 +282,11 @@ def test_doctor_distinguishes_exited_from_hung_node(run):
         endpoints = [f"127.0.0.1:{port}" for port in (*free_ports(1), hung_server.getsockname()[1])]
         result = run("doctor", "--endpoints", ",".join(endpoints), "--timeout", "200ms")
     assert result.code == 4
-    for line, endpoint, probe_result in zip(
+    for line, endpoint, port_state in zip(
         result.out.splitlines(), endpoints, (CONNECTION_REFUSED, PORT_OPEN), strict=True
     ):
         assert line.startswith("PROBLEM")
-        assert f"{endpoint} is not responding: {availability._PROBE_DIAGNOSES[probe_result][0]}" in line
+        assert f"{endpoint} is not responding: {availability._CLIENT_PORT_DIAGNOSES[port_state][0]}" in line
 
 
 def test_top_ranks_busiest_prefix_and_escapes_keys(run_live, live_node, monkeypatch):
@@ -350,8 +350,8 @@ def test_abandoned_write_is_not_reported_as_pending_fsync(healthy_survey, fault)
     assert "disk" not in {finding.check for finding in problems_and_warnings(healthy_survey)}
 
 
-def make_unresponsive(node, probe_result=CONNECTION_REFUSED, raft_port="", reachable=None):
-    node.status, node.diagnostics, node.client_port_probe, node.raft_port_probe = {}, {}, probe_result, raft_port
+def make_unresponsive(node, port_state=CONNECTION_REFUSED, raft_port="", reachable=None):
+    node.status, node.diagnostics, node.client_port_state, node.raft_port_state = {}, {}, port_state, raft_port
     node.member["reachable"] = reachable
 
 
@@ -360,11 +360,11 @@ def assert_no_destructive_advice(survey):
         assert not re.search(r"recover|remove|delete|move the data|compact", f"{finding.text} {finding.step}"), finding
 
 
-@pytest.mark.parametrize("probe_result", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED])
+@pytest.mark.parametrize("port_state", [CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED])
 @pytest.mark.parametrize("silent_indexes", [(1, 2), (0, 1)], ids=["followers", "leader"])
-def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, probe_result, silent_indexes):
+def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, port_state, silent_indexes):
     for index in silent_indexes:
-        make_unresponsive(healthy_survey.nodes[index], probe_result, reachable=True)
+        make_unresponsive(healthy_survey.nodes[index], port_state, reachable=True)
     assert [
         (finding.check, "client_advertise" in finding.step) for finding in problems_and_warnings(healthy_survey)
     ] == [("nodes", True)] * 2
@@ -375,7 +375,7 @@ def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, prob
 
 
 @pytest.mark.parametrize(
-    ("probe_result", "raft_port", "expected_suffix"),
+    ("port_state", "raft_port", "expected_suffix"),
     [
         (CONNECTION_REFUSED, CONNECTION_REFUSED, "the cluster cannot accept writes"),
         (CONNECTION_REFUSED, PORT_OPEN, "writes from this host fail; the state of 2 more is unknown"),
@@ -383,11 +383,11 @@ def test_voters_reached_only_by_leader_count_towards_quorum(healthy_survey, prob
     ],
 )
 def test_doctor_lists_quorum_loss_first_and_confirms_it_only_if_voters_are_down(
-    healthy_survey, probe_result, raft_port, expected_suffix
+    healthy_survey, port_state, raft_port, expected_suffix
 ):
     healthy_survey.nodes[0].status |= {"role": "candidate", "leader_id": 0}
     for node in healthy_survey.nodes[1:]:
-        make_unresponsive(node, probe_result, raft_port)
+        make_unresponsive(node, port_state, raft_port)
     first_finding = problems_and_warnings(healthy_survey)[0]
     assert (first_finding.check, first_finding.level) == ("majority", "problem")
     assert first_finding.text.endswith(expected_suffix)

@@ -23,11 +23,11 @@ def survey_with_third_member(reachable, **fields):
 @pytest.mark.parametrize(
     ("reachable", "fields", "level", "text", "quorum_level"),
     [
-        (True, {"raft_port_probe": PORT_OPEN}, WARNING, "was not checked: it participates in Raft", OK),
+        (True, {"raft_port_state": PORT_OPEN}, WARNING, "was not checked: it participates in Raft", OK),
         (True, {"error": "admin permission is required"}, WARNING, "was not checked: admin permission", OK),
-        (False, {"raft_port_probe": PORT_OPEN}, PROBLEM, "may be starting, hung, or unable to reach", WARNING),
-        (False, {"raft_port_probe": CONNECTION_REFUSED}, PROBLEM, "its Raft port refuses connections", WARNING),
-        (False, {"raft_port_probe": UNREACHABLE}, PROBLEM, "its host is down or unreachable", WARNING),
+        (False, {"raft_port_state": PORT_OPEN}, PROBLEM, "may be starting, hung, or unable to reach", WARNING),
+        (False, {"raft_port_state": CONNECTION_REFUSED}, PROBLEM, "its Raft port refuses connections", WARNING),
+        (False, {"raft_port_state": UNREACHABLE}, PROBLEM, "its host is down or unreachable", WARNING),
     ],
 )
 def test_silent_member_is_a_problem_only_if_the_leader_lost_it(reachable, fields, level, text, quorum_level):
@@ -38,7 +38,7 @@ def test_silent_member_is_a_problem_only_if_the_leader_lost_it(reachable, fields
 
 
 def test_partitioned_node_does_not_report_its_peers_as_down():
-    peers = [member(node_id, None, raft_port_probe=UNREACHABLE) for node_id in (2, 3)]
+    peers = [member(node_id, None, raft_port_state=UNREACHABLE) for node_id in (2, 3)]
     (finding,) = check_quorum(Survey([member(1, True, status={"leader_id": 0}), *peers]))
     assert "the state of 2 more is unknown" in finding.text
 

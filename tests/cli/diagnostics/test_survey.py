@@ -91,7 +91,7 @@ def test_fault_of_a_node_behind_the_tunnel_is_found(cluster):
 
 
 @pytest.mark.parametrize(
-    ("probe_result", "relay_error", "level"),
+    ("port_state", "relay_error", "level"),
     [
         (survey.UNREACHABLE, None, NOTE),
         (survey.CONNECTION_REFUSED, None, WARNING),
@@ -101,8 +101,8 @@ def test_fault_of_a_node_behind_the_tunnel_is_found(cluster):
         (survey.CONNECTION_REFUSED, Timeout("still starting"), PROBLEM),
     ],
 )
-def test_level_for_a_member_that_only_the_leader_reaches(cluster, monkeypatch, probe_result, relay_error, level):
-    monkeypatch.setattr(survey, "_probe_port", lambda _: probe_result)
+def test_level_for_a_member_that_only_the_leader_reaches(cluster, monkeypatch, port_state, relay_error, level):
+    monkeypatch.setattr(survey, "_test_port", lambda _: port_state)
     cluster.relay_error = relay_error
     results = cluster.doctor(ENDPOINTS[3])
     assert [result.level for result in results if result.text.startswith("pod2:7750")] == [level]
