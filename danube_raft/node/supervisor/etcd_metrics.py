@@ -6,7 +6,7 @@ use gRPC. A batch of lease renewals counts as one unary request, so the lease st
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from prometheus_client.core import Metric
 
@@ -47,6 +47,14 @@ GRPC_CODES = {
 """The gRPC status code for each error class. All other errors map to InvalidArgument."""
 
 
+def build_metric(kind: str, name: str, help_text: str, samples: Iterable[tuple[dict[str, str], float]]) -> Metric:
+    """Build a gauge or a counter from the labels and the value of each sample."""
+    metric = Metric(name, help_text, kind)
+    for labels, value in samples:
+        metric.add_sample(f"{name}_total" if kind == "counter" else name, labels, value)
+    return metric
+
+
 def derive_etcd_metrics(native_metrics: Mapping[str, Metric]) -> Iterator[Metric]:
     """Derive etcd's metrics from the native metrics in `native_metrics`, which is keyed by name without the prefix."""
     for name, native_name, labels in ETCD_METRIC_ALIASES:
@@ -54,50 +62,33 @@ def derive_etcd_metrics(native_metrics: Mapping[str, Metric]) -> Iterator[Metric
             native_metric = native_metrics[native_name]
             alias = Metric(name, f"etcd-compatible alias of {native_metric.name}.", native_metric.type)
             for sample in native_metric.samples:
-                alias.add_sample(
-                    name + sample.name.removeprefix(native_metric.name), sample.labels | dict(labels), sample.value
-                )
+                suffix = sample.name.removeprefix(native_metric.name)
+                alias.add_sample(name + suffix, sample.labels | dict(labels), sample.value)
             yield alias
 
     def values_by_label(name: str, label: str = "") -> dict[str, float]:
-        return (
-            {sample.labels.get(label, ""): sample.value for sample in native_metrics[name].samples}
-            if name in native_metrics
-            else {}
-        )
+        samples = native_metrics[name].samples if name in native_metrics else []
+        return {sample.labels.get(label, ""): sample.value for sample in samples}
 
     send_failures = values_by_label("refused", "kind").get(PEER_MESSAGES_UNSENT, 0)
-    yield _single_value_metric(
-        "etcd_network_peer_sent_failures",
-        "counter",
-        "Number of messages that could not be sent to peers.",
-        send_failures,
-    )
+    help_text = "Number of messages that could not be sent to peers."
+    yield build_metric("counter", "etcd_network_peer_sent_failures", help_text, [({}, send_failures)])
     resident_bytes = sum(values_by_label("process_resident_memory_bytes", "process").values())
-    yield _single_value_metric(
-        "process_resident_memory_bytes",
-        "gauge",
-        "Resident memory (PSS) of the supervisor and the processes that it monitors, in bytes.",
-        resident_bytes,
-    )
+    help_text = "Resident memory (PSS) of the supervisor and the processes that it monitors, in bytes."
+    yield build_metric("gauge", "process_resident_memory_bytes", help_text, [({}, resident_bytes)])
     if "requests" in native_metrics:
-        requests, responses, watches_opened, watches_closed = (
-            values_by_label(name)[""] for name in ("requests", "answers", "watches_opened", "watches_ended")
-        )
-        yield from _grpc_metrics(
-            requests, responses, values_by_label("request_errors", "error"), watches_opened, watches_closed
-        )
+        totals = (values_by_label(name)[""] for name in ("requests", "answers", "watches_opened", "watches_ended"))
+        yield from _grpc_metrics(values_by_label("request_errors", "error"), *totals)
 
 
 def etcd_member_metrics(report: ProcessStatus) -> Iterator[Metric]:
     """Yield this node's member ID and whether it is a learner, if the report lists the node."""
     for member in report.get("etcd_members", ()):
         if member["member_id"] == report["etcd_member_id"]:
-            id_metric = Metric("etcd_server_id", "The member ID that etcd's clients see, in hex, as a label.", "gauge")
-            id_metric.add_sample(id_metric.name, {"server_id": f"{member['member_id']:x}"}, 1)
-            yield id_metric
+            help_text = "The member ID that etcd's clients see, in hex, as a label."
+            yield build_metric("gauge", "etcd_server_id", help_text, [({"server_id": f"{member['member_id']:x}"}, 1)])
             help_text = "1 if this node is a learner, otherwise 0."
-            yield _single_value_metric("etcd_server_is_learner", "gauge", help_text, int(member["is_learner"]))
+            yield build_metric("gauge", "etcd_server_is_learner", help_text, [({}, member["is_learner"])])
 
 
 def etcd_alarm_metric(status: CoreStatus, node_id: int) -> Metric:
@@ -108,33 +99,19 @@ def etcd_alarm_metric(status: CoreStatus, node_id: int) -> Metric:
     return metric
 
 
-def _single_value_metric(name: str, kind: str, help_text: str, value: float) -> Metric:
-    metric = Metric(name, help_text, kind)
-    metric.add_sample(f"{name}_total" if kind == "counter" else name, {}, value)
-    return metric
-
-
 def _grpc_metrics(
-    requests: float, responses: float, errors: Mapping[str, float], watches_opened: float, watches_closed: float
+    errors: Mapping[str, float], requests: float, responses: float, watches_opened: float, watches_closed: float
 ) -> Iterator[Metric]:
-    started_rpcs_metric = Metric(
-        "grpc_server_started",
-        "Number of requests received and watches opened, over all client protocols.",
-        "counter",
-    )
-    for labels, count in ((GRPC_UNARY_LABELS, requests), (WATCH_LABELS, watches_opened), (LEASE_LABELS, 0)):
-        started_rpcs_metric.add_sample("grpc_server_started_total", labels, count)
+    samples = [(GRPC_UNARY_LABELS, requests), (WATCH_LABELS, watches_opened), (LEASE_LABELS, 0)]
+    help_text = "Number of requests received and watches opened, over all client protocols."
+    yield build_metric("counter", "grpc_server_started", help_text, samples)
+
     counts_by_code = {"OK": responses, "Unavailable": 0.0}
     for error, count in errors.items():
         code = GRPC_CODES.get(error, "InvalidArgument")
         counts_by_code[code] = counts_by_code.get(code, 0) + count
-    handled_rpcs_metric = Metric(
-        "grpc_server_handled",
-        "Number of requests completed and watches closed, over all client protocols, by gRPC status code.",
-        "counter",
-    )
-    for code, count in counts_by_code.items():
-        handled_rpcs_metric.add_sample("grpc_server_handled_total", GRPC_UNARY_LABELS | {"grpc_code": code}, count)
+    samples = [(GRPC_UNARY_LABELS | {"grpc_code": code}, count) for code, count in counts_by_code.items()]
     for labels, count in ((WATCH_LABELS, watches_closed), (LEASE_LABELS, 0)):
-        handled_rpcs_metric.add_sample("grpc_server_handled_total", labels | {"grpc_code": "Canceled"}, count)
-    yield from (started_rpcs_metric, handled_rpcs_metric)
+        samples.append((labels | {"grpc_code": "Canceled"}, count))
+    help_text = "Number of requests completed and watches closed, over all client protocols, by gRPC status code."
+    yield build_metric("counter", "grpc_server_handled", help_text, samples)

@@ -9,23 +9,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    InfoMetricFamily,
-    Metric,
-)
+from prometheus_client.core import HistogramMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from danube_raft.node.condition import FAULTS, Condition
-from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
+from danube_raft.node.condition import FAULTS
+from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, PROCESSES, SUPERVISOR
 from danube_raft.node.histogram import BUCKET_BOUNDS_S
-from danube_raft.node.supervisor.etcd_metrics import derive_etcd_metrics, etcd_alarm_metric, etcd_member_metrics
+from danube_raft.node.supervisor import etcd_metrics
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.system.memory import read_counters, read_process_memory_bytes
 from danube_raft.process_stat import read_process_stat
@@ -163,11 +160,12 @@ class NodeCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         native_metrics = {metric.name.removeprefix(METRIC_PREFIX): metric for metric in self._native_metrics()}
-        member_metrics = [metric for process in self._view.processes for metric in etcd_member_metrics(process.report)]
-        alarm_metric = etcd_alarm_metric(
-            self._view.report(CONSENSUS) | self._view.report(KV), self._view.identity.node_id
-        )
-        return [*native_metrics.values(), *derive_etcd_metrics(native_metrics), *member_metrics, alarm_metric]
+        yield from native_metrics.values()
+        yield from etcd_metrics.derive_etcd_metrics(native_metrics)
+        for process in self._view.processes:
+            yield from etcd_metrics.etcd_member_metrics(process.report)
+        status = self._view.report(CONSENSUS) | self._view.report(KV)
+        yield etcd_metrics.etcd_alarm_metric(status, self._view.identity.node_id)
 
     def _backup_report(self) -> dict[str, object]:
         """The backup status, and the metrics derived from it."""
@@ -185,12 +183,12 @@ class NodeCollector(Collector):
         # Read the process list once, so that a concurrent restart cannot mix two boot epochs.
         reports = {process.name: _current_report(process) for process in (*self._view.processes, *self._view.etcd)}
         yield from self._leadership_metrics(reports.get(CONSENSUS, {}))
-        digest_mismatch_help_text = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
-        digest_mismatch_description = reports.get(KV, {}).get("digest_difference")
-        yield GaugeMetricFamily(
-            METRIC_PREFIX + "digest_differs", digest_mismatch_help_text, value=int(bool(digest_mismatch_description))
-        )
-        yield _alarm_metric(reports.get(KV, {}))
+        kv_report = reports.get(KV, {})
+        help_text = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
+        yield _gauge("digest_differs", help_text, bool(kv_report.get("digest_difference")))
+        alarms = {alarm for _, alarm in kv_report.get("alarms", ())}
+        help_text = "1 if the alarm is active, otherwise 0. Writes fail until the alarm is disarmed."
+        yield _gauge("alarm_active", help_text, alarm=[(alarm, alarm in alarms) for alarm in ("nospace", "corrupt")])
         supervisor_report = {**self._backup_report(), **self._view.dropped_log_lines()}
         reports_by_process: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: supervisor_report}
         for metric_factory, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
@@ -200,84 +198,52 @@ class NodeCollector(Collector):
                     if report.get(name) is not None:
                         yield metric_factory(name, help_text, report[name])
         yield from _counter_metrics(reports)
-        errors_metric = CounterMetricFamily(
-            METRIC_PREFIX + "request_errors",
-            "Number of client requests that failed, by error class.",
-            labels=["error"],
-        )
-        for name, count in reports.get(KV, {}).get("request_errors", {}).items():
-            errors_metric.add_metric([name], count)
-        yield errors_metric
-        yield _fault_metric(self._view.condition)
+        help_text = "Number of client requests that failed, by error class."
+        yield _counter("request_errors", help_text, error=kv_report.get("request_errors", {}).items())
+        condition = self._view.condition
+        help_text = "1 if the fault affects this node, otherwise 0."
+        yield _gauge("fault_active", help_text, fault=[(fault.code, condition.has(fault)) for fault in FAULTS])
         yield from self._process_metrics()
 
     def _leadership_metrics(self, report: ProcessStatus) -> Iterator[Metric]:
         identity = self._view.identity
-        node_info_metric = InfoMetricFamily(
-            METRIC_PREFIX + "node", "Node ID, cluster ID, boot epoch and public key of this node, as labels."
-        )
-        node_info_metric.add_metric([], {name: str(value) for name, value in identity._asdict().items()})
-        yield node_info_metric
-        yield InfoMetricFamily(
-            METRIC_PREFIX + "build", "Software version of this node, as a label.", {"version": __version__}
-        )
-        has_leader = int(bool(report.get("leader_id")))
-        yield GaugeMetricFamily(
-            METRIC_PREFIX + "has_leader", "1 if this node has a leader, otherwise 0.", value=has_leader
-        )
-        is_leader = int(report.get("role") == "leader")
-        yield GaugeMetricFamily(
-            METRIC_PREFIX + "is_leader", "1 if this node is the leader, otherwise 0.", value=is_leader
-        )
-        lag_metric = GaugeMetricFamily(
-            METRIC_PREFIX + "peer_lag_entries",
-            "Number of log entries by which a peer lags the leader. Exported only by the leader.",
-            labels=["peer"],
-        )
-        for member in report.get("members", ()):
-            if member["lag_entries"] is not None and member["node_id"] != self._view.identity.node_id:
-                lag_metric.add_metric([str(member["node_id"])], member["lag_entries"])
-        yield lag_metric
+        help_text = "Node ID, cluster ID, boot epoch and public key of this node, as labels."
+        yield _info("node", help_text, identity._asdict())
+        yield _info("build", "Software version of this node, as a label.", {"version": __version__})
+        yield _gauge("has_leader", "1 if this node has a leader, otherwise 0.", bool(report.get("leader_id")))
+        yield _gauge("is_leader", "1 if this node is the leader, otherwise 0.", report.get("role") == "leader")
+        peers = [member for member in report.get("members", ()) if member["node_id"] != identity.node_id]
+        lags = [(str(peer["node_id"]), peer["lag_entries"]) for peer in peers if peer["lag_entries"] is not None]
+        help_text = "Number of log entries by which a peer lags the leader. Exported only by the leader."
+        yield _gauge("peer_lag_entries", help_text, peer=lags)
 
     def _process_metrics(self) -> Iterator[Metric]:
-        restarts_help = "Number of restarts of the node's core processes (counted together) or of its etcd process."
-        yield CounterMetricFamily(METRIC_PREFIX + "restarts", restarts_help, value=self._view.restarts)
-        yield InfoMetricFamily(
-            METRIC_PREFIX + "planned_start",
-            "Boot epoch that followed the last requested shutdown of this node, or else 1, as a label.",
-            {"boot_epoch": str(self._view.stopped_boot_epoch + 1)},
-        )
-        last_restart = self._view.last_restart
-        yield InfoMetricFamily(
-            METRIC_PREFIX + "last_restart",
+        view = self._view
+        help_text = "Number of restarts of the node's core processes (counted together) or of its etcd process."
+        yield _counter("restarts", help_text, view.restarts)
+        help_text = "Boot epoch that followed the last requested shutdown of this node, or else 1, as a label."
+        yield _info("planned_start", help_text, {"boot_epoch": view.stopped_boot_epoch + 1})
+        last_restart = view.last_restart
+        help_text = (
             "Process that caused the last restart, and the cause (error class, signal, stuck, crash or exit), "
-            "as labels.",
-            {"process": last_restart.process, "cause": last_restart.cause},
+            "as labels."
         )
-        up_metric = GaugeMetricFamily(
-            METRIC_PREFIX + "process_up", "1 if the process is running and ready, otherwise 0.", labels=["process"]
-        )
-        memory_metric = GaugeMetricFamily(
-            METRIC_PREFIX + "process_resident_memory_bytes",
-            "Resident memory of each process, in bytes. Shared pages count proportionally (PSS).",
-            labels=["process"],
-        )
-        cpu_metric = CounterMetricFamily(
-            METRIC_PREFIX + "process_cpu_seconds",
-            "User and system CPU time of each process, in seconds.",
-            labels=["process"],
-        )
-        process_views = {process.name: process for process in (*self._view.processes, *self._view.etcd)}
-        for name in (LOG, CONSENSUS, KV, ETCD) if self._view.has_etcd_port else (LOG, CONSENSUS, KV):
-            up_metric.add_metric([name], int(name in process_views and process_views[name].ready))
-        pids = {SUPERVISOR: self._supervisor_pid, **{name: view.pid for name, view in process_views.items()}}
+        yield _info("last_restart", help_text, {"process": last_restart.process, "cause": last_restart.cause})
+
+        processes = {process.name: process for process in (*view.processes, *view.etcd)}
+        names = (*PROCESSES, ETCD) if view.has_etcd_port else PROCESSES
+        readiness = [(name, name in processes and processes[name].ready) for name in names]
+        yield _gauge("process_up", "1 if the process is running and ready, otherwise 0.", process=readiness)
+        pids = {SUPERVISOR: self._supervisor_pid, **{name: process.pid for name, process in processes.items()}}
+        cpu_seconds, resident_bytes = [], []
         for name, pid in pids.items():
-            try:
-                cpu_metric.add_metric([name], read_process_stat(pid).cpu_ms / 1_000)
-            except OSError:
-                continue
-            memory_metric.add_metric([name], _read_resident_bytes(pid))
-        yield from (up_metric, memory_metric, cpu_metric)
+            with suppress(OSError):
+                cpu_seconds.append((name, read_process_stat(pid).cpu_ms / 1_000))
+                resident_bytes.append((name, _read_resident_bytes(pid)))
+        help_text = "Resident memory of each process, in bytes. Shared pages count proportionally (PSS)."
+        yield _gauge("process_resident_memory_bytes", help_text, process=resident_bytes)
+        help_text = "User and system CPU time of each process, in seconds."
+        yield _counter("process_cpu_seconds", help_text, process=cpu_seconds)
 
 
 def _current_report(process: ProcessView) -> ProcessStatus:
@@ -295,59 +261,34 @@ def _read_resident_bytes(pid: int) -> int:
     return 1_024 * pss_kib if pss_kib else read_process_memory_bytes("VmRSS", pid)
 
 
-def _fault_metric(condition: Condition) -> Metric:
-    metric_family = GaugeMetricFamily(
-        METRIC_PREFIX + "fault_active", "1 if the fault affects this node, otherwise 0.", labels=["fault"]
-    )
-    for fault in FAULTS:
-        metric_family.add_metric([fault.code], int(condition.has(fault)))
-    return metric_family
+def _metric(kind: str, /, name: str, help_text: str, value: float = 0, **series: Iterable[tuple[str, float]]) -> Metric:
+    """Build a metric from one value, or from a keyword that names a label and lists (label text, value) pairs."""
+    samples = [({label: text}, number) for label, pairs in series.items() for text, number in pairs]
+    return etcd_metrics.build_metric(kind, METRIC_PREFIX + name, help_text, samples if series else [({}, value)])
 
 
-def _alarm_metric(report: ProcessStatus) -> Metric:
-    metric_family = GaugeMetricFamily(
-        METRIC_PREFIX + "alarm_active",
-        "1 if the alarm is active, otherwise 0. Writes fail until the alarm is disarmed.",
-        labels=["alarm"],
-    )
-    active_alarms = {alarm for _, alarm in report.get("alarms", ())}
-    for alarm in ("nospace", "corrupt"):
-        metric_family.add_metric([alarm], int(alarm in active_alarms))
-    return metric_family
+_gauge = partial(_metric, "gauge")
+_counter = partial(_metric, "counter")
 
 
-def _gauge(name: str, help_text: str, value: float) -> Metric:
-    return GaugeMetricFamily(METRIC_PREFIX + name, help_text, value=value)
-
-
-def _counter(name: str, help_text: str, value: float) -> Metric:
-    return CounterMetricFamily(METRIC_PREFIX + name, help_text, value=value)
+def _info(name: str, help_text: str, labels: Mapping[str, object]) -> Metric:
+    return InfoMetricFamily(METRIC_PREFIX + name, help_text, {label: str(value) for label, value in labels.items()})
 
 
 def _histogram(name: str, help_text: str, histogram: HistogramCounts) -> Metric:
-    buckets, cumulative_count = [], 0
-    for bound, count in zip((*map(str, BUCKET_BOUNDS_S), "+Inf"), histogram["counts"], strict=True):
-        cumulative_count += count
-        buckets.append((bound, cumulative_count))
+    buckets = list(zip((*map(str, BUCKET_BOUNDS_S), "+Inf"), accumulate(histogram["counts"]), strict=True))
     return HistogramMetricFamily(METRIC_PREFIX + name, help_text, buckets=buckets, sum_value=histogram["sum_s"])
 
 
 def _counter_metrics(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
-    metric_family = CounterMetricFamily(
-        METRIC_PREFIX + "refused",
+    counts = [pair for report in reports.values() for pair in report.get("counters", {}).items()]
+    if (connection_count := dict(counts).get(CLIENT_CONNECTIONS)) is not None:
+        yield _gauge(CLIENT_CONNECTIONS, "Number of open connections to this node's client port.", connection_count)
+    help_text = (
         "Number of messages that this node rejected or dropped, by kind. "
-        "`danube-raft node status -o simple` shows the same counters.",
-        labels=["kind"],
+        "`danube-raft node status -o simple` shows the same counters."
     )
-    for report in reports.values():
-        for kind, count in report.get("counters", {}).items():
-            if kind == CLIENT_CONNECTIONS:
-                yield GaugeMetricFamily(
-                    METRIC_PREFIX + kind, "Number of open connections to this node's client port.", value=count
-                )
-            else:
-                metric_family.add_metric([kind], count)
-    yield metric_family
+    yield _counter("refused", help_text, kind=[(kind, count) for kind, count in counts if kind != CLIENT_CONNECTIONS])
 
 
 def render(view: NodeView, supervisor_pid: int) -> bytes:
