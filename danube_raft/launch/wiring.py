@@ -33,7 +33,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
 from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter, InternalPort
 from danube_raft.node.transport.local_edge import EdgeAddress, LocalEdge, internal_client_address
-from danube_raft.node.transport.loop import Endpoint
+from danube_raft.node.transport.loop import Endpoint, wall_clock_ms
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR, locate_store
 from danube_raft.storage.files import convert_os_errors
 from danube_raft.storage.store_files import StoreFiles
@@ -47,11 +47,6 @@ RECLAIM_SPACE_THRESHOLD_FACTOR = 4
 `low_space_bytes`. With a large state, the disk counts as low on space earlier (`consensus/faults/disk_space.py`)."""
 _CONNECTED_PROCESS_PAIRS = ((CONSENSUS, LOG), (CONSENSUS, KV))
 """(process that binds, process that connects)."""
-
-
-def wall_clock_ms() -> int:
-    """The wall clock in ms, for `created_at_ms` only."""
-    return time.time_ns() // 1_000_000
 
 
 def build_handler(

@@ -222,14 +222,8 @@ class BackupScheduler:
         row = poll.wait_blocking(lambda index: self._request(SnapshotTakeOp(index=index)), self._pause_between_polls)
         if row is None:
             raise errors.Timeout("timed out waiting for a snapshot; see the node's log for the cause")
-        snapshot = as_named_tuple(SnapshotRow, row)
-        return SnapshotMeta(
-            snapshot.last_index,
-            snapshot.last_term,
-            self._view.identity.cluster_id,
-            size=snapshot.size_bytes,
-            sha256=snapshot.sha256,
-        )
+        index, term, size_bytes, sha256 = as_named_tuple(SnapshotRow, row)
+        return SnapshotMeta(index, term, self._view.identity.cluster_id, size=size_bytes, sha256=sha256)
 
     # ---------------------------------------------------------------- the worker
 

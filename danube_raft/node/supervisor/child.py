@@ -131,10 +131,9 @@ def find_root_cause(children: Sequence[Child]) -> Child | None:
     Returns None if no such process has exited yet, or its error report has not arrived.
     """
     exited_children = [child for child in children if child.describe_exit()]
-    failed_children = (child for child in exited_children if is_root_cause(child.error))
-    return next(
-        failed_children, next((child for child in exited_children if (child.process.returncode or 0) <= 0), None)
-    )
+    causes = [child for child in exited_children if is_root_cause(child.error)]
+    causes += [child for child in exited_children if (child.process.returncode or 0) <= 0]
+    return causes[0] if causes else None
 
 
 def kill_failed_child(children: Sequence[Child]) -> Child | None:

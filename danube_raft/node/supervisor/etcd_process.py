@@ -115,7 +115,7 @@ class EtcdProcess:
         self.failure, self.error = reason, child.error
         self._next_start_at, self._ready_at = now + self._restart_delay_ms, 0
         self._restart_delay_ms = min(2 * self._restart_delay_ms, MAX_RESTART_DELAY_MS)
-        self._kill_and_close(child)
+        self.kill()
 
     def _receive(self, child: Child, now: int) -> None:
         for message in child.drain_messages():
@@ -145,10 +145,7 @@ class EtcdProcess:
     def kill(self) -> None:
         """Kill the process immediately."""
         if self._child is not None:
-            self._kill_and_close(self._child)
-
-    def _kill_and_close(self, child: Child) -> None:
-        child.process.kill()
-        child.process.wait()
-        child.close()
-        self._child = None
+            self._child.process.kill()
+            self._child.process.wait()
+            self._child.close()
+            self._child = None

@@ -211,12 +211,10 @@ class _RequestHandler(BaseHTTPRequestHandler):
 
     def _respond(self, code: HTTPStatus, content_type: str, body: bytes, *headers: tuple[str, str]) -> None:
         self.send_response(code)
-        for name, value in (
-            ("Content-Type", content_type),
-            ("Content-Length", str(len(body))),
-            ("Cache-Control", "no-store"),
-            *headers,
-        ):
+        self.send_header("Content-Type", content_type)
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Cache-Control", "no-store")
+        for name, value in headers:
             self.send_header(name, value)
         self.end_headers()
         if self.command != "HEAD":

@@ -15,9 +15,9 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import islice, takewhile
 from typing import Any
 
-from danube_raft.config import NEVER, Config
+from danube_raft.config import NEVER
 from danube_raft.errors import NoLeader, PortInUse
-from danube_raft.node.boot import Identity
+from danube_raft.node.boot import Boot
 from danube_raft.node.handler import AUTHENTICATOR, CLIENTS, SUPERVISOR, FromClient, Handler, OpenPort
 from danube_raft.node.readiness import WAITING_FOR_DISK
 from danube_raft.node.transport.authenticator import Authenticator, ConnectionLimit
@@ -26,7 +26,6 @@ from danube_raft.node.transport.local_edge import close_context, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop, monotonic_ms
 from danube_raft.wire import codec
 from danube_raft.wire.client import REQUEST_ID, VERSION, is_request
-from danube_raft.wire.credentials import NodeKeys
 
 DISK_WAIT_DELAY_S = 2.0
 """How long the supervisor may block before clients receive `DISK_WAIT_REASON`."""
@@ -44,21 +43,12 @@ class _OutageResponder(Handler):
 
     name = SUPERVISOR
 
-    def __init__(
-        self, config: Config, identity: Identity, error: NoLeader, deadline: int, on_tick: Callable[[int], None]
-    ) -> None:
+    def __init__(self, boot: Boot, error: NoLeader, deadline: int, on_tick: Callable[[int], None]) -> None:
         super().__init__()
-        self._max_requests = config.body_max_requests
+        self._max_requests = boot.config.body_max_requests
         term = revision = 0
-        self._reply_fields = (
-            error.code,
-            identity.cluster_id,
-            identity.node_id,
-            term,
-            revision,
-            error.message,
-            error.details,
-        )
+        header = error.code, boot.identity.cluster_id, boot.identity.node_id, term, revision
+        self._reply_fields = *header, error.message, error.details
         self._deadline = deadline
         self._on_tick = on_tick
         self._next_tick_at = 0
@@ -86,33 +76,28 @@ class _OutageResponder(Handler):
 
 
 def reject_requests(
-    config: Config,
-    identity: Identity,
-    keys: NodeKeys | None,
-    error: NoLeader,
-    duration_ms: int,
-    stop_descriptors: tuple[int, ...],
-    on_tick: Callable[[int], None],
+    boot: Boot, error: NoLeader, duration_ms: int, stop_descriptors: tuple[int, ...], on_tick: Callable[[int], None]
 ) -> None:
     """Listen on the client port, and reject every request with `error`. Raises PortInUse.
 
     Returns after `duration_ms`, or when a stop descriptor is readable. Calls `on_tick` at least once a second.
     """
+    config = boot.config
     counters: Counter[str] = Counter()
     with ExitStack() as stack:
         context = open_context(io_threads=1)
         stack.callback(close_context, context)
         authenticator = Authenticator(context, counters, lambda _: True, limit=ConnectionLimit(config.connections_max))
         stack.callback(authenticator.close)
-        port = stack.enter_context(closing(ClientPort(context, config, counters, keys)))
+        port = stack.enter_context(closing(ClientPort(context, config, counters, boot.keys)))
         counter = stack.enter_context(closing(ConnectionCounter(context, port, counters, closes_excess=True)))
         endpoints: dict[str, Endpoint] = {AUTHENTICATOR: authenticator, CLIENTS: port, counter.NAME: counter}
-        responder = _OutageResponder(config, identity, error, monotonic_ms() + duration_ms, on_tick)
+        responder = _OutageResponder(boot, error, monotonic_ms() + duration_ms, on_tick)
         Loop(responder, endpoints, config, stop_descriptors).run()
 
 
 @contextmanager
-def explain_disk_wait(config: Config, identity: Identity, keys: NodeKeys | None) -> Iterator[None]:
+def explain_disk_wait(boot: Boot) -> Iterator[None]:
     """Reject requests from a thread if the block takes long. The client port is free again when the block ends."""
     has_ended = threading.Event()
     error = NoLeader(DISK_WAIT_REASON, WAITING_FOR_DISK)
@@ -121,7 +106,7 @@ def explain_disk_wait(config: Config, identity: Identity, keys: NodeKeys | None)
         while not has_ended.wait(DISK_WAIT_DELAY_S):
             # A kv-server that has not exited still has the port.
             with suppress(PortInUse):
-                reject_requests(config, identity, keys, error, NEVER, (stop_descriptor,), lambda _: None)
+                reject_requests(boot, error, NEVER, (stop_descriptor,), lambda _: None)
 
     with ExitStack() as stack:
         # A lack of descriptors or threads must not prevent the restart.

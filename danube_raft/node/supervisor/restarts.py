@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from danube_raft import errors
-from danube_raft.config import Config
+from danube_raft.config import NEVER, Config
 from danube_raft.storage.disk_space import Ballast
 
 RESTART_DELAY_MS = 50
@@ -101,7 +101,7 @@ class FullDisk:
         self.read_only = False
         self._min_read_only_ms = 0
         self._read_only_until = 0
-        self._read_only_ended_at: int | None = None
+        self._read_only_ended_at = -NEVER
 
     def allocate_ballast(self) -> None:
         """Create the ballast file before a start, unless the node is read-only."""
@@ -114,14 +114,9 @@ class FullDisk:
             return NO_SPACE_RETRY_MS
         self.read_only = True
         self._ballast.release()
-        is_full_again = (
-            self._read_only_ended_at is not None and now - self._read_only_ended_at < DISK_FULL_AGAIN_WINDOW_MS
-        )
-        self._min_read_only_ms = (
-            min(max(2 * self._min_read_only_ms, READ_ONLY_BACKOFF_INITIAL_MS), MAX_READ_ONLY_BACKOFF_MS)
-            if is_full_again
-            else 0
-        )
+        backoff_ms = min(max(2 * self._min_read_only_ms, READ_ONLY_BACKOFF_INITIAL_MS), MAX_READ_ONLY_BACKOFF_MS)
+        is_full_again = now - self._read_only_ended_at < DISK_FULL_AGAIN_WINDOW_MS
+        self._min_read_only_ms = backoff_ms if is_full_again else 0
         self._read_only_until = now + self._min_read_only_ms
         duration_note = f" (for at least {self._min_read_only_ms // 1_000} s)" if self._min_read_only_ms else ""
         log.warning(
@@ -149,7 +144,7 @@ class RestartPolicy:
     def __init__(self, config: Config, full_disk: FullDisk) -> None:
         self._repeat_disk_failure_window_ms = config.disk_stable_ms
         self._full_disk = full_disk
-        self._disk_failed_at: int | None = None
+        self._disk_failed_at = -NEVER
         self.failures = 0
         self._startup_failure_count = 0
         self._out_of_memory_delay_ms = 0
@@ -190,12 +185,10 @@ class RestartPolicy:
         raise errors.CrashLoop(f"{reason}; the node failed {detail}, giving up")
 
     def _record_disk_failure(self, error: errors.DiskFailed, now: int) -> None:
-        previous_failure_at, self._disk_failed_at = self._disk_failed_at, now
-        if previous_failure_at is not None and now - previous_failure_at < self._repeat_disk_failure_window_ms:
-            raise type(error)(
-                f"{error.message}; the disk also failed {(now - previous_failure_at) // 1_000} s earlier, "
-                "so the node stays down"
-            )
+        gap_ms, self._disk_failed_at = now - self._disk_failed_at, now
+        if gap_ms < self._repeat_disk_failure_window_ms:
+            cause = f"the disk also failed {gap_ms // 1_000} s earlier"
+            raise type(error)(f"{error.message}; {cause}, so the node stays down")
 
 
 def _is_permanent_error(error: errors.DanubeRaftError, outcome: BootOutcome) -> bool:

@@ -19,7 +19,6 @@ import logging
 import os
 import signal
 import subprocess
-import time
 from pathlib import Path
 from typing import cast
 
@@ -49,14 +48,14 @@ from danube_raft.node.supervisor.outage_responder import explain_disk_wait, reje
 from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE_REASON, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.self_watch import SelfWatch
 from danube_raft.node.supervisor.systemd import Systemd
-from danube_raft.node.supervisor.view import DOWN, NodeView, ProcessView
+from danube_raft.node.supervisor.view import DOWN, STOPPING, NodeView, ProcessView, Restart
 from danube_raft.node.supervisor.watchdog import Watchdog, watchdog_timeouts_ms
 from danube_raft.node.system.child_process import PROGRESS, RESULT, format_message, send_request
 from danube_raft.node.system.fork_server import ChildProcess, ForkServer
 from danube_raft.node.system.memory import SystemMemory
 from danube_raft.node.system.output import child_stderr_fd
 from danube_raft.node.transport.local_edge import LocalEdge, internal_client_address, ipc_address, open_context
-from danube_raft.node.transport.loop import monotonic_ms
+from danube_raft.node.transport.loop import monotonic_ms, wall_clock_ms
 from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir, redirect_local_socket
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import features
@@ -83,10 +82,6 @@ CHILD_MODULE = "danube_raft.launch.process"
 """What each child process runs. The supervisor does not import it."""
 
 log = logging.getLogger("danube_raft.supervisor")
-
-
-def _wall_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def _print_line(line: str) -> None:
@@ -152,7 +147,7 @@ class Supervisor:
     def _run_boot_epochs(self) -> int:
         try:
             while (outcome := self._start_and_monitor_processes()) is not None:
-                self._view.record_exit(outcome.reason, _wall_ms(), *self._failure)
+                self._view.record_exit(Restart(outcome.reason, wall_clock_ms(), *self._failure))
                 self._systemd.notify_status(f"restarting: {outcome.reason}")
                 with self._explain_disk_wait():
                     self._kill_children()
@@ -175,7 +170,7 @@ class Supervisor:
                 )
                 if self._await_restart(outcome, delay_ms):
                     return 0
-            self._view.mark_stopping()
+            self._view.phase = STOPPING
             self._systemd.notify_stopping()
             self._etcd_process.stop(self._config.stop_timeout_ms)
             self._stop_children_in_order()
@@ -190,22 +185,15 @@ class Supervisor:
         """Cover a step that blocks on a hung disk. The port's keys are unknown before the first start."""
         if not self._config.has_client_port or self._etcd_process.boot is None:
             return contextlib.nullcontext()
-        return explain_disk_wait(self._config, self._etcd_process.boot.identity, self._etcd_process.boot.keys)
+        return explain_disk_wait(self._etcd_process.boot)
 
     def _await_restart(self, outcome: BootOutcome, delay_ms: int) -> bool:
         """Wait until the next start is due. Returns True on a shutdown request."""
         if delay_ms and isinstance(outcome.error, errors.OutOfMemory):
-            view, ping_watchdog = self._view, self._self_watch.record_progress
+            boot, error = self._etcd_process.boot, errors.NoLeader(outcome.reason, OUT_OF_MEMORY)
+            assert boot is not None, "only a started process runs out of memory"
             with contextlib.suppress(errors.PortInUse):
-                reject_requests(
-                    self._config,
-                    view.identity,
-                    view.keys,
-                    errors.NoLeader(outcome.reason, OUT_OF_MEMORY),
-                    delay_ms,
-                    self._stop_descriptors,
-                    ping_watchdog,
-                )
+                reject_requests(boot, error, delay_ms, self._stop_descriptors, self._self_watch.record_progress)
                 delay_ms = 0
         # All children have exited, so only a shutdown request can interrupt this delay.
         return self._await_event(delay_ms, self._stop_descriptors)
@@ -253,29 +241,22 @@ class Supervisor:
         for name in PROCESSES:
             self._children.append(self._start_child(name, boot, watchdog_timeouts_ms(self._config)[name]))
         self._view.loopback.connect(self._context, internal_client_address(boot.socket_dir), boot.keys)
-        self._view.record_start(boot.identity, tuple(child.view for child in self._children), boot.keys)
+        self._view.record_start(boot.identity, tuple(child.view for child in self._children))
 
     def _start_child(self, name: str, boot: Boot, watchdog_timeout_ms: int) -> Child:
         boot_epoch = boot.identity.boot_epoch
         # The etcd process restarts alone, possibly after the directory was removed.
         with contextlib.suppress(OSError):
             Path(RUN_DIR).mkdir(mode=0o700, exist_ok=True)
-        ipc_channel = LocalEdge(
-            self._context, ipc_address(boot.socket_dir, boot_epoch)(SUPERVISOR, name), True, boot_epoch
-        )
+        edge = LocalEdge(self._context, ipc_address(boot.socket_dir, boot_epoch)(SUPERVISOR, name), True, boot_epoch)
         try:
             process = self._spawn(name)
         except OSError as error:
-            ipc_channel.close()
+            edge.close()
             raise errors.Fatal(f"cannot start the {name}: {error.strerror or error}") from None
-        child = Child(
-            process,
-            ipc_channel,
-            ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms()),
-            lambda exit_code: self._out_of_memory_detector.diagnose_exit(exit_code, monotonic_ms()),
-        )
+        view = ProcessView(name, process.pid, watchdog_timeout_ms, monotonic_ms())
         send_request(process, boot.to_request())
-        return child
+        return Child(process, edge, view, lambda code: self._out_of_memory_detector.diagnose_exit(code, monotonic_ms()))
 
     def _spawn(self, name: str) -> ChildProcess:
         log_relay = self._view.log_relay
@@ -328,7 +309,7 @@ class Supervisor:
     def _monitor_etcd_process(self, now: int) -> None:
         try:
             if restart := self._etcd_process.monitor(now, self._start_child):
-                self._view.count_restart(restart._replace(wall_ms=_wall_ms()))
+                self._view.count_restart(restart._replace(wall_ms=wall_clock_ms()))
                 self._fail_if_etcd_port_cannot_open()
         except errors.Fatal:
             # Without its files, the node must keep its core processes even if the etcd process cannot start again.
@@ -348,39 +329,30 @@ class Supervisor:
 
         Waits briefly, because the error report of that process determines the restart policy and may arrive last.
         """
-        deadline = monotonic_ms() + ERROR_REPORT_WAIT_MS
+        children, deadline = self._children, monotonic_ms() + ERROR_REPORT_WAIT_MS
         while True:
-            for child in self._children:
+            for child in children:
                 self._receive(child, monotonic_ms())
-            root_cause = find_root_cause(self._children)
-            remaining_ms = deadline - monotonic_ms()
-            if root_cause is not None or remaining_ms <= 0:
-                failed_child = (
-                    root_cause
-                    or kill_failed_child(self._children)
-                    or find_crashed_child(self._children)
-                    or exited_child
-                )
-                if is_lost_connection_the_only_failure(self._children):
-                    failed_child.error = self._out_of_memory_detector.diagnose_lost_connection() or failed_child.error
-                self._failure = (failed_child.name, failed_child.failure_cause(), failed_child.restart_code())
-                if isinstance(failed_child.error, errors.OutOfMemory):
-                    self._error = failed_child.error
-                return f"{failed_child.describe_exit()}"
+            if (root_cause := find_root_cause(children)) or (remaining_ms := deadline - monotonic_ms()) <= 0:
+                break
             self._await_event(remaining_ms)
+        failed_child = root_cause or kill_failed_child(children) or find_crashed_child(children) or exited_child
+        if is_lost_connection_the_only_failure(children):
+            failed_child.error = self._out_of_memory_detector.diagnose_lost_connection() or failed_child.error
+        self._failure = (failed_child.name, failed_child.failure_cause(), failed_child.restart_code())
+        if isinstance(failed_child.error, errors.OutOfMemory):
+            self._error = failed_child.error
+        return f"{failed_child.describe_exit()}"
 
     def _await_event(
-        self,
-        wait_ms: int,
-        stop_descriptors: tuple[int, ...] = (),
-        ipc_channels: tuple[LocalEdge, ...] = (),
+        self, wait_ms: int, stop_descriptors: tuple[int, ...] = (), edges: tuple[LocalEdge, ...] = ()
     ) -> bool:
         """Wait until a message arrives, a process exits, or one of `stop_descriptors` is readable (returns True)."""
         self._self_watch.record_progress(monotonic_ms())
         poller = zmq.Poller()
         for child in self._children:
             poller.register(child.edge.socket, zmq.POLLIN)
-        for pollable in (*stop_descriptors, *(ipc_channel.socket for ipc_channel in ipc_channels)):
+        for pollable in (*stop_descriptors, *(edge.socket for edge in edges)):
             poller.register(pollable, zmq.POLLIN)
         # Do not call `describe_exit()`, which would reap a process whose exit the caller has not seen yet.
         children_by_descriptor = {
@@ -398,7 +370,7 @@ class Supervisor:
             if isinstance(message, ProgressReport):
                 child.view.record_progress(now, message.activity)
             elif isinstance(message, StatusReport):
-                self._view.record_report(child.view, cast("ProcessStatus", message.status), _wall_ms())
+                self._view.record_report(child.view, cast("ProcessStatus", message.status), wall_clock_ms())
             elif isinstance(message, Faults):
                 child.view.faults = message
             elif isinstance(message, Ready):

@@ -15,14 +15,12 @@ from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.readiness import Reason
 from danube_raft.node.system.output import OutputRelay
 from danube_raft.node.transport.loopback import LoopbackClient
-from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.local import Faults
 from danube_raft.wire.status import (
     OTHER_CAUSE,
     BackupStatus,
-    CertificateStatus,
     DroppedLogLines,
-    EtcdConnections,
+    EtcdStatus,
     JobFailures,
     KeyDeliveryStatus,
     ProcessStatus,
@@ -111,8 +109,6 @@ class NodeView:
     def __init__(self) -> None:
         self.phase = BOOTSTRAPPING
         self.identity = Identity(0, 0, 0)
-        self.keys: NodeKeys | None = None
-        """The credentials that the supervisor uses on the node's client port."""
         self.loopback = LoopbackClient()
         """Connected while the core processes run."""
         self.processes: tuple[ProcessView, ...] = ()
@@ -143,20 +139,15 @@ class NodeView:
         """The addresses to which the node delivers the cluster key; None until consensus has named them."""
         self.key_delivery_status: Callable[[], KeyDeliveryStatus] = KeyDeliveryStatus
 
-    def record_start(
-        self, identity: Identity, processes: tuple[ProcessView, ...], keys: NodeKeys | None = None
-    ) -> None:
+    def record_start(self, identity: Identity, processes: tuple[ProcessView, ...]) -> None:
         self.identity = identity
-        self.keys = keys
         self.processes = processes
         self.phase = RUNNING
 
-    def record_exit(
-        self, reason: str, wall_ms: int = 0, process: str = "", cause: str = "", code: str = OTHER_CAUSE
-    ) -> None:
+    def record_exit(self, restart: Restart) -> None:
         """Record that the core processes have exited and will be restarted."""
-        self.exit_reason = reason
-        self.count_restart(Restart(reason, wall_ms, process, cause, code))
+        self.exit_reason = restart.reason
+        self.count_restart(restart)
         self.phase = DOWN
         self.processes = ()
 
@@ -171,9 +162,6 @@ class NodeView:
         if report.get("digests_failed", 0) > process.report.get("digests_failed", 0):
             self._last_job_failure_times = self._last_job_failure_times | {"digests_failed_at_ms": wall_ms}
         process.report, process.report_wall_ms = report, wall_ms
-
-    def mark_stopping(self) -> None:
-        self.phase = STOPPING
 
     def long_operations(self) -> dict[str, str]:
         """For each process, describe the long operation that keeps it from serving, with its progress."""
@@ -202,8 +190,7 @@ class NodeView:
             **self.key_delivery_status(),
             **self._last_job_failure_times,
             **self.backup,
-            **self._certificate_status(),
-            **self._etcd_connections(),
+            **self._etcd_status(),
             **self.dropped_log_lines(),
         }
 
@@ -211,23 +198,18 @@ class NodeView:
         """The log lines that all processes of the node have dropped."""
         return {"log_lines_dropped": 0} if self.log_relay is None else self.log_relay.read_drops()
 
-    def _etcd_connections(self) -> EtcdConnections:
-        status: EtcdConnections = {}
-        for process in self.etcd:
-            for name in ("etcd_connections", "etcd_connections_max"):
-                if name in process.report:
-                    status[name] = process.report[name]
-        return status
-
-    def _certificate_status(self) -> CertificateStatus:
-        """The certificate keys of the etcd process's report that have a value."""
-        status: CertificateStatus = {}
+    def _etcd_status(self) -> EtcdStatus:
+        """The connection and certificate keys of the etcd process's report that have a value."""
+        status: EtcdStatus = {}
         for process in self.etcd:
             for name in ("etcd_certificate_expiry_seconds", "etcd_client_ca_expiry_seconds"):
                 if expiry := process.report.get(name):
                     status[name] = expiry
             if error := process.report.get("etcd_reload_error"):
                 status["etcd_reload_error"] = error
+            for count_name in ("etcd_connections", "etcd_connections_max"):
+                if count_name in process.report:
+                    status[count_name] = process.report[count_name]
         return status
 
     @property

@@ -91,6 +91,11 @@ def monotonic_ms() -> int:
     return time.clock_gettime_ns(_CLOCK_ID) // 1_000_000
 
 
+def wall_clock_ms() -> int:
+    """Return the Unix time in ms. It can jump, so it is only for timestamps."""
+    return time.time_ns() // 1_000_000
+
+
 class Loop:
     """Runs one handler with its endpoints in the calling thread, until it is stopped."""
 

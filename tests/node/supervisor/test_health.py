@@ -17,7 +17,7 @@ from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.supervisor import http_port as port_module
 from danube_raft.node.supervisor.health import check_health, check_readiness
 from danube_raft.node.supervisor.http_port import MAX_CONNECTIONS, HealthPort
-from danube_raft.node.supervisor.view import MODULE_IMPORT_TIMEOUT_MS, NodeView, ProcessView
+from danube_raft.node.supervisor.view import MODULE_IMPORT_TIMEOUT_MS, STOPPING, NodeView, ProcessView, Restart
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE
@@ -117,7 +117,7 @@ def test_process_importing_modules_is_not_reported_as_stuck(healthy):
 
 def test_restarting_node_is_neither_healthy_nor_ready(healthy):
     assert healthy.reasons() == []
-    healthy.view.record_exit("kv-server (pid 103) terminated: killed by SIGKILL")
+    healthy.view.record_exit(Restart("kv-server (pid 103) terminated: killed by SIGKILL"))
     assert check_health(healthy.view, healthy.now)["status"] == "failing"
     assert all("killed by SIGKILL" in reason for reason in healthy.reasons())
     new_processes = tuple(ProcessView(name, 200, STUCK_MS, healthy.now) for name in (LOG, CONSENSUS, KV))
@@ -153,7 +153,7 @@ def test_readiness_reports_loading_progress(healthy):
 
 
 def test_stopping_node_is_not_ready(healthy):
-    healthy.view.mark_stopping()
+    healthy.view.phase = STOPPING
     assert healthy.reasons() == ["the node is shutting down"]
 
 
@@ -282,7 +282,7 @@ def test_endpoints_return_status_code_and_reasons(http):
     assert response.getheader("Content-Type") == "application/json"
     response, body = http.request("GET", "/ready")
     assert (response.status, json.loads(body)["status"]) == (200, "ready")
-    http.view.record_exit("it broke")
+    http.view.record_exit(Restart("it broke"))
     for path in ("/health", "/ready"):
         response, body = http.request("GET", path)
         assert response.status == 503
@@ -361,7 +361,7 @@ def test_idle_connections_cannot_block_probes(http, monkeypatch):
 def test_remote_hosts_see_unready_reasons_only_if_health_open_is_set(node, loopback, health_open):
     http = HttpFixture(node, loopback, "0.0.0.0", health_open=health_open)
     try:
-        http.view.record_exit("host7 broke")
+        http.view.record_exit(Restart("host7 broke"))
         for path in ("/health", "/ready"):
             response, body = http.request("GET", path)
             assert response.status == 503

@@ -11,7 +11,7 @@ from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG
 from danube_raft.node.histogram import BUCKET_BOUNDS_S, Histogram
 from danube_raft.node.supervisor.etcd_metrics import ETCD_METRIC_ALIASES
 from danube_raft.node.supervisor.metrics import COUNTERS, GAUGES, HISTOGRAMS, render
-from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.node.supervisor.view import NodeView, ProcessView, Restart
 from danube_raft.wire import local
 from danube_raft.wire.status import ConsensusStatus, EtcdStatus, KvStatus, LogStatus
 from scripts.reference.metrics import list_declared_metrics
@@ -160,7 +160,7 @@ def test_put_adds_one_fsync_and_one_apply_observation(monitored):
 
 def test_exited_process_exports_no_metrics(monitored):
     monitored.publish_reports()
-    monitored.view.record_exit("it broke")
+    monitored.view.record_exit(Restart("it broke"))
     values = monitored.samples()
     assert values["has_leader"] == values["is_leader"] == 0
     assert values["restarts_total"] == 1

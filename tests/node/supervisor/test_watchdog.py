@@ -9,7 +9,7 @@ from danube_raft.config import Config
 from danube_raft.node.handler import KV
 from danube_raft.node.supervisor.health import check_health
 from danube_raft.node.supervisor.self_watch import SelfWatch
-from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.node.supervisor.view import NodeView, ProcessView, Restart
 from danube_raft.node.supervisor.watchdog import Watchdog
 
 CASES = pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_silent_process_is_stuck_unless_it_waits_for_the_disk(thread_states, is_
 @CASES
 def test_silent_supervisor_is_kept_alive_only_for_the_disk(thread_states, is_probe_hung, is_stuck):
     view, ping_times = NodeView(), []
-    view.record_exit("kv-server has exited")
+    view.record_exit(Restart("kv-server has exited"))
     systemd = SimpleNamespace(ping_watchdog=ping_times.append)
     self_watch = SelfWatch(view, systemd, fake_inspector(thread_states, is_probe_hung), lambda: [1])
     self_watch.record_progress(0)
