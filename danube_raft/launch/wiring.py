@@ -109,10 +109,10 @@ def build_handler(
     endpoints[AUTHENTICATOR] = Authenticator(
         listener_zmq_context,
         counters,
-        lambda key: handler.should_accept_key(port.key_of_connection(key)),
+        lambda key: handler.access.should_accept_key(port.key_of_connection(key)),
         AUTHENTICATION_FAILURE,
         connection_limit,
-        lambda key: handler.is_trusted_key(port.key_of_connection(key)),
+        lambda key: handler.access.is_trusted_key(port.key_of_connection(key)),
     )
     internal_port = None
     if runs_in_own_process:

@@ -304,14 +304,6 @@ class KvServer(Handler):
             self._postponed_messages += messages
             postponed_bytes += sum(map(_message_bytes, messages))
 
-    def should_accept_key(self, key: str) -> bool:
-        """Whether a client with this public key may connect. Without a cluster key, any client may."""
-        return self.access.should_accept_key(key)
-
-    def is_trusted_key(self, key: str) -> bool:
-        """Whether this public key belongs to an admin or a member. Both may always connect."""
-        return self.access.is_trusted_key(key)
-
     def _is_stream(self, envelope: Envelope, request_id: int) -> bool:
         return self.watches.has_overflowed(envelope, request_id) or self.reads.heartbeats.is_open(
             envelope[0], request_id
@@ -343,7 +335,8 @@ class KvServer(Handler):
                     )
             except DanubeRaftError as error:
                 self._record_unparsed_request(message, key, size, error)
-                self._reject(envelope, raw_request[REQUEST_ID], error)
+                replica.counters["client_requests_refused"] += 1
+                replica.replies.add_error(envelope, raw_request[REQUEST_ID], replica.machine.revision, error)
                 if raw_request[OP] == "watch_cancel" and isinstance(watch_id := raw_request[-1], int):
                     # A watch can outlive the token in its envelope, and the etcd port's watches never time out.
                     self.watches.drop_watch((envelope, watch_id))
@@ -397,17 +390,8 @@ class KvServer(Handler):
             self.admission.check_space(request)
             self._request_handlers[request.fields[OP]](request, now)
         except DanubeRaftError as error:
-            self._reject(request.envelope, request.fields[REQUEST_ID], error, request)
-
-    def _reject(
-        self,
-        envelope: Envelope,
-        request_id: int,
-        error: DanubeRaftError,
-        request: ClientRequest | None = None,
-    ) -> None:
-        self.replica.counters["client_requests_refused"] += 1
-        self.replica.replies.add_error(envelope, request_id, self.replica.machine.revision, error, request)
+            self.replica.counters["client_requests_refused"] += 1
+            self.replica.reject(request, error)
 
     # ---------------------------------------------------------------- consensus
 

@@ -13,7 +13,7 @@ The table is built once, at startup. The checks that apply to all requests belon
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple, TypeVar
 
 from danube_raft.node.kv_server.background.snapshot_scheduler import SnapshotService
@@ -21,7 +21,6 @@ from danube_raft.node.kv_server.cleanup.deletes import DeletePacer
 from danube_raft.node.kv_server.cleanup.housekeeping import Housekeeping
 from danube_raft.node.kv_server.clients.access import Access
 from danube_raft.node.kv_server.clients.request_log import ADMIN_CHANGES, RequestLog
-from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.cluster.digests import DigestService
 from danube_raft.node.kv_server.cluster.leadership import LeadershipService
 from danube_raft.node.kv_server.cluster.level_confirmation import LevelConfirmation
@@ -39,18 +38,6 @@ from danube_raft.node.kv_server.reports.member_reports import MemberReportServic
 from danube_raft.node.kv_server.reports.status import StatusService
 from danube_raft.node.kv_server.reports.usage_service import UsageService
 from danube_raft.node.kv_server.service import Replica, RequestHandler, Service
-from danube_raft.wire.cluster_operations import DigestReportsOp, LeadershipPollOp, MemberReportOp, SnapshotTakeOp
-from danube_raft.wire.declarations import OperationT
-from danube_raft.wire.lease_operations import LockOp
-from danube_raft.wire.watch_operations import (
-    WatchCancelOp,
-    WatchCreditOp,
-    WatchKeyOp,
-    WatchOp,
-    WatchPollOp,
-    WatchProgressOp,
-    WatchRangeOp,
-)
 
 ServiceT = TypeVar("ServiceT", bound=Service)
 
@@ -119,17 +106,17 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("lease_revoke", pace_deletes(writes.write)),
         Route("lease_list", writes.propose_read_heavy_write),
         Route("lease_confirm", reads.read_with_leader_time, query=lease_confirmation.confirm),
-        Route("lock", _parse(LockOp, locks.acquire)),
+        Route("lock", locks.acquire),
         Route("lock_list", pace_reads(locks.list_locks)),
         Route("lock_waiter", reads.read, query=locks.find_waiter),
         # Watches
-        Route("watch", _parse(WatchOp, watches.open_watch)),
-        Route("watch_key", _parse(WatchKeyOp, watches.open_watch)),
-        Route("watch_range", _parse(WatchRangeOp, watches.open_watch)),
-        Route("watch_poll", _parse(WatchPollOp, polls.serve_poll)),
-        Route("watch_credit", _parse(WatchCreditOp, watches.add_flow_control_credit)),
-        Route("watch_cancel", _parse(WatchCancelOp, watches.cancel)),
-        Route("watch_progress", _parse(WatchProgressOp, watches.serve_progress_request)),
+        Route("watch", watches.open_watch),
+        Route("watch_key", watches.open_watch),
+        Route("watch_range", watches.open_watch),
+        Route("watch_poll", polls.serve_poll),
+        Route("watch_credit", watches.add_flow_control_credit),
+        Route("watch_cancel", watches.cancel),
+        Route("watch_progress", watches.serve_progress_request),
         Route("watch_positions", watches.queue_positions_request),
         Route("watch_heartbeat", reads.open_heartbeat_stream),  # A heartbeat reports a ReadIndex round.
         # Users and roles
@@ -157,30 +144,23 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("member_history", members.queue_request),
         Route("change_members", members.queue_request),
         Route("change_etcd_members", members.queue_request),
-        Route("leadership_poll", _parse(LeadershipPollOp, leadership.serve_poll)),
+        Route("leadership_poll", leadership.serve_poll),
         Route("quota", reads.read, query=quota.read_quota),
         Route("key_sizes", reads.read, query=quota.read_key_sizes),
         Route("quota_set", writes.write),
         Route("alarm", writes.write),
         Route("digest", digests.request_digest),
-        Route("digest_reports", _parse(DigestReportsOp, digests.serve_reports)),
+        Route("digest_reports", digests.serve_reports),
         # Snapshots and reports
-        Route("snapshot_take", _parse(SnapshotTakeOp, snapshots.take_for_client)),
+        Route("snapshot_take", snapshots.take_for_client),
         Route("snapshot_chunk", pace_reads(snapshots.serve_chunk)),
         Route("status", status.queue_request),
         Route("diagnostics", status.queue_request),
         Route("usage", pace_reads(usage.serve_usage)),
-        Route("member_report", _parse(MemberReportOp, member_reports.request_report)),
+        Route("member_report", member_reports.request_report),
     )
     log_outcome = find(RequestLog).track_all
     return tuple(
         route._replace(handler=log_outcome(route.handler)) if route.operation in ADMIN_CHANGES else route
         for route in routes
     )
-
-
-def _parse(
-    operation_type: type[OperationT], handler: Callable[[OperationT, ClientRequest, int], None]
-) -> RequestHandler:
-    """Adapt a handler that takes the operation's named arguments."""
-    return lambda request, now: handler(request.parse(operation_type), request, now)

@@ -76,12 +76,9 @@ class SnapshotIo:
 
     def tick(self, now: int) -> None:
         """Close the snapshots that are no longer being sent."""
-        for meta in [
-            meta
-            for meta, (_, last_read_at) in self._open_snapshots.items()
-            if now - last_read_at >= READER_IDLE_TIMEOUT_MS
-        ]:
-            self._close_snapshot(meta)
+        for meta, (_, last_read_at) in list(self._open_snapshots.items()):
+            if now - last_read_at >= READER_IDLE_TIMEOUT_MS:
+                self._close_snapshot(meta)
 
     def _close_snapshot(self, meta: SnapshotMeta) -> None:
         reader, _ = self._open_snapshots.pop(meta, (None, 0))

@@ -412,18 +412,18 @@ def test_every_client_is_admin_without_cluster_key(tmp_path):
 
 def test_only_known_access_keys_may_connect(node):
     key = node.add_user("viewer")
-    assert node.kv.should_accept_key(key)
-    assert node.kv.should_accept_key(ADMIN)
-    assert not node.kv.should_accept_key("s" * 40)
+    assert node.kv.access.should_accept_key(key)
+    assert node.kv.access.should_accept_key(ADMIN)
+    assert not node.kv.access.should_accept_key("s" * 40)
     node.write("user_key_remove", "viewer", "host")
-    assert not node.kv.should_accept_key(key)
+    assert not node.kv.access.should_accept_key(key)
 
 
 def test_lagging_node_returns_no_leader_for_unknown_access_key(tmp_path):
     """The node may not have applied the addition of the access key yet."""
     AuthenticatedKv(tmp_path)
     lagging_node = SteppedKv(tmp_path, keys=NODE_KEYS)
-    assert lagging_node.kv.should_accept_key("s" * 40)
+    assert lagging_node.kv.access.should_accept_key("s" * 40)
     lagging_node.send_and_run("get", 1, "/a", key="s" * 40)
     assert statuses(lagging_node, 1) == [errors.NoLeader.code]
 

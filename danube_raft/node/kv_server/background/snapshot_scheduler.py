@@ -234,10 +234,6 @@ class SnapshotService(Service):
         if self._replica.space.free_bytes >= 0:
             self.wake()
 
-    @property
-    def _new_log_bytes(self) -> int:
-        return self._replica.applied_bytes - self._applied_bytes_at_last_snapshot
-
     def _can_write_snapshot(self, now: int) -> bool:
         """Whether a snapshot is expected to fit on the disk, and to leave enough space for the log."""
         if self.files.read_only or now < self._failure_backoff_until:
@@ -253,9 +249,8 @@ class SnapshotService(Service):
         if status.free_bytes < 0 or not self._can_write_snapshot(now):
             return False
         usual_log_bytes = self._applied_bytes_threshold - self._applied_bytes_at_last_snapshot
-        if self._new_log_bytes >= max(
-            status.spare_bytes // SPARE_SPACE_DIVISOR, usual_log_bytes // MIN_RECLAIM_DIVISOR
-        ):
+        new_log_bytes = self._replica.applied_bytes - self._applied_bytes_at_last_snapshot
+        if new_log_bytes >= max(status.spare_bytes // SPARE_SPACE_DIVISOR, usual_log_bytes // MIN_RECLAIM_DIVISOR):
             return True
         freed_bytes = self._state_bytes_at_last_snapshot - self._replica.machine.state_bytes
         is_low = self._replica.condition.has(LOW_SPACE)
@@ -419,7 +414,7 @@ class SnapshotService(Service):
 
     # ---------------------------------------------------------------- operators
 
-    def take_for_client(self, op: SnapshotTakeOp, request: ClientRequest, now: int) -> None:
+    def take_for_client(self, request: ClientRequest, now: int) -> None:
         """Serve `snapshot_take`, whose argument is the index that the snapshot must cover (0: the applied index).
 
         The request never waits. The response has the newest snapshot if that covers the index. Otherwise the node takes
@@ -431,12 +426,11 @@ class SnapshotService(Service):
         applied_index = self._replica.machine.applied_index
         if not applied_index:
             raise NoLeader("this node has not applied any entry yet; try another node")
-        index = op.index or applied_index
+        index = request.parse(SnapshotTakeOp).index or applied_index
         self._replace_removed_snapshots(now)
-        newest = self.files.newest
-        meta = (
-            newest if newest is not None and newest.index >= index else self._memory_snapshot.find_covering(index, now)
-        )
+        meta = self.files.newest
+        if meta is None or meta.index < index:
+            meta = self._memory_snapshot.find_covering(index, now)
         if meta is not None:
             snapshot_info = SnapshotRow(meta.index, meta.term, meta.size, meta.sha256)
             self._replica.respond(request, SnapshotTakeResult(index, snapshot_info))

@@ -59,9 +59,7 @@ class ClientCompactions:
         self._replica = replica
         self._write_service = write_service
         self._on_applied = on_applied
-        self._unanswered: PendingRequests[ClientCompaction] = PendingRequests(
-            QueueLimit(replica.config, "{} large compactions are already pending; retry shortly")
-        )
+        self._unanswered = PendingRequests[ClientCompaction](QueueLimit(replica.config, "large compactions"))
         self._queue: deque[ClientCompaction] = deque()
         """Only the first one makes progress. It stays here after its deadline if it has started."""
 

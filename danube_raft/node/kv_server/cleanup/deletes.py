@@ -23,6 +23,7 @@ still has the correct total, because the chunks are writes of a session that the
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
 from functools import partial
 from hashlib import blake2b
 from typing import Any
@@ -121,21 +122,19 @@ def _count_deleted_keys(chunk_result: Result) -> int:
     return 0
 
 
+@dataclass(eq=False)
 class LargeDelete:
     """A queued request. `key_count` is the number of keys that it deletes, according to this node's state."""
 
-    def __init__(
-        self, request: ClientRequest, write: RequestHandler, key_count: int, chunks: DeleteChunks | None
-    ) -> None:
-        self.request = request
-        self.write = write
-        """Proposes the request as a single command."""
-        self.key_count = key_count
-        self.chunks = chunks
-        """None if the request is proposed as a single command."""
-        self.is_final_command_proposed = False
-        """Whether the request itself has been proposed, after its chunks."""
-        self.is_finished = False
+    request: ClientRequest
+    write: RequestHandler
+    """Proposes the request as a single command."""
+    key_count: int
+    chunks: DeleteChunks | None
+    """None if the request is proposed as a single command."""
+    is_final_command_proposed: bool = False
+    """Whether the request itself has been proposed, after its chunks."""
+    is_finished: bool = False
 
 
 class DeletePacer(Service):
@@ -147,9 +146,7 @@ class DeletePacer(Service):
         self._write_service = write_service
         self._max_unchunked_keys = replica.config.delete_max_keys
         self._max_keys_per_chunk = max(1, self._max_unchunked_keys // CHUNK_SIZE_DIVISOR)
-        self._pending_deletes: PendingRequests[LargeDelete] = PendingRequests(
-            QueueLimit(replica.config, "{} large deletes are already pending; retry shortly")
-        )
+        self._pending_deletes = PendingRequests[LargeDelete](QueueLimit(replica.config, "large deletes"))
         self._delete_queue: deque[LargeDelete] = deque()
         """The requests of `_pending_deletes` in processing order. May also contain completed requests."""
         self._request_count = 0
@@ -182,11 +179,8 @@ class DeletePacer(Service):
     def _count_affected_keys(self, op: Operation[Any]) -> int:
         machine = self._replica.machine
         if isinstance(op, TxnOp):
-            mvcc_history, reserved_keys = machine.history, machine.reserved
-            return max(
-                max_deleted_keys(mvcc_history, reserved_keys, op.then),
-                max_deleted_keys(mvcc_history, reserved_keys, op.else_),
-            )
+            history, reserved = machine.history, machine.reserved
+            return max(max_deleted_keys(history, reserved, op.then), max_deleted_keys(history, reserved, op.else_))
         if isinstance(op, DeletePrefixOp):
             return machine.reserved.count_unreserved(machine.history, *prefix_range(op.prefix))
         assert isinstance(op, LeaseRevokeOp)
@@ -212,11 +206,8 @@ class DeletePacer(Service):
     def tick(self, now: int) -> None:
         """Expire overdue requests, and propose the next delete once the previous one is applied."""
         for delete, _ in self._pending_deletes.pop_overdue(now):
-            self._fail(
-                delete,
-                "the deadline passed",
-                Timeout("the delete timed out in the queue behind other large deletes; it was not started"),
-            )
+            error = Timeout("the delete timed out in the queue behind other large deletes; it was not started")
+            self._fail(delete, "the deadline passed", error)
         self._proposal_pacer.update(now, self._replica.apply_ms)
         while self._delete_queue and now >= self._proposal_pacer.ready_at:
             delete = self._delete_queue.popleft()
@@ -300,12 +291,8 @@ class DeletePacer(Service):
             self._proposal_pacer.ready_at = now + COMPACTION_CHECK_INTERVAL_MS
             return
         self._delete_queue.append(delete)
-        condition, steps = next_delete_chunk(
-            history,
-            self._replica.machine.reserved,
-            delete.request.parse(DeletePrefixOp).prefix,
-            self._max_keys_per_chunk,
-        )
+        prefix = delete.request.parse(DeletePrefixOp).prefix
+        condition, steps = next_delete_chunk(history, self._replica.machine.reserved, prefix, self._max_keys_per_chunk)
         chunks.proposed_serial = chunks.next_serial
         txn = TxnOp(compare=(condition,), then=steps)
         command = build_command(txn, session=chunks.owner, serial=chunks.next_serial, low_water=1)

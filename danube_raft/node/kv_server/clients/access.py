@@ -271,16 +271,8 @@ class Access(Service):
         """Check a lease's keys on arrival, because replicas lack `features.LEASE_KEY_PERMISSIONS`."""
         if key_owner.permissions.admin:
             return
-        machine = self._replica.machine
-        lease_access_checker = LeaseAccess(
-            machine.leases,
-            machine.users,
-            (request.key, 0),
-            features.LEASE_KEY_PERMISSIONS,
-            machine.history.report_progress,
-        )
         try:
-            lease_access_checker.check_request(op)
+            self._lease_access(request, features.LEASE_KEY_PERMISSIONS).check_request(op)
         except PermissionDenied as error:
             raise self._record_denial("permission_denied", error) from None
 
@@ -291,10 +283,11 @@ class Access(Service):
             return machine.leases.get(lease_id)
         if key_owner is MEMBER_CREDENTIAL:
             return None
-        lease_access = LeaseAccess(
-            machine.leases, machine.users, (request.key, 0), machine.feature_level, machine.history.report_progress
-        )
-        return lease_access.find(lease_id, None)
+        return self._lease_access(request, machine.feature_level).find(lease_id, None)
+
+    def _lease_access(self, request: ClientRequest, level: int) -> LeaseAccess:
+        machine = self._replica.machine
+        return LeaseAccess(machine.leases, machine.users, (request.key, 0), level, machine.history.report_progress)
 
     def build_command(self, request: ClientRequest) -> Command:
         """Build the command for a write.
@@ -329,34 +322,20 @@ def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permi
     if permission not in (permissions.READ, permissions.WRITE):
         return f"{subject} may not use {op}: admin permission is required"
     if key_owner.permissions.roles:
-        target_description = (
-            f"the key range [{key_range[0]!r}, {key_range[1]!r})"
-            if key_range
-            else f"the prefix {key}"
-            if is_prefix
-            else key
-        )
+        target = f"the prefix {key}" if is_prefix else key
+        if key_range:
+            target = f"the key range [{key_range[0]!r}, {key_range[1]!r})"
         roles = _format_paths(tuple(key_owner.permissions.roles))
-        return f"{subject} may not {permission} {target_description}; its roles are {roles}"
-    if (
-        is_prefix
-        and key_owner.permissions.find_missing(
-            (RequiredPermission(permission, key), RequiredPermission(permission, key + "/", is_prefix=True))
-        )
-        is None
-    ):
+        return f"{subject} may not {permission} {target}; its roles are {roles}"
+    subtree = RequiredPermission(permission, key), RequiredPermission(permission, key + "/", is_prefix=True)
+    if is_prefix and key_owner.permissions.find_missing(subtree) is None:
         return (
             f"{subject} may {permission} {key} and the keys below it, but the prefix {key} also matches {key}2: "
             f"use {key}/"
         )
-    target_description = (f"the prefix {key}" if key else "all keys") if is_prefix else key
-    granted_permissions = [
-        f"{name} {_format_paths(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths
-    ]
-    return (
-        f"{subject} may not {permission} {target_description}; "
-        f"it may {' and '.join(granted_permissions) or 'not access any key'}"
-    )
+    target = (f"the prefix {key}" if key else "all keys") if is_prefix else key
+    grants = [f"{name} {_format_paths(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths]
+    return f"{subject} may not {permission} {target}; it may {' and '.join(grants) or 'not access any key'}"
 
 
 def _format_paths(paths: tuple[str, ...]) -> str:

@@ -41,13 +41,13 @@ class QueueLimit:
     """Limits the requests in a set of queues, in total and per owner, so that no client can starve the others.
 
     While the total is below one owner's share, no owner can exceed its share. Per-owner counts are therefore built only
-    above that level, and until then a caller may skip `check` and `release`. `overloaded_message` is the error
-    message, with a placeholder for the number of pending requests.
+    above that level, and until then a caller may skip `check` and `release`. `noun` names the requests in the
+    error message, in the plural.
     """
 
-    def __init__(self, config: Config, overloaded_message: str, *queues: RequestQueue) -> None:
+    def __init__(self, config: Config, noun: str, *queues: RequestQueue) -> None:
         self.queues = list(queues)
-        self._overloaded_message = overloaded_message
+        self._overloaded_message = f"{{}} {noun} are already pending; retry shortly"
         self._max_commands = config.waiting_max_commands
         self._max_bytes = (
             config.waiting_max_bytes + OWNER_SHARE_DIVISOR * LARGEST_REQUESTS_PER_OWNER * config.added_request_bytes

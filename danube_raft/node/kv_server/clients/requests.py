@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from danube_raft.config import NEVER, Config
@@ -24,20 +25,10 @@ from danube_raft.node.handler import (
 from danube_raft.node.kv_server.clients.usage import LARGE_MESSAGE_BYTES, RequestOrigin, Usage
 from danube_raft.node.sender import Sender
 from danube_raft.wire import codec
-from danube_raft.wire.client import (
-    CLIENT_ID,
-    OP,
-    REPLY_RESULT,
-    STATUS_OK,
-    TIMEOUT_MS,
-    VERSION,
-    Request,
-    parse_operation,
-)
+from danube_raft.wire.client import CLIENT_ID, REPLY_RESULT, STATUS_OK, VERSION, Request, parse_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.commands import NO_SENDER
 from danube_raft.wire.declarations import OperationT
-from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 
 class ClientRequest(NamedTuple):
@@ -220,12 +211,11 @@ log = logging.getLogger("danube_raft.slow_requests")
 class SlowRequestLog:
     """Logs slow requests with the stage that took longest, at a few lines per second at most.
 
-    A request is examined only when it completes, so it costs nothing while in flight. Its arrival time can be derived
-    from its deadline, and a write uses the timestamps of its batch. Long polls are excluded (they wait by design).
+    A request is examined only when it completes, so it costs nothing while in flight. A write uses the timestamps of
+    its batch. Long polls are excluded (they wait by design).
     """
 
     def __init__(self, config: Config) -> None:
-        self._config = config
         self.threshold_ms = config.slow_request_ms or NEVER
         self.log_rate_limiter = LogRateLimiter(log, "slow request: %d more were not logged")
         self.total = 0
@@ -233,23 +223,8 @@ class SlowRequestLog:
     def is_slow(self, duration_ms: int) -> bool:
         return duration_ms >= self.threshold_ms
 
-    def observe_single_stage(self, request: Request, deadline: int, now: int, stage: str) -> None:
-        """Record the completion of a request that waited in a single stage."""
-        self.observe(request, deadline, now, ((stage, now),))
-
-    def observe(self, request: Request, deadline: int, now: int, stage_end_times: tuple[tuple[str, int], ...]) -> None:
-        """Record the completion of a request. `stage_end_times` lists its (stage, end time) pairs in order."""
-        config = self._config
-        timeout_ms = request[TIMEOUT_MS]
-        effective_timeout_ms = (
-            config.request_timeout_ms if timeout_ms is None else min(timeout_ms, MAX_REQUEST_DURATION_MS)
-        )
-        arrived_at = deadline - effective_timeout_ms
-        if self.is_slow(now - arrived_at):
-            self.record(str(request[OP]), arrived_at, now, stage_end_times)
-
     def record(self, op: str, arrived_at: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
-        """Count and log a slow request that arrived at `arrived_at`."""
+        """Count and log a slow request that arrived at `arrived_at`. `stages` are (stage, end time) in order."""
         self.total += 1
         if not self.log_rate_limiter.should_log(now):
             return
@@ -258,11 +233,6 @@ class SlowRequestLog:
         for stage, stage_end in stages:
             duration_ms_by_stage[stage] = max(stage_end - stage_start, 0)
             stage_start = max(stage_end, stage_start)
-        longest_stage = max(duration_ms_by_stage, key=lambda stage: duration_ms_by_stage[stage])
-        fields = {
-            "op": op,
-            "took_ms": now - arrived_at,
-            "stage_ms": duration_ms_by_stage[longest_stage],
-            "stage": longest_stage,
-        }
+        stage, stage_ms = max(duration_ms_by_stage.items(), key=itemgetter(1))
+        fields = {"op": op, "took_ms": now - arrived_at, "stage_ms": stage_ms, "stage": stage}
         log.warning("slow request: %s took %d ms, %d ms of it %s", *fields.values(), extra={"fields": fields})

@@ -88,9 +88,7 @@ class DigestService(Service):
         self._snapshot_dir = snapshot_dir
         self._jobs = jobs
         self._hash_job: Job | None = None
-        self._waiting_requests: PendingRequests[None] = PendingRequests(
-            QueueLimit(replica.config, "{} digest requests are already pending; retry shortly")
-        )
+        self._waiting_requests = PendingRequests[None](QueueLimit(replica.config, "digest requests"))
         self._last_hashed_log_index = 0
         """Log index of the state that is being hashed, or was hashed last."""
         self._comparable_digest_indexes: deque[int] = deque(maxlen=MAX_RETAINED_DIGESTS)
@@ -267,9 +265,9 @@ class DigestService(Service):
             except Rejected as error:
                 self._replica.reject(request, error)
 
-    def serve_reports(self, op: DigestReportsOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def serve_reports(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         digests = self._replica.machine.digests
-        index = op.index or digests.requested_index
+        index = request.parse(DigestReportsOp).index or digests.requested_index
         rows = [DigestRow(node_id, *report) for node_id, report in sorted(digests.reports_at(index).items())]
         self._replica.respond(request, DigestReportsResult(index, rows))
 

@@ -6,7 +6,6 @@ replicated state. The node proposes them whenever the state differs from its con
 
 from __future__ import annotations
 
-from danube_raft.config import NEVER
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire import features
@@ -39,7 +38,6 @@ class EtcdUrlAnnouncer(Service):
         node_id, is_reachable_without_key = self._replica.identity.node_id, self._replica.config.is_exposed
         is_url_announced = machine.etcd_urls.get(node_id, "") == self._etcd_url
         if is_url_announced and (node_id in machine.users.accounts.exposed_members) == is_reachable_without_key:
-            self.wake(NEVER)
             return
         if role.is_member and self._replica.leader_id:
             if machine.feature_level >= features.ACCOUNTS:

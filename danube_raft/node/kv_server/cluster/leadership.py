@@ -22,15 +22,14 @@ class LeadershipService(Service):
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._pending_polls: PendingRequests[tuple[int, int]] = PendingRequests(
-            QueueLimit(replica.config, "{} leadership polls are already pending; retry shortly")
-        )
+        self._pending_polls = PendingRequests[tuple[int, int]](QueueLimit(replica.config, "leadership polls"))
 
     @property
     def _term_and_leader(self) -> tuple[int, int]:
         return self._replica.role.term, self._replica.leader_id
 
-    def serve_poll(self, op: LeadershipPollOp, request: ClientRequest, now: int) -> None:
+    def serve_poll(self, request: ClientRequest, now: int) -> None:
+        op = request.parse(LeadershipPollOp)
         request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS))
         if (op.known_term, op.known_leader) != self._term_and_leader or request.deadline <= now:
             self._respond(request)

@@ -107,11 +107,8 @@ class LevelRaiser(Service):
         """Return the time between the last digest and this node's next request, or None if it requests none."""
         machine, role, interval_ms = self._replica.machine, self._replica.role, self._replica.config.digest_ms
         if role.role != "leader":
-            return (
-                FOLLOWER_DIGEST_INTERVAL_MS
-                if self._replica.leader_id and role.is_member and self._is_bootstrapping()
-                else None
-            )
+            should_request = self._replica.leader_id and role.is_member and self._is_bootstrapping()
+            return FOLLOWER_DIGEST_INTERVAL_MS if should_request else None
         is_new_cluster = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < MAX_NEW_CLUSTER_AGE_MS
         if is_new_cluster and (interval_ms or self._is_bootstrapping()):
             return 0 if is_first_request else min(interval_ms or LEADER_DIGEST_INTERVAL_MS, LEADER_DIGEST_INTERVAL_MS)

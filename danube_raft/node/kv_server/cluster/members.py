@@ -38,9 +38,7 @@ class MemberService(Service):
     def __init__(self, replica: Replica) -> None:
         self.messages = {LeaderResult: self._on_leader_result}
         self._replica = replica
-        self._pending_requests: PendingRequests[LeaderRequest] = PendingRequests(
-            QueueLimit(replica.config, "{} membership requests are already pending; retry shortly")
-        )
+        self._pending_requests = PendingRequests[LeaderRequest](QueueLimit(replica.config, "membership requests"))
         self._request_ids = itertools.count(1)
         self._unsent_leader_requests: dict[WireArray, LeaderRequest] = {}
         """Requests that arrived in this iteration, by operation and arguments."""

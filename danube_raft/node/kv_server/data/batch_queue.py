@@ -168,7 +168,7 @@ class BatchQueue:
         self._expiry_numbers = count()
         self.waiting_commands = 0
         self.waiting_bytes = 0
-        self._limit = QueueLimit(config, "{} commands are already pending; retry shortly", self)
+        self._limit = QueueLimit(config, "commands", self)
         self._latency_histogram = Histogram()
         self._command_count_by_latency_ms: dict[int, int] = {}
         """Command counts by latency in ms, not yet added to `_latency_histogram`."""

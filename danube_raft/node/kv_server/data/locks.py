@@ -49,9 +49,7 @@ class LockService(Service):
         self._read_queue = read_queue
         self._replica = replica
         self._write_service = write_service
-        self._waiting_requests: KeyWaiters[int] = KeyWaiters(
-            QueueLimit(replica.config, "{} lock requests are already pending; retry shortly")
-        )
+        self._waiting_requests = KeyWaiters[int](QueueLimit(replica.config, "lock requests"))
         """Waiting requests, each with its fencing token."""
         self._next_index_sweep_at = 0
 
@@ -94,7 +92,8 @@ class LockService(Service):
         is_complete = listed_lock_count == len(held_locks) and read_budget_cost <= MAX_LOCK_LIST_WORK_UNITS
         self._replica.respond(request, LockListResult(held_locks[:listed_lock_count], is_complete))
 
-    def acquire(self, op: LockOp, request: ClientRequest, now: int) -> None:
+    def acquire(self, request: ClientRequest, now: int) -> None:
+        op = request.parse(LockOp)
         fields, min_revision = request.fields, request.fields[MIN_REVISION]
         wait_until = now + min(op.wait_ms, MAX_REQUEST_DURATION_MS)
         if min_revision is not None:

@@ -62,16 +62,15 @@ class LongPollService(Service):
         self._reads = reads
         self._watches = watches
         self._spare_bytes = spare_bytes
-        self.parked: KeyWaiters[_Wait] = KeyWaiters(
-            QueueLimit(replica.config, "{} watch polls are already pending; retry shortly")
-        )
+        self.parked = KeyWaiters[_Wait](QueueLimit(replica.config, "watch polls"))
         self._exempt_counts: Counter[bytes] = Counter()
         """The queued and parked polls that are exempt, by connection."""
         self._exempt_total = 0
         self._users_change_count = 0
         self._check_lag_at = NEVER
 
-    def serve_poll(self, op: WatchPollOp, request: ClientRequest, now: int) -> None:
+    def serve_poll(self, request: ClientRequest, now: int) -> None:
+        op = request.parse(WatchPollOp)
         config = self._replica.config
         if (excess_count := self._exempt_total - config.waiting_max_commands) < 0:
             max_count = config.watches_per_connection_max

@@ -94,6 +94,7 @@ class ReadQueue(Service):
         self._budget_per_iteration = (config.turn_work_max // 2, config.turn_reply_max_bytes // 2)
         self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
         """The remaining budget. The last request of an iteration may exceed it."""
+        self._scan_cost = min(1.0, MAX_VISITED_KEYS_PER_ITERATION / self._work_budget_left)
         self._visited_key_count = self._last_budget_reset_iteration = 0
         self._requests_by_user: dict[Hashable, FairQueue[tuple[ClientRequest, ReadHandler]]] = {}
         """The queued requests of each user, by connection."""
@@ -102,7 +103,7 @@ class ReadQueue(Service):
         self.closed_connections: set[bytes] = set()
         """Identities of closed connections that may still have queued requests."""
         self.waiting_commands = self.waiting_bytes = 0
-        self.limit = QueueLimit(config, "{} reads are already pending; retry shortly", self)
+        self.limit = QueueLimit(config, "reads", self)
         """Shared by all pending reads, whatever they wait for."""
 
     def waiters(self) -> list[ClientRequest]:
@@ -155,12 +156,7 @@ class ReadQueue(Service):
         user = connection if request.key in ("", ANONYMOUS) else request.key
         if user not in self._requests_by_user:
             self._requests_by_user[user] = FairQueue()
-        max_work_units, _ = self._budget_per_iteration
-        first_cost = (
-            0.0
-            if request.fields[OP] in _SINGLE_KEY_OPERATIONS
-            else min(1.0, MAX_VISITED_KEYS_PER_ITERATION / max_work_units)
-        )
+        first_cost = 0.0 if request.fields[OP] in _SINGLE_KEY_OPERATIONS else self._scan_cost
         self._requests_by_user[user].push(connection, (request, read_handler), first_cost)
         self._users.push(user, user, first_cost)
         if not request.is_exempt:
@@ -381,7 +377,8 @@ class ReadService(Service):
             error = NoLeader(
                 "timed out waiting for a leader to confirm the read; check that a majority of the nodes are running"
             )
-        self._replica.slow_log.observe_single_stage(request.fields, request.deadline, now, stage)
+        if self._replica.slow_log.is_slow(now - request.arrived_at):
+            self._replica.slow_log.record(request.fields[OP], request.arrived_at, now, ((stage, now),))
         self._replica.reject(request, error)
 
     def _serve_read(self, request: ClientRequest, now: int) -> None:

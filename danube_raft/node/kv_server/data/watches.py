@@ -40,7 +40,15 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import RequestOrigin
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import UNIX_PEER, Host
-from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
+from danube_raft.wire.client import (
+    CONSISTENCY,
+    FRAME_PROGRESS,
+    REQUEST_ID,
+    STALE,
+    STATUS_OK,
+    ProgressFrame,
+    parse_operation,
+)
 from danube_raft.wire.declarations import EmptyResult
 from danube_raft.wire.permissions import shared_prefix
 from danube_raft.wire.status import KvStatus
@@ -174,7 +182,8 @@ class WatchService(Service):
 
     # ---------------------------------------------------------------- requests
 
-    def open_watch(self, op: OpenWatchOp, request: ClientRequest, now: int) -> None:
+    def open_watch(self, request: ClientRequest, now: int) -> None:
+        op = cast("OpenWatchOp", parse_operation(request.fields))
         self._access.check_token_of_new_watch(request)
         prefixes, event_options = select_events(op)
         from_revision = op.from_revision
@@ -205,7 +214,8 @@ class WatchService(Service):
         self.wake()
         self._send_progress_notification(key, watch)
 
-    def add_flow_control_credit(self, op: WatchCreditOp, request: ClientRequest, now: int) -> None:
+    def add_flow_control_credit(self, request: ClientRequest, now: int) -> None:
+        op = request.parse(WatchCreditOp)
         key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is not None:
@@ -214,11 +224,12 @@ class WatchService(Service):
             self._has_unsent_events = True
             self.wake()
 
-    def cancel(self, op: WatchCancelOp, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        self.drop_watch((request.envelope, op.watch))
+    def cancel(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        self.drop_watch((request.envelope, request.parse(WatchCancelOp).watch))
         self._replica.respond(request, EmptyResult())
 
-    def serve_progress_request(self, op: WatchProgressOp, request: ClientRequest, now: int) -> None:
+    def serve_progress_request(self, request: ClientRequest, now: int) -> None:
+        op = request.parse(WatchProgressOp)
         key = (request.envelope, op.watch)
         watch = self._open_watches.get(key)
         if watch is None:
@@ -284,11 +295,8 @@ class WatchService(Service):
             )
             for key in self._overflowed_watches:
                 self._replies.add_error(*key, self._revision, error)
-            self._watches_notified_of_overflow, self._overflowed_watches, self._notify_overflow_at = (
-                list(self._overflowed_watches),
-                {},
-                NEVER,
-            )
+            self._watches_notified_of_overflow = list(self._overflowed_watches)
+            self._overflowed_watches, self._notify_overflow_at = {}, NEVER
 
     # ---------------------------------------------------------------- sending
 
@@ -350,11 +358,8 @@ class WatchService(Service):
             self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
             self.drop_watch(_as_watch_key(key))
         for watch_key in map(_as_watch_key, self._watches.progressed_watch_ids):
-            revision_at_watch_open = self._replaying_watches.get(watch_key)
-            if (
-                revision_at_watch_open is not None
-                and (self._watches.progress_revision(watch_key) or 0) >= revision_at_watch_open
-            ):
+            replay_end = self._replaying_watches.get(watch_key)
+            if replay_end is not None and (self._watches.progress_revision(watch_key) or 0) >= replay_end:
                 del self._replaying_watches[watch_key]
                 self._send_progress_notification(watch_key, self._open_watches[watch_key])
         self._has_unsent_events = collected_frames.has_more

@@ -126,10 +126,8 @@ class WriteService(Service):
         op, mvcc_history = request.fields[OP], self._replica.machine.history
         estimated_visited_records = estimate_visited_records(mvcc_history, request.parse(TxnOp)) if op == TXN else None
         if estimated_visited_records is not None or op == "lease_list":
-            request = request._replace(
-                size=request.size
-                + BYTES_CHARGED_PER_VISITED_RECORD * max(estimated_visited_records or 0, MIN_VISITED_RECORDS_ESTIMATE)
-            )
+            record_count = max(estimated_visited_records or 0, MIN_VISITED_RECORDS_ESTIMATE)
+            request = request._replace(size=request.size + BYTES_CHARGED_PER_VISITED_RECORD * record_count)
         self.write(request._replace(on_success=self._respond_within_budget), now)
 
     def _respond_within_budget(self, request: ClientRequest, revision: int, result: WireArray) -> None:

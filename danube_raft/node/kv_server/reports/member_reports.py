@@ -36,14 +36,13 @@ class MemberReportService(Service):
         self._replica = replica
         self._status_service = status_service
         self._usage_service = usage_service
-        self._pending_requests: PendingRequests[FetchReport] = PendingRequests(
-            QueueLimit(replica.config, "{} requests for reports are already pending; retry shortly")
-        )
+        self._pending_requests = PendingRequests[FetchReport](QueueLimit(replica.config, "requests for reports"))
         self._request_ids = itertools.count(1)
         self._retry_at = 0
         self._backoff: RetryBackoff[FetchReport] = RetryBackoff()
 
-    def request_report(self, op: MemberReportOp, request: ClientRequest, now: int) -> None:
+    def request_report(self, request: ClientRequest, now: int) -> None:
+        op = request.parse(MemberReportOp)
         if not len(self._pending_requests):
             self._retry_at = now + RETRY_INTERVAL_MS
         report_request = FetchReport(next(self._request_ids), op.node_id, op.report)

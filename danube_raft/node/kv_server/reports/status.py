@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from typing import Final, cast
 
@@ -85,9 +86,7 @@ class StatusService(Service):
         self._pid = pid
         self._get_kv_status = kv_status
         self._access = access
-        self._pending_requests: PendingRequests[int] = PendingRequests(
-            QueueLimit(replica.config, "{} status requests are already pending; retry shortly")
-        )
+        self._pending_requests = PendingRequests[int](QueueLimit(replica.config, "status requests"))
         self._next_status_request_id = 1
         self._unsent_request_ids: set[int] = set()
         """StatusRequest IDs to send in this iteration: the next ID for `status`, that ID plus 1 for `diagnostics`."""
@@ -99,29 +98,18 @@ class StatusService(Service):
         self.wake()
 
     def tick(self, now: int) -> None:  # noqa: ARG002
-        self._replica.send(
-            *[
-                StatusRequest(status_id, status_id > self._next_status_request_id)
-                for status_id in sorted(self._unsent_request_ids)
-            ]
-        )
+        for status_id in sorted(self._unsent_request_ids):
+            self._replica.send(StatusRequest(status_id, status_id > self._next_status_request_id))
         self._unsent_request_ids.clear()
         self._next_status_request_id += 2
 
     def record_sample(self, write_latencies: Histogram, now: int) -> None:
         """Record the activity since the last sample, if a new sample is due."""
         if self._activity_samples.is_due(now):
-            previous_requests, previous_errors = self._totals_at_last_sample
-            requests, errors = self._totals_at_last_sample = (
-                self._replica.requests,
-                self._replica.replies.errors.total(),
-            )
-            self._activity_samples.add(
-                now,
-                requests - previous_requests,
-                errors - previous_errors,
-                *write_latencies.summarize_recent(),
-            )
+            totals = self._replica.requests, self._replica.replies.errors.total()
+            increases = map(operator.sub, totals, self._totals_at_last_sample)
+            self._activity_samples.add(now, *increases, *write_latencies.summarize_recent())
+            self._totals_at_last_sample = totals
 
     def _on_status_reply(self, message: StatusReply, now: int) -> None:
         requests = [
