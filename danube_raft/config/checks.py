@@ -26,7 +26,7 @@ from danube_raft.config.native_ports import check_native_ports, has_other_seeds
 from danube_raft.config.peer_urls import check_member_settings
 from danube_raft.config.problems import Problems
 from danube_raft.config.settings import DEFAULT_HISTORY_MAX_EVENTS, FRAME_OVERHEAD_BYTES, Config
-from danube_raft.config.values import is_url
+from danube_raft.config.values import PATH_SETTINGS, is_url, split_names
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.key_file_access import describe_read_error
 from danube_raft.wire.limits import MIN_QUOTA_BYTES
@@ -34,14 +34,7 @@ from danube_raft.wire.limits import MIN_QUOTA_BYTES
 MAX_SEEDS = 7
 """The maximum number of voters in a cluster."""
 
-_PEER_FILES = (
-    "raft_cert_file",
-    "raft_key_file",
-    "raft_ca_file",
-    "raft_client_cert_file",
-    "raft_client_key_file",
-    "raft_crl_file",
-)
+_PEER_FILES = tuple(name for name in PATH_SETTINGS if name.startswith("raft_"))
 _PEER_NAME_LISTS = ("raft_allowed_cns", "raft_allowed_hostnames")
 _ETCD_FILES = ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file", "etcd_client_crl_file")
 
@@ -210,16 +203,16 @@ def _check_cluster_key(config: Config, _problems: Problems) -> None:
 def _check_peer_certificates(config: Config, problems: Problems) -> None:
     if not config.has_key_delivery:
         return
-    from danube_raft.config.tls import peer_certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
+    from danube_raft.config.tls import peer_certificates, tls_context  # noqa: PLC0415 -- importing ssl takes 10 ms
 
     if config.raft_cert_file:
         for name in _PEER_NAME_LISTS:
             with problems.guard():
                 names = getattr(config, name)
-                _require(not names or peer_certificates.split_names(names), f"{name} = {names!r} lists no name")
+                _require(not names or split_names(names), f"{name} = {names!r} lists no name")
         _check_files_exist(config, problems, _PEER_FILES)
         with problems.guard():
-            peer_certificates.read_revoked_serials(config)
+            tls_context.read_revoked_serials(config, "raft_crl_file")
     _check_tls_parts(config, problems, ("raft", "raft_client"), "raft_ca_file")
     for is_listener in (True, False):
         peer_certificates.build_peer_context(config, is_listener=is_listener)
@@ -231,10 +224,10 @@ def _check_etcd_certificates(config: Config, problems: Problems) -> None:
     has_certificate = config.has_etcd_certificate
     _check_files_exist(config, problems, _ETCD_FILES)
     if has_certificate:
-        from danube_raft.config.tls import certificates  # noqa: PLC0415 -- importing ssl takes 10 ms
+        from danube_raft.config.tls import certificates, tls_context  # noqa: PLC0415 -- importing ssl takes 10 ms
 
         with problems.guard():
-            certificates.read_revoked_client_serials(config)
+            tls_context.read_revoked_serials(config, "etcd_client_crl_file")
         _check_tls_parts(config, problems, ("etcd",), "etcd_client_ca_file")
         certificates.server_context(config)
 

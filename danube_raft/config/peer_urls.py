@@ -15,6 +15,7 @@ from danube_raft.config.addresses import (
 from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.config.problems import Problems
 from danube_raft.config.settings import Config
+from danube_raft.config.values import split_names
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.entry import MAX_ETCD_MEMBER_BYTES, Configuration, EtcdMember
 
@@ -73,11 +74,7 @@ def find_reservation(configuration: Configuration, raft_address: str) -> EtcdMem
 
 def configured_etcd_member(config: Config, node_id: int) -> EtcdMember:
     """Return the name and URLs with which the node's settings describe it. The member ID is the node ID."""
-    return EtcdMember(node_id, node_id, config.member_name, _split_peer_urls(config), config.etcd_urls)
-
-
-def _split_peer_urls(config: Config) -> tuple[str, ...]:
-    return tuple(url.strip() for url in config.etcd_peer_urls.split(",") if url.strip())
+    return EtcdMember(node_id, node_id, config.member_name, tuple(split_names(config.etcd_peer_urls)), config.etcd_urls)
 
 
 def check_member_settings(config: Config, problems: Problems) -> None:
@@ -86,7 +83,7 @@ def check_member_settings(config: Config, problems: Problems) -> None:
         if not config.member_name.isprintable():
             raise ConfigInvalid(f"member_name = {config.member_name!r} contains a character that is not printable")
     with problems.guard("etcd_peer_urls"):
-        for url in _split_peer_urls(config):
+        for url in split_names(config.etcd_peer_urls):
             if not peer_url_address(url):
                 raise ConfigInvalid(f"etcd_peer_urls = {url!r}: expected http://host:port or https://host:port")
     member = configured_etcd_member(config, 0)

@@ -18,31 +18,14 @@ from pathlib import Path
 from typing import Any
 
 from danube_raft import quantity
+from danube_raft.config.settings import setting_descriptions
 from danube_raft.quantity import strip_quotes
 
 _TEMPLATE_VARIABLE_PATTERN = re.compile(r"\$\{\w|\$\(\w|\{\{|(^|/)(\$[A-Z_][A-Z0-9_]*|%[A-Z_]+%)(?=[/:]|$)")
 """`${DIR}`, `$(POD)`, `{{ dir }}`, `$HOME/data`, `%TEMP%/data`."""
-_TRUE_WORDS, _FALSE_WORDS = (
-    frozenset(("true", "yes", "on", "t", "y", "1")),
-    frozenset(("false", "no", "off", "f", "n", "0")),
-)
-PATH_SETTINGS = (
-    "data_dir",
-    "etcd_wal_dir",
-    "cluster_key_file",
-    "raft_cert_file",
-    "raft_key_file",
-    "raft_ca_file",
-    "raft_client_cert_file",
-    "raft_client_key_file",
-    "raft_crl_file",
-    "backup_dir",
-    "backup_recipients_file",
-    "etcd_cert_file",
-    "etcd_key_file",
-    "etcd_client_ca_file",
-    "etcd_client_crl_file",
-)
+_TRUE_WORDS = frozenset(("true", "yes", "on", "t", "y", "1"))
+_FALSE_WORDS = frozenset(("false", "no", "off", "f", "n", "0"))
+PATH_SETTINGS = tuple(name for name in setting_descriptions() if name.endswith(("_dir", "_file")))
 """The settings that name a file or a directory."""
 _LOG_LEVEL_ALIASES = {"warn": "warning", "err": "error"}
 
@@ -74,6 +57,11 @@ def _parse_missing_value(name: str) -> str:
         "backup_recipients_file": 'use "" to disable encryption',
     }
     raise ValueError(remedy_by_setting.get(name, "specify a value, or remove the setting"))
+
+
+def split_names(text: str) -> list[str]:
+    """Split a comma-separated setting, such as `raft_allowed_cns`, and drop its empty elements."""
+    return [name.strip() for name in text.split(",") if name.strip()]
 
 
 def is_url(address: str) -> bool:

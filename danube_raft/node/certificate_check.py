@@ -27,9 +27,9 @@ from danube_raft.config.tls.certificate_faults import (
     describe_load_error,
     names_trusted_issuer,
 )
-from danube_raft.config.tls.certificates import describe_client_rejection, read_revoked_client_serials, server_context
+from danube_raft.config.tls.certificates import describe_client_rejection, server_context
 from danube_raft.config.tls.peer_certificates import build_peer_context, own_certificate_prefix
-from danube_raft.config.tls.tls_context import create_lenient_client, present_chain
+from danube_raft.config.tls.tls_context import create_lenient_client, present_chain, read_revoked_serials
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import lookup
 from danube_raft.node.key_delivery.channel import describe_host_mismatch, describe_rejection
@@ -190,7 +190,7 @@ def _describe_client_fault(config: Config, certificate_file: str) -> str:
     except ssl.SSLError as error:
         return _describe_handshake_error(error)
     links = [link.get_info() for link in session._sslobj.get_unverified_chain()]  # noqa: SLF001 -- public since 3.13
-    return describe_client_rejection(config, links, read_revoked_client_serials(config))
+    return describe_client_rejection(config, links, read_revoked_serials(config, "etcd_client_crl_file"))
 
 
 def _shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:

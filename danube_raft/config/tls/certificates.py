@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import ssl
-from pathlib import Path
 from typing import Any
 
 from danube_raft.config.settings import Config
-from danube_raft.config.tls.peer_certificates import split_names
 from danube_raft.config.tls.tls_context import TlsContext
 from danube_raft.config.tls.tls_policy import restrict_context
-from danube_raft.config.tls.x509 import is_valid_for_host, list_hosts, parse_revoked_serials, read_common_name
-from danube_raft.errors import ConfigInvalid
+from danube_raft.config.tls.x509 import is_valid_for_host, list_hosts, read_common_name
+from danube_raft.config.values import split_names
 
 
 def server_context(config: Config) -> TlsContext:
@@ -40,12 +38,3 @@ def describe_client_rejection(config: Config, chain: list[Any], revoked_serials:
     else:
         return ""
     return f"{cause} (common name {read_common_name(chain[0])!r}); {remedy}"
-
-
-def read_revoked_client_serials(config: Config) -> frozenset[int]:
-    """Read the serial numbers in `etcd_client_crl_file`. Raises ConfigInvalid."""
-    path = config.etcd_client_crl_file
-    try:
-        return parse_revoked_serials(Path(path).read_bytes()) if path else frozenset()
-    except (OSError, ValueError) as error:
-        raise ConfigInvalid(f"etcd_client_crl_file = {path!r} cannot be used: {error}") from None

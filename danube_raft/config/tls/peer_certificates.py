@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import ssl
-from pathlib import Path
 
 from danube_raft.config.settings import Config
 from danube_raft.config.tls.tls_context import ANONYMOUS_CIPHERS, TlsContext
 from danube_raft.config.tls.tls_policy import restrict_context
-from danube_raft.config.tls.x509 import parse_revoked_serials
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.key_delivery import ALPN_PROTOCOL, PROBE_ALPN_PROTOCOL, SINGLE_SESSION_ALPN_PROTOCOL
 
@@ -48,19 +46,3 @@ def _allow_only_anonymous_ciphers(context: ssl.SSLContext, config: Config) -> No
 def own_certificate_prefix(config: Config, *, is_listener: bool) -> str:
     """Return the prefix of the settings that hold the certificate of a role, and its key."""
     return "raft_client" if config.raft_client_cert_file and not is_listener else "raft"
-
-
-def read_revoked_serials(config: Config) -> frozenset[int]:
-    """Read the serial numbers in `raft_crl_file`. As in etcd, its signature and dates are ignored.
-
-    Raises ConfigInvalid.
-    """
-    try:
-        return parse_revoked_serials(Path(config.raft_crl_file).read_bytes()) if config.raft_crl_file else frozenset()
-    except (OSError, ValueError) as error:
-        raise ConfigInvalid(f"raft_crl_file = {config.raft_crl_file!r} cannot be used: {error}") from None
-
-
-def split_names(names: str) -> list[str]:
-    """Split the value of `raft_allowed_cns` or `raft_allowed_hostnames`."""
-    return [name.strip() for name in names.split(",") if name.strip()]

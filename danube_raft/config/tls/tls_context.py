@@ -137,6 +137,18 @@ class TlsContext(ssl.SSLContext):
         return 0
 
 
+def read_revoked_serials(config: Config, crl_setting: str) -> frozenset[int]:
+    """Read the serial numbers in that setting's file. As in etcd, its signature and dates are ignored.
+
+    Raises ConfigInvalid.
+    """
+    path = getattr(config, crl_setting)
+    try:
+        return x509.parse_revoked_serials(Path(path).read_bytes()) if path else frozenset()
+    except (OSError, ValueError) as error:
+        raise ConfigInvalid(f"{crl_setting} = {path!r} cannot be used: {error}") from None
+
+
 def _find_cas_with_shared_subject(cas: tuple[x509.Certificate, ...]) -> tuple[x509.Certificate, ...]:
     keys_by_subject: dict[bytes, set[bytes]] = {}
     for ca in cas:

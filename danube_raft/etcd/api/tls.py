@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from danube_raft.config import Config
-from danube_raft.config.tls.certificates import describe_client_rejection, read_revoked_client_serials, server_context
-from danube_raft.config.tls.tls_context import TlsContext
+from danube_raft.config.tls.certificates import describe_client_rejection, server_context
+from danube_raft.config.tls.tls_context import TlsContext, read_revoked_serials
 from danube_raft.config.tls.x509 import earliest_expiry, parse_revoked_serials, read_common_name
 from danube_raft.errors import ConfigInvalid
 from danube_raft.wire.key_file_access import describe_read_error
@@ -38,7 +38,7 @@ class Certificates:
         """Whether a client may connect without a certificate although there is a client CA."""
         self.report: CertificateStatus = {}
         """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
-        self._revoked_serials: frozenset[int] | None = read_revoked_client_serials(config)
+        self._revoked_serials: frozenset[int] | None = read_revoked_serials(config, "etcd_client_crl_file")
         """None while the revocation list cannot be read."""
         self._last_crl_content: bytes | None = None
         self._last_file_contents: tuple[bytes, ...] = ()

@@ -25,7 +25,8 @@ from typing import Any, TypeVar
 
 from danube_raft.config import Config
 from danube_raft.config.addresses import certificate_name, is_loopback
-from danube_raft.config.tls.peer_certificates import build_peer_context, read_revoked_serials, split_names
+from danube_raft.config.tls.peer_certificates import build_peer_context
+from danube_raft.config.tls.tls_context import read_revoked_serials
 from danube_raft.config.tls.x509 import (
     allows_client_authentication,
     is_valid_for_host,
@@ -33,6 +34,7 @@ from danube_raft.config.tls.x509 import (
     parse_ip,
     read_common_name,
 )
+from danube_raft.config.values import split_names
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import parse_host, resolvable_host
 from danube_raft.node.key_delivery.tls_stream import TlsStream
@@ -245,7 +247,7 @@ def describe_rejection(config: Config, session: ssl.SSLObject, source_ip: str = 
     certificate = session.getpeercert()
     assert certificate, "the handshake requires a verified certificate"
     common_name, (names, ips) = read_common_name(certificate), list_hosts(certificate)
-    if revoked_serials := _chain_serials(session) & read_revoked_serials(config):
+    if revoked_serials := _chain_serials(session) & read_revoked_serials(config, "raft_crl_file"):
         return (
             f"which is revoked in raft_crl_file (common name {common_name!r}, serial number "
             f"{min(revoked_serials):X}); issue a new certificate"
