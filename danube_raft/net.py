@@ -222,12 +222,9 @@ def _send_result(context: zmq.Context[Any], result_address: str, result: list[by
     return True
 
 
-def resolve(address: str, preferred_address: str = "") -> str:
-    """Resolve `host:port` to `preferred_address` if that is among its addresses, or else to the first to respond.
-
-    Empty if none.
-    """
-    return _select_address(lookup(address), preferred_address)
+def resolve(address: str) -> str:
+    """Resolve `host:port` to the first of its addresses to respond. Empty if none."""
+    return _select_address(lookup(address), "")
 
 
 def _select_address(candidates: Candidates, preferred_address: str) -> str:

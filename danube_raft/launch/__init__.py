@@ -3,7 +3,6 @@
 start.py             the entry point: from a data directory to running processes
 process.py           the entry point of each child process
 wiring.py            connects a handler to its sockets
-probe_process.py     responds to etcd's probes until the node has a cluster
 embed/               starts a node from a Python application, as processes or as threads
 swap_check.py        forecasts whether a node will start in the place of an etcd
 stored_addresses.py  reads the members' addresses from a data directory of either kind

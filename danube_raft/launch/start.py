@@ -26,9 +26,8 @@ import logging
 import os
 import secrets
 import sys
-import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -38,10 +37,10 @@ from danube_raft import errors
 from danube_raft.config import Config, split_listen_address, unknown_variable_warnings
 from danube_raft.config.addresses import is_loopback, is_on_this_host
 from danube_raft.config.etcd_urls import LISTEN_SETTINGS, make_socket_paths_absolute
+from danube_raft.config.native_ports import has_other_seeds
 from danube_raft.config.peer_urls import MemberUrls, check_can_start_empty
 from danube_raft.config.values import PATH_SETTINGS, is_url
 from danube_raft.errors import ConfigInvalid
-from danube_raft.launch.probe_process import ProbeProcess
 from danube_raft.net import bind_tcp_socket
 from danube_raft.node.boot import read_cluster_keys, read_node_keys
 from danube_raft.node.bootstrap.handler import Bootstrap
@@ -55,18 +54,18 @@ from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import BOOTSTRAPPING, NodeView
 from danube_raft.node.system import logs
-from danube_raft.node.system.child_process import ERROR, read_request, send_message
+from danube_raft.node.system.child_process import ERROR, read_request, send_message, send_request, start_child
 from danube_raft.node.system.container_layer import is_on_container_layer
 from danube_raft.node.system.fork_server import ForkServer
 from danube_raft.node.system.host import read_memory_limit
 from danube_raft.node.system.inherited import reset_inherited_state
 from danube_raft.node.system.orphans import start_orphan_reaper
-from danube_raft.node.system.output import relay_standard_streams
+from danube_raft.node.system.output import child_stderr_fd, relay_standard_streams
 from danube_raft.node.system.signals import StopRequest
 from danube_raft.node.system.syscall_filter import check_syscall_filter
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.client_port import resolve_listen_address
-from danube_raft.node.transport.loop import Loop
+from danube_raft.node.transport.loop import Loop, wall_clock_ms
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.cluster_key_file import has_delivered_keys
@@ -233,9 +232,7 @@ def ensure_cluster(
         return True
     check_can_start_empty(config)
     if config.seed_nodes:
-        bootstrap_handler = Bootstrap(
-            config, data_dir, secrets.randbelow, lambda: time.time_ns() // 1_000_000, member_urls
-        )
+        bootstrap_handler = Bootstrap(config, data_dir, secrets.randbelow, wall_clock_ms, member_urls)
         if view is not None:
             view.wait_reason = lambda: bootstrap_handler.wait_reason
         with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir), member_urls) as endpoints:
@@ -344,6 +341,22 @@ def check_ports_are_free(config: Config) -> None:
             )
 
 
+def _start_probe_process(config: Config, cleanup: ExitStack) -> None:
+    """Respond to Kubernetes' probes on `etcd_metrics_listen`, if the node may have to wait for other nodes.
+
+    Closing `cleanup` releases the addresses for the etcd process.
+    """
+    if not config.etcd_metrics_listen:
+        return
+    has_log = DataDir(locate_store(config.data_dir)).has_log()
+    if ConvertedDir(config.data_dir).needs_conversion() or (not has_log and has_other_seeds(config)):
+        # The node can start without this process, so a failure to spawn it is no error.
+        with suppress(OSError):
+            child = cleanup.enter_context(start_child("danube_raft.etcd.api.startup_probes", stderr=child_stderr_fd()))
+            cleanup.callback(child.kill)
+            send_request(child, config.to_json())
+
+
 def _log_start(config: Config, data_dir: DataDir) -> None:
     identity = data_dir.read_identity()
     logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
@@ -361,31 +374,23 @@ def serve(
     """
     check_syscall_filter()
     systemd = Systemd(embedded=application_pipe is not None)
-    with closing(ForkServer()) as fork_server:
-        fork_server.start(CORE_PROCESS_MODULES + (ETCD_PROCESS_MODULES if config.etcd_listen else ()))
-        return _supervise(config, application_pipe, view or NodeView(), systemd, fork_server, member_urls)
-
-
-def _supervise(
-    config: Config,
-    application_pipe: int | None,
-    view: NodeView,
-    systemd: Systemd,
-    fork_server: ForkServer,
-    member_urls: MemberUrls,
-) -> int:
-    original_umask = os.umask(0o077)
-    view.log_relay = relay_standard_streams(logs.format_drop_warning)
-    logs.configure(config, "supervisor")
-    stop_request = StopRequest(application_pipe)
-    stop_descriptors = (stop_request.descriptor,)
-    start_orphan_reaper()
-    systemd.report_start(lambda: view.wait_reason() if view.phase == BOOTSTRAPPING else "", stop_request.descriptor)
-    config = resolve_config(config, original_umask)
-    check_prerequisites(config)
-    known_keys = read_cluster_keys(config)
+    view = view or NodeView()
     with ExitStack() as running:
-        probe_process = running.enter_context(closing(ProbeProcess(config)))
+        fork_server = running.enter_context(closing(ForkServer()))
+        fork_server.start(CORE_PROCESS_MODULES + (ETCD_PROCESS_MODULES if config.etcd_listen else ()))
+        original_umask = os.umask(0o077)
+        view.log_relay = relay_standard_streams(logs.format_drop_warning)
+        logs.configure(config, "supervisor")
+        stop_request = StopRequest(application_pipe)
+        stop_descriptors = (stop_request.descriptor,)
+        start_orphan_reaper()
+        systemd.report_start(lambda: view.wait_reason() if view.phase == BOOTSTRAPPING else "", stop_request.descriptor)
+        config = resolve_config(config, original_umask)
+        check_prerequisites(config)
+        known_keys = read_cluster_keys(config)
+
+        before_cluster = running.enter_context(ExitStack())
+        _start_probe_process(config, before_cluster)
         if config.convert_etcd_data and not _prepare_member_dir(config, stop_descriptors, known_keys, view):
             return stop_request.exit_code
 
@@ -404,7 +409,7 @@ def _supervise(
         if keys is None or not ensure_cluster(config, data_dir, stop_descriptors, view, keys, member_urls):
             return stop_request.exit_code
 
-        probe_process.close()
+        before_cluster.close()
         if data_dir.path != Path(config.data_dir):
             ConvertedDir(config.data_dir, config.etcd_wal_dir).fence_store()
         running.enter_context(schedule_backups(config, view))

@@ -53,7 +53,7 @@ def build_handler(
     process_name: str,
     boot: Boot,
     context: zmq.Context[Any],
-    listener_zmq_context: zmq.Context[Any],
+    port_context: zmq.Context[Any],
     edge_address: EdgeAddress,
     endpoints: dict[str, Endpoint],
     runs_in_own_process: bool,
@@ -63,7 +63,7 @@ def build_handler(
     """Create the handler and the endpoints of one process.
 
     Each endpoint is added to `endpoints` as it is created, the supervisor's first, so that the caller can close them
-    after an error. `listener_zmq_context` is the context for the listening port, which must be the only port in that
+    after an error. `port_context` is the context for the listening port, which must be the only port in that
     context (`transport/authenticator.py`). `on_state_loaded` is called after a complete state has been loaded.
     `on_progress` is called repeatedly while a thread runs a long operation. Raises PortInUse.
     """
@@ -98,8 +98,8 @@ def build_handler(
 
         consensus, keys = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters), boot.keys
         if keys is not None:
-            endpoints[AUTHENTICATOR] = Authenticator(listener_zmq_context, counters, consensus.is_known_key)
-        endpoints[PEERS] = PeerPort(listener_zmq_context, boot.config, counters, keys)
+            endpoints[AUTHENTICATOR] = Authenticator(port_context, counters, consensus.is_known_key)
+        endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys)
         links = endpoints[LINKS] = PeerLinks(context, counters, keys)
         cluster_keys = keys.cluster if keys else ()
         endpoints[PROBES] = ProbeSocket(context, boot.config, counters, cluster_keys, links.find_connected_ip)
@@ -107,7 +107,7 @@ def build_handler(
     handler = _build_kv_server(boot, counters, report_progress, on_state_loaded)
     connection_limit = ConnectionLimit(boot.config.connections_max)
     endpoints[AUTHENTICATOR] = Authenticator(
-        listener_zmq_context,
+        port_context,
         counters,
         lambda key: handler.access.should_accept_key(port.key_of_connection(key)),
         AUTHENTICATION_FAILURE,
@@ -116,15 +116,13 @@ def build_handler(
     )
     internal_port = None
     if runs_in_own_process:
-        internal_port = InternalPort(
-            listener_zmq_context, internal_client_address(boot.socket_dir), counters, boot.keys
-        )
+        internal_port = InternalPort(port_context, internal_client_address(boot.socket_dir), counters, boot.keys)
         endpoints[INTERNAL_CLIENTS] = internal_port
-    port: ClientPort = ClientPort(listener_zmq_context, boot.config, counters, boot.keys, internal_port)
+    port: ClientPort = ClientPort(port_context, boot.config, counters, boot.keys, internal_port)
     endpoints[CLIENTS] = port
     # In threads, the descriptors belong to the application.
     endpoints[ConnectionCounter.NAME] = ConnectionCounter(
-        listener_zmq_context, port, counters, closes_excess=runs_in_own_process
+        port_context, port, counters, closes_excess=runs_in_own_process
     )
     return handler
 

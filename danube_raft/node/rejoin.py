@@ -63,10 +63,8 @@ def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> N
     """
     old_identity = data_dir.last_known_identity()
     configuration = read_newest_configuration(data_dir)
-    current_and_former_node_ids = () if old_identity is None else (old_identity.node_id, *old_identity.replaces)
-    has_other_members = bool(current_and_former_node_ids) and any(
-        member.node_id not in current_and_former_node_ids for member in configuration.members
-    )
+    own_ids = () if old_identity is None else (old_identity.node_id, *old_identity.replaces)
+    has_other_members = bool(own_ids) and any(member.node_id not in own_ids for member in configuration.members)
     if not has_other_members and not has_other_seeds(config):
         raise Corrupt(
             f"{data_loss_reason}. No other node is known from which to catch up, "
@@ -86,19 +84,9 @@ def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> N
         )
         return
     new_identity = data_dir.assign_new_id(old_identity, configuration, secrets.randbelow, time.time_ns() // 1_000_000)
-    log.warning(
-        "%s. Because node %d may have lost votes or acknowledged entries, it rejoins its cluster as node %d",
-        data_loss_reason,
-        old_identity.node_id,
-        new_identity.node_id,
-        extra={
-            "fields": {
-                "lost": data_loss_reason,
-                "old_node_id": old_identity.node_id,
-                "new_node_id": new_identity.node_id,
-            }
-        },
-    )
+    fields = {"lost": data_loss_reason, "old_node_id": old_identity.node_id, "new_node_id": new_identity.node_id}
+    message = "%s. Because node %d may have lost votes or acknowledged entries, it rejoins its cluster as node %d"
+    log.warning(message, *fields.values(), extra={"fields": fields})
 
 
 def read_newest_configuration(data_dir: DataDir) -> Configuration:

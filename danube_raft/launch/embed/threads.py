@@ -124,8 +124,7 @@ class ThreadedNode:
         }
         for name in PROCESSES:
             arguments = (name, boot, context, log_queue)
-            thread = threading.Thread(target=self._run_handler, args=arguments, name=f"danube-raft-{name}")
-            thread.daemon = True
+            thread = threading.Thread(target=self._run_handler, args=arguments, name=f"danube-raft-{name}", daemon=True)
             thread.start()
             self._threads.append(thread)
         self._monitor(edges, log_queue)
@@ -173,18 +172,11 @@ class ThreadedNode:
         log_queue.attach_thread()
         endpoints: dict[str, Endpoint] = {}
         edge_address = inproc_address(f"node-{boot.identity.node_id}")
-        network_zmq_context = SignalSafeContext()
+        port_context = SignalSafeContext()
         try:
             with _HANDLER_BUILD_LOCK:
                 handler = build_handler(
-                    name,
-                    boot,
-                    context,
-                    network_zmq_context,
-                    edge_address,
-                    endpoints,
-                    False,
-                    on_progress=self._record_progress,
+                    name, boot, context, port_context, edge_address, endpoints, False, on_progress=self._record_progress
                 )
             # Building the handler has imported more modules with loggers.
             log_queue.attach_thread()
@@ -199,4 +191,4 @@ class ThreadedNode:
                 self._errors.append(unexpected_error)
             for endpoint in endpoints.values():
                 endpoint.close()
-            close_context(network_zmq_context)
+            close_context(port_context)

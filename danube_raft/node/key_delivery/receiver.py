@@ -26,7 +26,6 @@ from danube_raft.node.key_delivery.agreement import KeyAgreement
 from danube_raft.node.key_delivery.channel import (
     IO_TIMEOUT_S,
     ChannelFailed,
-    NotListening,
     OtherProtocol,
     PeerChannel,
     ProbeReceived,
@@ -89,7 +88,7 @@ def await_cluster_keys(
             listener = exit_stack.enter_context(_listen(address))
             selector.register(listener, selectors.EVENT_READ, listener)
         exit_stack.callback(receiver.close)
-        receiver.start()
+        threading.Thread(target=receiver.run_attempts, name="key-generator", daemon=True).start()
         while not (keys := receiver.agreement.keys):
             for selector_key, _ in selector.select(POLL_INTERVAL_S):
                 if selector_key.data is None:
@@ -126,9 +125,6 @@ class _KeyReceiver:
         self._failure_log = new_limited_log()
         self._source_by_connection: dict[socket.socket, str] = {}
         """The open connections, oldest first."""
-
-    def start(self) -> None:
-        threading.Thread(target=self._run_attempts, name="key-generator", daemon=True).start()
 
     def close(self) -> None:
         """Wake the threads, which then exit. A reply that is about to be sent can still leave."""
@@ -207,7 +203,7 @@ class _KeyReceiver:
 
     # ---------------------------------------------------------------- connections to other nodes
 
-    def _run_attempts(self) -> None:
+    def run_attempts(self) -> None:
         while not self._is_closed.is_set():
             reason = self._attempt_generation()
             self.wait_reason = reason and f"waiting for the cluster key: {reason}"
@@ -236,8 +232,6 @@ class _KeyReceiver:
 
         try:
             return run_exchange(self._config, address, send_request)
-        except NotListening as error:
-            return str(error)
         except ChannelFailed as error:
             kind = identify_listener(self._config, address) if isinstance(error, OtherProtocol) else None
             return str(error) if kind is None else kind.value

@@ -75,11 +75,8 @@ class KeySender:
             if (now := time.monotonic()) >= next_expiry_check_at:
                 next_expiry_check_at = now + EXPIRY_CHECK_INTERVAL_S
                 self._read_certificate_expiry()
-            recipients = {
-                address
-                for address in self._list_recipients()
-                if not is_same_address(address, self._config.raft_address)
-            }
+            own_address = self._config.raft_address
+            recipients = {address for address in self._list_recipients() if not is_same_address(address, own_address)}
             deliveries = {address: thread for address, thread in deliveries.items() if thread.is_alive()}
             for address in self._failure_by_address.copy().keys() - recipients:
                 del self._failure_by_address[address]

@@ -7,6 +7,7 @@ snapshots, certificates, probes and the connections between the node's processes
 
 from __future__ import annotations
 
+import os
 import resource
 from typing import Final
 
@@ -19,6 +20,15 @@ MAX_HEADROOM_DESCRIPTORS: Final = 2_048
 def read_descriptor_limit() -> int:
     """Return this process's limit on open files. A node's child processes raise it to the hard limit."""
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+def count_open_descriptors() -> int:
+    """Return how many descriptors this process has open."""
+    try:
+        return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- no object for each of many thousands
+    except OSError:
+        # Listing the directory needs a descriptor, and connections in their handshake can use up all of them.
+        return read_descriptor_limit()
 
 
 def _leave_reserve(descriptor_limit: int, wanted_count: int) -> int:

@@ -5,7 +5,6 @@ A handler never reads these directly. It is given a `Host`, which in tests and i
 
 from __future__ import annotations
 
-import os
 import socket
 import time
 from collections.abc import Callable
@@ -15,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft.node.system.container_layer import is_on_container_layer
-from danube_raft.node.system.descriptors import read_descriptor_limit
+from danube_raft.node.system.descriptors import count_open_descriptors, read_descriptor_limit
 from danube_raft.node.system.memory import MemoryLimit, SystemMemory, read_process_memory_bytes
 from danube_raft.wire.status import HostDiagnostics
 
@@ -43,19 +42,13 @@ def read_memory_limit() -> MemoryLimit | None:
 
 def read_host_diagnostics() -> HostDiagnostics:
     """Return this process's clock and resource usage, for `diagnostics`."""
-    descriptor_limit = read_descriptor_limit()
-    try:
-        descriptor_count = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- no object for each of many thousands
-    except OSError:
-        # Listing the directory needs a descriptor, and none is left.
-        descriptor_count = descriptor_limit
     memory_limit = read_memory_limit()
     return {
         "wall_ms": time.time_ns() // 1_000_000,
         "memory_bytes": read_process_memory_bytes("VmRSS"),
         "memory_left_bytes": memory_limit and memory_limit.free_bytes,
-        "descriptors": descriptor_count,
-        "descriptors_max": descriptor_limit,
+        "descriptors": count_open_descriptors(),
+        "descriptors_max": read_descriptor_limit(),
     }
 
 

@@ -20,7 +20,6 @@ expiry date or host name, which cause most of the operational problems with cert
 from __future__ import annotations
 
 import logging
-import os
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -30,7 +29,11 @@ from zmq.utils import z85
 
 from danube_raft.errors import Fatal
 from danube_raft.log_rate_limiter import LogRateLimiter
-from danube_raft.node.system.descriptors import max_client_port_descriptors, read_descriptor_limit
+from danube_raft.node.system.descriptors import (
+    count_open_descriptors,
+    max_client_port_descriptors,
+    read_descriptor_limit,
+)
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.address import split_host_port
 from danube_raft.wire.credentials import JOINING_NODE_KEY_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
@@ -126,18 +129,11 @@ class ConnectionLimit:
         """Reserve capacity for one more connection. Returns False if there is none."""
         if not self._free_slots and now >= self._next_fd_recount_at:
             self._next_fd_recount_at = now + self.FD_RECOUNT_INTERVAL_MS
-            self._free_slots = max(self._max_descriptors - self._count_descriptors(), 0)
+            self._free_slots = max(self._max_descriptors - count_open_descriptors(), 0)
         if not self._free_slots:
             return False
         self._free_slots -= 1
         return True
-
-    def _count_descriptors(self) -> int:
-        try:
-            return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- faster, and there may be many
-        except OSError:
-            # Connections still in their handshake can use up every descriptor, and counting needs one too.
-            return self._max_descriptors
 
 
 class Authenticator:
@@ -163,7 +159,7 @@ class Authenticator:
         self._counters = counters
         self._is_known_key = is_known_key
         self._rejection_status = rejection_status
-        self._connection_limit = limit
+        self._limit = limit
         self._is_trusted_key = is_trusted_key
         self._unlogged_rejections = 0
         self._log_rate_limiter = LogRateLimiter(log, max_lines=1, window_ms=REJECTION_LOG_INTERVAL_MS)
@@ -188,11 +184,7 @@ class Authenticator:
             startup_note = ", which is normal while nodes start" if self._rejection_status == TEMPORARY_ERROR else ""
             self._record_rejection(address, f"its public key is unknown to this node{startup_note}", now)
             return self._rejection_status
-        if (
-            self._connection_limit is None
-            or self._is_trusted_key(public_key)
-            or self._connection_limit.try_reserve(now)
-        ):
+        if self._limit is None or self._is_trusted_key(public_key) or self._limit.try_reserve(now):
             return SUCCESS
         self._record_rejection(address, "the limit connections_max has been reached", now)
         return TEMPORARY_ERROR

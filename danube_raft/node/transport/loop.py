@@ -124,10 +124,10 @@ class Loop:
         self._stopping = False
         self._can_exit = False
         self._has_send_failures = False
-        self._edge_by_descriptor: dict[int, str] = {}
+        self._descriptors = {edge: int(endpoint.socket.getsockopt(zmq.FD)) for edge, endpoint in endpoints.items()}
+        self._edge_by_descriptor = {descriptor: edge for edge, descriptor in self._descriptors.items()}
         self._sockets = {edge: [(endpoint.socket, zmq.POLLIN)] for edge, endpoint in endpoints.items()}
         """The `zmq_poll` argument for each edge."""
-        self._descriptors: dict[str, int] = {}
         self._muted_edge = ""
         """The edge that does not wake this process now."""
         self._edges_to_recheck = set(self._sockets)
@@ -137,12 +137,7 @@ class Loop:
     def run(self) -> None:
         """Run until stopped. Errors of the handler and of `OpenPort` propagate. The caller closes the endpoints."""
         with select.epoll() as poller:
-            for edge, ((socket, _),) in self._sockets.items():
-                descriptor = int(socket.getsockopt(zmq.FD))
-                poller.register(descriptor, select.EPOLLIN)
-                self._edge_by_descriptor[descriptor] = edge
-                self._descriptors[edge] = descriptor
-            for descriptor in self._stop_fds:
+            for descriptor in (*self._edge_by_descriptor, *self._stop_fds):
                 poller.register(descriptor, select.EPOLLIN)
             self._run(poller)
 
