@@ -100,10 +100,8 @@ def reply_to_prepare_init(
 
     The node confirms its earlier agreement and rejects any other. An invitation to its own cluster changes nothing.
     """
-    matches_bootstrap_record = isinstance(message, peer.Invite) or bootstrap_record == requested_bootstrap_record(
-        header, message
-    )
-    if matches_bootstrap_record and identity.cluster_id == message.cluster_id:
+    is_agreed = isinstance(message, peer.Invite) or bootstrap_record == requested_bootstrap_record(header, message)
+    if is_agreed and identity.cluster_id == message.cluster_id:
         return peer.PrepareInitReply(True, "", message.cluster_id)
     reason = f"node {identity.node_id} already belongs to cluster {identity.cluster_id}"
     return peer.PrepareInitReply(False, reason, message.cluster_id)
@@ -128,20 +126,11 @@ def next_boot(
 
     `cluster_keys` comes from `read_cluster_keys`.
     """
-    stored_identity = data_dir.read_identity()
-    if stored_identity is None:
+    stored = data_dir.read_identity()
+    if stored is None:
         raise DiskFailed(f"the data directory {data_dir.path} was emptied while the node was running; restart the node")
     assert cluster_keys or not config.has_key_delivery, "the processes start once the node has the cluster key"
-    assert stored_identity.cluster_id, "the processes start once the node belongs to a cluster"
-    identity = Identity(
-        stored_identity.node_id, stored_identity.cluster_id, data_dir.next_boot_epoch(), stored_identity.key
-    )
-    return Boot(
-        config,
-        identity,
-        data_dir.read_bootstrap_record(),
-        os.getpid(),
-        read_only,
-        stored_identity.replaces,
-        read_node_keys(cluster_keys, data_dir),
-    )
+    assert stored.cluster_id, "the processes start once the node belongs to a cluster"
+    identity = Identity(stored.node_id, stored.cluster_id, data_dir.next_boot_epoch(), stored.key)
+    record, keys = data_dir.read_bootstrap_record(), read_node_keys(cluster_keys, data_dir)
+    return Boot(config, identity, record, os.getpid(), read_only, stored.replaces, keys)

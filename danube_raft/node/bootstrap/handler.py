@@ -77,6 +77,7 @@ class Bootstrap(Handler):
         self._data_dir = data_dir
         self._random_below = random_below
         self._wall_clock_ms = wall_clock_ms
+        self._node_id = identity.node_id
         self._own_member = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
         self._seeds = Seeds(
             config.seed_nodes, self._own_member, config.has_cluster_key, config.raft_listen, member_urls
@@ -84,16 +85,16 @@ class Bootstrap(Handler):
         self._should_join = config.join and not config.has_cluster_key
         self._may_bootstrap = config.may_bootstrap
         self._own_etcd_member = configured_etcd_member(config, identity.node_id)
-        self._bootstrap_record: BootstrapRecord | None = None
+        self._record: BootstrapRecord | None = None
         self._members: tuple[Member, ...] = ()
         self._prepare_init_acked_ids: set[int] = set()
         self._rejection_reason_by_node: dict[int, str] = {}
         # Random, so that a reply to a request of an earlier start is detected as stale.
         self._nonce = 1 + random_below(1 << 61)
         self._prepare_init_due_at = self._next_log_at = self._wait_reason_log_count = self._now = 0
-        bootstrap_record = data_dir.read_bootstrap_record()
-        if bootstrap_record is not None:
-            self._adopt_bootstrap_record(bootstrap_record)
+        record = data_dir.read_bootstrap_record()
+        if record is not None:
+            self._adopt_bootstrap_record(record)
 
     def receive(self, edge: str, message: Any, now: int) -> None:
         """Process a request of another node, a reply of a seed, or a request that a link could not send."""
@@ -127,11 +128,8 @@ class Bootstrap(Handler):
 
     def next_timer(self) -> int:
         """When the next request, retry or log line is due. The last `tick` has handled all earlier deadlines."""
-        deadlines = [
-            self._prepare_init_due_at,
-            self._next_log_at,
-            *[seed.next_probe_due_at for seed in self._seeds.others],
-        ]
+        deadlines = [seed.next_probe_due_at for seed in self._seeds.others]
+        deadlines += self._prepare_init_due_at, self._next_log_at
         return min(deadline for deadline in deadlines if deadline > self._now)
 
     # ---------------------------------------------------------------- requests of other nodes
@@ -148,14 +146,12 @@ class Bootstrap(Handler):
         else:
             return
         # Any agreement is already on disk, so the reply reports nothing that a crash could undo.
-        packed_reply = peer.pack(peer.Header(0, self._own_member.node_id, header.sender, 0, 0), reply)
+        packed_reply = peer.pack(peer.Header(0, self._node_id, header.sender, 0, 0), reply)
         self.outbox.append((PEERS, (incoming.envelope, packed_reply)))
 
     def _node_info(self, nonce: int) -> peer.NodeInfo:
-        bootstrap_record, own_member = self._bootstrap_record, self._own_member
-        cluster_id, initialiser = (
-            (bootstrap_record.cluster_id, bootstrap_record.initialiser) if bootstrap_record else (0, 0)
-        )
+        record, own_member = self._record, self._own_member
+        cluster_id, initialiser = (record.cluster_id, record.initialiser) if record else (0, 0)
         return peer.NodeInfo(
             own_member.node_id,
             cluster_id,
@@ -173,56 +169,45 @@ class Bootstrap(Handler):
         )
 
     def _handle_prepare_init(self, header: peer.Header, message: peer.PrepareInit) -> peer.PrepareInitReply:
-        requested_record = requested_bootstrap_record(header, message)
-        rejection = self._validate_bootstrap_record(requested_record) or self._describe_bootstrap_conflict(
-            requested_record
-        )
-        if rejection is None and requested_record != self._bootstrap_record:
-            self._persist_bootstrap_record(requested_record)
+        requested = requested_bootstrap_record(header, message)
+        rejection = self._validate_bootstrap_record(requested) or self._describe_bootstrap_conflict(requested)
+        if rejection is None and requested != self._record:
+            self._persist_bootstrap_record(requested)
             log.info(
-                "agreed to join cluster %d, which node %d is bootstrapping",
-                requested_record.cluster_id,
-                requested_record.initialiser,
+                "agreed to join cluster %d, which node %d is bootstrapping", requested.cluster_id, requested.initialiser
             )
-        return peer.PrepareInitReply(rejection is None, rejection or "", requested_record.cluster_id)
+        return peer.PrepareInitReply(rejection is None, rejection or "", requested.cluster_id)
 
     def _handle_invite(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:
         """Process an invitation from the leader of a running cluster. The node joins after a seed's next reply."""
-        bootstrap_record = BootstrapRecord(
-            message.cluster_id,
-            header.sender,
-            message.configuration,
-            self._wall_clock_ms(),
-            message.kind == LEARNER,
-        )
-        reason = self._validate_invitation(bootstrap_record) or ""
-        if not reason and self._bootstrap_record is None:
-            self._persist_bootstrap_record(bootstrap_record)
+        wall_ms, is_learner = self._wall_clock_ms(), message.kind == LEARNER
+        record = BootstrapRecord(message.cluster_id, header.sender, message.configuration, wall_ms, is_learner)
+        reason = self._validate_invitation(record) or ""
+        if not reason and self._record is None:
+            self._persist_bootstrap_record(record)
             log.info("invited to cluster %d by node %d", message.cluster_id, header.sender)
         return peer.PrepareInitReply(not reason, reason, message.cluster_id)
 
-    def _validate_invitation(self, bootstrap_record: BootstrapRecord) -> str | None:
+    def _validate_invitation(self, record: BootstrapRecord) -> str | None:
         """Return why this node cannot accept an invitation to a running cluster, or None if it can."""
-        agreed_record = self._bootstrap_record
-        if agreed_record is not None and agreed_record.cluster_id != bootstrap_record.cluster_id:
-            return f"node {self._own_member.node_id} has already agreed to join cluster {agreed_record.cluster_id}"
-        members = unpack_configuration(bootstrap_record.configuration).members
-        if len(bootstrap_record.configuration) > MAX_BOOTSTRAP_RECORD_BYTES or bootstrap_record.initialiser not in {
-            member.node_id for member in members
-        }:
+        agreed_record = self._record
+        if agreed_record is not None and agreed_record.cluster_id != record.cluster_id:
+            return f"node {self._node_id} has already agreed to join cluster {agreed_record.cluster_id}"
+        leader = unpack_configuration(record.configuration).member(record.initialiser)
+        if len(record.configuration) > MAX_BOOTSTRAP_RECORD_BYTES or leader is None:
             return "the configuration is too large or does not include the leader"
         return None
 
-    def _validate_bootstrap_record(self, requested_record: BootstrapRecord) -> str | None:
+    def _validate_bootstrap_record(self, requested: BootstrapRecord) -> str | None:
         """Return why this node cannot agree to join such a cluster, or None if it can."""
         if (
-            len(requested_record.configuration) > MAX_BOOTSTRAP_RECORD_BYTES
-            or requested_record.cluster_id == 0
-            or requested_record.initialiser == 0
+            len(requested.configuration) > MAX_BOOTSTRAP_RECORD_BYTES
+            or requested.cluster_id == 0
+            or requested.initialiser == 0
         ):
             return "the bootstrap request is invalid"
         try:
-            configuration = unpack_configuration(requested_record.configuration)
+            configuration = unpack_configuration(requested.configuration)
         except Malformed as error:
             return f"the configuration cannot be read: {error}"
         members = configuration.members
@@ -242,51 +227,44 @@ class Bootstrap(Handler):
                 f"the configuration does not include {_describe_member(self._own_member)}, "
                 "or has different addresses for it"
             )
-        if requested_record.initialiser not in member_ids or requested_record.initialiser == self._own_member.node_id:
-            return (
-                f"the bootstrap initiator, node {requested_record.initialiser}, "
-                "is not another member of the configuration"
-            )
+        if requested.initialiser not in member_ids or requested.initialiser == self._node_id:
+            return f"the bootstrap initiator, node {requested.initialiser}, is not another member of the configuration"
         return None
 
-    def _describe_bootstrap_conflict(self, requested_record: BootstrapRecord) -> str | None:
-        bootstrap_record = self._bootstrap_record
-        if bootstrap_record != requested_record and not self._may_bootstrap:
+    def _describe_bootstrap_conflict(self, requested: BootstrapRecord) -> str | None:
+        record = self._record
+        if record != requested and not self._may_bootstrap:
             return "it was started with may_bootstrap = False, which is etcd's cluster state `existing`"
-        if bootstrap_record is None or bootstrap_record == requested_record:
+        if record is None or record == requested:
             return None
-        if bootstrap_record.initialiser == self._own_member.node_id > requested_record.initialiser:
+        if record.initialiser == self._node_id > requested.initialiser:
             # Of two competing plans, the lower node ID's wins. This node has not completed its own, and never will.
             return None
         return (
-            f"node {self._own_member.node_id} has already agreed to join cluster {bootstrap_record.cluster_id}, "
-            f"which node {bootstrap_record.initialiser} is bootstrapping"
+            f"node {self._node_id} has already agreed to join cluster {record.cluster_id}, "
+            f"which node {record.initialiser} is bootstrapping"
         )
 
     # ---------------------------------------------------------------- replies of seeds
 
     def _handle_node_info(self, info: peer.NodeInfo) -> None:
-        bootstrap_record = self._bootstrap_record
-        if bootstrap_record is None or bootstrap_record.initialiser == self._own_member.node_id:
+        record = self._record
+        if record is None or record.initialiser == self._node_id:
             return
-        if info.initialised and info.cluster_id == bootstrap_record.cluster_id:
-            self._join_cluster(bootstrap_record)
-        elif info.node_id == bootstrap_record.initialiser and info.cluster_id != bootstrap_record.cluster_id:
+        if info.initialised and info.cluster_id == record.cluster_id:
+            self._join_cluster(record)
+        elif info.node_id == record.initialiser and info.cluster_id != record.cluster_id:
             # This reply postdates the agreement, because an agreement makes the replies to all earlier requests stale.
             log.info(
                 "node %d abandoned bootstrapping cluster %d: this node is free to join another cluster",
                 info.node_id,
-                bootstrap_record.cluster_id,
+                record.cluster_id,
             )
-            self._bootstrap_record, self._members = None, ()
+            self._record, self._members = None, ()
 
     def _handle_prepare_reply(self, node_id: int, reply: peer.PrepareInitReply) -> None:
-        bootstrap_record = self._bootstrap_record
-        if (
-            bootstrap_record is None
-            or bootstrap_record.initialiser != self._own_member.node_id
-            or reply.cluster_id != bootstrap_record.cluster_id
-        ):
+        record = self._record
+        if record is None or record.initialiser != self._node_id or reply.cluster_id != record.cluster_id:
             return
         if reply.promised:
             self._prepare_init_acked_ids.add(node_id)
@@ -297,21 +275,20 @@ class Bootstrap(Handler):
 
     def _advance_bootstrap(self, now: int) -> list[str]:
         """Take the next possible step. Returns what the node waits for."""
-        bootstrap_record = self._bootstrap_record
+        record = self._record
         running_nodes = self._seeds.running_nodes(now)
-        if running_nodes and (bootstrap_record is None or bootstrap_record.initialiser == self._own_member.node_id):
+        if running_nodes and (record is None or record.initialiser == self._node_id):
             return self._join_running_cluster(running_nodes)
-        if bootstrap_record is None:
+        if record is None:
             return self._await_seeds(now) if self._may_bootstrap else [self._describe_running_cluster_wait()]
-        if bootstrap_record.initialiser != self._own_member.node_id:
-            return [self._describe_initialiser_wait(bootstrap_record, now)]
+        if record.initialiser != self._node_id:
+            return [self._describe_initialiser_wait(record, now)]
         if self._seeds.contradicts_members(self._members):
             # A member was replaced or has a new address, so this plan cannot be completed.
-            blocking_reasons = (
-                self._seeds.obstacles(now) if self._may_bootstrap else [self._describe_running_cluster_wait()]
-            )
-            if blocking_reasons:
-                return blocking_reasons
+            if not self._may_bootstrap:
+                return [self._describe_running_cluster_wait()]
+            if obstacles := self._seeds.obstacles(now):
+                return obstacles
             self._create_bootstrap_record(now)
         return self._collect_prepare_init_acks(now)
 
@@ -353,11 +330,11 @@ class Bootstrap(Handler):
         packed_configuration = pack_bootstrap_configuration(
             configuration.members, rows_with_several_urls(configuration), reservations
         )
-        bootstrap_record = BootstrapRecord(
+        record = BootstrapRecord(
             newest_info.cluster_id, newest_info.node_id, packed_configuration, self._wall_clock_ms()
         )
-        self._persist_bootstrap_record(bootstrap_record)
-        self._join_cluster(bootstrap_record)
+        self._persist_bootstrap_record(record)
+        self._join_cluster(record)
         return []
 
     def _await_seeds(self, now: int) -> list[str]:
@@ -368,19 +345,12 @@ class Bootstrap(Handler):
         obstacles = self._seeds.obstacles(now)
         if obstacles:
             return obstacles
-        node_with_cluster_id = next((info for info in self._seeds.last_replies() if info.cluster_id), None)
         members = self._seeds.members()
-        initialiser_id = (
-            members[0].node_id
-            if node_with_cluster_id is None
-            else node_with_cluster_id.leader_id or node_with_cluster_id.node_id
-        )
-        if initialiser_id != self._own_member.node_id:
-            initialiser_name = next(
-                (_describe_member(member) for member in members if member.node_id == initialiser_id),
-                f"node {initialiser_id}",
-            )
-            return [f"waiting for {initialiser_name} to bootstrap the cluster"]
+        initialiser_ids = (info.leader_id or info.node_id for info in self._seeds.last_replies() if info.cluster_id)
+        initialiser_id = next(initialiser_ids, members[0].node_id)
+        if initialiser_id != self._node_id:
+            names = {member.node_id: _describe_member(member) for member in members}
+            return [f"waiting for {names.get(initialiser_id, f'node {initialiser_id}')} to bootstrap the cluster"]
         self._create_bootstrap_record(now)
         return self._collect_prepare_init_acks(now)
 
@@ -389,57 +359,53 @@ class Bootstrap(Handler):
         members, etcd_members = self._seeds.members(), self._seeds.etcd_members(self._own_etcd_member)
         packed_configuration = pack_bootstrap_configuration(members, etcd_members)
         self._persist_bootstrap_record(
-            BootstrapRecord(cluster_id, self._own_member.node_id, packed_configuration, self._wall_clock_ms())
+            BootstrapRecord(cluster_id, self._node_id, packed_configuration, self._wall_clock_ms())
         )
         self._prepare_init_due_at = now
         log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_describe_member, self._members)))
 
     def _collect_prepare_init_acks(self, now: int) -> list[str]:
         """Request the missing agreements. If all members have agreed, join the cluster."""
-        bootstrap_record = self._bootstrap_record
-        assert bootstrap_record is not None
+        record = self._record
+        assert record is not None
         pending_members = [
             member
             for member in self._members
             if member != self._own_member and member.node_id not in self._prepare_init_acked_ids
         ]
         if not pending_members:
-            self._join_cluster(bootstrap_record)
+            self._join_cluster(record)
             return []
         if now >= self._prepare_init_due_at:
             self._prepare_init_due_at = now + PREPARE_INIT_RETRY_MS
             for member in pending_members:
                 seed = self._seeds.find_by_node_id(member.node_id)
                 if seed is not None:
-                    prepare_init = peer.PrepareInit(
-                        bootstrap_record.cluster_id, bootstrap_record.configuration, bootstrap_record.wall_ms
-                    )
+                    prepare_init = peer.PrepareInit(record.cluster_id, record.configuration, record.wall_ms)
                     self._send(seed.edge, member.node_id, prepare_init)
         return [self._describe_pending_member(member, now) for member in pending_members]
 
-    def _persist_bootstrap_record(self, bootstrap_record: BootstrapRecord) -> None:
-        self._data_dir.save_bootstrap_record(bootstrap_record)
-        self._adopt_bootstrap_record(bootstrap_record)
+    def _persist_bootstrap_record(self, record: BootstrapRecord) -> None:
+        self._data_dir.save_bootstrap_record(record)
+        self._adopt_bootstrap_record(record)
         self._seeds.cancel_requests(self._now)
 
-    def _adopt_bootstrap_record(self, bootstrap_record: BootstrapRecord) -> None:
-        self._bootstrap_record = bootstrap_record
-        self._members = unpack_configuration(bootstrap_record.configuration).members
+    def _adopt_bootstrap_record(self, record: BootstrapRecord) -> None:
+        self._record = record
+        self._members = unpack_configuration(record.configuration).members
         self._prepare_init_acked_ids.clear()
         self._rejection_reason_by_node.clear()
 
-    def _join_cluster(self, bootstrap_record: BootstrapRecord) -> None:
-        self._data_dir.join_cluster(bootstrap_record.cluster_id)
+    def _join_cluster(self, record: BootstrapRecord) -> None:
+        self._data_dir.join_cluster(record.cluster_id)
         self.done = True
         self.wait_reason = ""
         log.info(
-            "joined cluster %d with members %s",
-            bootstrap_record.cluster_id,
-            ", ".join(map(_describe_member, self._members)),
+            "joined cluster %d with members %s", record.cluster_id, ", ".join(map(_describe_member, self._members))
         )
 
     def _send(self, edge: str, receiver: int, message: peer.Message) -> None:
-        self.outbox.append((edge, ToPeer(peer.Header(0, self._own_member.node_id, receiver, 0, 0), message)))
+        self.outbox.append((edge, ToPeer(peer.Header(0, self._node_id, receiver, 0, 0), message)))
 
     # ---------------------------------------------------------------- reasons for waiting
 
@@ -454,8 +420,8 @@ class Bootstrap(Handler):
         rejection = self._rejection_reason_by_node.get(member.node_id)
         return f"waiting for {_describe_member(member)} to agree to join" + (f" ({rejection})" if rejection else "")
 
-    def _describe_initialiser_wait(self, bootstrap_record: BootstrapRecord, now: int) -> str:
-        member = next(member for member in self._members if member.node_id == bootstrap_record.initialiser)
+    def _describe_initialiser_wait(self, record: BootstrapRecord, now: int) -> str:
+        member = next(member for member in self._members if member.node_id == record.initialiser)
         seed = self._seeds.find_by_node_id(member.node_id)
         reason = f"waiting for {_describe_member(member)} to bootstrap the cluster"
         if seed is not None and seed.has_recent_reply(now):

@@ -58,9 +58,7 @@ class Seed:
 
     def is_other_node(self, info: NodeInfo, own_node_id: int) -> bool:
         """Whether a reply shows that the peer URL in use leads to another node than this seed."""
-        if len(self.dial_addresses) == 1 or normalize_address(info.raft_addr) in normalize_addresses(
-            self.dial_addresses
-        ):
+        if len(self.dial_addresses) == 1 or any(is_same_address(info.raft_addr, each) for each in self.dial_addresses):
             return False
         # At its Raft address, a seed may advertise an alias.
         return self.dial_addresses[0] != self.address or info.node_id == own_node_id
@@ -142,15 +140,12 @@ class Seeds:
 
     def find_by_node_id(self, node_id: int) -> Seed | None:
         """The seed whose last reply came from this node id."""
-        matches = [seed for seed in self.others if seed.info is not None and seed.info.node_id == node_id]
-        return matches[0] if matches else None
+        return next((seed for seed in self.others if seed.info is not None and seed.info.node_id == node_id), None)
 
     def find_reply_from(self, address: str) -> NodeInfo | None:
         """The last reply of the seed that has, or advertises, this address."""
         for seed in self.others:
-            if seed.info is not None and normalize_address(address) in normalize_addresses(
-                (seed.address, seed.info.raft_addr)
-            ):
+            if seed.info and (is_same_address(address, seed.address) or is_same_address(address, seed.info.raft_addr)):
                 return seed.info
         return None
 
