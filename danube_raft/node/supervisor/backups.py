@@ -166,10 +166,7 @@ class BackupScheduler:
 
     def _request(self, op: Operation[ResultT], consistency: str | None = None) -> ResultT:
         """Send a request to this node and return the result, or raise the error in the response."""
-        reply = self._view.loopback.request(op, consistency, REQUEST_TIMEOUT_MS, 2 * REQUEST_TIMEOUT_MS, as_admin=True)
-        if reply[client.REPLY_STATUS]:
-            raise errors.from_wire(reply[client.REPLY_STATUS], client.read_error(reply).message)
-        return op.read_result(reply[client.REPLY_RESULT :])
+        return self._view.loopback.request(op, consistency, REQUEST_TIMEOUT_MS, 2 * REQUEST_TIMEOUT_MS, as_admin=True)
 
     @contextmanager
     def _hold_lease(self) -> Iterator[None]:

@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from danube_raft.errors import Overloaded, Rejected
+from danube_raft.errors import DanubeRaftError, Overloaded
 from danube_raft.node.condition import LOW_MEMORY, Ability, fault_reasons
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.readiness import describe_unsafe_stop, missing_member_reasons
@@ -103,13 +103,10 @@ def _startup_unready_reasons(view: NodeView) -> list[str]:
 def _failed_read_reasons(loopback_client: LoopbackClient) -> list[str]:
     """Return why the readiness read failed. An overloaded node counts as ready, because it is serving at capacity."""
     try:
-        reply = loopback_client.request(
-            EMPTY_RANGE_READ, client.LINEARIZABLE, READINESS_READ_TIMEOUT_MS, RESPONSE_TIMEOUT_MS
-        )
-    except Rejected as error:
-        return [error.message]
-    is_serving = reply[client.REPLY_STATUS] in (client.STATUS_OK, Overloaded.code)
-    return [] if is_serving else [client.read_error(reply).message]
+        loopback_client.request(EMPTY_RANGE_READ, client.LINEARIZABLE, READINESS_READ_TIMEOUT_MS, RESPONSE_TIMEOUT_MS)
+    except DanubeRaftError as error:
+        return [] if isinstance(error, Overloaded) else [error.message]
+    return []
 
 
 def check_health(view: NodeView, now: int) -> dict[str, Any]:
@@ -137,14 +134,11 @@ def check_stop(view: NodeView) -> dict[str, Any]:
 
 def _status_reasons(view: NodeView, find_reasons: Callable[[NodeStatus], list[str]]) -> list[str]:
     """Apply `find_reasons` to the node's current status, or return why there is none."""
-    op = StatusOp()
     try:
-        reply = view.loopback.request(op, None, READINESS_READ_TIMEOUT_MS, RESPONSE_TIMEOUT_MS, as_admin=True)
-    except Rejected as error:
+        result = view.loopback.request(StatusOp(), None, READINESS_READ_TIMEOUT_MS, RESPONSE_TIMEOUT_MS, as_admin=True)
+    except DanubeRaftError as error:
         return [error.message]
-    if reply[client.REPLY_STATUS] != client.STATUS_OK:
-        return [client.read_error(reply).message]
-    return find_reasons(op.read_result(reply[client.REPLY_RESULT :]).status)
+    return find_reasons(result.status)
 
 
 def _replication_reasons(status: NodeStatus) -> list[str]:

@@ -17,14 +17,14 @@ from typing import Any
 
 import zmq
 
-from danube_raft.errors import NoConnection, Timeout
+from danube_raft.errors import NoConnection, Timeout, from_wire
 from danube_raft.node.handler import SUPERUSER, pack_caller
 from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.local_edge import LOCAL_RECONNECT_INTERVAL_MS, bind_or_connect
 from danube_raft.node.transport.loop import monotonic_ms
-from danube_raft.wire.client import REPLY_REQUEST_ID, WireReply, pack_request, unpack_replies
+from danube_raft.wire import client
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
-from danube_raft.wire.declarations import Operation
+from danube_raft.wire.declarations import Operation, ResultT
 
 POLL_INTERVAL_MS = 10
 """How long a reply can go unnoticed, because another thread has consumed the socket's notification."""
@@ -37,7 +37,7 @@ class LoopbackClient:
         self._lock = threading.Lock()
         self._socket: zmq.Socket[bytes] | None = None
         self._request_ids = itertools.count(1)
-        self._reply_by_id: dict[int, WireReply | None] = {}
+        self._reply_by_id: dict[int, client.WireReply | None] = {}
         """The requests that were sent, and for which a thread still waits."""
 
     def connect(self, context: zmq.Context[Any], address: str, keys: NodeKeys | None) -> None:
@@ -52,12 +52,12 @@ class LoopbackClient:
             self._socket = socket
 
     def request(
-        self, op: Operation[Any], consistency: str | None, timeout_ms: int, wait_ms: int, *, as_admin: bool = False
-    ) -> WireReply:
-        """Send a request with `timeout_ms`, and wait up to `wait_ms` for its reply. Raises Timeout or NoConnection."""
+        self, op: Operation[ResultT], consistency: str | None, timeout_ms: int, wait_ms: int, *, as_admin: bool = False
+    ) -> ResultT:
+        """Send a request with `timeout_ms`, and wait up to `wait_ms` for its result. Raises DanubeRaftError."""
         with self._lock:
             socket, request_id = self._socket, next(self._request_ids)
-        body = pack_request(
+        body = client.pack_request(
             op.declaration.name, request_id, *op.to_wire(), timeout_ms=timeout_ms, consistency=consistency
         )
         frames = [pack_caller(SUPERUSER), b"", body] if as_admin else [body]
@@ -68,7 +68,7 @@ class LoopbackClient:
                     if socket is None or socket is not self._socket:
                         raise NoConnection("cannot send a request to the kv-server: it is not running")
                     if (reply := self._send_and_receive(socket, request_id, frames)) is not None:
-                        return reply
+                        break
                     poller.register(socket.fileno(), select.POLLIN)
                 if monotonic_ms() >= deadline:
                     raise Timeout(f"the kv-server did not respond within {wait_ms} ms")
@@ -76,17 +76,22 @@ class LoopbackClient:
         finally:
             with self._lock:
                 self._reply_by_id.pop(request_id, None)
+        if reply[client.REPLY_STATUS] != client.STATUS_OK:
+            raise from_wire(reply[client.REPLY_STATUS], client.read_error(reply).message)
+        return op.read_result(reply[client.REPLY_RESULT :])
 
-    def _send_and_receive(self, socket: zmq.Socket[bytes], request_id: int, frames: list[bytes]) -> WireReply | None:
+    def _send_and_receive(
+        self, socket: zmq.Socket[bytes], request_id: int, frames: list[bytes]
+    ) -> client.WireReply | None:
         """Send a request unless it has been sent, and collect the replies for all threads."""
         with suppress(zmq.Again):
             if request_id not in self._reply_by_id:
                 socket.send_multipart(frames, zmq.NOBLOCK)
                 self._reply_by_id[request_id] = None
             while True:
-                for reply in unpack_replies(socket.recv_multipart(zmq.NOBLOCK)[-1]):
-                    if reply[REPLY_REQUEST_ID] in self._reply_by_id:
-                        self._reply_by_id[reply[REPLY_REQUEST_ID]] = reply
+                for reply in client.unpack_replies(socket.recv_multipart(zmq.NOBLOCK)[-1]):
+                    if reply[client.REPLY_REQUEST_ID] in self._reply_by_id:
+                        self._reply_by_id[reply[client.REPLY_REQUEST_ID]] = reply
         return self._reply_by_id.get(request_id)
 
     def close(self) -> None:

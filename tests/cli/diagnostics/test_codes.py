@@ -10,7 +10,7 @@ import pytest
 from danube_raft.client.core.call import decode_error
 from danube_raft.config import Config
 from danube_raft.errors import DiskFailed, NoLeader, OutOfMemory, PortInUse
-from danube_raft.node.boot import Identity
+from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CLIENTS, ETCD, KV, FromClient
 from danube_raft.node.readiness import OUT_OF_MEMORY_REMEDY
 from danube_raft.node.supervisor.backups import BackupScheduler
@@ -148,7 +148,7 @@ def test_winner_describes_its_election_in_any_wording():
 
 
 def test_outage_is_recognized_by_its_code_or_its_released_text():
-    responder = _OutageResponder(Config(), Identity(1, 1, 1), NoLeader(WORDINGS[0], "out_of_memory"), 0, Mock())
+    responder = _OutageResponder(Boot(Config(), Identity(1, 1, 1)), NoLeader(WORDINGS[0], "out_of_memory"), 0, Mock())
     request = codec.pack((client.VERSION, "status", 1))
     responder.receive(CLIENTS, Mock(FromClient, body=request), 0)
     ((_, (_, reply)),) = responder.outbox

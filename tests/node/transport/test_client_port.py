@@ -82,7 +82,7 @@ def next_request(port):
 
 def respond(port, request, result=b"answer"):
     request_id = msgpack.unpackb(request.body)[REQUEST_ID]
-    port.send([(request.envelope, codec.pack((VERSION, request_id, 0, 1, 1, 1, 1, result)))])
+    port.send([(request.envelope, codec.pack((VERSION, request_id, 0, 1, 1, 1, 1, result, None, 1, 0)))])
 
 
 def test_concurrent_loopback_requests_get_their_own_replies():

@@ -40,16 +40,8 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.clients.usage import RequestOrigin
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import UNIX_PEER, Host
-from danube_raft.wire.client import (
-    CONSISTENCY,
-    FRAME_PROGRESS,
-    REQUEST_ID,
-    STALE,
-    STATUS_OK,
-    ProgressFrame,
-    parse_operation,
-)
-from danube_raft.wire.declarations import EmptyResult
+from danube_raft.wire.client import CONSISTENCY, FRAME_PROGRESS, REQUEST_ID, STALE, STATUS_OK, ProgressFrame
+from danube_raft.wire.declarations import EmptyResult, Operation
 from danube_raft.wire.permissions import shared_prefix
 from danube_raft.wire.status import KvStatus
 from danube_raft.wire.watch_operations import (
@@ -183,7 +175,7 @@ class WatchService(Service):
     # ---------------------------------------------------------------- requests
 
     def open_watch(self, request: ClientRequest, now: int) -> None:
-        op = cast("OpenWatchOp", parse_operation(request.fields))
+        op = cast("OpenWatchOp", request.parse(Operation))
         self._access.check_token_of_new_watch(request)
         prefixes, event_options = select_events(op)
         from_revision = op.from_revision
