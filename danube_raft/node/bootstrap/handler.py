@@ -39,14 +39,7 @@ from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPee
 from danube_raft.storage.data_dir import MAX_BOOTSTRAP_RECORD_BYTES, NODE_ID_LIMIT, DataDir
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
-from danube_raft.wire.entry import (
-    LEARNER,
-    VOTER,
-    BootstrapRecord,
-    EtcdMember,
-    Member,
-    unpack_configuration,
-)
+from danube_raft.wire.entry import LEARNER, VOTER, BootstrapRecord, EtcdMember, Member, unpack_configuration
 
 PREPARE_INIT_RETRY_MS = 200
 LOG_INTERVAL_MS = 5_000

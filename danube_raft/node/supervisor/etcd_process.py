@@ -24,14 +24,7 @@ from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child
 from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.wire import features
-from danube_raft.wire.local import (
-    FailureReport,
-    MetricsReply,
-    MetricsRequest,
-    ProgressReport,
-    Ready,
-    StatusReport,
-)
+from danube_raft.wire.local import FailureReport, MetricsReply, MetricsRequest, ProgressReport, Ready, StatusReport
 from danube_raft.wire.status import ProcessStatus
 
 RESTART_DELAY_MIN_MS = 200

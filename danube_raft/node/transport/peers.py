@@ -41,11 +41,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.transport.authenticator import Authenticator, require_authentication
 from danube_raft.node.transport.client_port import ReceivedFrames, listen, read_frames, rebind
 from danube_raft.node.transport.dealer import MAX_RECONNECT_MS, MONITOR_ID_PREFIX, Dealer
-from danube_raft.node.transport.local_edge import (
-    DEFAULT_IO_THREAD_MASK,
-    PEER_IO_THREAD_COUNT,
-    open_context,
-)  # fmt: skip
+from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD_MASK, PEER_IO_THREAD_COUNT, open_context
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Buffer, Malformed, new_tuple

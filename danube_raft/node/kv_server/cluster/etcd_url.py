@@ -9,9 +9,7 @@ from __future__ import annotations
 from danube_raft.node.kv_server.data.writes import WriteService
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire import features
-from danube_raft.wire.cluster_operations import (
-    AnnounceOp,
-)
+from danube_raft.wire.cluster_operations import AnnounceOp
 from danube_raft.wire.commands import build_command
 
 ETCD_URL_CHECK_INTERVAL_MS = 1_000

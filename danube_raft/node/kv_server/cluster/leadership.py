@@ -10,10 +10,7 @@ from __future__ import annotations
 from danube_raft.node.kv_server.clients.queues import PendingRequests, QueueLimit
 from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
-from danube_raft.wire.cluster_operations import (
-    LeadershipPollOp,
-    LeadershipPollResult,
-)
+from danube_raft.wire.cluster_operations import LeadershipPollOp, LeadershipPollResult
 from danube_raft.wire.limits import MAX_REQUEST_DURATION_MS
 
 

@@ -16,15 +16,10 @@ from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.retry_backoff import RetryBackoff
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.wire.client import ARGS, OP
-from danube_raft.wire.cluster_operations import (
-    MembersOp,
-    MembersResult,
-)
+from danube_raft.wire.cluster_operations import MembersOp, MembersResult
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.local import LeaderRequest, LeaderResult
-from danube_raft.wire.status import (
-    MemberStatus,
-)
+from danube_raft.wire.status import MemberStatus
 
 MEMBER_CHANGE_OPS = ("change_members", "change_etcd_members")
 MEMBER_QUERY_RETRY_MS = 300

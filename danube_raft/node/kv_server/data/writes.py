@@ -12,18 +12,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from danube_raft.errors import (
-    RaftStateLost,
-    Uncertain,
-)
+from danube_raft.errors import RaftStateLost, Uncertain
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, error_message, tuple_fields_size_bytes
 from danube_raft.kv.transaction import estimate_visited_records
 from danube_raft.node.condition import LOST_FILE
 from danube_raft.node.kv_server.clients.access import Access
-from danube_raft.node.kv_server.clients.requests import (
-    ClientRequest,
-)
+from danube_raft.node.kv_server.clients.requests import ClientRequest
 from danube_raft.node.kv_server.data.batch_queue import Batch, BatchQueue, OnApplied, ResultWaiter
 from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.data.renewals import RenewalPacer

@@ -19,10 +19,7 @@ from danube_raft.wire import features
 from danube_raft.wire.arguments import LEGACY_USERS_PREFIX
 from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import OP
-from danube_raft.wire.cluster_operations import (
-    DiagnosticsResult,
-    StatusResult,
-)
+from danube_raft.wire.cluster_operations import DiagnosticsResult, StatusResult
 from danube_raft.wire.local import StatusReply, StatusRequest
 from danube_raft.wire.status import (
     ConsensusDiagnostics,

@@ -12,12 +12,8 @@ from danube_raft.node.kv_server.data.reads import ReadQueue
 from danube_raft.node.kv_server.data.watches import WatchService
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.system.host import Host
-from danube_raft.wire.cluster_operations import (
-    UsageResult,
-)
-from danube_raft.wire.status import (
-    NodeUsage,
-)
+from danube_raft.wire.cluster_operations import UsageResult
+from danube_raft.wire.status import NodeUsage
 
 USAGE_IDLE_TIMEOUT_MS = 30_000
 USAGE_REPORT_READ_BUDGET_COST = 5_000
