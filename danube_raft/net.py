@@ -33,7 +33,7 @@ import zmq
 from danube_raft.greenlets import start_worker
 from danube_raft.wire.address import split_host_port
 
-PROBE_TIMEOUT_S = 2.0
+GREETING_TIMEOUT_S = 2.0
 """How long to wait for any of a name's addresses to respond."""
 
 SLOW_LOOKUP_S = 0.5
@@ -290,8 +290,8 @@ def is_ipv6_only(address: str) -> bool:
 def can_bind_ipv6(host: str) -> bool:
     """Whether the kernel supports IPv6 and this machine has the address `host`. Any other error counts as yes."""
     try:
-        with socket.socket(socket.AF_INET6) as probe_socket:
-            probe_socket.bind((host, 0))
+        with socket.socket(socket.AF_INET6) as trial_socket:
+            trial_socket.bind((host, 0))
     except OSError as error:
         return error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
     return True
@@ -327,21 +327,21 @@ def _format_ip(family: int, sockaddr: Any) -> str:
 
 def _find_first_responder(candidates: Candidates) -> str:
     """Connect to all addresses concurrently. A ZeroMQ port greets every connection unless its process is stopped."""
-    deadline = time.monotonic() + PROBE_TIMEOUT_S
+    deadline = time.monotonic() + GREETING_TIMEOUT_S
     with selectors.DefaultSelector() as selector, ExitStack() as exit_stack:
         for ip_address, (family, sockaddr) in candidates.items():
             with suppress(OSError):
-                probe_socket = exit_stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
-                probe_socket.setblocking(False)
+                trial_socket = exit_stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
+                trial_socket.setblocking(False)
                 # Windows reports a connection in progress as EWOULDBLOCK.
-                if probe_socket.connect_ex(sockaddr) in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
-                    selector.register(probe_socket, selectors.EVENT_READ, (probe_socket, ip_address))
+                if trial_socket.connect_ex(sockaddr) in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
+                    selector.register(trial_socket, selectors.EVENT_READ, (trial_socket, ip_address))
         while selector.get_map() and (remaining_s := deadline - time.monotonic()) > 0:
             for selector_key, _ in selector.select(remaining_s):
-                probe_socket, ip_address = selector_key.data
-                selector.unregister(probe_socket)
+                trial_socket, ip_address = selector_key.data
+                selector.unregister(trial_socket)
                 with suppress(OSError):
-                    if probe_socket.recv(1):
+                    if trial_socket.recv(1):
                         return str(ip_address)
     return ""
 

@@ -60,8 +60,8 @@ def reserve_ports(count: int) -> Iterator[int]:
         with contextlib.ExitStack() as reserving_sockets:
             try:
                 for port in range(base_port, base_port + count):
-                    with socket.socket() as probe_socket:
-                        probe_socket.bind((HOST, port))
+                    with socket.socket() as trial_socket:
+                        trial_socket.bind((HOST, port))
                     reservation = reserving_sockets.enter_context(socket.socket())
                     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                     reservation.bind((HOST, port))

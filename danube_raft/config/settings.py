@@ -313,7 +313,7 @@ class Config:
     request_timeout_ms: int = setting(REQUESTS, 5_000, low=10, high=MAX_REQUEST_DURATION_MS,
         doc="Timeout of client requests that do not specify their own.")
     propose_retry_ms: int = setting(RAFT, 500, low=10, high=60_000,
-        doc="Time without a result after which a node probes whether a batch of writes was lost.")
+        doc="Time without a result after which a node checks whether a batch of writes was lost.")
     expiry_check_ms: int = setting(LEASES, 100, low=10, high=60_000,
         doc="Interval between checks for expired leases.")
     lease_checkpoint_ms: int = setting(LEASES, 2_000, low=100, high=60_000,

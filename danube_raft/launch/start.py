@@ -4,7 +4,7 @@
    authentication is enabled, and a new store in a data directory of etcd.
 2. `provide_cluster_keys` waits for the cluster key, if peer certificates deliver it (`key_delivery/`).
 3. `ensure_cluster` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is
-   authoritative and the seeds are merely addresses to probe. A new node without seeds becomes a single-node cluster: it
+   authoritative and the seeds are merely addresses to query. A new node without seeds becomes a single-node cluster: it
    picks a random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes
    through the bootstrap phase (`node/bootstrap/handler.py`).
 4. The supervisor starts the three core processes, and restarts them when one fails.

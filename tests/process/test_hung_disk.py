@@ -34,7 +34,7 @@ while thread.is_alive():
 """
 
 
-def test_disk_sleep_of_any_thread_counts_although_the_probe_responds(tmp_path):
+def test_disk_sleep_of_any_thread_counts_although_the_disk_responds(tmp_path):
     """The probe also responds if only one file hangs, as at a bad sector."""
     inspector = HostInspector(tmp_path)
     with open_disks(1) as (disk,):

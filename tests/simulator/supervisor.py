@@ -38,7 +38,7 @@ class Supervisor:
         self._trace = env.trace
         self._clock = clock
         self._is_restarting = False
-        self._probe_started_at = self._probe_ends_at_us = 0
+        self._disk_test_started_at = self._disk_test_ends_at_us = 0
 
     def watch(self, config, processes):
         """Watch the processes of a new boot epoch."""
@@ -123,9 +123,9 @@ class Supervisor:
             return SLEEPING
         return self.disk_wait_state if process.name == LOG else RUNNABLE
 
-    def probe_disk(self, now):
+    def run_disk_test(self, now):
         disk, now_us = self._node.disk, self._schedule.now
-        if now_us >= self._probe_ends_at_us:
-            self._probe_started_at = now
-            self._probe_ends_at_us = max(disk.sync_hangs_until, now_us + disk.min_sync_us)
-        return now - self._probe_started_at
+        if now_us >= self._disk_test_ends_at_us:
+            self._disk_test_started_at = now
+            self._disk_test_ends_at_us = max(disk.sync_hangs_until, now_us + disk.min_sync_us)
+        return now - self._disk_test_started_at

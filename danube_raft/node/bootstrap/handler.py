@@ -111,7 +111,7 @@ class Bootstrap(Handler):
         if self.done:
             return
         for seed in self._seeds.others:
-            if now >= seed.next_probe_due_at:
+            if now >= seed.next_request_at:
                 self._nonce += 1
                 seed.record_request(self._nonce, now)
                 self._send(seed.edge, 0, peer.GetNodeInfo(self._nonce))
@@ -121,7 +121,7 @@ class Bootstrap(Handler):
 
     def next_timer(self) -> int:
         """When the next request, retry or log line is due. The last `tick` has handled all earlier deadlines."""
-        deadlines = [seed.next_probe_due_at for seed in self._seeds.others]
+        deadlines = [seed.next_request_at for seed in self._seeds.others]
         deadlines += self._prepare_init_due_at, self._next_log_at
         return min(deadline for deadline in deadlines if deadline > self._now)
 

@@ -1,7 +1,7 @@
 """The seeds of a node that has no cluster yet: their latest replies, and what still prevents bootstrapping.
 
 - Each request queries a seed's identity (GetNodeInfo). One request per seed is in flight, and it times out after
-  `REPLY_TIMEOUT_MS`. The next request follows `PROBE_INTERVAL_MS` after a reply.
+  `REPLY_TIMEOUT_MS`. The next request follows `REQUEST_INTERVAL_MS` after a reply.
 - Only the reply to the request in flight is accepted. Every reply accepted after `cancel_requests` was therefore sent
   after that call.
 - A seed is this node itself if it has this node's advertised address, or replies with this node's ID.
@@ -32,7 +32,7 @@ from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import VOTER, EtcdMember, Member
 from danube_raft.wire.peer import NodeInfo
 
-PROBE_INTERVAL_MS = 100
+REQUEST_INTERVAL_MS = 100
 REPLY_TIMEOUT_MS = 1_000
 MAX_REPLY_AGE_MS = 2_000
 """The maximum age of a reply on which a decision may be based."""
@@ -47,7 +47,7 @@ class Seed:
         """The address in use comes first."""
         self.is_self = is_self
         self.info: NodeInfo | None = None
-        self.next_probe_due_at = 0
+        self.next_request_at = 0
         self._reply_received_at = 0
         self._nonce = 0
         self._is_unanswered = False
@@ -68,12 +68,12 @@ class Seed:
         if self._is_unanswered:
             self.dial_addresses.rotate(-1)
         self._nonce, self._is_unanswered = nonce, True
-        self.next_probe_due_at = now + REPLY_TIMEOUT_MS
+        self.next_request_at = now + REPLY_TIMEOUT_MS
 
     def cancel_request(self, now: int) -> None:
         """Ignore replies to the request in flight, and send another one soon."""
         self._nonce = 0
-        self.next_probe_due_at = now + PROBE_INTERVAL_MS
+        self.next_request_at = now + REQUEST_INTERVAL_MS
 
     def receive(self, info: NodeInfo, now: int) -> bool:
         """Record a reply. Returns False if it is stale, meaning that it does not match the request in flight."""

@@ -43,7 +43,7 @@ from danube_raft.wire.address import split_host_port
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.key_delivery import (
     ALPN_PROTOCOL,
-    PROBE_ALPN_PROTOCOL,
+    HTTP_ALPN_PROTOCOL,
     SINGLE_SESSION_ALPN_PROTOCOL,
     CertificateRejected,
     DeliveryMessage,
@@ -70,7 +70,7 @@ class OtherProtocol(ChannelFailed):
     """The other end does not serve key delivery."""
 
 
-class ProbeReceived(OtherProtocol):
+class HttpReceived(OtherProtocol):
     """The other end only tests whether etcd is running."""
 
 
@@ -207,8 +207,8 @@ def _convert_tls_error(error: ssl.SSLError) -> ChannelFailed:
 def _negotiated_protocol(connection: TlsStream) -> str:
     """Return the version of key delivery. Raises OtherProtocol."""
     protocol = connection.session.selected_alpn_protocol()
-    if protocol == PROBE_ALPN_PROTOCOL:
-        raise ProbeReceived("it uses HTTP")
+    if protocol == HTTP_ALPN_PROTOCOL:
+        raise HttpReceived("it uses HTTP")
     if protocol is None or protocol not in (ALPN_PROTOCOL, SINGLE_SESSION_ALPN_PROTOCOL):
         raise OtherProtocol("it uses TLS but is not a danube-raft node; it may be a member of etcd")
     return protocol

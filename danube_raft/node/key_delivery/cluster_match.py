@@ -21,7 +21,7 @@ from danube_raft.node.transport.peer_probe import MAX_CONNECTED_ADDRESSES, probe
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.key_delivery import KeyWanted
 
-PROBE_TIMEOUT_MS = 3_000
+REPLY_TIMEOUT_MS = 3_000
 
 
 def describe_cluster_mismatch(
@@ -35,7 +35,7 @@ def describe_cluster_mismatch(
 ) -> str:
     """Return why the greeting's node must not get the keys of `cluster_id`, which is 0 if unknown; empty if it may.
 
-    `is_local` is false if that node is on another host. Blocks for up to `PROBE_TIMEOUT_MS`.
+    `is_local` is false if that node is on another host. Blocks for up to `REPLY_TIMEOUT_MS`.
     """
     if greeting.cluster_id and cluster_id:
         is_same = greeting.cluster_id == cluster_id
@@ -49,7 +49,7 @@ def describe_cluster_mismatch(
         return ""
     config = replace(config, seed_nodes=tuple(addresses[:MAX_CONNECTED_ADDRESSES]))
     try:
-        if probe_seeds(config, keys, PROBE_TIMEOUT_MS, needs_all=False):
+        if probe_seeds(config, keys, REPLY_TIMEOUT_MS, needs_all=False):
             return ""
     except OSError as error:
         return f"the recipient's seed nodes cannot be probed: {error}"

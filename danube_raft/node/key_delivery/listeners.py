@@ -21,7 +21,7 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.net import parse_host
 from danube_raft.node.key_delivery.channel import CONNECT_TIMEOUT_S, NotListening, connect
 from danube_raft.node.key_delivery.tls_stream import TlsStream
-from danube_raft.wire.key_delivery import PROBE_ALPN_PROTOCOL
+from danube_raft.wire.key_delivery import HTTP_ALPN_PROTOCOL
 
 _ZMTP_FIRST_BYTE = b"\xff"
 _ZMTP_SIGNATURE_AND_VERSION = _ZMTP_FIRST_BYTE + bytes(8) + b"\x7f\x03\n"
@@ -86,7 +86,7 @@ def _list_etcd_contexts(config: Config) -> tuple[ssl.SSLContext | None, ...]:
     """Return the ways to connect to a peer port of etcd, the likely one first. None stands for plaintext."""
     context = TlsContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.set_alpn_protocols([PROBE_ALPN_PROTOCOL])
+    context.set_alpn_protocols([HTTP_ALPN_PROTOCOL])
     if config.raft_cert_file:
         with suppress(ConfigInvalid):
             context.load_certificate(config, own_certificate_prefix(config, is_listener=False))

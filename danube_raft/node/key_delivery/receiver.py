@@ -26,9 +26,9 @@ from danube_raft.node.key_delivery.agreement import KeyAgreement
 from danube_raft.node.key_delivery.channel import (
     IO_TIMEOUT_S,
     ChannelFailed,
+    HttpReceived,
     OtherProtocol,
     PeerChannel,
-    ProbeReceived,
     accept,
     run_exchange,
 )
@@ -171,7 +171,7 @@ class _KeyReceiver:
             # The links of the other nodes connect too. ZeroMQ would treat a TLS alert as a permanent error.
             if connection.recv(1, socket.MSG_PEEK) == _TLS_FIRST_BYTE:
                 self._serve_request(connection, source_ip)
-        except (OSError, ProbeReceived):
+        except (OSError, HttpReceived):
             pass
         except ChannelFailed as error:
             if not self._is_closed.is_set():

@@ -291,7 +291,7 @@ class LogWriter(Handler):
         elif isinstance(job, local.CommitIndex):
             self._durable_mark_keeper.record_commit(job.index)
         elif isinstance(job, local.DiskProbe):
-            self._probe_disk()
+            self._rewrite_mark()
         elif isinstance(job, local.GetChain):
             # The kv-server is about to write a snapshot, which must not go into a directory that has replaced this one.
             if not (self._check_files() or self._read_only):
@@ -317,7 +317,7 @@ class LogWriter(Handler):
             return sum(map(entry_bytes, entries))
         return 0
 
-    def _probe_disk(self) -> None:
+    def _rewrite_mark(self) -> None:
         # The mark must not go into a directory that has replaced this one.
         if not self._check_files():
             self._durable_mark_keeper.rewrite()

@@ -26,7 +26,7 @@ from danube_raft.storage.snapshot_store import IncomingSnapshot, SnapshotDir
 from danube_raft.wire import local
 
 READER_IDLE_TIMEOUT_MS = 10_000
-"""An active transfer reads much more often than this, if only one byte with each probe."""
+"""An active transfer reads much more often than this, if only one byte to detect a loss."""
 
 log = logging.getLogger("danube_raft.log_writer")
 

@@ -8,8 +8,8 @@ A process is stuck if it has reported no progress for its timeout. Time in which
   wait for the same disk. This holds for every process and every Raft role, and has no time limit.
 
 A process waits for the disk if its main thread is blocked, and one of its threads is in disk sleep. FUSE file systems
-block in an ordinary sleep, which looks like a deadlock, so it also counts if the supervisor's own disk probe hangs.
-A slow disk is no excuse for a process that stays silent while many such probes complete.
+block in an ordinary sleep, which looks like a deadlock, so it also counts if the supervisor's own disk test hangs.
+A slow disk is no excuse for a process that stays silent while many such tests complete.
 
 Times and observations are passed as arguments, so that the simulator runs this module. It kills no process.
 """
@@ -27,11 +27,11 @@ from danube_raft.node.supervisor.view import ProcessView
 
 SUPERVISOR_STALL_THRESHOLD_MS = 1_000
 """If a check is this late, the supervisor itself was paused."""
-HUNG_PROBE_TIMEOUT_DIVISOR = 6
-"""A probe hangs if it takes this fraction (1/n) of a process's timeout. That much always remains, because the probe
+HUNG_DISK_TEST_TIMEOUT_DIVISOR = 6
+"""A disk test hangs if it takes this fraction (1/n) of a process's timeout. That much always remains, because the test
 starts at the first check after half of the timeout, and checks are at most a third of the timeout apart."""
-MAX_SLOW_PROBES = 100
-"""A process that shows neither progress nor disk sleep while this many slow probes complete is deadlocked. The limit is
+MAX_SLOW_DISK_TESTS = 100
+"""A process that shows neither progress nor disk sleep while this many slow tests complete is deadlocked. The limit is
 a count, so the time that it allows grows with the disk's latency, and is unlimited if the disk hangs."""
 RUNNABLE, STOPPED, DISK_SLEEP = "R", "T", "D"
 """Thread states, as in proc_pid_stat(5)."""
@@ -48,8 +48,8 @@ class Inspector(Protocol):
     def read_thread_states(self, pid: int) -> str:
         """Return one letter for each thread of a process, starting with the main thread. Empty if unknown."""
 
-    def probe_disk(self, now: int) -> int:
-        """Start to write, fsync and read a file in the data directory, unless a probe is pending. Returns its age."""
+    def run_disk_test(self, now: int) -> int:
+        """Start to write, fsync and read a file in the data directory, unless a test is pending. Returns its age."""
 
 
 def watchdog_timeouts_ms(config: Config) -> dict[str, int]:
@@ -63,8 +63,8 @@ class DiskWaitDetector:
     def __init__(self, inspector: Inspector) -> None:
         self._inspector = inspector
         self._silent_since = 0
-        self._slow_probes: set[int] = set()
-        """The start times of the slow probes since the last progress or disk sleep. All but the last have completed."""
+        self._slow_disk_tests: set[int] = set()
+        """The start times of the slow tests since the last progress or disk sleep. All but the last have completed."""
 
     def is_waiting(self, pid: int, silent_since: int, timeout_ms: int, now: int) -> bool:
         """Whether a process waits for the disk. Requires that it has been silent for half of `timeout_ms`."""
@@ -72,16 +72,16 @@ class DiskWaitDetector:
         if states.startswith((RUNNABLE, STOPPED)):
             return False
         if silent_since != self._silent_since or DISK_SLEEP in states:
-            self._silent_since, self._slow_probes = silent_since, set()
-        return DISK_SLEEP in states or self._is_excused_by_probe(timeout_ms, now)
+            self._silent_since, self._slow_disk_tests = silent_since, set()
+        return DISK_SLEEP in states or self._is_excused_by_disk_test(timeout_ms, now)
 
-    def _is_excused_by_probe(self, timeout_ms: int, now: int) -> bool:
-        if len(self._slow_probes) > MAX_SLOW_PROBES:
+    def _is_excused_by_disk_test(self, timeout_ms: int, now: int) -> bool:
+        if len(self._slow_disk_tests) > MAX_SLOW_DISK_TESTS:
             return False
-        age_ms = self._inspector.probe_disk(now)
-        is_slow = age_ms >= timeout_ms // HUNG_PROBE_TIMEOUT_DIVISOR
+        age_ms = self._inspector.run_disk_test(now)
+        is_slow = age_ms >= timeout_ms // HUNG_DISK_TEST_TIMEOUT_DIVISOR
         if is_slow:
-            self._slow_probes.add(now - age_ms)
+            self._slow_disk_tests.add(now - age_ms)
         return is_slow
 
 

@@ -31,7 +31,7 @@ def check_syscall_filter() -> None:
     if not read_counters(Path("/proc/self/status")).get("Seccomp"):
         return
     with suppress(OSError):
-        # musl implements these calls only for threads, as libzmq uses them. It fails here, which skips the probe.
+        # musl implements these calls only for threads, as libzmq uses them. It fails here, which skips the check.
         policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
         if os.waitpid(fork_child(partial(_try_call, policy, parameters)), 0)[1]:
             raise ConfigInvalid(_DENIED_MESSAGE)

@@ -61,20 +61,20 @@ def redirect_local_socket(run_dir: Path, socket_dir: str) -> None:
 
 def _supports_sockets(directory: Path) -> bool:
     """Whether the directory supports Unix sockets. Also true if no file can be created, which is a disk fault."""
-    probe_path = directory / f"probe.{os.getpid()}"
+    trial_path = directory / f"trial.{os.getpid()}"
     try:
         with socket.socket(socket.AF_UNIX) as listener:
-            listener.bind(str(probe_path))
+            listener.bind(str(trial_path))
     except OSError:
         with contextlib.suppress(OSError):
             # The failed bind may have left a file of another type.
-            probe_path.unlink(missing_ok=True)
-            with probe_path.open("xb") as file:
+            trial_path.unlink(missing_ok=True)
+            with trial_path.open("xb") as file:
                 file.write(b"a file")
             return False
     finally:
         with contextlib.suppress(OSError):
-            probe_path.unlink()
+            trial_path.unlink()
     return True
 
 

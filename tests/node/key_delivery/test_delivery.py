@@ -170,7 +170,7 @@ def member(tmp_path_factory):
 def test_either_end_keeps_the_key_from_another_cluster(
     tmp_path, certificates, member, monkeypatch, caplog, old_end, name, cluster_id
 ):
-    monkeypatch.setattr(cluster_match, "PROBE_TIMEOUT_MS", 50)
+    monkeypatch.setattr(cluster_match, "REPLY_TIMEOUT_MS", 50)
     monkeypatch.setattr(old_end, "describe_cluster_mismatch", lambda *_, **__: "")
     with (
         waiting_node(tmp_path, certificates[name], [f"127.0.0.1:{member[0]}"], cluster_id) as (address, keys),

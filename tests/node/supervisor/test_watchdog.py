@@ -13,7 +13,7 @@ from danube_raft.node.supervisor.view import NodeView, ProcessView, Restart
 from danube_raft.node.supervisor.watchdog import Watchdog
 
 CASES = pytest.mark.parametrize(
-    ("thread_states", "is_probe_hung", "is_stuck"),
+    ("thread_states", "is_disk_test_hung", "is_stuck"),
     [
         pytest.param("DS", False, False, id="hung read"),
         pytest.param("SD", False, False, id="waits for a thread in disk sleep"),
@@ -26,23 +26,25 @@ CASES = pytest.mark.parametrize(
 )
 
 
-def fake_inspector(thread_states, is_probe_hung):
-    probe_times = []
+def fake_inspector(thread_states, is_disk_test_hung):
+    disk_test_times = []
 
-    def probe_disk(now):
-        probe_times.append(now)
-        return is_probe_hung * (now - probe_times[0])
+    def run_disk_test(now):
+        disk_test_times.append(now)
+        return is_disk_test_hung * (now - disk_test_times[0])
 
-    return SimpleNamespace(read_cpu_ms=lambda _: 0, read_thread_states=lambda _: thread_states, probe_disk=probe_disk)
+    return SimpleNamespace(
+        read_cpu_ms=lambda _: 0, read_thread_states=lambda _: thread_states, run_disk_test=run_disk_test
+    )
 
 
 @CASES
-def test_silent_process_is_stuck_unless_it_waits_for_the_disk(thread_states, is_probe_hung, is_stuck):
+def test_silent_process_is_stuck_unless_it_waits_for_the_disk(thread_states, is_disk_test_hung, is_stuck):
     for seed in range(50):
         rng = random.Random(seed)
         progress_ms = rng.randint(200, 1_500)
         timeout_ms = progress_ms * rng.choice((3, 3, 15))
-        watchdog = Watchdog(Config(progress_ms=progress_ms), fake_inspector(thread_states, is_probe_hung), 0)
+        watchdog = Watchdog(Config(progress_ms=progress_ms), fake_inspector(thread_states, is_disk_test_hung), 0)
         process, now = ProcessView(KV, 1, timeout_ms, 0), 0
         process.record_progress(now)
         process.ready = rng.random() < 0.5
@@ -53,11 +55,11 @@ def test_silent_process_is_stuck_unless_it_waits_for_the_disk(thread_states, is_
 
 
 @CASES
-def test_silent_supervisor_is_kept_alive_only_for_the_disk(thread_states, is_probe_hung, is_stuck):
+def test_silent_supervisor_is_kept_alive_only_for_the_disk(thread_states, is_disk_test_hung, is_stuck):
     view, ping_times = NodeView(), []
     view.record_exit(Restart("kv-server has exited"))
     systemd = SimpleNamespace(ping_watchdog=ping_times.append)
-    self_watch = SelfWatch(view, systemd, fake_inspector(thread_states, is_probe_hung), lambda: [1])
+    self_watch = SelfWatch(view, systemd, fake_inspector(thread_states, is_disk_test_hung), lambda: [1])
     self_watch.record_progress(0)
     for now in range(0, 60_001, 1_000):
         self_watch.check(now)
@@ -66,22 +68,22 @@ def test_silent_supervisor_is_kept_alive_only_for_the_disk(thread_states, is_pro
 
 
 class SlowDisk:
-    """An inspector whose probes take `probe_ms` each."""
+    """An inspector whose disk tests take `disk_test_ms` each."""
 
-    def __init__(self, thread_states, probe_ms):
-        self._thread_states, self._probe_ms, self._started_at = thread_states, probe_ms, -probe_ms
+    def __init__(self, thread_states, disk_test_ms):
+        self._thread_states, self._disk_test_ms, self._started_at = thread_states, disk_test_ms, -disk_test_ms
 
     def read_thread_states(self, _pid):
         return self._thread_states
 
-    def probe_disk(self, now):
-        if now - self._started_at >= self._probe_ms:
+    def run_disk_test(self, now):
+        if now - self._started_at >= self._disk_test_ms:
             self._started_at = now
         return now - self._started_at
 
 
 SLOW_DISK_CASES = pytest.mark.parametrize(
-    ("thread_states", "probes_per_report", "is_stuck"),
+    ("thread_states", "disk_tests_per_report", "is_stuck"),
     [
         pytest.param("SS", 200, True, id="deadlock"),
         pytest.param("SS", 50, False, id="slow FUSE file system"),
@@ -91,12 +93,12 @@ SLOW_DISK_CASES = pytest.mark.parametrize(
 
 
 @SLOW_DISK_CASES
-@pytest.mark.parametrize("probe_ms", [1_200, 7_000, 60_000])
-def test_slow_disk_excuses_no_deadlock(probe_ms, thread_states, probes_per_report, is_stuck):
-    watchdog, process = Watchdog(Config(), SlowDisk(thread_states, probe_ms), 0), ProcessView(KV, 1, 5_000, 0)
+@pytest.mark.parametrize("disk_test_ms", [1_200, 7_000, 60_000])
+def test_slow_disk_excuses_no_deadlock(disk_test_ms, thread_states, disk_tests_per_report, is_stuck):
+    watchdog, process = Watchdog(Config(), SlowDisk(thread_states, disk_test_ms), 0), ProcessView(KV, 1, 5_000, 0)
     process.ready, was_stuck = True, False
-    for now in range(0, 400 * probe_ms, 1_000):
-        if now % (probes_per_report * probe_ms) == 0:
+    for now in range(0, 400 * disk_test_ms, 1_000):
+        if now % (disk_tests_per_report * disk_test_ms) == 0:
             process.record_progress(now)
         watchdog.check([process], now)
         was_stuck |= process.is_stuck(now)
@@ -104,12 +106,12 @@ def test_slow_disk_excuses_no_deadlock(probe_ms, thread_states, probes_per_repor
 
 
 @SLOW_DISK_CASES
-def test_slow_disk_excuses_no_deadlock_of_the_supervisor(thread_states, probes_per_report, is_stuck):
-    ping_times, probe_ms = [], 3_000
+def test_slow_disk_excuses_no_deadlock_of_the_supervisor(thread_states, disk_tests_per_report, is_stuck):
+    ping_times, disk_test_ms = [], 3_000
     systemd = SimpleNamespace(ping_watchdog=ping_times.append)
-    self_watch = SelfWatch(NodeView(), systemd, SlowDisk(thread_states, probe_ms), lambda: [1, 2])
-    for now in range(0, 400 * probe_ms, 1_000):
-        if now % (probes_per_report * probe_ms) == 0:
+    self_watch = SelfWatch(NodeView(), systemd, SlowDisk(thread_states, disk_test_ms), lambda: [1, 2])
+    for now in range(0, 400 * disk_test_ms, 1_000):
+        if now % (disk_tests_per_report * disk_test_ms) == 0:
             self_watch.record_progress(now)
         self_watch.check(now)
     assert (now - ping_times[-1] > 10_000) == is_stuck

@@ -359,12 +359,12 @@ class WatchService(Service):
     def _send_progress_and_close_idle(self, now: int) -> None:
         """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out."""
         idle_cutoff = now - self._config.watch_keep_alive_ms
-        probed_identities = set()
+        notified_identities = set()
         for key, watch in list(self._open_watches.items()):
             identity = _connection_id(key)
             is_internal = identity.startswith(INTERNAL_IDENTITY_PREFIX)
-            if is_internal and identity not in probed_identities:
-                probed_identities.add(identity)
+            if is_internal and identity not in notified_identities:
+                notified_identities.add(identity)
                 self._send_progress_notification(key, watch)
             elif not is_internal and watch.last_keep_alive_at < idle_cutoff:
                 error = Timeout(
