@@ -5,8 +5,8 @@ and the simulator all drive it in the same way. They call `start` once. In each 
 every pending message, call `tick` once, and send the contents of `outbox`. `now` is monotonic time in milliseconds.
 
 An edge is a message channel, named after its far end: "kv-server", "consensus", "log-writer", "supervisor", "clients".
-Three edges lead to other nodes: "peers" receives from them (and replies to their probes), "links" sends to them, and
-"probes" probes whichever node listens at an address.
+Three edges lead to other nodes: "peers" receives from them (and replies to their queries), "links" sends to them, and
+"probes" queries whichever node listens at an address.
 """
 
 from __future__ import annotations
@@ -218,7 +218,7 @@ class ToPeer(NamedTuple):
 
 
 class PeerProbe(NamedTuple):
-    """A probe for whichever node listens at `address`. The reply is a FromPeer whose envelope is the address."""
+    """A query for whichever node listens at `address`. The reply is a FromPeer whose envelope is the address."""
 
     address: str
     header: peer.Header

@@ -4,8 +4,8 @@ An address does not show that, because another cluster may reuse the address of 
 certificate, because clusters may share a CA. The greeting does:
 
 - If both nodes belong to a cluster, their cluster IDs decide.
-- Otherwise, a node that the greeting lists must respond to a probe that is encrypted with the key. The waiting node
-  needs such a response anyway in order to join, and a probe recognizes a node under any alias.
+- Otherwise, a node that the greeting lists must respond to a query that is encrypted with the key. The waiting node
+  needs such a response anyway in order to join, and a query recognizes a node under any alias.
 
 The sender applies the rule before it discloses the key, and the receiver before it accepts it. Either is enough to keep
 two clusters apart, so the other node may run release 0.4.0 or 0.5.0, which send no cluster ID and check nothing.
@@ -52,7 +52,7 @@ def describe_cluster_mismatch(
         if probe_seeds(config, keys, REPLY_TIMEOUT_MS, needs_all=False):
             return ""
     except OSError as error:
-        return f"the recipient's seed nodes cannot be probed: {error}"
+        return f"the recipient's seed nodes cannot be queried: {error}"
     return (
         f"the recipient seems to wait for another cluster, because none of its nodes ({','.join(addresses)}) responds "
         "with this key. If it should join the sender's cluster, add a running member to its seed nodes"

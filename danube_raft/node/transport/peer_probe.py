@@ -1,6 +1,6 @@
-"""The socket for probes, which identify the node that listens at an address.
+"""The socket for queries, which identify the node that listens at an address.
 
-Links are for members, whose IDs are known (`peers.py`). A probe authenticates with only the cluster key.
+Links are for members, whose IDs are known (`peers.py`). A query authenticates with only the cluster key.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from danube_raft.wire import peer
 from danube_raft.wire.credentials import PEER_PORT_LABEL, ClusterKey
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
-MAX_QUEUED_PROBES = 2
-"""The number of probes per address that may wait for a connection. More would only arrive late."""
+MAX_QUEUED_QUERIES = 2
+"""The number of queries per address that may wait for a connection. More would only arrive late."""
 MAX_CONNECTED_ADDRESSES = 32
 _ROUTING_ID_SEPARATOR = b"+"
 
@@ -36,13 +36,13 @@ _connection_id_counter = itertools.count()
 
 
 class ProbeSocket:
-    """A ROUTER that connects on demand to each probed address and receives the replies.
+    """A ROUTER that connects on demand to each queried address and receives the replies.
 
     It keeps connections to the last `MAX_CONNECTED_ADDRESSES` addresses. Each connection has a unique number, because
     an address may lead to a different node next time. Name resolution results arrive on the same socket.
 
-    If a link is connected to the address, probes use the link's IP address (`find_link_ip`). A member is admitted only
-    after a probe, which must therefore work whenever the link does: without DNS, and if each lookup has another result.
+    If a link is connected to the address, queries use the link's IP address (`find_link_ip`). A member is admitted only
+    after a query, which must therefore work whenever the link does: without DNS, and if each lookup has another result.
     """
 
     def __init__(
@@ -59,15 +59,15 @@ class ProbeSocket:
         self._find_link_ip = find_link_ip
         self.socket.affinity = DEFAULT_IO_THREAD_MASK
         self.socket.linger = 0
-        self.socket.sndhwm = MAX_QUEUED_PROBES
+        self.socket.sndhwm = MAX_QUEUED_QUERIES
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_max_bytes)
         configure_reconnect(self.socket)
         self._counters = counters
         self._connections: dict[str, tuple[str, list[bytes]]] = {}
         """By address: the literal address that it last resolved to, and the routing IDs of the connections."""
-        self._probes_awaiting_dns: dict[str, list[bytes]] = {}
-        """Probes for addresses that are still being resolved."""
+        self._queries_awaiting_dns: dict[str, list[bytes]] = {}
+        """Queries for addresses that are still being resolved."""
 
     def receive(self) -> Sequence[FromPeer | NotRaftPort] | None:
         """Receive one reply or name resolution result."""
@@ -80,8 +80,8 @@ class ProbeSocket:
         if frames[0].startswith(b"\0"):
             # All connections to nodes have explicit routing IDs, so this message comes from the resolver.
             address, ip_address = frames[1].decode(), last_frame.bytes.decode()
-            for frame in self._probes_awaiting_dns.pop(address, ()):
-                self._send_probe(address, self._find_link_ip(address) or ip_address, frame)
+            for frame in self._queries_awaiting_dns.pop(address, ()):
+                self._send_query(address, self._find_link_ip(address) or ip_address, frame)
             return ()
         frames[0] = frames[0].partition(_ROUTING_ID_SEPARATOR)[0]
         return unpack_peer_message((frames, public_key, last_frame), 1, self._counters) or (
@@ -89,32 +89,32 @@ class ProbeSocket:
         )
 
     def send(self, messages: list[PeerProbe]) -> list[Any]:
-        """Send probes. Those that cannot be sent are dropped, since callers must tolerate lost replies anyway."""
+        """Send queries. Those that cannot be sent are dropped, since callers must tolerate lost replies anyway."""
         for address, header, message in messages:
             frame = peer.pack(header, message)
             if is_ip_address(address):
-                self._send_probe(address, address, frame)
+                self._send_query(address, address, frame)
             elif link_ip_address := self._find_link_ip(address):
-                self._send_probe(address, link_ip_address, frame)
-            elif address in self._probes_awaiting_dns:
-                frames = self._probes_awaiting_dns[address]
+                self._send_query(address, link_ip_address, frame)
+            elif address in self._queries_awaiting_dns:
+                frames = self._queries_awaiting_dns[address]
                 frames.append(frame)
-                if len(frames) > MAX_QUEUED_PROBES:
+                if len(frames) > MAX_QUEUED_QUERIES:
                     # Like a link, use the last IP address while the resolver is slow.
-                    self._send_probe(address, "", frames.pop(0))
+                    self._send_query(address, "", frames.pop(0))
             else:
                 try:
                     resolve_in_background(self._context, address, self.socket)
                 except (ValueError, RuntimeError):
                     self._counters[PEER_MESSAGES_UNSENT] += 1
                 else:
-                    self._probes_awaiting_dns[address] = [frame]
+                    self._queries_awaiting_dns[address] = [frame]
         return []
 
     def close(self) -> None:
         self.socket.close()
 
-    def _send_probe(self, address: str, ip_address: str, frame: bytes) -> None:
+    def _send_query(self, address: str, ip_address: str, frame: bytes) -> None:
         try:
             for routing_id in self._ensure_connected(address, ip_address):
                 # During a key rotation, the full queue of the rejected connection must not block the other.
@@ -123,7 +123,7 @@ class ProbeSocket:
                 except zmq.Again:
                     self._counters[PEER_MESSAGES_UNSENT] += 1
         except zmq.ZMQError:
-            # libzmq drops the routing ID of a connection that it has abandoned. The next probe connects again.
+            # libzmq drops the routing ID of a connection that it has abandoned. The next query connects again.
             self._counters[PEER_MESSAGES_UNSENT] += 1
             self._connections.pop(address, None)
 
@@ -154,7 +154,7 @@ class ProbeSocket:
 def probe_seeds(
     config: Config, cluster_keys: tuple[ClusterKey, ...], wait_ms: int, *, needs_all: bool = True
 ) -> dict[str, peer.NodeInfo]:
-    """Probe all seeds concurrently. Returns by address the replies that arrive in time, or only the first.
+    """Query all seeds concurrently. Returns by address the replies that arrive in time, or only the first.
 
     Raises OSError if a socket cannot be opened.
     """
@@ -162,22 +162,22 @@ def probe_seeds(
     try:
         context = open_context()
         try:
-            with closing(ProbeSocket(context, config, Counter(), cluster_keys)) as probe_socket:
+            with closing(ProbeSocket(context, config, Counter(), cluster_keys)) as query_socket:
                 header = peer.Header(0, 0, 0, 0, 0)
-                probe_socket.send([PeerProbe(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
-                return _collect_replies(probe_socket, reply_count, wait_ms)
+                query_socket.send([PeerProbe(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
+                return _collect_replies(query_socket, reply_count, wait_ms)
         finally:
             close_context(context)
     except zmq.ZMQError as error:
         raise OSError(error.errno, error.strerror) from None
 
 
-def _collect_replies(probe_socket: ProbeSocket, reply_count: int, wait_ms: int) -> dict[str, peer.NodeInfo]:
+def _collect_replies(query_socket: ProbeSocket, reply_count: int, wait_ms: int) -> dict[str, peer.NodeInfo]:
     replies: dict[str, peer.NodeInfo] = {}
     deadline = time.monotonic() + wait_ms / 1000
     while len(replies) < reply_count and (remaining_s := deadline - time.monotonic()) > 0:
-        probe_socket.socket.poll(int(remaining_s * 1000) + 1)
-        for reply in probe_socket.receive() or ():
+        query_socket.socket.poll(int(remaining_s * 1000) + 1)
+        for reply in query_socket.receive() or ():
             if isinstance(reply, FromPeer) and isinstance(reply.message, peer.NodeInfo):
                 replies[reply.envelope[0].decode()] = reply.message
     return replies

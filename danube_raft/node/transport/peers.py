@@ -200,7 +200,7 @@ class PeerLinks:
     def find_connected_ip(self, address: str) -> str:
         """Return the resolved address to which a link for `address` is connected; empty if there is none.
 
-        This also re-resolves the name, because a node that waits for a probe may send nothing over its links.
+        This also re-resolves the name, because a node that waits for a query may send nothing over its links.
         """
         if ip_address := self._connected_ip(address):
             self._resolve(address)

@@ -17,7 +17,7 @@ from danube_raft.node.handler import OpenPort
 from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter, listen
 from danube_raft.node.transport.loopback import LoopbackClient
 from danube_raft.wire import codec
-from danube_raft.wire.client import REPLY_RESULT, REQUEST_ID, VERSION
+from danube_raft.wire.client import REQUEST_ID, VERSION
 from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from tests.support.host.fake_resolver import FakeResolver, has_ipv6
 from tests.support.nodes.ports import free_ports
@@ -72,7 +72,7 @@ def loopback_to(address):
 
 
 def read(loopback, wait_ms=WAIT_MS):
-    return loopback.request(EMPTY_RANGE_READ, None, 1_000, wait_ms)[REPLY_RESULT]
+    return loopback.request(EMPTY_RANGE_READ, None, 1_000, wait_ms)[0]
 
 
 def next_request(port):

@@ -14,7 +14,7 @@ from danube_raft.errors import ConfigInvalid, PortInUse
 from danube_raft.launch.start import ensure_cluster, locked_data_dir
 from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, PeerProbe, SendFailed, SetPeers, ToPeer
 from danube_raft.node.transport.local_edge import open_context
-from danube_raft.node.transport.peer_probe import MAX_QUEUED_PROBES, ProbeSocket, probe_seeds
+from danube_raft.node.transport.peer_probe import MAX_QUEUED_QUERIES, ProbeSocket, probe_seeds
 from danube_raft.node.transport.peers import PeerLinks, bootstrap_endpoints
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
@@ -184,7 +184,7 @@ def test_probes_use_the_last_ip_address_while_the_resolver_hangs(tmp_path, monke
         assert port.socket.poll(WAIT_S * 1000)
         port.receive()
         monkeypatch.setattr("danube_raft.node.transport.peer_probe.resolve_in_background", lambda *_: None)
-        probes.send([probe] * (MAX_QUEUED_PROBES + 1))
+        probes.send([probe] * (MAX_QUEUED_QUERIES + 1))
         assert port.socket.poll(WAIT_S * 1000)
 
 
