@@ -96,7 +96,7 @@ def check_lock_name(arg_name: str, value: Any) -> None:
     _check_text_key(arg_name, value, MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
 
 
-def _check_text_key(arg_name: str, value: Any, max_bytes: int) -> None:
+def _check_text_key(arg_name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> None:
     if type(value) is not str:
         raise InvalidArgument(f"{arg_name} must be a string")
     check_prefix(arg_name, value, max_bytes)
@@ -178,44 +178,27 @@ def check_bool(arg_name: str, value: Any) -> None:
         raise InvalidArgument(f"{arg_name} must be true or false")
 
 
-def check_non_negative(arg_name: str, value: Any) -> None:
-    """An integer from 0 to 2^53."""
-    if type(value) is not int or not 0 <= value <= MAX_INTEGER:
-        raise InvalidArgument(f"{arg_name} must be an integer from 0 to 2^53{explain_float(value)}")
+def integer_between(lowest: int, highest: int, highest_text: str = "") -> Validator:
+    """Return a validator for the integers from `lowest` to `highest`, which messages show as `highest_text`."""
+    description = f"an integer from {lowest} to {highest_text or highest}"
+
+    def check_integer(arg_name: str, value: Any) -> None:
+        if type(value) is not int or not lowest <= value <= highest:
+            raise InvalidArgument(f"{arg_name} must be {description}{explain_float(value)}")
+
+    return check_integer
 
 
-def check_watch_ids(arg_name: str, value: Any) -> None:
-    """An array of watch IDs."""
-    if type(value) is not tuple or len(value) > MAX_WATCH_POSITIONS:
-        raise InvalidArgument(f"{arg_name} must be an array of at most {MAX_WATCH_POSITIONS} IDs")
-    for watch_id in value:
-        check_non_negative(arg_name, watch_id)
+def array_of(check_item: Validator, min_items: int, max_items: int, description: str) -> Validator:
+    """Return a validator for an array whose items need no conversion. `{}` in `description` stands for `max_items`."""
 
+    def check_array(arg_name: str, value: Any) -> None:
+        if type(value) is not tuple or not min_items <= len(value) <= max_items:
+            raise InvalidArgument(f"{arg_name} must be {description.format(max_items)}")
+        for item in value:
+            check_item(arg_name, item)
 
-def check_revisions(arg_name: str, value: Any) -> None:
-    """An array of revisions."""
-    if type(value) is not tuple or len(value) > MAX_AUDIT_REVISIONS:
-        raise InvalidArgument(f"{arg_name} must be an array of at most {MAX_AUDIT_REVISIONS} revisions")
-    for revision in value:
-        check_non_negative(arg_name, revision)
-
-
-def check_positive(arg_name: str, value: Any) -> None:
-    """An integer from 1 to 2^53."""
-    if type(value) is not int or not 1 <= value <= MAX_INTEGER:
-        raise InvalidArgument(f"{arg_name} must be an integer from 1 to 2^53{explain_float(value)}")
-
-
-def check_lease_id(arg_name: str, value: Any) -> None:
-    """A lease ID from 1 to 2^64 - 1."""
-    if type(value) is not int or not 1 <= value <= MAX_LEASE_ID:
-        raise InvalidArgument(f"{arg_name} must be an integer from 1 to 2^64 - 1{explain_float(value)}")
-
-
-def check_member_id(arg_name: str, value: Any) -> None:
-    """Validate an etcd member ID. The member does not have to exist."""
-    if type(value) is not int or not 0 <= value < 2**64:
-        raise InvalidArgument(f"{arg_name} must be an integer from 0 to 2^64 - 1{explain_float(value)}")
+    return check_array
 
 
 def check_peer_urls(arg_name: str, value: Any) -> None:
@@ -232,26 +215,6 @@ def check_lease_id_or_zero(arg_name: str, value: Any) -> None:
     """A lease ID, or 0 for no lease."""
     if type(value) is not int or value:
         check_lease_id(arg_name, value)
-
-
-def check_id_count(arg_name: str, value: Any) -> None:
-    """The number of IDs to allocate at once."""
-    if type(value) is not int or not 1 <= value <= MAX_IDS_PER_ALLOCATION:
-        raise InvalidArgument(f"{arg_name} must be an integer from 1 to {MAX_IDS_PER_ALLOCATION}{explain_float(value)}")
-
-
-def check_advanced_id(arg_name: str, value: Any) -> None:
-    """The ID to which a counter advances."""
-    if type(value) is not int or not 1 <= value <= MAX_ADVANCED_ID:
-        raise InvalidArgument(f"{arg_name} must be an integer from 1 to {MAX_ADVANCED_ID}{explain_float(value)}")
-
-
-def check_lease_ids(arg_name: str, value: Any) -> None:
-    """An array of lease IDs."""
-    if type(value) is not tuple or not 1 <= len(value) <= MAX_LEASES_PER_COMMAND:
-        raise InvalidArgument(f"{arg_name} must be a list of 1 to {MAX_LEASES_PER_COMMAND} leases")
-    for lease_id in value:
-        check_lease_id(arg_name, lease_id)
 
 
 def check_cas_expectation(arg_name: str, value: Any) -> None:
@@ -327,14 +290,6 @@ def check_public_key(arg_name: str, value: Any) -> None:
         raise InvalidArgument(f"{arg_name} must be a Z85-encoded public key of 40 characters")
 
 
-def check_permission_paths(arg_name: str, value: Any) -> None:
-    """The paths of a permission, as strings: `/a` covers that key and all keys under `/a/`; `/a*` is a plain prefix."""
-    if type(value) is not tuple or len(value) > MAX_PERMISSION_PATHS:
-        raise InvalidArgument(f"{arg_name} must be a list of at most {MAX_PERMISSION_PATHS} paths")
-    for path in value:
-        _check_text_key(arg_name, path, MAX_KEY_BYTES)
-
-
 def check_continue_token(arg_name: str, value: Any) -> None:
     """A continue token, or nil."""
     if value is not None and type(value) is not bytes:
@@ -347,17 +302,30 @@ def check_sha256(arg_name: str, value: Any) -> None:
         raise InvalidArgument(f"{arg_name} must be a SHA-256 hash of 32 bytes")
 
 
-def check_lease_generations(arg_name: str, value: Any) -> None:
-    """(lease, generation) pairs."""
-    if type(value) is not tuple or len(value) > MAX_LEASES_PER_COMMAND:
-        raise InvalidArgument(
-            f"{arg_name} must be a list of at most {MAX_LEASES_PER_COMMAND} (lease, generation) pairs"
-        )
-    for pair in value:
-        if type(pair) is not tuple or len(pair) != 2:
-            raise InvalidArgument(f"{arg_name} must be a list of (lease, generation) pairs")
-        check_lease_id(arg_name, pair[0])
-        check_non_negative(arg_name, pair[1])
+def _check_lease_generation(arg_name: str, pair: Any) -> None:
+    """A (lease, generation) pair."""
+    if type(pair) is not tuple or len(pair) != 2:
+        raise InvalidArgument(f"{arg_name} must be a list of (lease, generation) pairs")
+    check_lease_id(arg_name, pair[0])
+    check_non_negative(arg_name, pair[1])
 
 
+check_non_negative = integer_between(0, MAX_INTEGER, "2^53")
+check_positive = integer_between(1, MAX_INTEGER, "2^53")
 check_optional_positive = optional(check_positive)
+check_lease_id = integer_between(1, MAX_LEASE_ID, "2^64 - 1")
+check_member_id = integer_between(0, 2**64 - 1, "2^64 - 1")
+"""An etcd member ID. The member does not have to exist."""
+check_id_count = integer_between(1, MAX_IDS_PER_ALLOCATION)
+"""The number of IDs to allocate at once."""
+check_advanced_id = integer_between(1, MAX_ADVANCED_ID)
+"""The ID to which a counter advances."""
+
+check_watch_ids = array_of(check_non_negative, 0, MAX_WATCH_POSITIONS, "an array of at most {} IDs")
+check_revisions = array_of(check_non_negative, 0, MAX_AUDIT_REVISIONS, "an array of at most {} revisions")
+check_lease_ids = array_of(check_lease_id, 1, MAX_LEASES_PER_COMMAND, "a list of 1 to {} leases")
+check_lease_generations = array_of(
+    _check_lease_generation, 0, MAX_LEASES_PER_COMMAND, "a list of at most {} (lease, generation) pairs"
+)
+check_permission_paths = array_of(_check_text_key, 0, MAX_PERMISSION_PATHS, "a list of at most {} paths")
+"""The paths of a permission, as strings: `/a` covers that key and all keys under `/a/`; `/a*` is a plain prefix."""

@@ -89,12 +89,8 @@ def prefix_end(prefix: AnyKey) -> AnyKey | None:
             last_code_point > 0x7F and last_code_point & UTF8_CONTINUATION_BITS_MASK != UTF8_CONTINUATION_BITS_MASK
         ):
             return prefix[:-1] + chr(last_code_point + 1)
-    prefix_without_trailing_ff = key_bytes(prefix).rstrip(b"\xff")
-    return (
-        to_key(prefix_without_trailing_ff[:-1] + bytes((prefix_without_trailing_ff[-1] + 1,)))
-        if prefix_without_trailing_ff
-        else None
-    )
+    stem = key_bytes(prefix).rstrip(b"\xff")
+    return to_key(stem[:-1] + bytes((stem[-1] + 1,))) if stem else None
 
 
 def prefix_range(prefix: AnyKey) -> tuple[AnyKey, AnyKey | None]:

@@ -227,12 +227,6 @@ def replace_operation(request: Request, operation: Operation[Any]) -> Request:
     return fields
 
 
-def operation_kind(op: Any) -> str | None:
-    """Kind of an operation; None if there is no such operation."""
-    declaration = OPERATIONS.get(op) if type(op) is str else None
-    return None if declaration is None else declaration.kind
-
-
 @cache
 def needs_deduplication_serial(op: str) -> bool:
     """Whether a client sends this operation with a serial, so that it is applied exactly once."""

@@ -134,47 +134,28 @@ class StreamDecoder:
             **REJECT_MAPS_OPTIONS,
         )
         self._fed_bytes = 0
-        self._consumed_bytes = 0
-
-    @property
-    def consumed_bytes(self) -> int:
+        self.consumed_bytes = 0
         """The number of bytes consumed by the objects yielded so far."""
-        return self._consumed_bytes
 
     def feed(self, data: Buffer) -> Iterator[Any]:
         """Add input and yield the completed objects.
 
         Raises `Malformed` on invalid input; the decoder is then unusable.
         """
-        for offset in range(0, len(data), FEED_CHUNK_BYTES):
-            chunk = data[offset : offset + FEED_CHUNK_BYTES]
-            try:
-                self._unpacker.feed(chunk)
-            except _DECODE_ERRORS as error:
-                raise self._malformed_error(error) from None
-            self._fed_bytes += len(chunk)
-            yield from self._decode_complete_objects()
+        self._fed_bytes += len(data)
+        try:
+            for offset in range(0, len(data), FEED_CHUNK_BYTES):
+                self._unpacker.feed(data[offset : offset + FEED_CHUNK_BYTES])
+                for value in self._unpacker:
+                    self.consumed_bytes = self._unpacker.tell()
+                    yield value
+        except _DECODE_ERRORS as error:
+            raise Malformed(f"invalid MessagePack after byte {self.consumed_bytes}: {type(error).__name__}") from None
 
     def finish(self) -> None:
         """Raise `Malformed` if the last object is incomplete."""
-        expect(
-            self._consumed_bytes == self._fed_bytes,
-            f"the object that starts at byte {self._consumed_bytes} is truncated",
-        )
-
-    def _decode_complete_objects(self) -> Iterator[Any]:
-        while self._consumed_bytes < self._fed_bytes:
-            try:
-                value = self._unpacker.unpack()
-            except msgpack.OutOfData:
-                return
-            except _DECODE_ERRORS as error:
-                raise self._malformed_error(error) from None
-            self._consumed_bytes = self._unpacker.tell()
-            yield value
-
-    def _malformed_error(self, error: Exception) -> Malformed:
-        return Malformed(f"invalid MessagePack after byte {self._consumed_bytes}: {type(error).__name__}")
+        if self.consumed_bytes != self._fed_bytes:
+            raise Malformed(f"the object that starts at byte {self.consumed_bytes} is truncated")
 
 
 def as_named_tuple(named_tuple_type: type[NamedTupleT], values: WireArray) -> NamedTupleT:

@@ -163,7 +163,7 @@ def _validate_item(command: Any) -> BatchItem | None:
         session = session[SESSION_CLIENT_ID]
     if not (0 <= session <= MAX_INTEGER and 0 <= serial <= MAX_INTEGER and 0 <= low_water <= MAX_INTEGER):
         return None
-    validated_command: WireArray = command
+    validated: WireArray = command
     checks = declaration.checks[:-omitted_argument_count] if omitted_argument_count else declaration.checks
     position = ARGUMENTS
     try:
@@ -172,15 +172,11 @@ def _validate_item(command: Any) -> BatchItem | None:
             if value is not default:
                 canonical_value = validator(argument_name, value)
                 if canonical_value is not None:
-                    validated_command = (
-                        *validated_command[:position],
-                        canonical_value,
-                        *validated_command[position + 1 :],
-                    )
+                    validated = (*validated[:position], canonical_value, *validated[position + 1 :])
             position += 1
     except Rejected:
         return None
-    return validated_command
+    return validated
 
 
 def _is_authenticated_session(session: Any) -> bool:

@@ -14,7 +14,6 @@ as 40 characters of Z85. Error messages never quote a key.
 from __future__ import annotations
 
 import base64
-import binascii
 import codecs
 from collections.abc import Iterable
 from hashlib import blake2b
@@ -60,8 +59,8 @@ Key = TypeVar("Key", ClusterKey, UserKey)
 
 _KEY_LINE_PREFIXES: dict[type, str] = {ClusterKey: "danube-cluster:", UserKey: "danube-user:"}
 _WRONG_KEY_TYPE_HINTS: dict[type, str] = {
-    ClusterKey: "a node needs the cluster key, see `danube-raft key new`",
-    UserKey: "a client needs an access key, see `danube-raft user key add`",
+    ClusterKey: "an access key; a node needs the cluster key, see `danube-raft key new`",
+    UserKey: "a cluster key; a client needs an access key, see `danube-raft user key add`",
 }
 
 
@@ -123,18 +122,14 @@ def read_text(path: Path, *, check_mode: bool) -> str:
 def _parse_line(line: str, kind: type[Key], source: str) -> Key:
     prefix = _KEY_LINE_PREFIXES[kind]
     if not line.startswith(prefix):
-        actual_key_type = next(
-            (key_type for key_type, type_prefix in _KEY_LINE_PREFIXES.items() if line.startswith(type_prefix)), None
-        )
-        if actual_key_type is None:
-            if "\0" in line:
-                raise ConfigInvalid(f"{source} is not in key file format: it contains NUL bytes; save it as UTF-8")
-            raise ConfigInvalid(f"{source} is not in key file format: expected a line that starts with {prefix}")
-        key_type_description = "a cluster key" if actual_key_type is ClusterKey else "an access key"
-        raise ConfigInvalid(f"{source} is {key_type_description}; {_WRONG_KEY_TYPE_HINTS[kind]}")
+        if line.startswith(tuple(_KEY_LINE_PREFIXES.values())):
+            raise ConfigInvalid(f"{source} is {_WRONG_KEY_TYPE_HINTS[kind]}")
+        if "\0" in line:
+            raise ConfigInvalid(f"{source} is not in key file format: it contains NUL bytes; save it as UTF-8")
+        raise ConfigInvalid(f"{source} is not in key file format: expected a line that starts with {prefix}")
     try:
         data = base64.b64decode(line.removeprefix(prefix), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         data = b""
     if len(data) != 1 + 2 * KEY_BYTES + 4 or crc32(data[:-4]).to_bytes(4) != data[-4:]:
         raise ConfigInvalid(f"{source}: the key is corrupt or incomplete; copy the whole line again")

@@ -22,6 +22,7 @@ from danube_raft.wire.declarations import (
     PositiveArg,
     PrefixArg,
     RemovedResult,
+    ResultT,
 )
 from danube_raft.wire.permissions import RequiredPermission, RequiredPermissions
 from danube_raft.wire.records import WireRecord
@@ -125,17 +126,10 @@ class CompareAndSwapOp(Operation[CompareAndSwapResult], name="compare_and_swap",
         return permissions.write_key(self.key, reveals_value=True)
 
 
-class AllocateIdResult(NamedTuple):
-    """The first of the allocated IDs, which are consecutive."""
-
-    first_id: int
-
-
-class AllocateIdOp(Operation[AllocateIdResult], name="allocate_id", kind=WRITE, writes_data=True):
-    """Allocate IDs from a counter. Result: first id of the block."""
+class _CounterOp(Operation[ResultT], kind=WRITE, writes_data=True):
+    """A write of a counter."""
 
     counter: Annotated[str, arguments.check_counter_name]
-    count: Annotated[int, arguments.check_id_count] = 1  # type: ignore[assignment]  # a field, not tuple.count
 
     @property
     def key(self) -> str:
@@ -144,6 +138,18 @@ class AllocateIdOp(Operation[AllocateIdResult], name="allocate_id", kind=WRITE, 
 
     def required_permissions(self) -> RequiredPermissions:
         return permissions.write_key(self.key, reveals_value=False)
+
+
+class AllocateIdResult(NamedTuple):
+    """The first of the allocated IDs, which are consecutive."""
+
+    first_id: int
+
+
+class AllocateIdOp(_CounterOp[AllocateIdResult], name="allocate_id"):
+    """Allocate IDs from a counter. Result: first id of the block."""
+
+    count: Annotated[int, arguments.check_id_count] = 1  # type: ignore[assignment]  # a field, not tuple.count
 
 
 class AdvanceCounterResult(NamedTuple):
@@ -152,25 +158,10 @@ class AdvanceCounterResult(NamedTuple):
     last_id: int
 
 
-class AdvanceCounterOp(
-    Operation[AdvanceCounterResult],
-    name="advance_counter",
-    kind=WRITE,
-    writes_data=True,
-    feature_level=features.COUNTER_JUMPS,
-):
+class AdvanceCounterOp(_CounterOp[AdvanceCounterResult], name="advance_counter", feature_level=features.COUNTER_JUMPS):
     """Skip the IDs of a counter up to `last_id`. Result: value of the counter, which never decreases."""
 
-    counter: Annotated[str, arguments.check_counter_name]
     last_id: Annotated[int, arguments.check_advanced_id]
-
-    @property
-    def key(self) -> str:
-        """The key that stores the counter."""
-        return arguments.COUNTERS_PREFIX + self.counter
-
-    def required_permissions(self) -> RequiredPermissions:
-        return permissions.write_key(self.key, reveals_value=False)
 
 
 class CompactResult(NamedTuple):

@@ -34,7 +34,7 @@ from danube_raft.wire.status import SupervisorDiagnostics
 
 
 class Propose(NamedTuple):
-    """A batch of commands, or an empty batch as a probe for lost batches (`kv_server/data/batch_queue.py`).
+    """A batch of commands, or an empty batch that reveals lost batches (`kv_server/data/batch_queue.py`).
 
     `write_ids` identifies each command by its session and serial, or is empty. It allows consensus to replace the
     payload with an empty batch if all commands are duplicates.

@@ -215,7 +215,7 @@ class SnapshotChunk(NamedTuple):
     """The chunk at `offset` of the snapshot whose last entry is (index, last_term, chain).
 
     `size_bytes` and `sha256` describe the whole file. `stamp_ms` and `configuration` are the cluster time and
-    configuration payload at the snapshot's last entry. A chunk without data is a probe, which only prompts a reply.
+    configuration payload at the snapshot's last entry. A chunk without data only prompts a reply.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -584,11 +584,9 @@ def _build_schema(message: type[Message]) -> _Schema:
         message,
         tuple(get_origin(hint) or hint for hint in type_hints),
         (...,) * _HEADER_FIELD_COUNT + tuple(defaults),
-        itemgetter(*[field_index for field_index, hint in enumerate(type_hints) if hint is int]),
+        itemgetter(*[position for position, hint in enumerate(type_hints) if hint is int]),
         tuple(
-            (field_index, _ARRAY_VALIDATORS[hint])
-            for field_index, hint in enumerate(type_hints)
-            if hint in _ARRAY_VALIDATORS
+            (position, _ARRAY_VALIDATORS[hint]) for position, hint in enumerate(type_hints) if hint in _ARRAY_VALIDATORS
         ),
     )
 
@@ -654,26 +652,17 @@ def _check_packed_fields(message: Message) -> None:
     if isinstance(message, NodeInfo | Invite) and message.configuration:
         unpack_configuration(message.configuration)
     elif isinstance(message, CompareLog | CompareLogReply):
-        expect(
-            unpack_term_starts(message.term_starts)[-1].index <= message.last_index,
-            "a term must not start after the end of the log",
-        )
-        expect(
-            all(field >= 0 for field in message if type(field) is int),
-            f"a number in {type(message).__name__} is negative",
-        )
+        if unpack_term_starts(message.term_starts)[-1].index > message.last_index:
+            raise Malformed("a term must not start after the end of the log")
+        if any(type(field) is int and field < 0 for field in message):
+            raise Malformed(f"a number in {type(message).__name__} is negative")
     elif isinstance(message, AskLeader):
         request = codec.unpack(message.question)
-        expect(
-            type(request) is tuple and len(request) > 0,
-            "an AskLeader request must have a name and arguments",
-        )
+        expect(type(request) is tuple and len(request) > 0, "an AskLeader request must have a name and arguments")
     elif isinstance(message, LeaderReply):
         response = codec.unpack_with_maps(message.answer)
-        expect(
-            type(response) is tuple and len(response) == 2 and type(response[0]) is int,
-            "a LeaderReply must have a code and a result",
-        )
+        if type(response) is not tuple or len(response) != 2 or type(response[0]) is not int:
+            raise Malformed("a LeaderReply must have a code and a result")
     elif isinstance(message, ReportReply):
         expect(type(codec.unpack_with_maps(message.report)) is dict, "a report must be a map")
 

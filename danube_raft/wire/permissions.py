@@ -80,15 +80,10 @@ def children_prefix(path: str | bytes) -> AnyKey:
 def shared_prefix(start: AnyKey, end: AnyKey) -> AnyKey:
     """The longest common prefix of all keys in [start, end), where start < end."""
     # The next character is not always the next byte.
-    return to_key(key_bytes(start)[: _shared_prefix_length(key_bytes(start), key_bytes(end))])
-
-
-def _shared_prefix_length(start: bytes, end: bytes) -> int:
-    prefix_length = 0
-    while prefix_length < len(start) and start[prefix_length] == end[prefix_length]:
-        prefix_length += 1
+    low, high = key_bytes(start), key_bytes(end)
+    length = 0
+    while length < len(low) and low[length] == high[length]:
+        length += 1
     # "/t/" to "/t0" is everything that begins with "/t/", because "0" follows "/".
-    is_end_next_prefix = (
-        prefix_length < len(start) and len(end) == prefix_length + 1 and end[prefix_length] == start[prefix_length] + 1
-    )
-    return prefix_length + is_end_next_prefix
+    is_end_next_prefix = length < len(low) and len(high) == length + 1 and high[length] == low[length] + 1
+    return to_key(low[: length + is_end_next_prefix])

@@ -45,10 +45,7 @@ def unpack_term_starts(packed: bytes) -> list[TermStart]:
     expect(0 < row_count <= MAX_TERM_STARTS and not trailing_bytes, "the term starts have an invalid size")
     term_starts = [TermStart(*row) for row in _TERM_START_STRUCT.iter_unpack(packed)]
     expect(
-        all(
-            earlier_term_start.index < later_term_start.index and earlier_term_start.term < later_term_start.term
-            for earlier_term_start, later_term_start in pairwise(term_starts)
-        ),
+        all(earlier.index < later.index and earlier.term < later.term for earlier, later in pairwise(term_starts)),
         "the indexes and terms of the term starts must increase",
     )
     return term_starts

@@ -297,13 +297,9 @@ def _check_condition(arg_name: str, condition: Any) -> Any:
             f"{arg_name} has a relation other than {', '.join(RELATIONS)}, or a relation or range end that {field} "
             "does not support"
         )
-    key_validator = (
-        arguments.check_range_bound
-        if end is not None
-        else arguments.check_prefix
-        if field == EMPTY
-        else arguments.check_key
-    )
+    key_validator: arguments.Validator = arguments.check_range_bound
+    if end is None:
+        key_validator = arguments.check_prefix if field == EMPTY else arguments.check_key
     canonical_key = key_validator(f"a key in {arg_name}", key)
     canonical_end = None if end is None else arguments.check_range_bound(f"a range end in {arg_name}", end)
     value_validator(f"the expected {field}", expected)

@@ -170,7 +170,7 @@ def test_message_is_recognized_as_request_by_valid_request_id_alone():
 
 
 def test_operations_have_expected_read_write_or_internal_kind():
-    kinds = {op: client.operation_kind(op) for op in OPERATIONS}
+    kinds = {op: OPERATIONS[op].kind for op in OPERATIONS}
     assert [op for op, kind in kinds.items() if kind == INTERNAL] == [
         "expire", "quota_init", "digest_report", "announce", "raise_feature_level", "confirm_feature_level", "reject",
     ]  # fmt: skip
@@ -191,7 +191,6 @@ def test_operations_have_expected_read_write_or_internal_kind():
         "key_sizes",
     }
     assert set(kinds.values()) == {WRITE, INTERNAL, READ, WATCH, ADMIN}
-    assert client.operation_kind("nonsense") is client.operation_kind(5) is client.operation_kind(("put",)) is None
 
 
 def _random_value(rng, depth):

@@ -14,6 +14,7 @@ from danube_raft.errors import Compacted, DuplicateKey, InvalidArgument, LeaseNo
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.records import LEASE
 from tests.support.kv.kv_driver import Driver
 from tests.support.suite.seeds import series
@@ -37,7 +38,7 @@ def run_sequence(driver, sequence, before_request=lambda op: None):
             return stop.value
         before_request(request.op)
         try:
-            execute = driver.execute if wire.operation_kind(request.op) == WRITE else driver.read
+            execute = driver.execute if OPERATIONS[request.op].kind == WRITE else driver.read
             fields = execute(request.op, *request.args)
         except Compacted as error:
             next_request = partial(sequence.throw, error)

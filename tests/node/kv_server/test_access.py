@@ -20,7 +20,7 @@ from danube_raft.kv.permissions import PathSet
 from danube_raft.log_rate_limiter import MAX_LINES_PER_WINDOW, RATE_LIMIT_WINDOW_MS
 from danube_raft.node.handler import KV
 from danube_raft.wire import local, permissions
-from danube_raft.wire.client import needs_deduplication_serial, operation_kind, unpack_replies
+from danube_raft.wire.client import needs_deduplication_serial, unpack_replies
 from danube_raft.wire.declarations import INTERNAL, WRITE
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
@@ -118,7 +118,7 @@ def test_each_operation_requires_its_privilege_level(node, op):
     for request_id, (kind, key) in enumerate(users.items(), 10):
         node.send_and_run(op, request_id, *REQUESTS[op][0], key=key)
         is_denied = PermissionDenied.code in statuses(node, request_id)
-        if operation_kind(op) == INTERNAL:
+        if OPERATIONS[op].kind == INTERNAL:
             assert statuses(node, request_id) == [errors.ProtocolVersion.code]
         else:
             assert is_denied == (kind < REQUIRED_LEVEL[op]), (op, kind)
@@ -131,7 +131,7 @@ def test_each_operation_requires_its_privilege_level(node, op):
     assert statuses(node, 8) == statuses(node, 9) == [Unauthenticated.code]
 
 
-@pytest.mark.parametrize("op", [op for op in OPERATIONS if operation_kind(op) in (WRITE, INTERNAL)])
+@pytest.mark.parametrize("op", [op for op in OPERATIONS if OPERATIONS[op].kind in (WRITE, INTERNAL)])
 def test_write_permission_is_rechecked_on_apply(node, op):
     """A node that has not applied a revocation, or does not check, still proposes the write."""
     for kind, key in add_user_per_level(node).items():

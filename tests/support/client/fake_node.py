@@ -28,6 +28,7 @@ from danube_raft.errors import ClusterIdMismatch, DanubeRaftError, InvalidArgume
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, credentials
 from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.operations import OPERATIONS
 from tests.support.nodes.ports import free_ports
 
 TIMEOUT_S = 10.0
@@ -309,7 +310,7 @@ class FakeNode:
         result: tuple[Any, ...]
         if op == "leadership_poll":
             return self._leadership_poll(connection, request[wire.REQUEST_ID], *args)
-        if wire.operation_kind(op) != WRITE:
+        if op not in OPERATIONS or OPERATIONS[op].kind != WRITE:
             result = getattr(self, f"_{op}")(*args)
             return result
         write_id = (request[wire.CLIENT_ID], request[wire.SERIAL])

@@ -32,6 +32,7 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.storage import data_dir, durable_mark, entry_format, log_store, snapshot_file
 from danube_raft.wire import client, peer
 from danube_raft.wire.declarations import INTERNAL
+from danube_raft.wire.operations import OPERATIONS
 from tests.support.compatibility.converted_fixture import ARCHIVE, record_converted_dir
 from tests.support.compatibility.surface import format_surface, surface
 from tests.support.compatibility.wire_samples import HEADER, PEER, REQUEST_ID, REQUESTS
@@ -176,7 +177,7 @@ def _record_replies(requests, node_dir):
         "ballast_bytes": 0,
     }
     # watch_credit has no reply.
-    ops = [op for op in REQUESTS if client.operation_kind(op) != INTERNAL and op != "watch_credit"]
+    ops = [op for op in REQUESTS if OPERATIONS[op].kind != INTERNAL and op != "watch_credit"]
     # The sample names a node that does not exist, so the reply is a timeout.
     report_request = client.pack_request("member_report", REQUEST_ID, *REQUESTS["member_report"][0], timeout_ms=100)
     requests = requests | {("request", "member_report"): report_request}
