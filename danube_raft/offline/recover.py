@@ -87,11 +87,9 @@ def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
                 position, time = entry_position, time.advanced_by_entry(entry.wall_ms)
         except Corrupt as error:
             omissions.append(f"{error.message}; using the log up to entry {position.index}")
-    durable_mark_on_disk = MarkFile(path / durable_mark.FILE_NAME).read_mark()
-    if durable_mark_on_disk is not None and durable_mark_on_disk.position.index > position.index:
-        omissions.append(
-            f"entries up to {durable_mark_on_disk.position.index}, which this node had stored but has lost"
-        )
+    mark = MarkFile(path / durable_mark.FILE_NAME).read_mark()
+    if mark is not None and mark.position.index > position.index:
+        omissions.append(f"entries up to {mark.position.index}, which this node had stored but has lost")
     if not position.index:
         skipped_data_text = "; ".join(["", *omissions])
         raise Corrupt(f"{path} contains no recoverable state{skipped_data_text}. {_TRY_OTHER_BACKUP_HINT}")

@@ -62,13 +62,10 @@ class PartReport(NamedTuple):
 
 def exit_code(reports: list[PartReport]) -> int:
     """Exit code of the most severe error, or 0 if all parts are intact."""
-    codes = [
-        error_type.exit_code
-        for error_type in _ERROR_TYPES_BY_SEVERITY
-        for report in reports
-        if isinstance(report.error, error_type)
-    ]
-    return codes[0] if codes else 0
+    for error_type in _ERROR_TYPES_BY_SEVERITY:
+        if any(isinstance(report.error, error_type) for report in reports):
+            return error_type.exit_code
+    return 0
 
 
 def verify_data_dir(path: Path, on_progress: Callable[[], None] = lambda: None) -> list[PartReport]:
@@ -104,7 +101,7 @@ class _Verifier:
 
     def run(self) -> list[PartReport]:
         """Check all parts, in the order in which a starting node needs them."""
-        with self._catch_and_report_errors("format"):
+        with self._checking("format"):
             self._data_dir.check_format()
         self._check_identity()
         self._check_snapshots()
@@ -127,45 +124,36 @@ class _Verifier:
         return self._reports
 
     def _check_identity(self) -> None:
-        has_identity = False
-        with self._catch_and_report_errors("identity"):
+        identity = None
+        with self._checking("identity"):
             identity = self._data_dir.read_identity()
             if identity is None:
                 self._report_ok("identity", "none yet: the node was never started")
                 self._was_node_started = False
                 return
-            has_identity = True
             self._cluster_id = identity.cluster_id or None
             cluster_text = f"of cluster {identity.cluster_id}" if identity.cluster_id else "(not in a cluster yet)"
             self._report_ok("identity", f"node {identity.node_id} {cluster_text}")
             self._node_id = identity.node_id
-        if has_identity:
-            with self._catch_and_report_errors("node key"):
+        if identity is not None:
+            with self._checking("node key"):
                 self._data_dir.read_secret_key()
                 self._report_ok("node key", "belongs to this node")
-        with self._catch_and_report_errors("boot epoch"):
+        with self._checking("boot epoch"):
             self._boot_epoch = self._data_dir.read_boot_epoch()
             self._report_ok("boot epoch", f"starts so far: {self._boot_epoch}")
-        with self._catch_and_report_errors("founding"):
+        with self._checking("founding"):
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
-            should_check_bootstrap_record = has_identity or exists(self._data_dir.path / "founding.json")
-            bootstrap_record = self._data_dir.read_bootstrap_record() if should_check_bootstrap_record else None
-            if bootstrap_record is not None:
-                self._report_ok(
-                    "founding",
-                    f"agreed to bootstrap cluster {bootstrap_record.cluster_id} with node "
-                    f"{bootstrap_record.initialiser}",
-                )
+            should_check = identity is not None or exists(self._data_dir.path / "founding.json")
+            if should_check and (record := self._data_dir.read_bootstrap_record()):
+                detail = f"agreed to bootstrap cluster {record.cluster_id} with node {record.initialiser}"
+                self._report_ok("founding", detail)
 
     def _check_snapshots(self) -> None:
         directory = self._data_dir.path / SNAPSHOTS_DIR
         names: list[str] = []
-        with (
-            self._catch_and_report_errors(SNAPSHOTS_DIR),
-            convert_os_errors(directory, "read"),
-            suppress(FileNotFoundError),
-        ):
+        with self._checking(SNAPSHOTS_DIR), convert_os_errors(directory, "read"), suppress(FileNotFoundError):
             names = sorted((file.name for file in directory.iterdir()), reverse=True)
         for name in names:
             part = f"{SNAPSHOTS_DIR}/{name}"
@@ -180,7 +168,7 @@ class _Verifier:
 
     def _check_snapshot(self, part: str, path: Path) -> None:
         self._on_progress()
-        with self._catch_and_report_errors(part):
+        with self._checking(part):
             try:
                 meta, machine = load_native(path, self._cluster_id)
             except NewerFormat:
@@ -203,30 +191,20 @@ class _Verifier:
         if not is_directory(self._data_dir.log_path):
             self._check_missing_log()
             return
-        with (
-            closing(InspectedLog(self._data_dir.log_path, self._on_progress)) as log,
-            self._catch_and_report_errors("log"),
-        ):
+        with closing(InspectedLog(self._data_dir.log_path, self._on_progress)) as log, self._checking("log"):
             summary = log.open()
-            purged_position, last_position, (term, vote) = summary.purged, summary.last, summary.hard_state
-            self._last_log_term_and_index = last_position.term, last_position.index
-            entries_text = (
-                f"entries {purged_position.index + 1} to {last_position.index}"
-                if last_position.index > purged_position.index
-                else "no entries"
-            )
-            purged_position_text = (
-                f" after entry {purged_position.index} of term {purged_position.term}" if purged_position.index else ""
-            )
+            purged, last, (term, vote) = summary.purged, summary.last, summary.hard_state
+            self._last_log_term_and_index = last.term, last.index
+            entries_text = f"entries {purged.index + 1} to {last.index}" if last.index > purged.index else "no entries"
+            purged_text = f" after entry {purged.index} of term {purged.term}" if purged.index else ""
             self._report_ok(
                 "log",
-                f"{entries_text}{purged_position_text}, term {term}, vote {vote or 'none'}; "
-                "checksums and hash chain verified",
+                f"{entries_text}{purged_text}, term {term}, vote {vote or 'none'}; checksums and hash chain verified",
             )
-            with self._catch_and_report_errors("mark"):
+            with self._checking("mark"):
                 self._check_durable_mark(summary, log)
             self._scan_boot_epochs(summary, log)
-            with self._catch_and_report_errors("start"):
+            with self._checking("start"):
                 self._report_ok("start", self._describe_startup(summary, log))
 
     def _scan_boot_epochs(self, summary: LogSummary, log: InspectedLog) -> None:
@@ -243,7 +221,7 @@ class _Verifier:
 
     def _check_missing_log(self) -> None:
         mark = DurableMark()
-        with self._catch_and_report_errors("mark"):
+        with self._checking("mark"):
             mark = self._read_durable_mark() if self._was_node_started else DurableMark()
         if mark != DurableMark():
             self._report_error("log", Corrupt("is missing, but the durable mark shows that it held entries"))
@@ -280,12 +258,10 @@ class _Verifier:
         readable with a newer version or a repaired disk.
         """
         for meta in self._intact_snapshots:
+            part = f"{SNAPSHOTS_DIR}/{meta.name}"
             if not summary.purged.index <= meta.index <= summary.last.index:
-                is_snapshot_ahead_of_log = meta.index > summary.last.index
-                position_text = (
-                    "after the last entry of the log" if is_snapshot_ahead_of_log else "before the start of the log"
-                )
-                self._report_ok(f"{SNAPSHOTS_DIR}/{meta.name}", f"not used: it ends {position_text}")
+                end = "after the last entry" if meta.index > summary.last.index else "before the start"
+                self._report_ok(part, f"not used: it ends {end} of the log")
                 continue
             log_position = log.position_at(meta.index)
             if log_position == LogPosition(meta.index, meta.term, meta.chain):
@@ -293,8 +269,7 @@ class _Verifier:
                     f"from the snapshot at entry {meta.index}, replaying {summary.last.index - meta.index} log entries"
                 )
             self._report_error(
-                f"{SNAPSHOTS_DIR}/{meta.name}",
-                Corrupt(f"does not match the log: its last entry differs from log entry {meta.index}"),
+                part, Corrupt(f"does not match the log: its last entry differs from log entry {meta.index}")
             )
         if summary.purged.index == 0:
             return f"from an empty store, replaying {summary.last.index} log entries"
@@ -315,7 +290,7 @@ class _Verifier:
     # ---------------------------------------------------------------- findings
 
     @contextmanager
-    def _catch_and_report_errors(self, part: str) -> Iterator[None]:
+    def _checking(self, part: str) -> Iterator[None]:
         try:
             yield
         except _ERROR_TYPES_BY_SEVERITY as error:

@@ -40,6 +40,7 @@ from danube_raft.storage.files import (
     convert_os_errors,
     exists,
     is_directory,
+    move,
     move_aside,
     remove_tree,
     sync_directory,
@@ -98,8 +99,7 @@ class StagingDir(DataDir):
         assert bootstrap_record is not None
         if is_directory(self.store_path) and bootstrap_record.initialiser == identity.node_id:
             for name in sorted(DISK.list_names(self.store_path)):
-                DISK.rename(self.store_path / name, self.path / name)
-                sync_directory(self.store_path)
+                move(self.store_path / name, self.path / name)
         remove_tree(self.store_path)
 
 
@@ -246,14 +246,8 @@ class ConvertedDir(DataDir):
         with self._convert_errors("write to it"):
             directories = [*map(nearest_existing_path, filter(None, (self.path, self.wal_dir))), self.path / RUN_DIR]
             if not store_migration.has_old_fence(self.path):
-                member_dir = self.member_dir
-                directories += (
-                    member_dir,
-                    member_dir / "snap",
-                    member_dir / "wal",
-                    self.staging_dir.path,
-                    self.store.path,
-                )
+                directories += self.member_dir, self.member_dir / "snap", self.member_dir / "wal"
+                directories += self.staging_dir.path, self.store.path
             self._check_lock_link()
             for path in filter(exists, (*directories, self.path / "lock")):
                 if is_directory(path) != (path in directories):

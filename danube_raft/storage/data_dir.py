@@ -369,11 +369,8 @@ class DataDir(LockedDir):
         # a crash prevents this write, the next start finds no such mark and assigns yet another ID.
         mark = self._mark_file().read_mark()
         if mark is None or mark.node_id not in new_identity.replaces:
-            self._mark_file().create(
-                durable_mark.initial_slots(
-                    DurableMark(node_id=old_identity.node_id, cluster_id=old_identity.cluster_id)
-                )
-            )
+            mark = DurableMark(node_id=old_identity.node_id, cluster_id=old_identity.cluster_id)
+            self._mark_file().create(durable_mark.initial_slots(mark))
         try:
             self.read_boot_epoch()
         except Corrupt:
@@ -516,16 +513,11 @@ class DataDir(LockedDir):
         """
         DISK.make_directory(self.path)
         names = {file.name for file in self.path.iterdir()}
-        conflicting_file_names = (
-            sorted(names & {"log", "run", "ballast", SNAPSHOTS_DIR, SET_ASIDE})
-            if not names & FILES_IDENTIFYING_DATA_DIR
-            else []
-        )
-        if conflicting_file_names:
+        conflicting_names = names & {"log", "run", "ballast", SNAPSHOTS_DIR, SET_ASIDE}
+        if conflicting_names and not names & FILES_IDENTIFYING_DATA_DIR:
             raise ConfigInvalid(
-                f"data_dir = {str(self.path)!r} contains {conflicting_file_names[0]!r} "
-                "but is not a node's data directory; "
-                "choose a dedicated directory"
+                f"data_dir = {str(self.path)!r} contains {min(conflicting_names)!r} but is not a node's data "
+                "directory; choose a dedicated directory"
             )
         if names <= _KNOWN_DATA_DIR_ENTRIES and not is_system_or_home_dir(self.path):
             make_private(self.path)

@@ -81,8 +81,10 @@ def verify(index: int, data: bytes) -> EntryHeader:
     Checks everything except the chain, which requires the predecessor. The payload is not copied, to keep a scan of the
     whole log fast. Raises NewerFormat or Corrupt.
     """
-    if not data or data[0] != FORMAT:
-        _raise_format_error(index, data)
+    if not data or data[0] == 0:
+        raise Corrupt(f"log entry {index} is empty or zeroed")
+    if data[0] != FORMAT:
+        raise newer_format_error(f"log entry {index}", data[0], FORMAT)
     if len(data) < MIN_ENCODED_BYTES:
         raise Corrupt(
             f"log entry {index} is truncated: it has {len(data)} bytes, expected at least {MIN_ENCODED_BYTES}"
@@ -109,9 +111,3 @@ def decode(index: int, data: bytes) -> tuple[Entry, bytes]:
     _, _, _, _, wall_ms, node_id, boot_epoch, batch_seq, _ = _HEADER_STRUCT.unpack_from(data)
     origin = (node_id, boot_epoch, batch_seq)
     return Entry(index, term, kind, stamp_ms, wall_ms, origin, extract_payload(data)), previous_chain
-
-
-def _raise_format_error(index: int, data: bytes) -> None:
-    if not data or data[0] == 0:
-        raise Corrupt(f"log entry {index} is empty or zeroed")
-    raise newer_format_error(f"log entry {index}", data[0], FORMAT)

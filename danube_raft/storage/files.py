@@ -20,7 +20,7 @@ from danube_raft.errors import DiskFailed, DiskFull
 from danube_raft.storage.ownership import describe_wrong_owner
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
-_NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 PERMISSION_ERRNOS = (errno.EACCES, errno.EPERM)
 DISK_ERROR_REMEDY = "check the disk and its free space"
 OWNER_REMEDY = "run this as the owner of the files, or change their owner to this user (chown)"
@@ -53,7 +53,7 @@ def file_type(path: Path, *, follow_symlinks: bool = True) -> int | None:
     try:
         return stat.S_IFMT(path.stat(follow_symlinks=follow_symlinks).st_mode)
     except OSError as error:
-        if error.errno in _NOT_FOUND_ERRNOS:
+        if error.errno in NOT_FOUND_ERRNOS:
             return None
         raise
 
@@ -184,6 +184,12 @@ class FileSystem:
 DISK = FileSystem()
 
 
+def move(old: Path, new: Path) -> None:
+    """Move a file or directory. Durable on return, so that no later step can survive a power failure without it."""
+    DISK.rename(old, new)
+    sync_directory(old.parent)
+
+
 def move_aside(path: Path, stem: str = "") -> None:
     """If `path` exists, rename it durably to the first free name `STEM.N`. `stem` is its own name by default."""
     if os.path.lexists(path):
@@ -217,7 +223,12 @@ def make_private(directory: Path) -> None:
 
 def sync_directory(path: Path) -> None:
     """Fsync a directory after a create, rename or unlink. An fsync of the file does not persist its name."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    sync_path(path, os.O_DIRECTORY)
+
+
+def sync_path(path: Path, open_flags: int = 0) -> None:
+    """Fsync a file or a directory."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | open_flags)
     try:
         os.fsync(descriptor)
     finally:

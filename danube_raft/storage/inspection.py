@@ -122,9 +122,9 @@ def _create_symlink_dir(files: list[Path], truncated_files: dict[str, bytes]) ->
         try:
             symlink_dir = tempfile.TemporaryDirectory(prefix="danube-raft-", dir=parent_dir)
             # A full file system still accepts links, but not the small files that RocksDB writes next to them.
-            space_probe_file = Path(symlink_dir.name, _ROCKSDICT_CONFIG)
-            space_probe_file.write_bytes(bytes(_REQUIRED_TEMP_BYTES))
-            space_probe_file.unlink()
+            filler_file = Path(symlink_dir.name, _ROCKSDICT_CONFIG)
+            filler_file.write_bytes(bytes(_REQUIRED_TEMP_BYTES))
+            filler_file.unlink()
             for file in files:
                 target = Path(symlink_dir.name, file.name)
                 if file.name in truncated_files:

@@ -24,7 +24,15 @@ from zlib import crc32
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFull, Fatal
 from danube_raft.process_stat import read_process_stat
-from danube_raft.storage.files import DISK, DISK_ERROR_REMEDY, OWNER_REMEDY, PERMISSION_ERRNOS, disk_error, exists
+from danube_raft.storage.files import (
+    DISK,
+    DISK_ERROR_REMEDY,
+    NOT_FOUND_ERRNOS,
+    OWNER_REMEDY,
+    PERMISSION_ERRNOS,
+    disk_error,
+    exists,
+)
 from danube_raft.storage.ownership import (
     describe_wrong_owner,
     find_path_denying_access,
@@ -40,17 +48,7 @@ PROCESS_START_TOLERANCE_S = 2.0
 
 _OTHER_DIRECTORY_REMEDY = "choose a directory that this user can write to"
 _MISCONFIGURATION_ERRNOS = frozenset(
-    (
-        errno.EACCES,
-        errno.EPERM,
-        errno.EROFS,
-        errno.ENOTDIR,
-        errno.EEXIST,
-        errno.EISDIR,
-        errno.ELOOP,
-        errno.ENAMETOOLONG,
-        errno.ENOENT,
-    )
+    (*PERMISSION_ERRNOS, *NOT_FOUND_ERRNOS, errno.EROFS, errno.EEXIST, errno.EISDIR, errno.ENAMETOOLONG)
 )
 """Errors caused by the operator's choice of directory. All other errors are treated as disk failures."""
 
@@ -147,14 +145,10 @@ class LockedDir:
     def _in_use_error(self, holder: dict[str, Any]) -> DataDirInUse:
         pid = holder.get("pid", "unknown")
         holder_text = f"process {pid} (node {holder.get('node_id', 0)}, {holder.get('raft_address') or 'no address'})"
-        holder_exited_text = (
-            "" if _is_holder_alive(holder) else ", which has exited while its child processes are still running"
-        )
-        return DataDirInUse(
-            f"data directory {self.path} is in use by {holder_text}{holder_exited_text}; "
-            "stop it or choose another data_dir",
-            holder,
-        )
+        if not _is_holder_alive(holder):
+            holder_text += ", which has exited while its child processes are still running"
+        message = f"data directory {self.path} is in use by {holder_text}; stop it or choose another data_dir"
+        return DataDirInUse(message, holder)
 
     def _read_json(self, name: str) -> dict[str, Any] | None:
         """Read the fields of a small file; None if the file does not exist. Raises Corrupt.

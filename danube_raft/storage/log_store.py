@@ -143,11 +143,9 @@ class LogStore:
         except Corrupt:
             self.database.set_aside()
             summary, corruption = self.open_intact_prefix()
-        hard_state = (
-            durable_mark_hard_state
-            if is_hard_state_older(summary.hard_state, durable_mark_hard_state)
-            else summary.hard_state
-        )
+        hard_state = summary.hard_state
+        if is_hard_state_older(hard_state, durable_mark_hard_state):
+            hard_state = durable_mark_hard_state
         if hard_state.term < summary.last.term:
             hard_state = HardState(summary.last.term)
         self._discard_suffix(summary.last.index + 1 if corruption else 0, hard_state)
@@ -169,11 +167,11 @@ class LogStore:
         with self._convert_errors("write the log"):
             batch = self.database.batch()
             last_position, hard_state = self._last_position, self._hard_state
-            batch_position_by_index: dict[int, LogPosition] = {}
+            positions: dict[int, LogPosition] = {}
             for write in writes:
                 if write.truncate_from:
-                    last_position = self._truncate(batch, write.truncate_from, last_position, batch_position_by_index)
-                last_position = self._append(batch, write.entries, last_position, batch_position_by_index)
+                    last_position = self._truncate(batch, write.truncate_from, last_position, positions)
+                last_position = self._append(batch, write.entries, last_position, positions)
                 if write.hard_state is not None:
                     assert write.hard_state.term >= hard_state.term, "the term never decreases"
                     hard_state = write.hard_state
@@ -351,11 +349,7 @@ class LogStore:
         return chain_cache.decode(data, self.database.get_meta(chain_cache.key(index)))
 
     def _truncate(
-        self,
-        batch: WriteBatch,
-        first_index: int,
-        last_position: LogPosition,
-        batch_position_by_index: dict[int, LogPosition],
+        self, batch: WriteBatch, first_index: int, last_position: LogPosition, positions: dict[int, LogPosition]
     ) -> LogPosition:
         """Delete the entries from `first_index` on, and return the position before them.
 
@@ -369,22 +363,16 @@ class LogStore:
             self._term_starts.pop()
         if first_index == last_position.index + 1:
             return last_position
-        return batch_position_by_index.get(first_index - 1) or self._position_at(first_index - 1)
+        return positions.get(first_index - 1) or self._position_at(first_index - 1)
 
     def _append(
-        self,
-        batch: WriteBatch,
-        entries: Sequence[Entry],
-        last_position: LogPosition,
-        batch_position_by_index: dict[int, LogPosition],
+        self, batch: WriteBatch, entries: Sequence[Entry], last_position: LogPosition, positions: dict[int, LogPosition]
     ) -> LogPosition:
         for entry in entries:
             assert entry.index == last_position.index + 1, "the log has no gaps"
             assert entry.term >= last_position.term, "terms never decrease"
             data = entry_format.encode(entry, last_position.chain)
-            last_position = batch_position_by_index[entry.index] = LogPosition(
-                entry.index, entry.term, entry_format.chain_hash(data)
-            )
+            last_position = positions[entry.index] = LogPosition(entry.index, entry.term, entry_format.chain_hash(data))
             if entry.term != self._term_starts[-1].term:
                 self._term_starts.append(TermStart(*last_position))
             if len(data) >= chain_cache.MIN_CACHED_ENTRY_BYTES:

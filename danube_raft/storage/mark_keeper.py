@@ -104,11 +104,8 @@ class MarkKeeper:
             self.recreate_mark(summary)
             return summary
         summary = self._open_and_verify(saved_mark)
-        self._mark = saved_mark._replace(
-            position=summary.last,
-            hard_state=summary.hard_state,
-            node_id=self._mark.node_id,
-            cluster_id=self._mark.cluster_id,
+        self._mark = self._mark._replace(
+            position=summary.last, hard_state=summary.hard_state, commit_index=saved_mark.commit_index
         )
         if self._mark != saved_mark and not read_only:
             self._save(self._mark)

@@ -22,7 +22,7 @@ from pathlib import Path
 from danube_raft.errors import ConfigInvalid
 from danube_raft.storage import durable_mark, set_aside
 from danube_raft.storage.data_dir import RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR, DataDir
-from danube_raft.storage.files import exists, file_type, is_directory, sync_directory
+from danube_raft.storage.files import exists, file_type, is_directory, move, sync_directory
 from danube_raft.storage.ownership import inherit_owner
 
 _IGNORED_NAMES = frozenset(("lock", "lost+found", RECOVERY_TEMP_DIR))
@@ -72,7 +72,7 @@ class RecoveredDir(DataDir):
                 (staging_dir / "lock").unlink(missing_ok=True)
                 inherit_owner(staging_dir)
                 sync_directory(staging_dir)
-                _rename_durably(staging_dir, self.path / RECOVERY_STAGING_DIR)
+                move(staging_dir, self.path / RECOVERY_STAGING_DIR)
         finally:
             # On success the directory has been renamed, and there is nothing to discard.
             self._discard_staging_dir()
@@ -111,7 +111,7 @@ class RecoveredDir(DataDir):
                 set_aside.set_aside(self.path, [*earlier_names, *old_names])
                 inherit_owner(self.path / set_aside.DIR_NAME)
             for name in names:
-                _rename_durably(staging_dir / name, self.path / name)
+                move(staging_dir / name, self.path / name)
             staging_dir.rmdir()
             sync_directory(self.path)
 
@@ -119,13 +119,3 @@ class RecoveredDir(DataDir):
         with self._convert_errors("delete the files left by an interrupted `recover`"):
             if exists(self.path / RECOVERY_TEMP_DIR):
                 shutil.rmtree(self.path / RECOVERY_TEMP_DIR)
-
-
-def _rename_durably(old: Path, new: Path) -> None:
-    """Rename a file or directory.
-
-    Durable on return, so that no later step can survive a power failure without this one.
-    """
-    old.replace(new)
-    sync_directory(new.parent)
-    sync_directory(old.parent)

@@ -39,12 +39,8 @@ def find_torn_tails(directory: Path) -> list[tuple[str, int]]:
 
     Raises Corrupt if a record of a recycled type is complete or follows a corrupt record. Also raises OSError.
     """
-    torn_tails = []
-    for path in sorted((*directory.glob("*.log"), *directory.glob("MANIFEST-*"))):
-        offset = _torn_tail_offset(path)
-        if offset is not None:
-            torn_tails.append((path.name, offset))
-    return torn_tails
+    paths = sorted((*directory.glob("*.log"), *directory.glob("MANIFEST-*")))
+    return [(path.name, offset) for path in paths if (offset := _torn_tail_offset(path)) is not None]
 
 
 def _torn_tail_offset(path: Path) -> int | None:

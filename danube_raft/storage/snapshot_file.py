@@ -176,20 +176,16 @@ class SnapshotWriter(TempSnapshotFile):
                 self._add_frame(bytes(self._buffer))
             size = self._size + FOOTER_BYTES
             footer_fields = _FOOTER_STRUCT.pack(size, self._frame_count)
-            self._append_hashed(
-                _FRAME_HEADER_STRUCT.pack(0, _frame_crc(footer_fields, self._frame_count, 0, self._crc_seed))
-                + footer_fields
-            )
+            crc = _frame_crc(footer_fields, self._frame_count, 0, self._crc_seed)
+            self._append_hashed(_FRAME_HEADER_STRUCT.pack(0, crc) + footer_fields)
             sha256 = self._hasher.digest()
             self._append(sha256)
             self._publish()
         return self.meta._replace(size=size, sha256=sha256)
 
     def _add_frame(self, payload: bytes) -> None:
-        length = len(payload)
-        self._append_hashed(
-            _FRAME_HEADER_STRUCT.pack(length, _frame_crc(payload, self._frame_count, length, self._crc_seed))
-        )
+        crc = _frame_crc(payload, self._frame_count, len(payload), self._crc_seed)
+        self._append_hashed(_FRAME_HEADER_STRUCT.pack(len(payload), crc))
         self._frame_count += 1
         self._append_hashed(payload)
 

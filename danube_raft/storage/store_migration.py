@@ -41,10 +41,12 @@ from danube_raft.storage.files import (
     exists,
     file_type,
     is_directory,
+    move,
     move_aside,
     remove_link,
     remove_tree,
     sync_directory,
+    sync_path,
 )
 
 STAGING_DIR = "converting"
@@ -229,8 +231,7 @@ def _move_files(source: Path, names: Iterable[str], target: Path) -> None:
     for name in sorted(names):
         if os.path.lexists(target / name):
             raise ConfigInvalid(f"cannot move {source / name}, because {target / name} exists: move one of them away")
-        DISK.rename(source / name, target / name)
-        sync_directory(source)
+        move(source / name, target / name)
 
 
 def _move_directory(source: Path, target: Path) -> None:
@@ -244,7 +245,7 @@ def _move_directory(source: Path, target: Path) -> None:
             raise
         shutil.copytree(source, copy, symlinks=True)
         for path in (*copy.rglob("*"), copy, copy.parent):
-            _sync(path)
+            sync_path(path)
         DISK.rename(source, source.with_name(_COPIED_DIRS[target.name]))
         _finish_copies(source.parent, target.parent)
     sync_directory(source.parent)
@@ -256,14 +257,6 @@ def _finish_copies(path: Path, target: Path) -> None:
             if not is_directory(target / name):
                 DISK.rename(target / f"{name}.tmp", target / name)
             remove_tree(path / copied_name)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _delete_files(directory: Path, *names: str) -> None:
