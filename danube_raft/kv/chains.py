@@ -13,7 +13,6 @@ always a list. The form of a chain is not part of the replicated state.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping
 from itertools import groupby
 from operator import itemgetter
 from typing import TypeAlias, final
@@ -75,21 +74,3 @@ def share_chains(table: ChainTable, tombstones: list[Record]) -> None:
         if len(chains) >= MIN_DELETION_KEYS:
             deletion = Deletion([chain[0] for chain in chains], [chain[1] for chain in chains])
             table.update((chain[0][KEY], deletion) for chain in chains)
-
-
-class Chains(Mapping[AnyKey, list[Record]]):
-    """A read-only view of a table, in which every chain is a list."""
-
-    def __init__(self, table: ChainTable) -> None:
-        self._table = table
-
-    def __getitem__(self, key: AnyKey) -> list[Record]:
-        if (chain := find_chain(self._table, key)) is None:
-            raise KeyError(key)
-        return chain
-
-    def __iter__(self) -> Iterator[AnyKey]:
-        return iter(self._table)
-
-    def __len__(self) -> int:
-        return len(self._table)

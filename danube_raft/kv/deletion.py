@@ -9,6 +9,8 @@ short as the chunk size allows:
 
 from __future__ import annotations
 
+from bisect import bisect_left
+
 from danube_raft.kv.history import History
 from danube_raft.kv.reserved import ReservedKeys
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_end, prefix_range
@@ -93,17 +95,12 @@ def _shortest_prefix_within_limit(
 
     Returns None if there is no such prefix, or if the key is not a string.
     """
-
-    def is_within_limit(prefix: str) -> bool:
-        return reserved.count_unreserved(history, *prefix_range(prefix)) <= max_keys
-
-    if not isinstance(key, str) or len(key) < min_length or not is_within_limit(key):
+    if not isinstance(key, str):
         return None
-    max_length = len(key)
-    while min_length < max_length:
-        middle_length = (min_length + max_length) // 2
-        if is_within_limit(key[:middle_length]):
-            max_length = middle_length
-        else:
-            min_length = middle_length + 1
-    return key[:max_length]
+
+    def is_within_limit(length: int) -> bool:
+        return reserved.count_unreserved(history, *prefix_range(key[:length])) <= max_keys
+
+    if len(key) < min_length or not is_within_limit(len(key)):
+        return None
+    return key[: bisect_left(range(len(key)), True, min_length, key=is_within_limit)]

@@ -50,39 +50,35 @@ class EventIndex:
 
     def __init__(self, history: History) -> None:
         self.history = history
-        self._compacted_event_count = 0
+        self._dropped_count = 0
         self._sorted_runs: dict[int, _SortedRun] = {}
 
     def drop_oldest(self, count: int) -> None:
         """Drop the oldest `count` events, which are about to be compacted."""
-        for run_number in range(
-            self._compacted_event_count // EVENTS_PER_RUN, (self._compacted_event_count + count) // EVENTS_PER_RUN
-        ):
+        for run_number in range(self._dropped_count // EVENTS_PER_RUN, (self._dropped_count + count) // EVENTS_PER_RUN):
             self._sorted_runs.pop(run_number, None)
-        self._compacted_event_count += count
+        self._dropped_count += count
 
     def find(self, spans: Sequence[Span], start_position: int, stop_position: int) -> tuple[list[int], int, int]:
         """Find the events in disjoint spans, from `start_position` to `stop_position`, within one run.
 
         Returns their sorted positions, the position at which the search ended, and the work done, in events.
         """
-        compacted_event_count = self._compacted_event_count
-        run_number = (start_position + compacted_event_count) // EVENTS_PER_RUN
-        stop_position = min(stop_position, (run_number + 1) * EVENTS_PER_RUN - compacted_event_count)
+        dropped_count = self._dropped_count
+        run_number = (start_position + dropped_count) // EVENTS_PER_RUN
+        stop_position = min(stop_position, (run_number + 1) * EVENTS_PER_RUN - dropped_count)
         sorted_run, work_units = self._sorted_runs.get(run_number), len(spans)
-        if sorted_run is None or sorted_run.end_event_number < stop_position + compacted_event_count:
+        if sorted_run is None or sorted_run.end_event_number < stop_position + dropped_count:
             sorted_run = self._sorted_runs[run_number] = self._build_sorted_run(run_number)
             work_units += len(sorted_run.keys)
         offsets: list[int] = []
         for span_start, span_end in spans:
-            match_start_index = bisect_left(sorted_run.keys, span_start)
-            match_end_index = (
-                len(sorted_run.keys) if span_end is None else bisect_left(sorted_run.keys, span_end, match_start_index)
-            )
-            offsets += sorted_run.event_offsets[match_start_index:match_end_index]
+            first = bisect_left(sorted_run.keys, span_start)
+            end = len(sorted_run.keys) if span_end is None else bisect_left(sorted_run.keys, span_end, first)
+            offsets += sorted_run.event_offsets[first:end]
         if not offsets:
             return [], stop_position, work_units
-        run_start_position = sorted_run.first_event_number - compacted_event_count
+        run_start_position = sorted_run.first_event_number - dropped_count
         positions = [
             run_start_position + offset
             for offset in sorted(offsets)
@@ -91,14 +87,10 @@ class EventIndex:
         return positions, stop_position, work_units + len(offsets)
 
     def _build_sorted_run(self, run_number: int) -> _SortedRun:
-        start_position = max(0, run_number * EVENTS_PER_RUN - self._compacted_event_count)
-        events = self.history.events[start_position : (run_number + 1) * EVENTS_PER_RUN - self._compacted_event_count]
+        start_position = max(0, run_number * EVENTS_PER_RUN - self._dropped_count)
+        events = self.history.events[start_position : (run_number + 1) * EVENTS_PER_RUN - self._dropped_count]
         keys = [normalize_key(event[KEY]) for event in events]
-        offsets_in_key_order = sorted(range(len(keys)), key=keys.__getitem__)
-        first_event_number = start_position + self._compacted_event_count
-        return _SortedRun(
-            first_event_number,
-            first_event_number + len(keys),
-            [events[offset][KEY] for offset in offsets_in_key_order],
-            array("H", offsets_in_key_order),
-        )
+        offsets = sorted(range(len(keys)), key=keys.__getitem__)
+        first_event_number = start_position + self._dropped_count
+        sorted_keys = [events[offset][KEY] for offset in offsets]
+        return _SortedRun(first_event_number, first_event_number + len(keys), sorted_keys, array("H", offsets))

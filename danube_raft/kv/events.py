@@ -175,12 +175,8 @@ def scan(event_index: EventIndex, selection: Selection, position: int, work_budg
                 wire_event = selection.to_wire_event(history, event)
                 max_bytes -= event_bytes(wire_event)
                 if selected_events and max_bytes < 0:
-                    return ScanResult(
-                        selected_events,
-                        candidate_position,
-                        event_revision(selected_events[-1]) == event[MOD_REVISION],
-                        work_units,
-                    )
+                    is_revision_split = event_revision(selected_events[-1]) == event[MOD_REVISION]
+                    return ScanResult(selected_events, candidate_position, is_revision_split, work_units)
                 selected_events.append(wire_event)
         if work_units >= work_budget:
             stop_position = history.event_position(events[position - 1][MOD_REVISION] + 1)

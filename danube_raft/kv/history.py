@@ -27,7 +27,7 @@ from operator import itemgetter
 from typing import Any, Protocol
 
 from danube_raft.errors import Compacted, FutureRevision
-from danube_raft.kv.chains import Chains, ChainTable, Deletion, add_tombstones, find_chain
+from danube_raft.kv.chains import ChainTable, Deletion, add_tombstones, find_chain
 from danube_raft.kv.gc_tuning import GcTrackedDict
 from danube_raft.kv.key_index import KeyIndex
 from danube_raft.kv.record import RECORD_OVERHEAD_BYTES, Record, record_state_bytes, tombstone, wide_key_bytes
@@ -157,7 +157,7 @@ class History:
         history.events = events
         history.event_bytes = total_state_bytes(events)
         history.base_version_count = len(records) - len(events)
-        for chain_count, chain in enumerate(history.chains.values(), 1):
+        for chain_count, chain in enumerate(filter(None, map(history.find_chain, chains)), 1):
             if not chain_count % PROGRESS_INTERVAL_KEYS:
                 report_progress()
             history.reclaimable_bytes += sum(map(record_state_bytes, chain))
@@ -254,12 +254,8 @@ class History:
         if drop_count == len(events) or (
             drop_count > excess_events and dropped_bytes - record_state_bytes(events[drop_count - 1]) >= excess_bytes
         ):
-            return (
-                oldest_revision
-                if drop_count > OVERSIZED_REVISION_FACTOR * max_events
-                or dropped_bytes > OVERSIZED_REVISION_FACTOR * max_bytes
-                else None
-            )
+            factor = OVERSIZED_REVISION_FACTOR
+            return oldest_revision if drop_count > factor * max_events or dropped_bytes > factor * max_bytes else None
         while drop_count < min(MAX_EVENTS_PER_COMPACTION, len(events) - 1) and (
             drop_count < excess_events or dropped_bytes < excess_bytes
         ):
@@ -334,11 +330,8 @@ class History:
             if type(chain) is Deletion:
                 # A copy is enough, because a compaction drops either both of its versions or neither.
                 chain = chain.build_chain(key)
-            drop_count = (
-                len(chain)
-                if version[VALUE] is None and version is chain[-1]
-                else self._count_superseded(chain, version)
-            )
+            ends_with_delete = version[VALUE] is None and version is chain[-1]
+            drop_count = len(chain) if ends_with_delete else self._count_superseded(chain, version)
             if drop_count < len(chain):
                 freed_versions += chain[:drop_count]
                 del chain[:drop_count]
@@ -364,18 +357,15 @@ class History:
             return 1 + _index_in_version_chain(chain, version_at_compaction)
         if version_at_compaction is chain[0]:
             return 0
-        return (
-            len(chain)
-            if version_at_compaction is self.records.get(version_at_compaction[KEY])
-            else _index_in_version_chain(chain, version_at_compaction)
-        )
+        if version_at_compaction is self.records.get(version_at_compaction[KEY]):
+            return len(chain)
+        return _index_in_version_chain(chain, version_at_compaction)
 
     # ---------------------------------------------------------------- reading
 
-    @property
-    def chains(self) -> Chains:
-        """The superseded versions by key."""
-        return Chains(self._chains)
+    def find_chain(self, key: AnyKey) -> list[Record] | None:
+        """Return the superseded versions of a key, if it has any."""
+        return find_chain(self._chains, key)
 
     @property
     def key_indexes(self) -> tuple[KeyIndex, KeyIndex]:
@@ -391,11 +381,9 @@ class History:
         """
         compaction_revision = self.compaction_revision
         next_revision_lacks_events = not self.events or self.events[0][MOD_REVISION] > compaction_revision + 1
-        return (
-            compaction_revision + 1
-            if next_revision_lacks_events and 0 < compaction_revision < self.revision
-            else compaction_revision
-        )
+        if next_revision_lacks_events and 0 < compaction_revision < self.revision:
+            return compaction_revision + 1
+        return compaction_revision
 
     @property
     def oldest_revision(self) -> int:
@@ -420,8 +408,7 @@ class History:
             )
         if revision > self.revision:
             raise FutureRevision(
-                f"this node has not reached revision {revision} yet; it is at {self.revision}",
-                self.revision,
+                f"this node has not reached revision {revision} yet; it is at {self.revision}", self.revision
             )
 
     def record_at(self, key: AnyKey, revision: int) -> Record | None:
@@ -429,16 +416,14 @@ class History:
         record = self.records.get(key)
         if record is not None and record[MOD_REVISION] <= revision:
             return record
-        version = self._version_before(key, revision + 1)
-        return None if version is None or version[VALUE] is None else version
+        return self._record_before(key, revision + 1)
 
     def previous_version(self, event: Record) -> Record | None:
         """Return the version that `event` replaced, or None if the key did not exist.
 
         The result is reliable for every event above `oldest_revision`.
         """
-        version = self._version_before(event[KEY], event[MOD_REVISION])
-        return None if version is None or version[VALUE] is None else version
+        return self._record_before(event[KEY], event[MOD_REVISION])
 
     def find_past_version(self, compaction_revision: int, revision: int, key: AnyKey) -> Record | None:
         """Return the retained version at or below `compaction_revision`, if it was superseded by `revision`."""
@@ -451,7 +436,8 @@ class History:
     def is_latest_event_of_key(self, event: Record) -> bool:
         """Whether a retained event is the latest change of its key."""
         if event[VALUE] is None:
-            return event[KEY] not in self.records and self.chains[event[KEY]][-1] is event
+            chain = None if event[KEY] in self.records else self.find_chain(event[KEY])
+            return chain is not None and chain[-1] is event
         return self.records.get(event[KEY]) is event
 
     def may_have_deleted_key_since(self, key: AnyKey, revision: int) -> bool:
@@ -459,12 +445,12 @@ class History:
         chain = find_chain(self._chains, key)
         return revision < self.compaction_revision or (chain is not None and chain[-1][MOD_REVISION] > revision)
 
-    def _version_before(self, key: AnyKey, revision: int) -> Record | None:
+    def _record_before(self, key: AnyKey, revision: int) -> Record | None:
         chain = find_chain(self._chains, key)
         if chain is None:
             return None
         position = bisect_left(chain, revision, key=_get_mod_revision)
-        return chain[position - 1] if position else None
+        return chain[position - 1] if position and chain[position - 1][VALUE] is not None else None
 
     def event_position(self, revision: int) -> int:
         """Return the index in `events` of the first event at or above `revision`."""

@@ -38,13 +38,13 @@ def total_history_bytes(machine: Machine) -> int:
 def read_key_sizes(machine: Machine, op: KeySizesOp) -> tuple[KeySizesResult, int]:
     """Return one page, and its cost in work units."""
     history, uncounted_bytes = machine.history, _uncounted_bytes_per_version(machine)
-    chains, work_units = history.chains, 0
+    work_units = 0
     rows: list[tuple[str | bytes, int, int]] = []
     for key in history.retained_keys(op.start, None):
         if work_units >= MAX_PAGE_WORK_UNITS:
             return KeySizesResult(rows, key, 0), work_units
         history_bytes = 0
-        if chain := chains.get(key):
+        if chain := history.find_chain(key):
             first = bisect_left(chain, op.start_revision, key=itemgetter(MOD_REVISION)) if key == op.start else 0
             end = first + MAX_PAGE_WORK_UNITS - work_units
             versions = chain[first:end]

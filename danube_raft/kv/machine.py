@@ -82,13 +82,7 @@ from danube_raft.wire.commands import (
     unpack_batch,
 )
 from danube_raft.wire.declarations import EmptyResult, Handlers, RemovedResult
-from danube_raft.wire.entry import (
-    KIND_BATCH,
-    KIND_CONFIGURATION,
-    NO_ORIGIN,
-    ORIGIN_NODE_ID,
-    Entry,
-)
+from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, ORIGIN_NODE_ID, Entry
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.lock_keys import is_key_collision
 from danube_raft.wire.operations import OPERATIONS
@@ -491,10 +485,8 @@ class Machine(ReplicatedState):
         _, max_bytes = read_limits(self.feature_level)
         if any(total_key_bytes > max_bytes for total_key_bytes in accumulate(map(key_size, keys))):
             raise RequestTooLarge
-        lease_info = self._describe_lease(lease)
-        return lease_ops.LeaseTimeToLiveResult(
-            lease_info.ttl_ms, lease_info.remaining_ms, lease_info.key_count, tuple(sorted(keys))
-        )
+        _, ttl_ms, remaining_ms, key_count = self._describe_lease(lease)
+        return lease_ops.LeaseTimeToLiveResult(ttl_ms, remaining_ms, key_count, tuple(sorted(keys)))
 
     @lease_ops.LeaseListOp.handler(_handlers)
     def _lease_list(self, op: lease_ops.LeaseListOp) -> lease_ops.LeaseListResult:

@@ -31,7 +31,7 @@ from danube_raft.kv.reserved import client_view
 from danube_raft.kv.spans import Span, contains, prefix_span
 from danube_raft.kv.transaction import ReadTxnDraft
 from danube_raft.wire import codec
-from danube_raft.wire.byte_key import AnyKey, next_key, to_key
+from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, to_key
 from danube_raft.wire.client import Request, parse_operation, replace_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Operation, ResultT
@@ -114,12 +114,12 @@ def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys
     live_records = history.records
     records: list[Record] = []
     keys_visited = page_bytes = 0
+    token = None
     for keys_visited, key in enumerate(keys, 1):
         record = live_records[key] if is_current_revision else history.record_at(key, revision)
         if keys_visited > max_visited_keys:
-            return ReadPage(
-                records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, page_bytes
-            )
+            token = _encode_token(revision, key, query.reverse)
+            break
         if record is None:
             continue
         if keys_only:
@@ -128,12 +128,11 @@ def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys
             record = client_view(history, record)
         page_bytes_with_record = page_bytes + wire_bytes(record)
         if records and (page_bytes_with_record > max_bytes or len(records) >= max_records):
-            return ReadPage(
-                records, _encode_token(revision, key, query.reverse), revision, len(records), keys_visited, page_bytes
-            )
+            token = _encode_token(revision, key, query.reverse)
+            break
         page_bytes = page_bytes_with_record
         records.append(record)
-    return ReadPage(records, None, revision, len(records), keys_visited, page_bytes)
+    return ReadPage(records, token, revision, len(records), keys_visited, page_bytes)
 
 
 def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> ReadPage:
@@ -201,14 +200,10 @@ def _decode_token(query: RangeQuery) -> tuple[int, AnyKey]:
             and isinstance(packed_key, (str, bytes))
             and reverse is query.reverse
             and query.revision in (None, revision)
-            and contains(query.span, key := _decode_key(packed_key))
+            and contains(query.span, key := to_key(key_bytes(packed_key)))
         ):
             return revision, key
     raise InvalidArgument("the continue token is not from an earlier page of this read")
-
-
-def _decode_key(packed_key: str | bytes) -> AnyKey:
-    return packed_key if isinstance(packed_key, str) else to_key(packed_key)
 
 
 # ---------------------------------------------------------------- request handlers

@@ -58,11 +58,7 @@ class ReservedKeys:
 
     def covers(self, history: History, key: AnyKey) -> bool:
         """Whether this key is reserved."""
-        if not (
-            key.startswith(_RESERVABLE_PREFIXES)
-            if isinstance(key, str)
-            else key.startswith(_ENCODED_RESERVABLE_PREFIXES)
-        ):
+        if not (key.startswith(_RESERVABLE_PREFIXES) if isinstance(key, str) else may_be_reserved(key)):
             return False
         if has_prefix(key, self._prefixes):
             return True
@@ -75,16 +71,11 @@ class ReservedKeys:
         total = sum([history.count(*_clip_range_to_prefix(prefix, start, end)) for prefix in self._prefixes])
         if self._counter_mark_prefix:
             counters_start, counters_end = _clip_range_to_prefix(COUNTERS_PREFIX, start, end)
-            total += (
-                history.count(
-                    self._to_marker_key_range_bound(counters_start), self._to_marker_key_range_bound(counters_end)
-                )
-                if counters_start < counters_end
-                else 0
-            )
+            if counters_start < counters_end:
+                total += history.count(self._to_mark_bound(counters_start), self._to_mark_bound(counters_end))
         return total
 
-    def _to_marker_key_range_bound(self, bound: AnyKey) -> AnyKey:
+    def _to_mark_bound(self, bound: AnyKey) -> AnyKey:
         """Map a range bound under the counters' prefix to the corresponding bound under the marks' prefix."""
         if not has_prefix(bound, COUNTERS_PREFIX):
             return prefix_end(self._counter_mark_prefix) or ""

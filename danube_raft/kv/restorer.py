@@ -108,8 +108,10 @@ def decode_objects(chunks: Iterable[bytes]) -> Iterator[tuple[Any, int]]:
     """Yield the header and each block, with the offset of its end. Raises Corrupt or NewerFormat."""
     nonempty_chunks = (chunk for chunk in chunks if chunk)
     first_chunk = next(nonempty_chunks, b"\0")
+    if first_chunk[0] == 0:
+        raise Corrupt("the snapshot is empty or zeroed")
     if first_chunk[0] != FORMAT:
-        _raise_unsupported_format(first_chunk[0])
+        raise NewerFormat(f"the snapshot has format {first_chunk[0]}, but this version reads only up to {FORMAT}")
     decoder = codec.StreamDecoder(MAX_BLOCK_ITEMS, MAX_ITEM_BYTES)
     try:
         for decoded_object in chain.from_iterable(map(decoder.feed, chain((first_chunk[1:],), nonempty_chunks))):
@@ -117,12 +119,6 @@ def decode_objects(chunks: Iterable[bytes]) -> Iterator[tuple[Any, int]]:
         decoder.finish()
     except Malformed as error:
         raise Corrupt(f"the snapshot is corrupt at byte {decoder.consumed_bytes + 1}: {error}") from None
-
-
-def _raise_unsupported_format(format_version: int) -> None:
-    if format_version == 0:
-        raise Corrupt("the snapshot is empty or zeroed")
-    raise NewerFormat(f"the snapshot has format {format_version}, but this version reads only up to {FORMAT}")
 
 
 class _Sections:
@@ -138,8 +134,6 @@ class _Sections:
         expect(len(header.counts) == section_count(header.feature_level), f"it has {len(header.counts)} sections")
         self._report_percent = report_progress
         self._read_item_count = 0
-        self._next_section: int
-        self._next_block: Any
         self._decode_next_block()
 
     def _decode_next_block(self) -> None:
@@ -179,10 +173,8 @@ def _restore_machine(sections: _Sections) -> Machine:
     machine.reserved = reserved_keys_for_level(header.feature_level)
     machine.users = Users.from_history(history, machine.reserved.user_prefix)
     machine.leases = _restore_leases(sections, history.records)
-    machine.origins = {
-        node: (boot_epoch, batch_sequence_number)
-        for node, boot_epoch, batch_sequence_number in sections.read_items(LAST_BATCH_IDS_SECTION)
-    }
+    origins = sections.read_items(LAST_BATCH_IDS_SECTION)
+    machine.origins = {node: (boot_epoch, batch_seq) for node, boot_epoch, batch_seq in origins}
     machine.sessions = _restore_sessions(sections)
     if header.feature_level >= features.CLUSTER_SECTION:
         _restore_cluster_sections(machine, sections)
@@ -300,13 +292,8 @@ def restore_accounts(account_items: Iterable[Any], roles: Iterable[Any], cluster
 def _restore_sessions(sections: _Sections) -> Sessions:
     session_items, results = list(sections.read_items(SESSIONS_SECTION)), sections.read_items(RESULTS_SECTION)
     sessions = Sessions.restore(
-        (
-            client_id,
-            last_used_ms,
-            low_water_serial,
-            {request_serial: tuple(result) for request_serial, *result in islice(results, result_count)},
-        )
-        for client_id, last_used_ms, low_water_serial, result_count in session_items
+        (client_id, used_ms, low_water, {serial: tuple(result) for serial, *result in islice(results, result_count)})
+        for client_id, used_ms, low_water, result_count in session_items
     )
     expect(not list(results), "a result belongs to no session")
     return sessions

@@ -132,11 +132,9 @@ def _value_bytes(value: Any) -> int:
     value_type = type(value)
     if value_type is tuple:
         return VALUE_OVERHEAD_BYTES + sum(map(_value_bytes, value))
-    return (
-        VALUE_OVERHEAD_BYTES + len(value)
-        if value_type is str or value_type is bytes or value_type is ByteKey
-        else VALUE_OVERHEAD_BYTES
-    )
+    if value_type is str or value_type is bytes or value_type is ByteKey:
+        return VALUE_OVERHEAD_BYTES + len(value)
+    return VALUE_OVERHEAD_BYTES
 
 
 _MESSAGES_BY_CODE = {

@@ -235,16 +235,9 @@ class FrozenState(Iterator[bytes]):
         yield from self._collect(CURRENT_RECORDS_SECTION, history.records.slices(slice_items))
         yield from self._collect(PAST_VERSIONS_SECTION, history.past_versions.slices(slice_items))
         yield from self._collect(LEASE_KEYS_SECTION, self._split_leases(self._leases.slices(slice_items)))
-        sessions = (
-            (client_id, last_used_ms, low_water_serial, len(results))
-            for client_id, last_used_ms, low_water_serial, results in self._sessions
-        )
+        sessions = ((*fields, len(results)) for *fields, results in self._sessions)
         yield from self._collect(SESSIONS_SECTION, self._slice(sessions))
-        results = (
-            (request_serial, *result)
-            for *_, results in self._sessions
-            for request_serial, result in sorted(results.items())
-        )
+        results = ((serial, *result) for *_, results in self._sessions for serial, result in sorted(results.items()))
         yield from self._collect(RESULTS_SECTION, self._slice(results))
         yield from self._collect(EXPIRED_SESSIONS_SECTION, self._slice(self._expired_sessions))
 

@@ -38,11 +38,8 @@ _EXTRA_RESULT_DIVISOR = 4
 
 @lru_cache(maxsize=1)
 def _member_ids(packed_configuration: bytes) -> frozenset[int]:
-    return (
-        frozenset(member.node_id for member in unpack_configuration(packed_configuration).members)
-        if packed_configuration
-        else frozenset()
-    )
+    members = unpack_configuration(packed_configuration).members if packed_configuration else ()
+    return frozenset(member.node_id for member in members)
 
 
 class ReplicatedState:

@@ -93,13 +93,8 @@ class User(NamedTuple):
     def from_json(cls, value: bytes) -> User:
         """Decode the value of a record."""
         fields = json.loads(value)
-        return cls(
-            fields["admin"],
-            fields["keys"],
-            tuple(fields["read"]),
-            tuple(fields["write"]),
-            fields.get("snapshot", False),
-        )
+        read, write = tuple(fields["read"]), tuple(fields["write"])
+        return cls(fields["admin"], fields["keys"], read, write, fields.get("snapshot", False))
 
 
 class UserCredential(NamedTuple):

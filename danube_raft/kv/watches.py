@@ -286,11 +286,8 @@ class Watches:
         history = self._history
         dropped_count = history.event_position(revision + 1)
         if revision > self._last_fanned_out_revision:
-            self._distribute_events(
-                dropped_count
-                - history.event_position(self._last_fanned_out_revision + 1)
-                - self._distributed_event_offset
-            )
+            start = history.event_position(self._last_fanned_out_revision + 1) + self._distributed_event_offset
+            self._distribute_events(dropped_count - start)
         self.index.drop_oldest(dropped_count)
         self._stalled_until_revision = 0
 
@@ -299,11 +296,8 @@ class Watches:
 
     def _distribute_events(self, max_events: int = MAX_INTEGER) -> None:
         """Distribute up to `max_events` events after the frontier to the matching groups with synced watches."""
-        history, distributed_revision, event_offset = (
-            self._history,
-            self._last_fanned_out_revision,
-            self._distributed_event_offset,
-        )
+        history = self._history
+        distributed_revision, event_offset = self._last_fanned_out_revision, self._distributed_event_offset
         self._last_fanned_out_revision, self._distributed_event_offset = history.revision, 0
         if distributed_revision == history.revision or not self._groups:
             return
@@ -318,10 +312,8 @@ class Watches:
         end = start + max_events
         if end < len(history.events):
             revision = history.events[end][MOD_REVISION]
-            self._last_fanned_out_revision, self._distributed_event_offset = (
-                revision - 1,
-                end - history.event_position(revision),
-            )
+            self._last_fanned_out_revision = revision - 1
+            self._distributed_event_offset = end - history.event_position(revision)
         find_groups_for_key, pending_groups = self._groups_by_prefix.find, self._pending_groups
         for event_count, event in enumerate(history.events[start:end], 1):
             if not event_count % PROGRESS_INTERVAL_KEYS:

@@ -5,7 +5,7 @@ import pytest
 from danube_raft.kv import history as history_module
 from danube_raft.kv.history import History
 from danube_raft.kv.record import record_state_bytes
-from tests.support.kv.kv_driver import Driver
+from tests.support.kv.kv_driver import Driver, list_chains
 
 
 @pytest.fixture
@@ -15,7 +15,7 @@ def store():
 
 def _recount_bytes(store):
     history = store.machine.history
-    versions = [*history.records.values(), *(record for chain in history.chains.values() for record in chain)]
+    versions = [*history.records.values(), *(record for chain in list_chains(history).values() for record in chain)]
     return sum(map(record_state_bytes, history.events)), sum(map(record_state_bytes, versions))
 
 
@@ -32,7 +32,7 @@ def test_tracked_event_and_state_bytes_match_recomputed_sizes(store):
     store.execute("delete_prefix", "/")
     store.execute("compact", history.revision)
     assert (history.event_bytes, history.state_bytes) == (0, 0)
-    assert (history.events, history.chains, history.records) == ([], {}, {})
+    assert (history.events, list_chains(history), history.records) == ([], {}, {})
     assert list(history.retained_keys("", None)) == []
 
 
@@ -46,14 +46,14 @@ def test_compaction_keeps_versions_readable_at_its_revision(store):
     store.execute("delete", "/late")  # 8
     store.execute("compact", 6)
     history = store.machine.history
-    assert [record[1] for record in history.chains["/a"]] == [b"1"]
-    assert "/gone" not in history.chains
+    assert [record[1] for record in list_chains(history)["/a"]] == [b"1"]
+    assert "/gone" not in list_chains(history)
     assert [(key, store.value(key, 6)) for key in ("/old", "/gone", "/a", "/late")] == [
         ("/old", b"1"), ("/gone", None), ("/a", b"1"), ("/late", b"1"),
     ]  # fmt: skip
     assert [record[0] for record in store.read("range", "", None, None, 6)[0]] == ["/a", "/late", "/old"]
     store.execute("compact", 8)
-    assert history.chains == {}
+    assert list_chains(history) == {}
     assert [record[0] for record in store.read("range", "", None, None, 8)[0]] == ["/a", "/old"]
 
 
@@ -72,7 +72,7 @@ def test_compaction_trims_version_chain_of_each_key_once(store, monkeypatch):
     store.execute("put", "/written-once", b"x")
     store.machine.history.compact(store.machine.revision)
     assert trimmed_keys == ["/k0", "/k1"]
-    assert store.machine.history.chains == {}
+    assert list_chains(store.machine.history) == {}
 
 
 def test_compaction_is_due_when_history_exceeds_limit_by_a_quarter(store):
@@ -127,7 +127,7 @@ def test_compaction_at_last_write_of_key_drops_its_version_chain(store):
     for _ in range(3):
         store.execute("put", "/a", b"x")
     store.execute("compact", 4)
-    assert store.machine.history.chains == {}
+    assert list_chains(store.machine.history) == {}
     assert store.value("/a", 4) == b"x"
 
 
@@ -183,4 +183,4 @@ def test_long_delete_and_compaction_report_progress(store, monkeypatch):
     reports.clear()
     store.execute("compact", history.revision)
     assert len(reports) == 14, "150 events in parts of ten"
-    assert not history.chains
+    assert not list_chains(history)

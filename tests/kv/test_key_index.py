@@ -8,7 +8,7 @@ from danube_raft.kv import key_index
 from danube_raft.kv.history import History
 from danube_raft.kv.key_index import KeyIndex
 from danube_raft.kv.record import next_version
-from tests.support.kv.kv_driver import Driver
+from tests.support.kv.kv_driver import Driver, list_chains
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -41,7 +41,7 @@ def test_retained_keys_are_those_with_current_or_past_versions(seed):
         store.execute("delete_prefix", rng.choice(("/", "/0", "/1", "/15", "/2")))
         if rng.random() < 0.4:
             store.execute("compact", rng.randint(history.compaction_revision, history.revision))
-        assert list(history.retained_keys("", None)) == sorted({*history.records, *history.chains})
+        assert list(history.retained_keys("", None)) == sorted({*history.records, *list_chains(history)})
 
 
 class CountedKey(str):

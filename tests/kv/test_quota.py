@@ -15,7 +15,7 @@ from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire import codec
 from danube_raft.wire.limits import MAX_QUOTA_BYTES, MIN_QUOTA_BYTES
 from tests.support.etcd.etcd_files import EditableFile, write_snapshot_file
-from tests.support.kv.kv_driver import Driver, dump, request
+from tests.support.kv.kv_driver import Driver, dump, list_chains, request
 from tests.support.kv.kv_snapshots import encode_snapshot
 from tests.support.suite.seeds import series
 
@@ -99,7 +99,7 @@ def test_random_quota_changes_lose_no_key_and_no_revision(seed):
 
 def recount_used_bytes(machine):
     history = machine.history
-    versions = [*history.records.values(), *(version for chain in history.chains.values() for version in chain)]
+    versions = [*history.records.values(), *(version for chain in list_chains(history).values() for version in chain)]
     return sum(32 + len(key) + len(value or b"") for key, value, *_ in versions) + 24 * len(machine.leases)
 
 

@@ -35,7 +35,7 @@ from danube_raft.wire.entry import (
 )  # fmt: skip
 from danube_raft.wire.records import KEY
 from tests.simulator.digest import state_digest
-from tests.support.kv.kv_driver import CREDIT, Driver, cached_serials, dump, request
+from tests.support.kv.kv_driver import CREDIT, Driver, cached_serials, dump, list_chains, request
 from tests.support.kv.kv_replica import random_entries
 from tests.support.kv.kv_snapshots import encode_snapshot, populated_machine
 from tests.support.suite.seeds import sample
@@ -91,7 +91,7 @@ def test_snapshot_is_independent_of_dict_order():
     machine, other = populated_machine(), populated_machine()
     other.origins = dict(reversed(other.origins.items()))
     other.history.records = dict(reversed(other.history.records.items()))
-    other.history._chains = dict(reversed(list(other.history.chains.items())))
+    other.history._chains = dict(reversed(list(list_chains(other.history).items())))
     for *_, results in other.sessions.export():
         for serial in sorted(results, reverse=True):
             results[serial] = results.pop(serial)
@@ -159,13 +159,13 @@ def test_restore_shares_record_and_key_objects():
     machine = restore(encode(populated_machine()))
     history = machine.history
     id_by_key = {}
-    key_objects = [*history.records, *history.chains, *(record[KEY] for record in history.records.values())]
+    key_objects = [*history.records, *list_chains(history), *(record[KEY] for record in history.records.values())]
     key_objects += [event[KEY] for event in history.events]
-    key_objects += [version[KEY] for chain in history.chains.values() for version in chain]
+    key_objects += [version[KEY] for chain in list_chains(history).values() for version in chain]
     key_objects += [key for lease in machine.leases.all() for key in lease.keys]
     assert all(id_by_key.setdefault(key, id(key)) == id(key) for key in key_objects)
     current_ids = {key: id(record) for key, record in history.records.items()}
-    versions = {id(version) for chain in history.chains.values() for version in chain}
+    versions = {id(version) for chain in list_chains(history).values() for version in chain}
     assert any(id(event) in current_ids.values() for event in history.events)
     assert all(current_ids.get(event[KEY]) == id(event) or id(event) in versions for event in history.events)
 

@@ -29,7 +29,7 @@ def state_digest(machine):
         sorted(machine.origins.items()),
         (history.revision, history.compaction_revision, history.event_bytes, history.state_bytes),
         sorted(history.records.items()),
-        sorted(history.chains.items()),
+        [(key, history.find_chain(key)) for key in sorted(history._chains)],
         history.events,
         [
             (lease.id, lease.ttl_ms, lease.deadline_ms, lease.generation, lease.private, sorted(lease.keys))

@@ -115,91 +115,79 @@ def encode_roles(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
 # ---------------------------------------------------------------- reading
 
 
-def read_accounts(file: BoltReader, unsupported_reasons: list[str]) -> Accounts:
-    """Read users, roles and the enabled flag. Appends what is left out to `unsupported_reasons`. Raises Corrupt."""
+def read_accounts(file: BoltReader, omissions: list[str]) -> Accounts:
+    """Read users, roles and the enabled flag. Appends what is left out to `omissions`. Raises Corrupt."""
     accounts, auth_bucket = Accounts(), dict(file.items(buckets.AUTH))
     enabled_flag = auth_bucket.get(buckets.AUTH_ENABLED_KEY, b"\0")
     accounts.is_enabled = enabled_flag == b"\1"
     accounts.revision = max(1, int.from_bytes(auth_bucket.get(buckets.AUTH_REVISION_KEY, b"")))
     if enabled_flag not in (b"\0", b"\1") or accounts.revision > MAX_INTEGER:
         raise Corrupt("the authentication flag or revision is invalid")
-    for name, data in _iter_importable_users_or_roles(
-        file.items(buckets.ROLES), "role", limits.MAX_ROLES, unsupported_reasons
-    ):
-        accounts.roles[name] = _decode_permissions(name, data, unsupported_reasons)
-    for name, data in _iter_importable_users_or_roles(
-        file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, unsupported_reasons
-    ):
-        accounts.by_name[name] = _decode_account(name, data, accounts.roles, unsupported_reasons)
+    for name, data in _iter_importable(file.items(buckets.ROLES), "role", limits.MAX_ROLES, omissions):
+        accounts.roles[name] = _decode_permissions(name, data, omissions)
+    for name, data in _iter_importable(file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, omissions):
+        accounts.by_name[name] = _decode_account(name, data, accounts.roles, omissions)
     if accounts.is_enabled and ROOT not in accounts.by_name.get(ROOT, Account()).roles:
         raise Corrupt("authentication is enabled, but there is no user root with the role root")
     return accounts
 
 
-def _iter_importable_users_or_roles(
-    items: Iterable[tuple[bytes, bytes]], kind: str, limit: int, unsupported_reasons: list[str]
+def _iter_importable(
+    items: Iterable[tuple[bytes, bytes]], kind: str, limit: int, omissions: list[str]
 ) -> Iterator[tuple[str, bytes]]:
     """The users or roles that the store can hold. `root` comes first, so that the limit never excludes it."""
     count = 0
     for key, data in sorted(items, key=lambda item: item[0] != ROOT.encode()):
         name = to_key(key)
         if not isinstance(name, str) or len(key) > MAX_ETCD_NAME_BYTES:
-            unsupported_reasons.append(
+            omissions.append(
                 f"{kind} {quote_name(key)}: its name is not UTF-8 or is longer than {MAX_ETCD_NAME_BYTES} bytes"
             )
         elif count == limit:
-            unsupported_reasons.append(f"{kind} {quote_name(key)}: the limit is {limit} {kind}s")
+            omissions.append(f"{kind} {quote_name(key)}: the limit is {limit} {kind}s")
         else:
             count += 1
             yield name, data
 
 
-def _truncate_to_limit(items: list[T], limit: int, description: str, unsupported_reasons: list[str]) -> list[T]:
+def _truncate_to_limit(items: list[T], limit: int, description: str, omissions: list[str]) -> list[T]:
     if len(items) > limit:
-        unsupported_reasons.append(f"the last {len(items) - limit} {description}: the limit is {limit}")
+        omissions.append(f"the last {len(items) - limit} {description}: the limit is {limit}")
     return items[:limit]
 
 
-def _decode_permissions(role: str, data: bytes, unsupported_reasons: list[str]) -> tuple[Permission, ...]:
+def _decode_permissions(role: str, data: bytes, omissions: list[str]) -> tuple[Permission, ...]:
     of_role_text, permissions = f"of role {quote_name(role.encode())}", []
     _, packed_permissions = protobuf.decode(data, b"", [])
     for packed_permission in packed_permissions:
         access_type, key, end = protobuf.decode(packed_permission, 0, b"", b"")
         if access_type >= len(ACCESS_TYPES):
-            unsupported_reasons.append(f"permission {quote_name(key)} {of_role_text}: its type is unknown")
+            omissions.append(f"permission {quote_name(key)} {of_role_text}: its type is unknown")
         elif max(len(key), len(end)) > MAX_RANGE_BOUND_BYTES:
-            unsupported_reasons.append(
+            omissions.append(
                 f"permission {quote_name(key)} {of_role_text}: it is longer than {MAX_RANGE_BOUND_BYTES} bytes"
             )
         else:
             # Older versions of etcd accept a range that starts at the empty key. The first possible key is equivalent.
             permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESS_TYPES[access_type]))
-    merged_permissions = list(_merge_permissions(permissions))
-    return tuple(
-        _truncate_to_limit(
-            merged_permissions, limits.MAX_PERMISSIONS_PER_ROLE, f"permissions {of_role_text}", unsupported_reasons
-        )
-    )
+    merged = list(_merge_permissions(permissions))
+    return tuple(_truncate_to_limit(merged, limits.MAX_PERMISSIONS_PER_ROLE, f"permissions {of_role_text}", omissions))
 
 
-def _decode_account(
-    name: str, data: bytes, known_roles: Mapping[str, object], unsupported_reasons: list[str]
-) -> Account:
+def _decode_account(name: str, data: bytes, known_roles: Mapping[str, object], omissions: list[str]) -> Account:
     _, password_hash, role_names, options = protobuf.decode(data, b"", b"", [], b"")
     of_user_text = f"of user {quote_name(name.encode())}"
     if len(password_hash) > MAX_PASSWORD_HASH_BYTES:
-        unsupported_reasons.append(f"the password {of_user_text}: it is not a bcrypt hash")
+        omissions.append(f"the password {of_user_text}: it is not a bcrypt hash")
         password_hash = b""
     roles = []
-    for raw_role_name in sorted(
-        set(role_names), key=lambda raw_role_name: (raw_role_name != ROOT.encode(), raw_role_name)
-    ):
-        role = to_key(raw_role_name)
+    for raw_name in sorted(set(role_names), key=lambda raw_name: (raw_name != ROOT.encode(), raw_name)):
+        role = to_key(raw_name)
         if isinstance(role, str) and (role == ROOT or role in known_roles):
             roles.append(role)
         else:
-            unsupported_reasons.append(f"role {quote_name(raw_role_name)} {of_user_text}: the role is missing")
-    roles = _truncate_to_limit(roles, limits.MAX_USER_ROLES, f"roles {of_user_text}", unsupported_reasons)
+            omissions.append(f"role {quote_name(raw_name)} {of_user_text}: the role is missing")
+    roles = _truncate_to_limit(roles, limits.MAX_USER_ROLES, f"roles {of_user_text}", omissions)
     (has_no_password,) = protobuf.decode(options, 0)
     token_secret = secrets.token_bytes(TOKEN_SECRET_BYTES)
     return Account(None if has_no_password else password_hash, token_secret, tuple(sorted(roles)))

@@ -44,27 +44,16 @@ def write_bolt(buckets: Buckets, placeholders: Buckets | None = None) -> tuple[i
 
     `placeholders` replace buckets while the pages are counted. They have the same keys, and values of the same lengths.
     """
-    dry_run_generator = _PageGenerator(is_dry_run=True)
-    deque(dry_run_generator.bucket_pages({**buckets, **(placeholders or {})}), maxlen=0)
-    meta = BoltMeta(
-        MAGIC,
-        VERSION,
-        PAGE_BYTES,
-        0,
-        dry_run_generator.root_page,
-        0,
-        _FREELIST_PAGE_NUMBER,
-        dry_run_generator.next_page_number,
-        0,
-    )
-    meta_and_freelist_pages = [
+    dry_run = _PageGenerator(is_dry_run=True)
+    deque(dry_run.bucket_pages({**buckets, **(placeholders or {})}), maxlen=0)
+    page_count = dry_run.next_page_number
+    meta = BoltMeta(MAGIC, VERSION, PAGE_BYTES, 0, dry_run.root_page, 0, _FREELIST_PAGE_NUMBER, page_count, 0)
+    first_pages = [
         _pack_page(0, META_PAGE, 0, meta.pack()),
         _pack_page(1, META_PAGE, 0, meta._replace(transaction_id=INITIAL_TRANSACTION_ID).pack()),
         _pack_page(_FREELIST_PAGE_NUMBER, FREELIST_PAGE, 0, b""),
     ]
-    return dry_run_generator.next_page_number * PAGE_BYTES, _append_sha256(
-        chain(meta_and_freelist_pages, _PageGenerator().bucket_pages(buckets))
-    )
+    return page_count * PAGE_BYTES, _append_sha256(chain(first_pages, _PageGenerator().bucket_pages(buckets)))
 
 
 def _append_sha256(parts: Iterable[bytes]) -> Iterator[bytes]:

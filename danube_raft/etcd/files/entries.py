@@ -142,11 +142,8 @@ def _classify_request(field_number: int, request: bytes) -> EntryEffect:
     if field_number == _LEASE_REVOKE:
         return LeaseRevokeEffect(_integer_field(request, 1))
     if field_number == _ALARM:
-        reports_corruption = (_integer_field(request, 1), _integer_field(request, 3)) == (
-            _ACTIVATE_ALARM,
-            CORRUPT_ALARM,
-        )
-        return PlainEffect.WRITE if reports_corruption else PlainEffect.NONE
+        action, alarm = _integer_field(request, 1), _integer_field(request, 3)
+        return PlainEffect.WRITE if (action, alarm) == (_ACTIVATE_ALARM, CORRUPT_ALARM) else PlainEffect.NONE
     if field_number == _LEASE_CHECKPOINT:
         checkpoints = [protobuf.decode(checkpoint, 0, 0) for checkpoint in protobuf.decode(request, [])[0]]
         renewed_ids = tuple(lease_id for lease_id, remaining_s in checkpoints if not remaining_s)

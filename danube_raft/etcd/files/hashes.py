@@ -69,17 +69,12 @@ def hash_database(file: BoltReader, revision_ranges: Collection[RevisionRange]) 
     """Hash a database that holds all of these ranges. Raises Corrupt or OSError."""
     accounts = auth.read_accounts(file, [])
     users = sorted(accounts.by_name.items())
+    user_rows = [(name, user.roles, user.password_hash is None) for name, user in users]
     leases = ((key, *protobuf.decode(data, 0, 0, 0)) for key, data in file.items(buckets.LEASES))
     return DatabaseHashes(
         _hash_keys(file.items(buckets.KEYS), revision_ranges),
         _hash_items((key, lease_id, max(ttl_s, HIGHEST_MINIMUM_TTL_S)) for key, lease_id, ttl_s, _ in leases),
-        _hash_items(
-            (
-                accounts.is_enabled,
-                sorted(accounts.roles.items()),
-                [(name, user.roles, user.password_hash is None) for name, user in users],
-            )
-        ),
+        _hash_items((accounts.is_enabled, sorted(accounts.roles.items()), user_rows)),
         _hash_items((user.password_hash or b"")[:BCRYPT_SALT_END] for _, user in users),
         _hash_items(user.password_hash for _, user in users),
     )

@@ -46,7 +46,7 @@ from danube_raft.etcd.files.membership import (
 )
 from danube_raft.etcd.files.raft_log import RaftLogReader
 from danube_raft.etcd.files.raft_snapshot import EtcdRaftSnapshot, list_raft_snapshots, read_raft_snapshot
-from danube_raft.etcd.files.reader import check_storage_version, read_meta_integer
+from danube_raft.etcd.files.reader import check_storage_version, read_compaction_revision, read_meta_integer
 from danube_raft.wire import codec
 
 DATABASE_NAME: Final = "db"
@@ -185,10 +185,7 @@ def _check_wal_is_unused(wal_dir: Path) -> None:
     """A copy of a data directory may still lead to the original's WAL, by a link or by `--wal-dir`."""
     for segment in wal.list_segments(wal_dir)[-1:]:
         with segment.path.open("rb") as file:
-            try:
-                fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except (BlockingIOError, PermissionError):
-                raise DataDirInUse(f"a running etcd has locked {segment.path}; stop etcd first") from None
+            wal.lock_segment(file)
 
 
 def read_members(member_dir: Path, wal_dir: Path | None = None) -> tuple[int, tuple[StoredMember, ...]]:
@@ -262,10 +259,7 @@ class _Database:
         check_storage_version(meta)
         self.consistent_index = read_meta_integer(meta, buckets.CONSISTENT_INDEX_KEY)
         self.has_term = buckets.TERM_KEY in meta
-        self.compaction_revision = max(
-            read_meta_integer(meta, buckets.SCHEDULED_COMPACTION_KEY),
-            read_meta_integer(meta, buckets.FINISHED_COMPACTION_KEY),
-        )
+        self.compaction_revision = read_compaction_revision(meta)
         self.revision = max(1, self.compaction_revision, int.from_bytes(file.last_key(buckets.KEYS)[:8]))
         leases = (protobuf.decode(data, 0, 0, 0) for _, data in file.items(buckets.LEASES))
         self.remaining_s_by_lease: dict[int, int] = {lease_id: remaining_s for lease_id, _, remaining_s in leases}

@@ -140,6 +140,12 @@ def read_meta_integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
     return number
 
 
+def read_compaction_revision(meta: Mapping[bytes, bytes]) -> int:
+    """etcd rejects reads below a scheduled compaction, and completes the compaction at its next start."""
+    names = buckets.FINISHED_COMPACTION_KEY, buckets.SCHEDULED_COMPACTION_KEY
+    return max(read_meta_integer(meta, name) for name in names)
+
+
 def check_storage_version(meta: Mapping[bytes, bytes]) -> None:
     """Raise NewerFormat if the bucket `meta` is from an etcd that is newer than this release."""
     match = re.match(rb"(\d{1,9})\.(\d{1,9})", meta.get(buckets.STORAGE_VERSION_KEY, b""))
@@ -177,11 +183,7 @@ class _MachineBuilder:
         machine.applied_term = max(1, read_meta_integer(meta, buckets.TERM_KEY))
         machine.cluster_ms = saved_state.cluster_ms
         machine.set_feature_level(feature_level)
-        # etcd rejects reads below a scheduled compaction, and completes the compaction at its next start.
-        etcd_compact_revision = max(
-            read_meta_integer(meta, buckets.FINISHED_COMPACTION_KEY),
-            read_meta_integer(meta, buckets.SCHEDULED_COMPACTION_KEY),
-        )
+        etcd_compact_revision = read_compaction_revision(meta)
         compaction_revision = (
             saved_state.compaction_revision if self._is_untouched_by_etcd else max(0, etcd_compact_revision - 1)
         )
@@ -268,7 +270,6 @@ class _MachineBuilder:
             lease.deadline_ms = now_ms + min(remaining_s * 1_000 or lease.ttl_ms, lease.ttl_ms)
             if saved_lease is not None and self._is_untouched_by_etcd:
                 lease.deadline_ms = saved_lease.deadline_ms
-            lease.heap_deadline_ms = lease.deadline_ms
             leases[lease_id] = lease
         return leases
 

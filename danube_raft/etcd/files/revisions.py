@@ -142,10 +142,8 @@ class RevisionReader:
 
     def _decode_versions(self, items: Iterable[tuple[bytes, bytes]]) -> Iterator[Record]:
         for revision_key, data in items:
-            if len(revision_key) < REVISION_STRUCT.size or revision_key[REVISION_STRUCT.size :] not in (
-                b"",
-                TOMBSTONE_SUFFIX,
-            ):
+            suffix = revision_key[REVISION_STRUCT.size :]
+            if len(revision_key) < REVISION_STRUCT.size or suffix not in (b"", TOMBSTONE_SUFFIX):
                 raise Corrupt(f"{quote_name(revision_key)} is not a revision")
             revision, _, _ = REVISION_STRUCT.unpack_from(revision_key)
             if not self._last_revision <= revision <= MAX_INTEGER // 2:
@@ -156,7 +154,7 @@ class RevisionReader:
             key, create_revision, mod_revision, version, value, lease = protobuf.decode(data, b"", 0, 0, 0, b"", 0)
             if self.unsupported_reasons and self.unsupported_reasons.pop(key, None) == _value_too_large_message():
                 self._history_gap_end_revision = revision
-            if len(revision_key) > REVISION_STRUCT.size:
+            if suffix:
                 yield tombstone(to_key(key), revision)
             elif not (key and 0 < create_revision <= mod_revision == revision and 0 < version <= MAX_INTEGER):
                 raise Corrupt(f"the key at revision {revision} is empty or has invalid revisions")

@@ -68,6 +68,14 @@ def list_segments(wal_dir: Path) -> list[WalSegment]:
     return sorted(WalSegment(int(match[1], 16), int(match[2], 16), wal_dir / match[0]) for match in matches if match)
 
 
+def lock_segment(file: BinaryIO) -> None:
+    """Lock an open segment against etcd until it is closed. Raises DataDirInUse."""
+    try:
+        fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        raise DataDirInUse(f"a running etcd has locked {file.name}; stop etcd first") from None
+
+
 def read_records(segments: list[WalSegment], snapshot_index: int, is_live: bool = False) -> Iterator[tuple[int, bytes]]:
     """The type and data of each record except CRC records, from the segment that covers `snapshot_index` on.
 
@@ -84,11 +92,8 @@ def read_records(segments: list[WalSegment], snapshot_index: int, is_live: bool 
     reader = _SegmentReader()
     for segment in segments[start:]:
         with segment.path.open("rb") as file:
-            try:
-                if not is_live:
-                    fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except (BlockingIOError, PermissionError):
-                raise DataDirInUse(f"a running etcd has locked {segment.path}; stop etcd first") from None
+            if not is_live:
+                lock_segment(file)
             try:
                 yield from reader.read(file, is_last=segment is segments[-1])
             except Corrupt as error:

@@ -34,7 +34,7 @@ from danube_raft.wire import features
 from danube_raft.wire.arguments import COUNTER_MARKER_KEYS_PREFIX, COUNTERS_PREFIX
 from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.codec import WireArray
-from danube_raft.wire.commands import SessionId
+from danube_raft.wire.commands import SESSION_PUBLIC_KEY
 from danube_raft.wire.limits import MAX_ETCD_TTL_S
 from danube_raft.wire.records import KEY, VALUE
 
@@ -182,17 +182,10 @@ def _strip_records_from_result(result: Result) -> Result:
     return without_records(result) if any(iter_records(fields)) else result
 
 
-def _is_password_login_session(session_id: SessionId) -> bool:
-    if not isinstance(session_id, tuple):
-        return False
-    public_key, _ = session_id
-    return public_key.startswith(LOGIN_CREDENTIAL_PREFIX)
-
-
 def _read_sessions(snapshot: SnapshotReader) -> Iterator[SavedSession]:
     result_items = snapshot.read_section(sections.RESULTS_SECTION)
     for session_id, last_used_ms, low_water_serial, result_count in snapshot.read_section(sections.SESSIONS_SECTION):
         results = [(item[0], _strip_records_from_result(item[1:])) for item in islice(result_items, result_count)]
         # The ID of a session with a token is derived from the token secret, and cannot return after a restore.
-        if not _is_password_login_session(session_id):
+        if isinstance(session_id, int) or not session_id[SESSION_PUBLIC_KEY].startswith(LOGIN_CREDENTIAL_PREFIX):
             yield SavedSession(session_id, last_used_ms, low_water_serial, results)

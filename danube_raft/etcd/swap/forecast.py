@@ -20,12 +20,7 @@ from danube_raft.etcd.files.completeness import decide_completeness, find_unconv
 from danube_raft.etcd.files.live_reader import LiveBoltReader
 from danube_raft.etcd.files.member_dir import MemberDirReport, inspect_member_dir
 from danube_raft.etcd.files.reader import LOST_LEASE_WARNING, measure_etcd_file
-from danube_raft.etcd.swap.converter import (
-    ConversionTask,
-    apply_quota,
-    list_serving_obstacles,
-    list_warnings,
-)
+from danube_raft.etcd.swap.converter import ConversionTask, apply_quota, list_serving_obstacles, list_warnings
 from danube_raft.etcd.swap.handler import check_member_count, expected_members
 from danube_raft.etcd.swap.phase import create_offer
 from danube_raft.kv import limits

@@ -18,7 +18,7 @@ from danube_raft.offline.saved_snapshot import load_native_or_etcd_snapshot
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES
 from danube_raft.wire.passwords import verify_password
 from tests.support.etcd.etcd_files import NAMES, EditableFile, extract_real_file, write_snapshot_file
-from tests.support.kv.kv_driver import dump
+from tests.support.kv.kv_driver import dump, list_chains
 from tests.support.kv.kv_snapshots import encode_snapshot
 
 LEASE = 2**64 - 2
@@ -130,7 +130,7 @@ def test_reader_honors_etcdutl_bump_revision_and_mark_compacted(tmp_path):
     file[buckets.META][buckets.SCHEDULED_COMPACTION_KEY] = buckets.pack_revision(1_011)
     history = load_native_or_etcd_snapshot(file.save()).machine.history
     assert (history.revision, history.compaction_revision, len(history.records)) == (1_011, 1_010, 123)
-    assert (history.events, history.chains) == ([], {})
+    assert (history.events, list_chains(history)) == ([], {})
 
 
 def test_checkpointed_lease_keeps_its_remaining_ttl(tmp_path):

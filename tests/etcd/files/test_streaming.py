@@ -26,7 +26,7 @@ from tests.support.etcd.etcd_files import (
     extract_real_file,
     write_snapshot_file,
 )
-from tests.support.kv.kv_driver import Driver
+from tests.support.kv.kv_driver import Driver, list_chains
 from tests.support.kv.kv_snapshots import encode_snapshot, populated_machine
 from tests.support.kv.random_stores import RandomStore
 from tests.support.suite.seeds import series
@@ -43,7 +43,7 @@ def small_blocks(monkeypatch):
 def assert_file_matches_restored_history(directory, machine):
     history = restore([encode_snapshot(machine)]).history
     file = EditableFile(write_snapshot_file(directory, machine))
-    versions = list(chain(history.records.values(), *history.chains.values()))
+    versions = list(chain(history.records.values(), *list_chains(history).values()))
     compacted = sorted((each for each in versions if each[3] <= history.compaction_revision), key=lambda each: each[3])
     assert [(int.from_bytes(key[:8]), data) for key, data in file[buckets.KEYS].items() if data] == [
         (

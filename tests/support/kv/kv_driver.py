@@ -23,6 +23,11 @@ ACCOUNTS = ("by_name", "roles", "is_enabled", "revision", "exposed_members")
 CREDIT = 1 << 30
 
 
+def list_chains(history):
+    """The superseded versions by key, as lists."""
+    return {key: history.find_chain(key) for key in history._chains}
+
+
 def request(op, *args, **header):
     """A validated request, as decoded from the wire."""
     return client.check(codec.unpack(client.pack_request(op, 1, *args, **header)))
@@ -46,7 +51,7 @@ def dump(machine):
         "reclaimable_bytes": history.reclaimable_bytes,
         "memory_counters": (history.wide_key_bytes, leases.key_count),
         "records": sorted(history.records.items()),
-        "chains": sorted(history.chains.items()),
+        "chains": sorted(list_chains(history).items()),
         "events": list(history.events),
         "keys": (list(history.keys("", None)), list(history.retained_keys("", None))),
         "leases": [
