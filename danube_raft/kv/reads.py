@@ -31,21 +31,11 @@ from danube_raft.kv.reserved import client_view
 from danube_raft.kv.spans import Span, contains, prefix_span
 from danube_raft.kv.transaction import ReadTxnDraft
 from danube_raft.wire import codec
+from danube_raft.wire import key_operations as key_ops
 from danube_raft.wire.byte_key import AnyKey, key_bytes, next_key, to_key
 from danube_raft.wire.client import Request, parse_operation, replace_operation
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Operation, ResultT
-from danube_raft.wire.key_operations import (
-    GetBulkOp,
-    GetBulkResult,
-    GetChildrenOp,
-    GetChildrenResult,
-    GetOp,
-    GetResult,
-    PagedOp,
-    RangeOp,
-    RangePageResult,
-)
 from danube_raft.wire.records import KEY, VALUE, VERSION
 from danube_raft.wire.transactions import ReadTxnOp, count_branch_items
 
@@ -214,22 +204,22 @@ def execute_read(
 ) -> ReadOutcome:
     """Execute a validated read of the key space. Returns its result fields and its cost."""
     op = parse_operation(request)
-    if isinstance(op, GetOp):
+    if isinstance(op, key_ops.GetOp):
         return _get(history, op)
-    if isinstance(op, RangeOp):
+    if isinstance(op, key_ops.RangeOp):
         return _range(history, op, page_limits)
     if isinstance(op, ReadTxnOp):
         return _read_txn(history, op, page_limits, lock_index)
-    if isinstance(op, GetChildrenOp):
+    if isinstance(op, key_ops.GetChildrenOp):
         return _get_children(history, op, page_limits)
-    assert isinstance(op, GetBulkOp), f"{op.declaration.name} has no handler"
+    assert isinstance(op, key_ops.GetBulkOp), f"{op.declaration.name} has no handler"
     return _get_bulk(history, op, page_limits)
 
 
 def with_continue_token(request: Request, token: bytes) -> Request:
     """Return a copy of a paginated request that continues at `token`."""
     op = parse_operation(request)
-    assert isinstance(op, PagedOp)
+    assert isinstance(op, key_ops.PagedOp)
     return replace_operation(request, op._replace(token=token))
 
 
@@ -237,7 +227,7 @@ def _to_read_outcome(page: ReadPage, op: Operation[ResultT], result: ResultT) ->
     return op.result_to_wire(result), page.keys_visited, page.size_bytes, None if page.count else page.token
 
 
-def _get(history: History, op: GetOp) -> ReadOutcome:
+def _get(history: History, op: key_ops.GetOp) -> ReadOutcome:
     if op.revision is None:
         record = history.records.get(op.key)
     else:
@@ -245,11 +235,11 @@ def _get(history: History, op: GetOp) -> ReadOutcome:
             history.check_revision(op.revision, op.watchable)
         record = get(history, op.key, op.revision)
     if record is None:
-        return GetResult(None), 1, 0, None
+        return key_ops.GetResult(None), 1, 0, None
     value = record[VALUE]
     if value and op.max_bytes and len(value) > op.max_bytes:
         return NO_RESULT, 1, 0, None
-    return GetResult(record if value else client_view(history, record)), 1, len(value or b""), None
+    return key_ops.GetResult(record if value else client_view(history, record)), 1, len(value or b""), None
 
 
 def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits, lock_index: LockIndex | None) -> ReadOutcome:
@@ -263,7 +253,7 @@ def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits, lock_ind
     return result, txn_draft.records_visited + count_branch_items(op.then + op.else_), txn_draft.bytes_returned, None
 
 
-def _range(history: History, op: RangeOp, page_limits: PageLimits) -> ReadOutcome:
+def _range(history: History, op: key_ops.RangeOp, page_limits: PageLimits) -> ReadOutcome:
     if op.watchable and op.revision is not None:
         history.check_revision(op.revision, op.watchable)
     query = RangeQuery(*prefix_span(op.prefix, op.start, op.end), op.limit, op.token, op.revision, op.reverse)
@@ -283,7 +273,9 @@ def _range(history: History, op: RangeOp, page_limits: PageLimits) -> ReadOutcom
     if op.total and (op.token is not None or page.token is not None):
         total, work_units = count_keys_at(history, query.span, page.revision, page_limits.max_count_keys)
         page = page._replace(keys_visited=page.keys_visited + work_units)
-    return _to_read_outcome(page, op, RangePageResult(page.records, page.token, page.revision, page.count, total))
+    return _to_read_outcome(
+        page, op, key_ops.RangePageResult(page.records, page.token, page.revision, page.count, total)
+    )
 
 
 def _has_too_many_keys(history: History, query: RangeQuery, max_keys: int) -> bool:
@@ -292,14 +284,14 @@ def _has_too_many_keys(history: History, query: RangeQuery, max_keys: int) -> bo
     return is_unlimited and query.revision is None and query.token is None and history.count(*query.span) > max_keys
 
 
-def _get_children(history: History, op: GetChildrenOp, page_limits: PageLimits) -> ReadOutcome:
+def _get_children(history: History, op: key_ops.GetChildrenOp, page_limits: PageLimits) -> ReadOutcome:
     query = RangeQuery(*prefix_span(op.prefix), op.limit, op.token, op.revision)
     page = read_page(history, query, page_limits, keys_only=True)
     keys = [record[KEY] for record in page.records]
-    return _to_read_outcome(page, op, GetChildrenResult(keys, page.token, page.revision))
+    return _to_read_outcome(page, op, key_ops.GetChildrenResult(keys, page.token, page.revision))
 
 
-def _get_bulk(history: History, op: GetBulkOp, page_limits: PageLimits) -> ReadOutcome:
+def _get_bulk(history: History, op: key_ops.GetBulkOp, page_limits: PageLimits) -> ReadOutcome:
     page = read_page(history, RangeQuery(*prefix_span(op.prefix), op.limit, op.token, op.revision), page_limits)
     rows = [(record[KEY], record[VALUE], record[VERSION]) for record in page.records]
-    return _to_read_outcome(page, op, GetBulkResult(rows, page.token, page.revision))
+    return _to_read_outcome(page, op, key_ops.GetBulkResult(rows, page.token, page.revision))

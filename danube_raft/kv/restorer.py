@@ -21,6 +21,7 @@ from operator import itemgetter
 from typing import Any
 
 from danube_raft.errors import Corrupt, NewerFormat
+from danube_raft.kv import snapshot
 from danube_raft.kv.accounts import Account, Accounts, Permission
 from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.audit import Audit
@@ -33,30 +34,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import Record, tombstone
 from danube_raft.kv.reserved import reserved_keys_for_level
 from danube_raft.kv.sessions import Sessions
-from danube_raft.kv.snapshot import (
-    ACCOUNTS_SECTION,
-    ALARMS_SECTION,
-    AUDIT_SECTION,
-    CLUSTER_SECTION,
-    CURRENT_RECORDS_SECTION,
-    EVENTS_SECTION,
-    EXPIRED_SESSIONS_SECTION,
-    FORMAT,
-    LAST_BATCH_IDS_SECTION,
-    LEASE_KEYS_SECTION,
-    LEASES_SECTION,
-    MAX_BLOCK_ITEMS,
-    MAX_ITEM_BYTES,
-    PAST_VERSIONS_SECTION,
-    RESULTS_SECTION,
-    ROLES_SECTION,
-    SECTION_NAMES,
-    SESSIONS_SECTION,
-    ClusterSection,
-    SnapshotHeader,
-    cluster_section_field_count,
-    section_count,
-)
+from danube_raft.kv.snapshot import MAX_BLOCK_ITEMS, MAX_ITEM_BYTES, ClusterSection, SnapshotHeader
 from danube_raft.kv.users import Users
 from danube_raft.wire import codec, features
 from danube_raft.wire.byte_key import AnyKey, key_from_msgpack_value
@@ -100,7 +78,7 @@ def read_wall_ms(chunks: Iterable[bytes]) -> int:
     """Return the time of the last entry, or 0 if it is unknown, without building the state. Raises like `restore`."""
     objects = decode_objects(chunks)
     next(objects, None)
-    items = [item for (section, block), _ in objects if section == CLUSTER_SECTION for item in block]
+    items = [item for (section, block), _ in objects if section == snapshot.CLUSTER_SECTION for item in block]
     return ClusterSection(*items[: len(ClusterSection._fields)]).wall_ms if items else 0
 
 
@@ -110,8 +88,10 @@ def decode_objects(chunks: Iterable[bytes]) -> Iterator[tuple[Any, int]]:
     first_chunk = next(nonempty_chunks, b"\0")
     if first_chunk[0] == 0:
         raise Corrupt("the snapshot is empty or zeroed")
-    if first_chunk[0] != FORMAT:
-        raise NewerFormat(f"the snapshot has format {first_chunk[0]}, but this version reads only up to {FORMAT}")
+    if first_chunk[0] != snapshot.FORMAT:
+        raise NewerFormat(
+            f"the snapshot has format {first_chunk[0]}, but this version reads only up to {snapshot.FORMAT}"
+        )
     decoder = codec.StreamDecoder(MAX_BLOCK_ITEMS, MAX_ITEM_BYTES)
     try:
         for decoded_object in chain.from_iterable(map(decoder.feed, chain((first_chunk[1:],), nonempty_chunks))):
@@ -131,13 +111,15 @@ class _Sections:
         self._objects: Iterator[Any] = map(itemgetter(0), decode_objects(chunks))
         self.header = header = SnapshotHeader(*next(self._objects, ()))
         check_feature_level(header.feature_level)
-        expect(len(header.counts) == section_count(header.feature_level), f"it has {len(header.counts)} sections")
+        expect(
+            len(header.counts) == snapshot.section_count(header.feature_level), f"it has {len(header.counts)} sections"
+        )
         self._report_percent = report_progress
         self._read_item_count = 0
         self._decode_next_block()
 
     def _decode_next_block(self) -> None:
-        self._next_section, self._next_block = next(self._objects, (len(SECTION_NAMES), None))
+        self._next_section, self._next_block = next(self._objects, (len(snapshot.SECTION_NAMES), None))
 
     def report_progress(self) -> None:
         self._report_percent(100 * self._read_item_count // max(1, sum(self.header.counts)))
@@ -150,7 +132,7 @@ class _Sections:
             item_count += len(self._next_block)
             self._read_item_count += len(self._next_block)
             self._decode_next_block()
-        name = SECTION_NAMES[section]
+        name = snapshot.SECTION_NAMES[section]
         expect(item_count == expected_count, f"section '{name}' has {item_count} items, not {expected_count}")
 
     def read_items(self, section: int) -> Iterator[Any]:
@@ -173,13 +155,13 @@ def _restore_machine(sections: _Sections) -> Machine:
     machine.reserved = reserved_keys_for_level(header.feature_level)
     machine.users = Users.from_history(history, machine.reserved.user_prefix)
     machine.leases = _restore_leases(sections, history.records)
-    origins = sections.read_items(LAST_BATCH_IDS_SECTION)
+    origins = sections.read_items(snapshot.LAST_BATCH_IDS_SECTION)
     machine.origins = {node: (boot_epoch, batch_seq) for node, boot_epoch, batch_seq in origins}
     machine.sessions = _restore_sessions(sections)
     if header.feature_level >= features.CLUSTER_SECTION:
         _restore_cluster_sections(machine, sections)
     if header.feature_level >= features.AUDIT:
-        machine.audit = Audit(sections.read_items(AUDIT_SECTION))
+        machine.audit = Audit(sections.read_items(snapshot.AUDIT_SECTION))
     sections.check_end()
     restored_sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.cached_bytes)
     expected_sizes = (header.state_bytes, header.event_bytes, header.cached_result_bytes)
@@ -188,16 +170,19 @@ def _restore_machine(sections: _Sections) -> Machine:
 
 
 def _parse_cluster_section(items: list[Any], feature_level: int) -> ClusterSection:
-    expected_count = cluster_section_field_count(feature_level)
+    expected_count = snapshot.cluster_section_field_count(feature_level)
     expect(len(items) == expected_count, f"section 'cluster' has {len(items)} items, not {expected_count}")
     return ClusterSection(*items)
 
 
 def _restore_cluster_sections(machine: Machine, sections: _Sections) -> None:
     """Restore the alarms, the accounts, the roles, the items of the cluster section and the expired sessions."""
-    machine.alarms = Alarms(sections.read_items(ALARMS_SECTION))
-    accounts, roles = list(sections.read_items(ACCOUNTS_SECTION)), list(sections.read_items(ROLES_SECTION))
-    cluster_section = _parse_cluster_section(list(sections.read_items(CLUSTER_SECTION)), machine.feature_level)
+    machine.alarms = Alarms(sections.read_items(snapshot.ALARMS_SECTION))
+    accounts, roles = (
+        list(sections.read_items(snapshot.ACCOUNTS_SECTION)),
+        list(sections.read_items(snapshot.ROLES_SECTION)),
+    )
+    cluster_section = _parse_cluster_section(list(sections.read_items(snapshot.CLUSTER_SECTION)), machine.feature_level)
     machine.history.gap_revision = max(machine.history.gap_revision, cluster_section.oldest_revision)
     machine.etcd_urls = dict(cluster_section.etcd_urls)
     machine.wall_ms = cluster_section.wall_ms
@@ -207,7 +192,7 @@ def _restore_cluster_sections(machine: Machine, sections: _Sections) -> None:
     machine.new_counter_value = cluster_section.new_counter_value
     machine.users.attach_accounts(restore_accounts(accounts, roles, cluster_section))
     if machine.feature_level >= features.EXPIRED_SESSIONS:
-        expired_sessions = sections.read_items(EXPIRED_SESSIONS_SECTION)
+        expired_sessions = sections.read_items(snapshot.EXPIRED_SESSIONS_SECTION)
         machine.sessions.expired = ExpiredSessions(expired_sessions, cluster_section.session_horizon)
 
 
@@ -230,7 +215,7 @@ def _restore_history(sections: _Sections) -> History:
     chains: ChainTable = {}
     events: list[Record] = []
     integers: dict[int, int] = {}
-    for block in sections.read_blocks(CURRENT_RECORDS_SECTION):
+    for block in sections.read_blocks(snapshot.CURRENT_RECORDS_SECTION):
         integers.clear()
         for fields in block:
             key = key_from_msgpack_value(fields[KEY])
@@ -250,11 +235,11 @@ def _restore_history(sections: _Sections) -> History:
         chains[key] = versions or [version]
         return version
 
-    for block in sections.read_blocks(PAST_VERSIONS_SECTION):
+    for block in sections.read_blocks(snapshot.PAST_VERSIONS_SECTION):
         integers.clear()
         for item in block:
             add_to_chain(item)
-    for block in sections.read_blocks(EVENTS_SECTION):
+    for block in sections.read_blocks(snapshot.EVENTS_SECTION):
         integers.clear()
         new_events = [add_to_chain(item) if type(item) is tuple else records[item] for item in block]
         share_chains(chains, [event for event in new_events if event[VALUE] is None and event[KEY] not in records])
@@ -266,12 +251,12 @@ def _restore_history(sections: _Sections) -> History:
 def _restore_leases(sections: _Sections, records: dict[AnyKey, Record]) -> Leases:
     leases, key_counts = [], []
     owners: dict[str, str] = {}
-    for *fields, key_count in sections.read_items(LEASES_SECTION):
+    for *fields, key_count in sections.read_items(snapshot.LEASES_SECTION):
         lease = LeaseState(*fields)
         lease.owner = owners.setdefault(lease.owner, lease.owner)
         leases.append(lease)
         key_counts.append(key_count)
-    keys = sections.read_items(LEASE_KEYS_SECTION)
+    keys = sections.read_items(snapshot.LEASE_KEYS_SECTION)
     for lease, key_count in zip(leases, key_counts, strict=True):
         for key in islice(keys, key_count):
             lease.add_key(records[key][KEY])
@@ -290,7 +275,10 @@ def restore_accounts(account_items: Iterable[Any], roles: Iterable[Any], cluster
 
 
 def _restore_sessions(sections: _Sections) -> Sessions:
-    session_items, results = list(sections.read_items(SESSIONS_SECTION)), sections.read_items(RESULTS_SECTION)
+    session_items, results = (
+        list(sections.read_items(snapshot.SESSIONS_SECTION)),
+        sections.read_items(snapshot.RESULTS_SECTION),
+    )
     sessions = Sessions.restore(
         (client_id, used_ms, low_water, {serial: tuple(result) for serial, *result in islice(results, result_count)})
         for client_id, used_ms, low_water, result_count in session_items

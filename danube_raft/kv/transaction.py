@@ -29,19 +29,11 @@ from danube_raft.kv.reserved import client_view, reserved_keys_for_level
 from danube_raft.kv.results import KEY_IS_NOT_A_COUNTER, NO_SUCH_KEY, READ_LIMIT_MESSAGE, RESERVED_KEY
 from danube_raft.kv.spans import Span, contains, intersect, prefix_span
 from danube_raft.wire import features
+from danube_raft.wire import key_operations as key_ops
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey, next_key, prefix_range
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.declarations import Handlers, RemovedResult
-from danube_raft.wire.key_operations import (
-    AllocateIdOp,
-    AllocateIdResult,
-    DeleteOp,
-    DeletePrefixOp,
-    DeleteResult,
-    GetResult,
-    PutOpResult,
-)
 from danube_raft.wire.limits import (
     DEFAULT_MAX_REQUEST_BYTES,
     DEFAULT_MAX_TXN_STEPS,
@@ -120,7 +112,7 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
                     # A total has to count the keys in each span that an earlier step has deleted.
                     counting_cost = _READ_COST_PER_DELETED_SPAN * deleted_span_count if step.total else 0
                     record_estimates.append(_estimate_range_read_cost(history, step) + counting_cost)
-            elif isinstance(step, (DeleteRangeStep, DeletePrefixOp)):
+            elif isinstance(step, (DeleteRangeStep, key_ops.DeletePrefixOp)):
                 if deleted_span_count:
                     record_estimates.append(_READ_COST_PER_DELETED_SPAN)
                 deleted_span_count += 1
@@ -297,7 +289,7 @@ class TxnDraft:
     # No key is put twice, or both put and deleted, so a put always replaces the record from before the transaction.
 
     @PutStep.handler(_handlers)
-    def _put(self, step: PutStep) -> PutOpResult:
+    def _put(self, step: PutStep) -> key_ops.PutOpResult:
         key, value, lease = step.key, step.value, step.lease
         self._check_not_reserved(key)
         if lease and not step.keep_lease:
@@ -310,20 +302,20 @@ class TxnDraft:
             lease = current_record[LEASE] if step.keep_lease else lease
         old_record, record = self._write(key, value, lease)
         previous_record = self._prepare_record_for_result(old_record) if step.prev and old_record is not None else None
-        return PutOpResult(self._revision, record[VERSION], previous_record)
+        return key_ops.PutOpResult(self._revision, record[VERSION], previous_record)
 
-    @DeleteOp.handler(_handlers)
-    def _delete(self, step: DeleteOp) -> DeleteResult:
+    @key_ops.DeleteOp.handler(_handlers)
+    def _delete(self, step: key_ops.DeleteOp) -> key_ops.DeleteResult:
         self._check_not_reserved(step.key)
         old_record = self._current_record(step.key)
         if old_record is None:
-            return DeleteResult(0, None)
+            return key_ops.DeleteResult(0, None)
         self.changes[step.key] = None
         self._deleted_keys.unsorted_keys.append(step.key)
-        return DeleteResult(1, self._prepare_record_for_result(old_record) if step.prev else None)
+        return key_ops.DeleteResult(1, self._prepare_record_for_result(old_record) if step.prev else None)
 
-    @DeletePrefixOp.handler(_handlers)
-    def _delete_prefix(self, step: DeletePrefixOp) -> RemovedResult:
+    @key_ops.DeletePrefixOp.handler(_handlers)
+    def _delete_prefix(self, step: key_ops.DeletePrefixOp) -> RemovedResult:
         return RemovedResult(self._delete_span(prefix_range(step.prefix)))
 
     @DeleteRangeStep.handler(_handlers)
@@ -374,8 +366,8 @@ class TxnDraft:
         count = sum([self._reserved_keys.count_unreserved(self._history, *subspan) for subspan in deleted_subspans])
         return count + self._deleted_keys.count(span)
 
-    @AllocateIdOp.handler(_handlers)
-    def _allocate_id(self, step: AllocateIdOp) -> AllocateIdResult:
+    @key_ops.AllocateIdOp.handler(_handlers)
+    def _allocate_id(self, step: key_ops.AllocateIdOp) -> key_ops.AllocateIdResult:
         key, counter_mark_key = step.key, self._reserved_keys.counter_mark_key(step.counter)
         old_record = self._records.get(key)
         if counter_mark_key is not None and counter_mark_key not in self._records:
@@ -384,7 +376,7 @@ class TxnDraft:
             self._write(counter_mark_key, b"", 0)
         first_id, value = allocate_id_block(old_record, step.count, self._new_counter_value)
         self._write(key, value, 0)
-        return AllocateIdResult(first_id)
+        return key_ops.AllocateIdResult(first_id)
 
     def _check_not_reserved(self, key: AnyKey) -> None:
         if self._is_reserved(key):
@@ -408,9 +400,9 @@ class TxnDraft:
     # ---------------------------------------------------------------- reading
 
     @GetStep.handler(_handlers)
-    def _get(self, step: GetStep) -> GetResult:
+    def _get(self, step: GetStep) -> key_ops.GetResult:
         record = self._current_record(step.key)
-        return GetResult(None if record is None else self._prepare_record_for_result(record))
+        return key_ops.GetResult(None if record is None else self._prepare_record_for_result(record))
 
     @RangeStep.handler(_handlers)
     def _range(self, step: RangeStep) -> RangeStepResult:

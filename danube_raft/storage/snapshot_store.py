@@ -29,18 +29,7 @@ from danube_raft.storage import snapshot_file
 from danube_raft.storage.entry_format import NEWER_FORMAT_REMEDY
 from danube_raft.storage.files import DISK, FileSystem, ReadableFile, convert_os_errors
 from danube_raft.storage.set_aside import set_aside
-from danube_raft.storage.snapshot_file import (
-    MIN_FILE_BYTES,
-    NAME_PATTERN,
-    SHA_BYTES,
-    TEMP_SUFFIX,
-    ChunkReader,
-    SnapshotMeta,
-    SnapshotWriter,
-    TempSnapshotFile,
-    read_meta,
-    verify,
-)
+from danube_raft.storage.snapshot_file import NAME_PATTERN, TEMP_SUFFIX, ChunkReader, SnapshotMeta, SnapshotWriter
 from danube_raft.wire.status import KvStatus
 
 DIVERGED_MARKER_PATTERN = re.compile(r"diverged-([0-9]{1,18})")
@@ -138,7 +127,7 @@ class SnapshotDir:
                 skipped.append((name, Corrupt("not a valid snapshot file name")))
                 continue
             try:
-                candidates.append(read_meta(self._file(name), self._cluster_id))
+                candidates.append(snapshot_file.read_meta(self._file(name), self._cluster_id))
             except (Corrupt, NewerFormat, DiskFailed) as error:
                 skipped.append((name, error))
         return SnapshotListing(candidates, skipped)
@@ -149,7 +138,7 @@ class SnapshotDir:
         with convert_os_errors(self.directory, "read"):
             if name not in self._list_names():
                 return None
-        return read_meta(self._file(name), self._cluster_id)
+        return snapshot_file.read_meta(self._file(name), self._cluster_id)
 
     def read(self, meta: SnapshotMeta) -> Iterator[bytes]:
         """See `snapshot_file.read`."""
@@ -216,7 +205,7 @@ class SnapshotDir:
             self._file_system.sync_directory(self.directory)
 
 
-class IncomingSnapshot(TempSnapshotFile):
+class IncomingSnapshot(snapshot_file.TempSnapshotFile):
     """Receives one snapshot from peers, in chunks and in order.
 
     The received bytes go to a temporary file whose name includes the announced SHA-256. A later transfer of the same
@@ -263,7 +252,8 @@ class IncomingSnapshot(TempSnapshotFile):
         """
         assert self.is_complete, "a snapshot is finished only when all its chunks have arrived"
         with self._abort_on_error("finish"):
-            if verify(self._file_system.source(self._temp_path), self.meta.cluster_id, report_progress) != self.meta:
+            file = self._file_system.source(self._temp_path)
+            if snapshot_file.verify(file, self.meta.cluster_id, report_progress) != self.meta:
                 raise Corrupt(
                     f"the received snapshot at index {self.meta.index} differs from the snapshot that the peer "
                     "announced"
@@ -275,7 +265,7 @@ class IncomingSnapshot(TempSnapshotFile):
 def _validate_incoming_metadata(meta: SnapshotMeta) -> None:
     """Validate a peer's announcement before any data is received. Raises Corrupt if it is invalid."""
     integer_fields = (meta.index, meta.term, meta.size)
-    if not all(0 < number < 1 << 63 for number in integer_fields) or meta.size < MIN_FILE_BYTES:
+    if not all(0 < number < 1 << 63 for number in integer_fields) or meta.size < snapshot_file.MIN_FILE_BYTES:
         raise Corrupt(f"a peer announced a snapshot with an invalid (index, term, size): {integer_fields}")
-    if len(meta.sha256) != SHA_BYTES:
+    if len(meta.sha256) != snapshot_file.SHA_BYTES:
         raise Corrupt(f"a peer announced the snapshot at index {meta.index} without a SHA-256")

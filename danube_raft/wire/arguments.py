@@ -14,24 +14,11 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from danube_raft.errors import InvalidArgument, KeyEmpty, RequestTooLarge
+from danube_raft.wire import limits
 from danube_raft.wire.byte_key import AnyKey, ByteKey, to_key
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.entry import MAX_ETCD_MEMBER_BYTES
-from danube_raft.wire.limits import (
-    MAX_ADVANCED_ID,
-    MAX_AUDIT_REVISIONS,
-    MAX_IDS_PER_ALLOCATION,
-    MAX_INTEGER,
-    MAX_KEY_BYTES,
-    MAX_LEASE_ID,
-    MAX_LEASES_PER_COMMAND,
-    MAX_PERMISSION_PATHS,
-    MAX_QUOTA_BYTES,
-    MAX_RANGE_BOUND_BYTES,
-    MAX_WATCH_POSITIONS,
-    MAX_WATCH_PREFIXES,
-    MIN_QUOTA_BYTES,
-)
+from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES
 
 Validator: TypeAlias = Callable[[str, Any], Any]
 
@@ -119,7 +106,7 @@ def check_prefix(arg_name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> A
 
 def check_range_bound(arg_name: str, value: Any) -> AnyKey | None:
     """The start or the end of a range."""
-    return check_prefix(arg_name, value, MAX_RANGE_BOUND_BYTES)
+    return check_prefix(arg_name, value, limits.MAX_RANGE_BOUND_BYTES)
 
 
 def _check_key_bytes(arg_name: str, value: Any, max_bytes: int) -> AnyKey | None:
@@ -132,10 +119,10 @@ def _check_key_bytes(arg_name: str, value: Any, max_bytes: int) -> AnyKey | None
 
 def check_quota(arg_name: str, value: Any) -> None:
     """The store's quota, in bytes."""
-    if type(value) is not int or not MIN_QUOTA_BYTES <= value <= MAX_QUOTA_BYTES:
+    if type(value) is not int or not limits.MIN_QUOTA_BYTES <= value <= limits.MAX_QUOTA_BYTES:
         raise InvalidArgument(
-            f"{arg_name} must be a number of bytes from {MIN_QUOTA_BYTES >> 20} MiB to {MAX_QUOTA_BYTES >> 30} GiB"
-            f"{explain_float(value)}"
+            f"{arg_name} must be a number of bytes from {limits.MIN_QUOTA_BYTES >> 20} MiB to "
+            f"{limits.MAX_QUOTA_BYTES >> 30} GiB{explain_float(value)}"
         )
 
 
@@ -152,8 +139,8 @@ def check_prefixes(arg_name: str, value: Any) -> Any:
     """One prefix, or a list of them."""
     if type(value) is not tuple:
         return check_prefix(arg_name, value)
-    if len(value) > MAX_WATCH_PREFIXES:
-        raise InvalidArgument(f"{arg_name} must list up to {MAX_WATCH_PREFIXES} prefixes")
+    if len(value) > limits.MAX_WATCH_PREFIXES:
+        raise InvalidArgument(f"{arg_name} must list up to {limits.MAX_WATCH_PREFIXES} prefixes")
     return replace_with_canonical_items(value, [check_prefix(arg_name, item) for item in value])
 
 
@@ -281,7 +268,7 @@ def check_token_secret(arg_name: str, value: Any) -> None:
 def check_permission_range_key(arg_name: str, value: Any) -> None:
     """The key or the range end of a permission. It stays bytes, exactly as it was granted."""
     check_bytes(arg_name, value)
-    _check_key_bytes(arg_name, value, MAX_RANGE_BOUND_BYTES)
+    _check_key_bytes(arg_name, value, limits.MAX_RANGE_BOUND_BYTES)
 
 
 def check_public_key(arg_name: str, value: Any) -> None:
@@ -313,19 +300,19 @@ def _check_lease_generation(arg_name: str, pair: Any) -> None:
 check_non_negative = integer_between(0, MAX_INTEGER, "2^53")
 check_positive = integer_between(1, MAX_INTEGER, "2^53")
 check_optional_positive = optional(check_positive)
-check_lease_id = integer_between(1, MAX_LEASE_ID, "2^64 - 1")
+check_lease_id = integer_between(1, limits.MAX_LEASE_ID, "2^64 - 1")
 check_member_id = integer_between(0, 2**64 - 1, "2^64 - 1")
 """An etcd member ID. The member does not have to exist."""
-check_id_count = integer_between(1, MAX_IDS_PER_ALLOCATION)
+check_id_count = integer_between(1, limits.MAX_IDS_PER_ALLOCATION)
 """The number of IDs to allocate at once."""
-check_advanced_id = integer_between(1, MAX_ADVANCED_ID)
+check_advanced_id = integer_between(1, limits.MAX_ADVANCED_ID)
 """The ID to which a counter advances."""
 
-check_watch_ids = array_of(check_non_negative, 0, MAX_WATCH_POSITIONS, "an array of at most {} IDs")
-check_revisions = array_of(check_non_negative, 0, MAX_AUDIT_REVISIONS, "an array of at most {} revisions")
-check_lease_ids = array_of(check_lease_id, 1, MAX_LEASES_PER_COMMAND, "a list of 1 to {} leases")
+check_watch_ids = array_of(check_non_negative, 0, limits.MAX_WATCH_POSITIONS, "an array of at most {} IDs")
+check_revisions = array_of(check_non_negative, 0, limits.MAX_AUDIT_REVISIONS, "an array of at most {} revisions")
+check_lease_ids = array_of(check_lease_id, 1, limits.MAX_LEASES_PER_COMMAND, "a list of 1 to {} leases")
 check_lease_generations = array_of(
-    _check_lease_generation, 0, MAX_LEASES_PER_COMMAND, "a list of at most {} (lease, generation) pairs"
+    _check_lease_generation, 0, limits.MAX_LEASES_PER_COMMAND, "a list of at most {} (lease, generation) pairs"
 )
-check_permission_paths = array_of(_check_text_key, 0, MAX_PERMISSION_PATHS, "a list of at most {} paths")
+check_permission_paths = array_of(_check_text_key, 0, limits.MAX_PERMISSION_PATHS, "a list of at most {} paths")
 """The paths of a permission, as strings: `/a` covers that key and all keys under `/a/`; `/a*` is a plain prefix."""

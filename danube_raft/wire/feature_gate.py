@@ -14,7 +14,7 @@ from itertools import pairwise
 from typing import Any, TypeAlias
 
 from danube_raft.errors import ProtocolVersion
-from danube_raft.wire import features
+from danube_raft.wire import features, limits
 from danube_raft.wire.arguments import COUNTERS_PREFIX, LEGACY_USERS_PREFIX, is_user_name
 from danube_raft.wire.byte_key import AnyKey, ByteKey, has_prefix, key_size
 from danube_raft.wire.client import LARGE_REQUEST_BELOW_LEVEL, Request, parse_operation
@@ -22,17 +22,6 @@ from danube_raft.wire.cluster_operations import QuotaSetOp
 from danube_raft.wire.declarations import Operation
 from danube_raft.wire.key_operations import CompactOp, CompareAndSwapOp, DeleteOp, DeletePrefixOp, PutOp, PutWithTtlOp
 from danube_raft.wire.lease_operations import LeaseGrantOp, LeaseTimeToLiveOp, LockOp
-from danube_raft.wire.limits import (
-    DEFAULT_MAX_REQUEST_BYTES,
-    DEFAULT_MAX_TXN_STEPS,
-    FIRST_NEGATIVE_LEASE_ID,
-    LEVEL_2_MAX_NESTED_TXN_STEPS,
-    LEVEL_2_MAX_TXN_DEPTH,
-    LEVEL_4_MAX_NESTED_TXN_STEPS,
-    LEVEL_4_MAX_QUOTA_BYTES,
-    MAX_INTEGER,
-    MAX_KEY_BYTES,
-)
 from danube_raft.wire.transactions import (
     SHORT_CONDITION_LENGTH,
     DeleteRangeStep,
@@ -94,7 +83,7 @@ def _find_byte_keys(op: Operation[Any]) -> Iterator[str]:
 
 
 def _find_etcd_leases(op: Operation[Any]) -> Iterator[str]:
-    if any(type(value) is int and value > MAX_INTEGER for value in _walk_values(op)):
+    if any(type(value) is int and value > limits.MAX_INTEGER for value in _walk_values(op)):
         yield "a lease ID above 2^53"
     if (isinstance(op, LeaseGrantOp) and op.id) or (isinstance(op, LeaseTimeToLiveOp) and op.keys):
         yield f"this argument of {op.declaration.name}"
@@ -140,7 +129,7 @@ def _find_account_names(op: Operation[Any]) -> Iterator[str]:
 
 
 def _find_negative_lease_ids(op: Operation[Any]) -> Iterator[str]:
-    if any(type(value) is int and value >= FIRST_NEGATIVE_LEASE_ID for value in _walk_values(op)):
+    if any(type(value) is int and value >= limits.FIRST_NEGATIVE_LEASE_ID for value in _walk_values(op)):
         yield "a lease ID of 2^63 or higher"
 
 
@@ -154,24 +143,27 @@ def _find_etcd_compaction(op: Operation[Any]) -> Iterator[str]:
 
 
 def _find_large_transactions(op: Operation[Any]) -> Iterator[str]:
-    if isinstance(op, TxnOp) and max(map(count_branch_items, (op.then, op.else_))) > LEVEL_2_MAX_NESTED_TXN_STEPS:
-        yield f"a branch with more than {LEVEL_2_MAX_NESTED_TXN_STEPS} nested items"
+    if (
+        isinstance(op, TxnOp)
+        and max(map(count_branch_items, (op.then, op.else_))) > limits.LEVEL_2_MAX_NESTED_TXN_STEPS
+    ):
+        yield f"a branch with more than {limits.LEVEL_2_MAX_NESTED_TXN_STEPS} nested items"
     for txn, depth in _walk_txns(op):
-        if depth > LEVEL_2_MAX_TXN_DEPTH:
-            yield f"nesting transactions more than {LEVEL_2_MAX_TXN_DEPTH} deep"
+        if depth > limits.LEVEL_2_MAX_TXN_DEPTH:
+            yield f"nesting transactions more than {limits.LEVEL_2_MAX_TXN_DEPTH} deep"
         bounds: list[AnyKey | None] = []
         for condition in map(parse_condition, txn.compare):
             bounds += condition.key, condition.end
         for step in map(parse_step, txn.then + txn.else_):
             if isinstance(step, DeleteRangeStep | RangeStep):
                 bounds += step.start, step.end
-        if any(bound is not None and key_size(bound) > MAX_KEY_BYTES for bound in bounds):
-            yield f"a range bound of more than {MAX_KEY_BYTES} bytes"
+        if any(bound is not None and key_size(bound) > limits.MAX_KEY_BYTES for bound in bounds):
+            yield f"a range bound of more than {limits.MAX_KEY_BYTES} bytes"
 
 
 def _find_large_quota(op: Operation[Any]) -> Iterator[str]:
-    if isinstance(op, QuotaSetOp) and op.quota_bytes > LEVEL_4_MAX_QUOTA_BYTES:
-        yield f"a quota above {LEVEL_4_MAX_QUOTA_BYTES >> 30} GiB"
+    if isinstance(op, QuotaSetOp) and op.quota_bytes > limits.LEVEL_4_MAX_QUOTA_BYTES:
+        yield f"a quota above {limits.LEVEL_4_MAX_QUOTA_BYTES >> 30} GiB"
 
 
 def _find_snapshot_permission(op: Operation[Any]) -> Iterator[str]:
@@ -180,13 +172,13 @@ def _find_snapshot_permission(op: Operation[Any]) -> Iterator[str]:
 
 
 def _find_large_requests(op: Operation[Any], size_bytes: int) -> Iterator[str]:
-    if size_bytes > DEFAULT_MAX_REQUEST_BYTES:
-        yield f"a request of more than {DEFAULT_MAX_REQUEST_BYTES} bytes"
+    if size_bytes > limits.DEFAULT_MAX_REQUEST_BYTES:
+        yield f"a request of more than {limits.DEFAULT_MAX_REQUEST_BYTES} bytes"
     if isinstance(op, TxnOp):
-        if longest_list_length(op) > DEFAULT_MAX_TXN_STEPS:
-            yield f"a transaction with more than {DEFAULT_MAX_TXN_STEPS} conditions or operations"
-        if max(map(count_branch_items, (op.then, op.else_))) > LEVEL_4_MAX_NESTED_TXN_STEPS:
-            yield f"a branch with more than {LEVEL_4_MAX_NESTED_TXN_STEPS} nested items"
+        if longest_list_length(op) > limits.DEFAULT_MAX_TXN_STEPS:
+            yield f"a transaction with more than {limits.DEFAULT_MAX_TXN_STEPS} conditions or operations"
+        if max(map(count_branch_items, (op.then, op.else_))) > limits.LEVEL_4_MAX_NESTED_TXN_STEPS:
+            yield f"a branch with more than {limits.LEVEL_4_MAX_NESTED_TXN_STEPS} nested items"
 
 
 _RULES: tuple[tuple[int, Rule], ...] = (

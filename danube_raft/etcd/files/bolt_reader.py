@@ -15,37 +15,27 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from danube_raft.errors import Corrupt
-from danube_raft.etcd.files.bolt_pages import (
-    BRANCH_ELEMENT,
-    BRANCH_PAGE,
-    BUCKET_FLAG,
-    BUCKET_HEADER,
-    ELEMENT_BYTES,
-    LEAF_ELEMENT,
-    LEAF_PAGE,
-    MAGIC,
-    META_BYTES,
-    PAGE_HEADER,
-    SHA256_BYTES,
-    BoltMeta,
-)
+from danube_raft.etcd.files import bolt_pages as bolt
 
 PAGE_SIZES: Final = tuple(1024 << shift for shift in range(7))
 """bbolt uses the page size of the host that created the file."""
-FILE_HEAD_BYTES: Final = PAGE_SIZES[-1] + PAGE_HEADER.size + META_BYTES
+FILE_HEAD_BYTES: Final = PAGE_SIZES[-1] + bolt.PAGE_HEADER.size + bolt.META_BYTES
 """The start of a file that contains both meta pages, whatever the page size."""
 READ_CHUNK_BYTES: Final = 1 << 20
 
 
 def is_bolt_file(file_head: bytes) -> bool:
     """Whether either meta page in the first `FILE_HEAD_BYTES` of a file has bbolt's magic number."""
-    magic = MAGIC.to_bytes(4, "little")
-    return any(file_head.startswith(magic, offset + PAGE_HEADER.size) for offset in (0, *PAGE_SIZES))
+    magic = bolt.MAGIC.to_bytes(4, "little")
+    return any(file_head.startswith(magic, offset + bolt.PAGE_HEADER.size) for offset in (0, *PAGE_SIZES))
 
 
 def declared_file_bytes(file_head: bytes) -> int:
     """The size of the pages in use, according to the meta pages in the first `FILE_HEAD_BYTES` of a file, or 0."""
-    metas = [BoltMeta.unpack(file_head[offset + PAGE_HEADER.size :][:META_BYTES]) for offset in (0, *PAGE_SIZES)]
+    metas = [
+        bolt.BoltMeta.unpack(file_head[offset + bolt.PAGE_HEADER.size :][: bolt.META_BYTES])
+        for offset in (0, *PAGE_SIZES)
+    ]
     return max((meta.page_count * meta.page_bytes for meta in metas if meta is not None), default=0)
 
 
@@ -65,20 +55,20 @@ class BoltReader:
         min_file_bytes, trailing_bytes = self.meta.page_count * self.meta.page_bytes, self.size % self.meta.page_bytes
         if self.size < min_file_bytes:
             raise Corrupt(f"the file is truncated: it has {self.size} of at least {min_file_bytes} bytes")
-        if trailing_bytes not in (0, SHA256_BYTES):
+        if trailing_bytes not in (0, bolt.SHA256_BYTES):
             raise Corrupt(f"the file is truncated or has trailing data: {trailing_bytes} bytes follow its last page")
         self.sha256 = self._verify_file_sha256() if trailing_bytes else b""
         """Empty: the file has no checksum."""
         self._visited_pages = bytearray(self.meta.page_count)
         self._pages_read = 0
         self._bucket_headers = {
-            name: value for flags, name, value in self._walk_tree(self.meta.root_page) if flags & BUCKET_FLAG
+            name: value for flags, name, value in self._walk_tree(self.meta.root_page) if flags & bolt.BUCKET_FLAG
         }
 
-    def _read_meta_pages(self) -> list[BoltMeta]:
+    def _read_meta_pages(self) -> list[bolt.BoltMeta]:
         metas = []
         for offset in (0, *PAGE_SIZES):
-            meta = BoltMeta.unpack(os.pread(self._descriptor, META_BYTES, offset + PAGE_HEADER.size))
+            meta = bolt.BoltMeta.unpack(os.pread(self._descriptor, bolt.META_BYTES, offset + bolt.PAGE_HEADER.size))
             if meta is not None and meta.page_bytes in PAGE_SIZES and offset in (0, meta.page_bytes):
                 metas.append(meta)
             if metas and offset >= metas[0].page_bytes:
@@ -88,10 +78,10 @@ class BoltReader:
         return metas
 
     def _verify_file_sha256(self) -> bytes:
-        hash_offset, digest = self.size - SHA256_BYTES, hashlib.sha256()
+        hash_offset, digest = self.size - bolt.SHA256_BYTES, hashlib.sha256()
         for offset in range(0, hash_offset, READ_CHUNK_BYTES):
             digest.update(self._read(offset, min(READ_CHUNK_BYTES, hash_offset - offset)))
-        if digest.digest() != self._read(hash_offset, SHA256_BYTES):
+        if digest.digest() != self._read(hash_offset, bolt.SHA256_BYTES):
             raise Corrupt("checksum mismatch: the content differs from the SHA-256 at the end of the file")
         return digest.digest()
 
@@ -113,11 +103,11 @@ class BoltReader:
         header = self._bucket_headers.get(bucket)
         if header is None:
             return
-        if len(header) < BUCKET_HEADER.size:
+        if len(header) < bolt.BUCKET_HEADER.size:
             raise Corrupt(f"the header of bucket {bucket!r} is truncated")
-        root_page, _ = BUCKET_HEADER.unpack_from(header)
+        root_page, _ = bolt.BUCKET_HEADER.unpack_from(header)
         previous_key = b""
-        items = self._walk_tree(root_page, after_key) if root_page else _leaf_items(header[BUCKET_HEADER.size :])
+        items = self._walk_tree(root_page, after_key) if root_page else _leaf_items(header[bolt.BUCKET_HEADER.size :])
         for flags, key, value in items:
             if flags or key <= previous_key:
                 raise Corrupt(f"bucket {bucket!r} has a nested bucket or keys out of order")
@@ -128,12 +118,12 @@ class BoltReader:
     def last_key(self, bucket: bytes) -> bytes:
         """The highest key of a bucket; empty if it has none. Reads only one path, and may precede `items`."""
         header = self._bucket_headers.get(bucket, b"")
-        if len(header) < BUCKET_HEADER.size:
+        if len(header) < bolt.BUCKET_HEADER.size:
             raise Corrupt(f"bucket {bucket!r} is missing or its header is truncated")
-        root_page, _ = BUCKET_HEADER.unpack_from(header)
+        root_page, _ = bolt.BUCKET_HEADER.unpack_from(header)
         visited_pages, pages_read = self._visited_pages.copy(), self._pages_read
-        page = self._read_page(root_page) if root_page else header[BUCKET_HEADER.size :]
-        while root_page and _page_kind(page) == BRANCH_PAGE:
+        page = self._read_page(root_page) if root_page else header[bolt.BUCKET_HEADER.size :]
+        while root_page and _page_kind(page) == bolt.BRANCH_PAGE:
             page = self._read_page(_child_pages(page)[-1])
         self._visited_pages, self._pages_read = visited_pages, pages_read
         return max((key for _, key, _ in _leaf_items(page)), default=b"")
@@ -142,7 +132,7 @@ class BoltReader:
         pending_pages = [root_page]
         while pending_pages:
             page = self._read_page(pending_pages.pop())
-            if _page_kind(page) == BRANCH_PAGE:
+            if _page_kind(page) == bolt.BRANCH_PAGE:
                 pending_pages += reversed(_child_pages(page)[_find_child(page, start_key) :])
             else:
                 yield from _leaf_items(page)
@@ -153,7 +143,7 @@ class BoltReader:
         if not 2 <= page_number < page_count:
             raise Corrupt(f"a reference to page {page_number} is outside the {page_count} pages of the file")
         page = self._read(page_number * page_bytes, page_bytes)
-        stored_page_number, _, _, overflow_pages = PAGE_HEADER.unpack_from(page)
+        stored_page_number, _, _, overflow_pages = bolt.PAGE_HEADER.unpack_from(page)
         end_page = page_number + 1 + overflow_pages
         if stored_page_number != page_number or end_page > page_count:
             raise Corrupt(f"page {page_number} has an invalid header")
@@ -168,20 +158,20 @@ class BoltReader:
 
 
 def _page_kind(page: bytes) -> int:
-    _, kind, _, _ = PAGE_HEADER.unpack_from(page)
+    _, kind, _, _ = bolt.PAGE_HEADER.unpack_from(page)
     return int(kind)
 
 
 def _packed_element_headers(page: bytes) -> bytes:
-    _, _, element_count, _ = PAGE_HEADER.unpack_from(page)
-    end_offset = PAGE_HEADER.size + element_count * ELEMENT_BYTES
+    _, _, element_count, _ = bolt.PAGE_HEADER.unpack_from(page)
+    end_offset = bolt.PAGE_HEADER.size + element_count * bolt.ELEMENT_BYTES
     if end_offset > len(page):
         raise Corrupt("a page has more elements than fit into it")
-    return page[PAGE_HEADER.size : end_offset]
+    return page[bolt.PAGE_HEADER.size : end_offset]
 
 
 def _child_pages(page: bytes) -> list[int]:
-    children = [child for _, _, child in BRANCH_ELEMENT.iter_unpack(_packed_element_headers(page))]
+    children = [child for _, _, child in bolt.BRANCH_ELEMENT.iter_unpack(_packed_element_headers(page))]
     if not children:
         raise Corrupt("a branch page is empty")
     return children
@@ -190,8 +180,8 @@ def _child_pages(page: bytes) -> list[int]:
 def _find_child(page: bytes, key: bytes) -> int:
     """The index of the child of a branch page whose range includes `key`."""
     child_index = 0
-    for index, (offset, key_length, _) in enumerate(BRANCH_ELEMENT.iter_unpack(_packed_element_headers(page))):
-        key_offset = PAGE_HEADER.size + index * ELEMENT_BYTES + offset
+    for index, (offset, key_length, _) in enumerate(bolt.BRANCH_ELEMENT.iter_unpack(_packed_element_headers(page))):
+        key_offset = bolt.PAGE_HEADER.size + index * bolt.ELEMENT_BYTES + offset
         if not key or page[key_offset : key_offset + key_length] > key:
             break
         child_index = index
@@ -200,14 +190,14 @@ def _find_child(page: bytes, key: bytes) -> int:
 
 def _leaf_items(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     """The flags, key and value of each element."""
-    if len(page) < PAGE_HEADER.size or _page_kind(page) != LEAF_PAGE:
+    if len(page) < bolt.PAGE_HEADER.size or _page_kind(page) != bolt.LEAF_PAGE:
         raise Corrupt("a page of a bucket is neither a branch nor a leaf")
     elements = _packed_element_headers(page)
-    element_offset, end_offset = PAGE_HEADER.size, PAGE_HEADER.size + len(elements)
-    for flags, relative_offset, key_length, value_length in LEAF_ELEMENT.iter_unpack(elements):
+    element_offset, end_offset = bolt.PAGE_HEADER.size, bolt.PAGE_HEADER.size + len(elements)
+    for flags, relative_offset, key_length, value_length in bolt.LEAF_ELEMENT.iter_unpack(elements):
         key_offset = element_offset + relative_offset
         value_offset = key_offset + key_length
         if key_offset < end_offset or value_offset + value_length > len(page):
             raise Corrupt("an element overlaps another element or exceeds its page")
-        element_offset, end_offset = element_offset + ELEMENT_BYTES, value_offset + value_length
+        element_offset, end_offset = element_offset + bolt.ELEMENT_BYTES, value_offset + value_length
         yield flags, page[key_offset:value_offset], page[value_offset:end_offset]

@@ -14,22 +14,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final, TypeAlias
 
-from danube_raft.etcd.files.bolt_pages import (
-    BRANCH_ELEMENT,
-    BRANCH_PAGE,
-    BUCKET_FLAG,
-    BUCKET_HEADER,
-    ELEMENT_BYTES,
-    FREELIST_PAGE,
-    INITIAL_TRANSACTION_ID,
-    LEAF_ELEMENT,
-    LEAF_PAGE,
-    MAGIC,
-    META_PAGE,
-    PAGE_HEADER,
-    VERSION,
-    BoltMeta,
-)
+from danube_raft.etcd.files import bolt_pages as bolt
 
 PAGE_BYTES: Final = 4_096
 _FREELIST_PAGE_NUMBER: Final = 2
@@ -47,11 +32,13 @@ def write_bolt(buckets: Buckets, placeholders: Buckets | None = None) -> tuple[i
     dry_run = _PageGenerator(is_dry_run=True)
     deque(dry_run.bucket_pages({**buckets, **(placeholders or {})}), maxlen=0)
     page_count = dry_run.next_page_number
-    meta = BoltMeta(MAGIC, VERSION, PAGE_BYTES, 0, dry_run.root_page, 0, _FREELIST_PAGE_NUMBER, page_count, 0)
+    meta = bolt.BoltMeta(
+        bolt.MAGIC, bolt.VERSION, PAGE_BYTES, 0, dry_run.root_page, 0, _FREELIST_PAGE_NUMBER, page_count, 0
+    )
     first_pages = [
-        _pack_page(0, META_PAGE, 0, meta.pack()),
-        _pack_page(1, META_PAGE, 0, meta._replace(transaction_id=INITIAL_TRANSACTION_ID).pack()),
-        _pack_page(_FREELIST_PAGE_NUMBER, FREELIST_PAGE, 0, b""),
+        _pack_page(0, bolt.META_PAGE, 0, meta.pack()),
+        _pack_page(1, bolt.META_PAGE, 0, meta._replace(transaction_id=bolt.INITIAL_TRANSACTION_ID).pack()),
+        _pack_page(_FREELIST_PAGE_NUMBER, bolt.FREELIST_PAGE, 0, b""),
     ]
     return page_count * PAGE_BYTES, _append_sha256(chain(first_pages, _PageGenerator().bucket_pages(buckets)))
 
@@ -66,12 +53,12 @@ def _append_sha256(parts: Iterable[bytes]) -> Iterator[bytes]:
 
 def _count_pages(body_bytes: int) -> int:
     """The number of pages that a page with this body occupies, including its overflow pages."""
-    return -(-(PAGE_HEADER.size + body_bytes) // PAGE_BYTES)
+    return -(-(bolt.PAGE_HEADER.size + body_bytes) // PAGE_BYTES)
 
 
 def _pack_page(page_number: int, kind: int, element_count: int, body: bytes) -> bytes:
     page_count = _count_pages(len(body))
-    header = PAGE_HEADER.pack(page_number, kind, element_count, page_count - 1)
+    header = bolt.PAGE_HEADER.pack(page_number, kind, element_count, page_count - 1)
     return (header + body).ljust(page_count * PAGE_BYTES, b"\0")
 
 
@@ -82,14 +69,14 @@ def _split_into_pages(items: Iterable[Item]) -> Iterator[list[Item]]:
     """
     previous_page_items: list[Item] = []
     page_items: list[Item] = []
-    used_bytes = PAGE_HEADER.size
+    used_bytes = bolt.PAGE_HEADER.size
     for item in items:
         key, value = item
-        size = ELEMENT_BYTES + len(key) + len(value)
+        size = bolt.ELEMENT_BYTES + len(key) + len(value)
         if used_bytes + size > PAGE_BYTES and len(page_items) >= 2:
             if previous_page_items:
                 yield previous_page_items
-            previous_page_items, page_items, used_bytes = page_items, [], PAGE_HEADER.size
+            previous_page_items, page_items, used_bytes = page_items, [], bolt.PAGE_HEADER.size
         page_items.append(item)
         used_bytes += size
     if previous_page_items and len(page_items) >= 2:
@@ -110,8 +97,8 @@ class _PageGenerator:
         bucket_headers = []
         for name in sorted(buckets):
             root_page = yield from self._tree_pages(buckets[name](), 0)
-            bucket_headers.append((name, BUCKET_HEADER.pack(root_page, 0)))
-        self.root_page = yield from self._tree_pages(bucket_headers, BUCKET_FLAG)
+            bucket_headers.append((name, bolt.BUCKET_HEADER.pack(root_page, 0)))
+        self.root_page = yield from self._tree_pages(bucket_headers, bolt.BUCKET_FLAG)
 
     def _tree_pages(self, items: Iterable[Item], flags: int) -> Generator[bytes, None, int]:
         """Yield the pages of a tree, and return the number of its root."""
@@ -119,24 +106,24 @@ class _PageGenerator:
         for page_items in _split_into_pages(items):
             first_key, _ = page_items[0] if page_items else (b"", b"")
             tree_level_pages.append((first_key, self.next_page_number))
-            elements, offset = [], ELEMENT_BYTES * len(page_items)
+            elements, offset = [], bolt.ELEMENT_BYTES * len(page_items)
             if self._is_dry_run:
                 self.next_page_number += _count_pages(offset + sum(map(len, chain.from_iterable(page_items))))
                 continue
             for key, value in page_items:
-                elements.append(LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
-                offset += len(key) + len(value) - ELEMENT_BYTES
-            yield self._pack_next_page(LEAF_PAGE, elements, chain.from_iterable(page_items))
+                elements.append(bolt.LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
+                offset += len(key) + len(value) - bolt.ELEMENT_BYTES
+            yield self._pack_next_page(bolt.LEAF_PAGE, elements, chain.from_iterable(page_items))
         while len(tree_level_pages) > 1:
             children, tree_level_pages = dict(tree_level_pages), []
             for page_items in _split_into_pages((key, b"") for key in children):
                 first_key, _ = page_items[0]
                 tree_level_pages.append((first_key, self.next_page_number))
-                elements, offset = [], ELEMENT_BYTES * len(page_items)
+                elements, offset = [], bolt.ELEMENT_BYTES * len(page_items)
                 for key, _ in page_items:
-                    elements.append(BRANCH_ELEMENT.pack(offset, len(key), children[key]))
-                    offset += len(key) - ELEMENT_BYTES
-                yield self._pack_next_page(BRANCH_PAGE, elements, chain.from_iterable(page_items))
+                    elements.append(bolt.BRANCH_ELEMENT.pack(offset, len(key), children[key]))
+                    offset += len(key) - bolt.ELEMENT_BYTES
+                yield self._pack_next_page(bolt.BRANCH_PAGE, elements, chain.from_iterable(page_items))
         _, root_page = tree_level_pages[0]
         return root_page
 

@@ -24,17 +24,8 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, TypeVar
 
 from danube_raft.errors import Corrupt, DataDirInUse
-from danube_raft.etcd.files import buckets, protobuf, wal
+from danube_raft.etcd.files import buckets, entries, protobuf, wal
 from danube_raft.etcd.files.bolt_reader import BoltReader
-from danube_raft.etcd.files.entries import (
-    CORRUPT_ALARM,
-    CompactionEffect,
-    EtcdEntry,
-    LeaseGrantEffect,
-    LeaseRenewalEffect,
-    LeaseRevokeEffect,
-    PlainEffect,
-)
 from danube_raft.etcd.files.live_reader import LiveBoltReader
 from danube_raft.etcd.files.membership import (
     ADD_LEARNER,
@@ -265,7 +256,7 @@ class _Database:
         self.remaining_s_by_lease: dict[int, int] = {lease_id: remaining_s for lease_id, _, remaining_s in leases}
         self.is_auth_enabled = dict(file.items(buckets.AUTH)).get(buckets.AUTH_ENABLED_KEY) == b"\1"
         self.has_corrupt_alarm = any(
-            protobuf.decode(alarm, 0, 0)[1] == CORRUPT_ALARM for alarm, _ in file.items(buckets.ALARMS)
+            protobuf.decode(alarm, 0, 0)[1] == entries.CORRUPT_ALARM for alarm, _ in file.items(buckets.ALARMS)
         )
         self.known_member_ids = {
             parse_member_id(key) for name in (buckets.MEMBERS, buckets.REMOVED_MEMBERS) for key, _ in file.items(name)
@@ -343,16 +334,16 @@ class _Replay:
         self.removed_ids = tuple(sorted(self._membership.removed_ids))
         self._has_unpublished_members = False
 
-    def note(self, entry: EtcdEntry) -> None:
+    def note(self, entry: entries.EtcdEntry) -> None:
         """Record that the log holds an entry."""
         if entry.is_write:
             self.last_write = EtcdLogPosition(entry.entry_index, entry.term)
         elif isinstance(entry.effect, EtcdConfChange):
             self.last_membership_change = EtcdLogPosition(entry.entry_index, entry.term)
-        self.has_v2_keys |= entry.effect is PlainEffect.V2_WRITE
+        self.has_v2_keys |= entry.effect is entries.PlainEffect.V2_WRITE
         self.has_only_initial_entries &= entry.term <= FIRST_TERM
 
-    def apply_committed(self, entry: EtcdEntry) -> None:
+    def apply_committed(self, entry: entries.EtcdEntry) -> None:
         """Advance `position` and the members to this entry, if the database holds the result of all entries so far."""
         if entry.entry_index > self._database.consistent_index and not self._is_beyond_database:
             self._is_beyond_database = not self._can_extend_over(entry)
@@ -370,21 +361,21 @@ class _Replay:
             if self._has_unpublished_members:
                 self._publish_members()
 
-    def _can_extend_over(self, entry: EtcdEntry) -> bool:
+    def _can_extend_over(self, entry: entries.EtcdEntry) -> bool:
         leases = self._database.remaining_s_by_lease
         match entry.effect:
-            case LeaseGrantEffect(lease_id):
+            case entries.LeaseGrantEffect(lease_id):
                 if lease_id not in leases:
                     self._missing_lease_ids.add(lease_id)
                 return True
-            case LeaseRevokeEffect(lease_id):
+            case entries.LeaseRevokeEffect(lease_id):
                 self._missing_lease_ids.discard(lease_id)
                 return lease_id not in leases
-            case LeaseRenewalEffect(lease_ids):
+            case entries.LeaseRenewalEffect(lease_ids):
                 return not any(map(leases.get, lease_ids))
-            case CompactionEffect(revision):
+            case entries.CompactionEffect(revision):
                 return revision <= self._database.compaction_revision
-            case PlainEffect.AUTH_ENABLE:
+            case entries.PlainEffect.AUTH_ENABLE:
                 return self._database.is_auth_enabled
             case EtcdConfChange() as change:
                 return not self._may_exceed_learner_limit(change)

@@ -16,18 +16,8 @@ from typing import Any, TypeAlias
 
 from danube_raft import errors
 from danube_raft.errors import Fatal, OutOfMemory
-from danube_raft.node.system.child_process import (
-    ERROR,
-    PROGRESS,
-    RESULT,
-    WARNING,
-    MessageReader,
-    prepare_child,
-    read_request,
-    send_message,
-    send_request,
-    start_child,
-)
+from danube_raft.node.system import child_process
+from danube_raft.node.system.child_process import ERROR, PROGRESS, RESULT, WARNING
 from danube_raft.wire import codec
 
 PROGRESS_STEP_PERCENT = 10
@@ -45,9 +35,9 @@ class DatabaseJob:
         self.progress = "starting"
         self.error: Fatal | None = None
         self._result: Any = None
-        self._process = start_child(module_name, str(os.getpid()), responds=True)
-        self._reader = MessageReader(self._process)
-        send_request(self._process, codec.pack(task).hex())
+        self._process = child_process.start_child(module_name, str(os.getpid()), responds=True)
+        self._reader = child_process.MessageReader(self._process)
+        child_process.send_request(self._process, codec.pack(task).hex())
 
     def poll(self) -> None:
         """Process the child's new messages without blocking."""
@@ -100,12 +90,12 @@ def serve_job(process_name: str, run_task: Callable[[Any, ReportEvent], int | st
         nonlocal last_event
         if (kind, text) != last_event:
             last_event = kind, text
-            send_message(kind, text)
+            child_process.send_message(kind, text)
 
-    prepare_child(process_name, int(sys.argv[1]), is_expendable=True)
+    child_process.prepare_child(process_name, int(sys.argv[1]), is_expendable=True)
     try:
-        send_message(RESULT, run_task(codec.unpack(bytes.fromhex(read_request())), report))
+        child_process.send_message(RESULT, run_task(codec.unpack(bytes.fromhex(child_process.read_request())), report))
     except Fatal as error:
-        send_message(ERROR, (error.code, error.message))
+        child_process.send_message(ERROR, (error.code, error.message))
     except MemoryError:
         os._exit(OutOfMemory.exit_code)
