@@ -184,15 +184,11 @@ def _count_votes(state: RaftState) -> None:
 
 def on_append_entries(state: RaftState, header: peer.Header, message: peer.AppendEntries) -> None:
     """Follow the leader of this term, and append its entries."""
-    _follow_sender(state, header)
+    state.become_follower(state.term, header.sender)
     follower.on_append_entries(state, header, message)
 
 
 def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat) -> None:
     """Follow the leader of this term, and reply to its heartbeat."""
-    _follow_sender(state, header)
-    follower.on_heartbeat(state, header, message)
-
-
-def _follow_sender(state: RaftState, header: peer.Header) -> None:
     state.become_follower(state.term, header.sender)
+    follower.on_heartbeat(state, header, message)

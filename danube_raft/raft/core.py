@@ -294,11 +294,9 @@ class Core:
     def next_tick_at(self) -> int:
         """When to call `tick` next, or NEVER if no timer is pending."""
         leader_state = self._state.leader_state
-        return (
-            self._state.election_at
-            if leader_state is None
-            else min(leader_state.heartbeat_at, leader_state.flush_deferred_at)
-        )
+        if leader_state is None:
+            return self._state.election_at
+        return min(leader_state.heartbeat_at, leader_state.flush_deferred_at)
 
     # ---------------------------------------------------------------- output
 
@@ -404,11 +402,8 @@ class Invariants:
     def check(self, state: RaftState) -> None:
         """Raise AssertionError if an invariant is violated, because continuing could spread the corruption."""
         log, delivery = state.log, state.delivery
-        commit_index, durable_index, applied_index = (
-            state.commit_index,
-            state.writes.durable_index,
-            delivery.applied_index,
-        )
+        commit_index, durable_index = state.commit_index, state.writes.durable_index
+        applied_index = delivery.applied_index
         assert log.purged_index <= applied_index <= delivery.delivered_index <= commit_index <= log.last_index
         assert log.purged_index <= log.first_cached_index - 1 <= durable_index <= log.last_index
         assert self._term <= state.term, "the term never decreases"

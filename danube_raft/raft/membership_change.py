@@ -38,10 +38,8 @@ def start(state: RaftState, leader_state: LeaderState, target: Configuration, wa
         return NOT_READY
     if membership.outgoing or membership.index > state.commit_index:
         return CHANGE_IN_PROGRESS
-    if (target.members, target.etcd_members) == (
-        membership.configuration.members,
-        membership.configuration.etcd_members,
-    ):
+    current = membership.configuration
+    if (target.members, target.etcd_members) == (current.members, current.etcd_members):
         return None
     if not target.voters:
         return NO_VOTERS
@@ -49,7 +47,7 @@ def start(state: RaftState, leader_state: LeaderState, target: Configuration, wa
         target_ids = {member.node_id for member in target.members}
         leaving_members = [
             member._replace(kind=LEAVING)
-            for member in membership.configuration.members
+            for member in current.members
             if member.kind == VOTER and member.node_id not in target_ids
         ]
         target = target._replace(members=(*target.members, *leaving_members), outgoing=membership.voters)
@@ -77,10 +75,9 @@ def advance(state: RaftState, leader_state: LeaderState) -> None:
         members = tuple([member for member in joint_configuration.members if member.kind != LEAVING])
         _append_configuration(state, leader_state, joint_configuration._replace(members=members, outgoing=()), 0)
         return
-    leader_state.joining_nodes -= set(membership.peer_ids(state.node_id))
-    for removed_id in sorted(
-        leader_state.peers.keys() - set(membership.peer_ids(state.node_id)) - leader_state.joining_nodes
-    ):
+    peer_ids = set(membership.peer_ids(state.node_id))
+    leader_state.joining_nodes -= peer_ids
+    for removed_id in sorted(leader_state.peers.keys() - peer_ids - leader_state.joining_nodes):
         # This heartbeat lets the member learn that its removal is committed.
         heartbeat = peer.Heartbeat(
             leader_state.reads.current_round,

@@ -21,12 +21,8 @@ PENDING = "open"
 
 def quorum_value(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], values: Mapping[int, int]) -> int:
     """The highest value that a quorum has reached. A voter without a value counts as 0."""
-    new_voters_majority_value = _majority_value(voters, values)
-    return (
-        min(new_voters_majority_value, _majority_value(outgoing_voters, values))
-        if outgoing_voters
-        else new_voters_majority_value
-    )
+    value = _majority_value(voters, values)
+    return min(value, _majority_value(outgoing_voters, values)) if outgoing_voters else value
 
 
 def quorum_latency(voters: tuple[int, ...], outgoing_voters: tuple[int, ...], latencies: Mapping[int, int]) -> int:

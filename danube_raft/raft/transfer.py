@@ -35,10 +35,8 @@ def start(state: RaftState, target_id: int, cause: str = "") -> Rejection | None
     Rejected as unfit, or as transferring if a transfer to another node is in progress.
     """
     leader_state = state.as_leader
-    if leader_state.transfer is not None:
-        return (
-            None if leader_state.transfer.target == target_id else Rejection(TRANSFERRING, leader_state.transfer.target)
-        )
+    if pending := leader_state.transfer:
+        return None if pending.target == target_id else Rejection(TRANSFERRING, pending.target)
     if not _is_eligible_transfer_target(state, leader_state, target_id, cause):
         return Rejection("unfit", 0)
     deadline = state.now + state.config.election_min_ms
@@ -54,22 +52,14 @@ def pick_target(state: RaftState, *, include_unreported: bool) -> int:
     """
     leader_state = state.as_leader
     accepted_reports = (False, None) if include_unreported else (False,)
-    candidates = [
-        peer_id
-        for peer_id, progress in leader_state.peers.items()
-        if progress.low_space in accepted_reports and _is_eligible_transfer_target(state, leader_state, peer_id)
-    ]
     # Prefer peers in the replicate state. A node that stopped less than an election timeout ago still counts as
     # eligible, but is only being probed.
-    return max(
-        candidates,
-        key=lambda peer_id: (
-            leader_state.peers[peer_id].state == REPLICATE,
-            leader_state.peers[peer_id].quorum_match_index,
-            -peer_id,
-        ),
-        default=0,
-    )
+    ranks = {
+        peer_id: (progress.state == REPLICATE, progress.quorum_match_index, -peer_id)
+        for peer_id, progress in leader_state.peers.items()
+        if progress.low_space in accepted_reports and _is_eligible_transfer_target(state, leader_state, peer_id)
+    }
+    return max(ranks, key=ranks.__getitem__, default=0)
 
 
 def disk_latency_without_leader(state: RaftState) -> int:

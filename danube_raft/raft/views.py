@@ -152,12 +152,8 @@ class LeadershipView(_View):
 
         A member in `snapshot` receives no entries: the ones that it needs are purged.
         """
-        leader_state = self._state.leader_state
-        return (
-            {}
-            if leader_state is None
-            else {peer_id: progress.state for peer_id, progress in leader_state.peers.items()}
-        )
+        peers = {} if self._state.leader_state is None else self._state.leader_state.peers
+        return {peer_id: progress.state for peer_id, progress in peers.items()}
 
     @property
     def needs_snapshot(self) -> bool:

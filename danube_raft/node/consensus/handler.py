@@ -158,7 +158,7 @@ class Consensus(Handler):
         self._discovery = Discovery(state, nodes, prober, member_changes, boots, copy_check, replacement_check)
         self._commit_index_sender = CommitIndexSender(state)
         self._data_losses = DataLosses(nodes)
-        self._history_check = HistoryCheck(state, self._boot_nonce, self._on_member_message, snapshots.on_leader_change)
+        self._history_check = HistoryCheck(state, self._on_member_message, snapshots.on_leader_change)
         self._history_responder = HistoryResponder(state, self._data_losses)
         spare_voters = SpareVoters(state)
         self._pinger = Pinger(state, spare_voters, self._forwarding.forwarded_batches, nodes.describe_node)

@@ -10,6 +10,7 @@ It also gives the local kv-server this process's part of its own status and diag
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.handler import KV
@@ -19,33 +20,28 @@ from danube_raft.wire.entry import ORIGIN_NODE_ID, ORIGIN_SEQ
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
 
+@dataclass
 class ReportRelay(Collaborator):
-    """`read_status` and `read_diagnostics` return this process's part of these reports."""
+    """`_read_status` and `_read_diagnostics` return this process's part of these reports."""
 
-    def __init__(
-        self,
-        state: ConsensusState,
-        read_status: Callable[[int], ConsensusStatus],
-        read_diagnostics: Callable[[int], ConsensusDiagnostics],
-    ) -> None:
+    _state: ConsensusState
+    _read_status: Callable[[int], ConsensusStatus]
+    _read_diagnostics: Callable[[int], ConsensusDiagnostics]
+
+    def __post_init__(self) -> None:
         self.local_messages = {
             local.StatusRequest: self._on_status_request,
             local.FetchReport: self._on_kv_message,
             local.PackedReport: self._on_kv_message,
         }
         self.member_messages = dict.fromkeys((peer.ReportRequest, peer.ReportReply), self._on_peer_message)
-        self._state = state
-        self._node_id = state.identity.node_id
-        self._own_id_and_epoch = (state.identity.node_id, state.identity.boot_epoch)
-        self._outbox = state.outbox
-        self._send = state.send
-        self._read_status = read_status
-        self._read_diagnostics = read_diagnostics
+        self._node_id = self._state.identity.node_id
+        self._own_id_and_epoch = (self._state.identity.node_id, self._state.identity.boot_epoch)
 
     def _on_status_request(self, message: local.StatusRequest, now: int) -> None:
         # Respond immediately: a status report needs neither the log nor the state.
         status = self._read_diagnostics(now) if message.diagnostics else self._read_status(now)
-        self._outbox.append((KV, local.StatusReply(message.id, status)))
+        self._state.outbox.append((KV, local.StatusReply(message.id, status)))
 
     def _on_kv_message(self, message: local.FetchReport | local.PackedReport, now: int) -> None:
         """Pass on a request or a reply of the local kv-server."""
@@ -54,15 +50,15 @@ class ReportRelay(Collaborator):
         if isinstance(message, local.PackedReport):
             requester_id = message.id[ORIGIN_NODE_ID]
             if requester_id == self._node_id:
-                self._outbox.append((KV, message))
+                self._state.outbox.append((KV, message))
             else:
-                self._send(requester_id, peer.ReportReply(*message))
+                self._state.send(requester_id, peer.ReportReply(*message))
             return
         request = peer.ReportRequest((*self._own_id_and_epoch, message.id), message.report)
         if message.node_id == self._node_id:
             self._build_report(request, now)
         else:
-            self._send(message.node_id, request)
+            self._state.send(message.node_id, request)
 
     def _on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:  # noqa: ARG002
         """Pass a peer's request or reply to the kv-server."""
@@ -71,11 +67,11 @@ class ReportRelay(Collaborator):
         if isinstance(message, peer.ReportRequest) and message.id[:ORIGIN_SEQ] == (header.sender, header.boot_epoch):
             self._build_report(message, now)
         elif isinstance(message, peer.ReportReply) and message.id[:ORIGIN_SEQ] == self._own_id_and_epoch:
-            self._outbox.append((KV, local.PackedReport(*message)))
+            self._state.outbox.append((KV, local.PackedReport(*message)))
         else:
             return False
         return True
 
     def _build_report(self, request: peer.ReportRequest, now: int) -> None:
         consensus_part = self._read_diagnostics(now) if request.report == "diagnostics" else self._read_status(now)
-        self._outbox.append((KV, local.BuildReport(*request, consensus_part)))
+        self._state.outbox.append((KV, local.BuildReport(*request, consensus_part)))

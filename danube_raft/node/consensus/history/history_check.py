@@ -58,16 +58,12 @@ class HistoryCheck(Collaborator):
     def __init__(
         self,
         state: ConsensusState,
-        boot_nonce: int,
         process_deferred: Callable[[Core, peer.Header, peer.Message, int], None],
         on_check_restart: Callable[[], None],
     ) -> None:
         self.local_messages = {local.Outline: self._on_outline, local.EntryCompared: self._on_entry_compared}
         self.member_messages = {peer.CompareLogReply: self._on_reply}
         self._state = state
-        self._config = state.config
-        self._outbox = state.outbox
-        self._send = state.send
         self._process_deferred_message = process_deferred
         self._on_check_restart = on_check_restart
         self._term = self._leader_id = self._leader_nonce = 0
@@ -76,7 +72,7 @@ class HistoryCheck(Collaborator):
         self._leader_contact_at = 0
         self._has_passed = False
         self._deferred_messages: deque[tuple[peer.Header, peer.Message]] = deque(maxlen=MAX_DEFERRED_MESSAGES)
-        self._request_id = boot_nonce // 2
+        self._request_id = state.boot_nonce // 2
         """Identifies the current request. It starts at a random value, so a reply to an earlier boot never matches."""
         self._compare_log_request: peer.CompareLog | None = None
         self._retry_at = 0
@@ -136,7 +132,7 @@ class HistoryCheck(Collaborator):
             header.term == self._term
             and header.sender == self._leader_id
             and header.boot_nonce == self._header_nonce
-            and now - self._leader_contact_at <= self._config.election_min_ms
+            and now - self._leader_contact_at <= self._state.config.election_min_ms
         )
 
     def _restart_check(self, header: peer.Header, leader_nonce: int) -> None:
@@ -198,8 +194,8 @@ class HistoryCheck(Collaborator):
                 self._send_request(self._compare_log_request, now)
 
     def _send_request(self, request: peer.CompareLog, now: int) -> None:
-        self._retry_at = now + self._config.heartbeat_ms
-        self._send(self._leader_id, request)
+        self._retry_at = now + self._state.config.heartbeat_ms
+        self._state.send(self._leader_id, request)
 
     def _on_reply(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> bool:
         """Evaluate the leader's outline. Raises HistoryConflict."""
@@ -235,7 +231,7 @@ class HistoryCheck(Collaborator):
         index = core.log.find_conflict_by_term(append_entries.prev_index, append_entries.prev_term)
         if shared_entries:
             self._is_awaiting_log_writer, self._compared_entry_index = True, shared_entries[-1].index
-            self._outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))
+            self._state.outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))
         elif index > core.log.purged_index:
             self._request_entry_resend(core, index, now)
         else:
@@ -263,11 +259,9 @@ class HistoryCheck(Collaborator):
         """Reject the last AppendEntries, so that the leader resends its entries from `index` on."""
         if self._last_append_entries is not None and now >= self._retry_at:
             # The reply is not counted, so the leader does not conclude that this node has lost entries.
-            conflict_hint = (index - 1, core.log.term_at(index - 1) or 0)
-            self._send(
-                self._leader_id, peer.AppendReply(False, self._last_append_entries.prev_index, *conflict_hint, False)
-            )
-            self._last_append_entries, self._retry_at = None, now + self._config.heartbeat_ms
+            rejected_index, hint_term = self._last_append_entries.prev_index, core.log.term_at(index - 1) or 0
+            self._state.send(self._leader_id, peer.AppendReply(False, rejected_index, index - 1, hint_term, False))
+            self._last_append_entries, self._retry_at = None, now + self._state.config.heartbeat_ms
 
 
 class HistoryResponder(Collaborator):
@@ -277,7 +271,6 @@ class HistoryResponder(Collaborator):
         self.local_messages = {local.Outline: self._on_outline}
         self.member_messages = {peer.CompareLog: self._on_request}
         self._state = state
-        self._send = state.send
         self._data_losses = data_losses
         self._pending_requests: dict[int, tuple[int, peer.CompareLog]] = {}
         """By follower: the term and the request that is waiting for the log-writer."""
@@ -315,4 +308,4 @@ class HistoryResponder(Collaborator):
         )
         self._data_losses.record_history_check(outline.follower_id, conflict_index, now)
         reply = peer.CompareLogReply(outline.id, outline.term_starts, outline.last_index, outline.chain)
-        self._send(outline.follower_id, reply)
+        self._state.send(outline.follower_id, reply)

@@ -152,22 +152,17 @@ class LeaderChanges(Collaborator):
             return
         (leader_lost_at, cause, code), self._leader_loss_cause = self._leader_loss_cause, None
         leader_name = "this node" if role.leader_id == self._node_id else self._nodes.describe_node(role.leader_id)
+        duration = _format_seconds(now - leader_lost_at)
         if not self._leader_id:
             event = "found"
             text = f"{leader_name} is the leader in term {role.term}: {cause}"
         elif role.term == self._term:
             event = "kept"
-            text = (
-                f"{leader_name} is still the leader, after {_format_seconds(now - leader_lost_at)} "
-                f"without a known leader: {cause}"
-            )
+            text = f"{leader_name} is still the leader, after {duration} without a known leader: {cause}"
         else:
             event = "elected"
             prefix = "this node lost leadership: " if self._leader_id == self._node_id else ""
-            text = (
-                f"{leader_name} was elected for term {role.term} within {_format_seconds(now - leader_lost_at)}: "
-                f"{prefix}{cause}"
-            )
+            text = f"{leader_name} was elected for term {role.term} within {duration}: {prefix}{cause}"
         self._log_event(_LoggedEvent(now, role.term, event, text, code, role.leader_id))
         self._leader_change_count += role.leader_id != self._leader_id
         self._unplanned_change_count += self._leader_id not in (0, role.leader_id) and code != PLANNED_TRANSFER
@@ -219,10 +214,8 @@ class LeaderChanges(Collaborator):
 
     def _explain_leader_loss(self, now: int) -> str:
         """Explain why this node stopped following its leader."""
-        silent_ms, leader_name = (
-            self._nodes.silent_ms(self._leader_id, now) or 0,
-            self._nodes.describe_node(self._leader_id),
-        )
+        silent_ms = self._nodes.silent_ms(self._leader_id, now) or 0
+        leader_name = self._nodes.describe_node(self._leader_id)
         if self._leader_disconnected_at >= now - silent_ms:
             return f"the connection to {leader_name} was closed (its process may have exited)"
         if silent_ms > 2 * self._config.heartbeat_ms:
@@ -230,10 +223,8 @@ class LeaderChanges(Collaborator):
         return f"{leader_name} stepped down, or other nodes have lost contact with it"
 
     def _describe_silent_node(self, node_id: int, now: int) -> str:
-        silent_ms = self._nodes.silent_ms(node_id, now)
-        return f"{self._nodes.describe_node(node_id)} was silent" + (
-            "" if silent_ms is None else f" for {_format_seconds(silent_ms)}"
-        )
+        name, silent_ms = self._nodes.describe_node(node_id), self._nodes.silent_ms(node_id, now)
+        return f"{name} was silent" if silent_ms is None else f"{name} was silent for {_format_seconds(silent_ms)}"
 
     def _log_event(self, line: _LoggedEvent) -> None:
         self._recent_events.append(line)

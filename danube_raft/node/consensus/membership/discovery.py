@@ -22,6 +22,7 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from danube_raft.config import NEVER, is_address, is_same_address, normalize_address, normalize_addresses
@@ -53,6 +54,7 @@ from danube_raft.wire.entry import (
     BootstrapRecord,
     Configuration,
     Member,
+    MemberChangeRecord,
     pack_configuration,
     unpack_configuration,
 )
@@ -88,31 +90,27 @@ def _has_joined_by_reservation(bootstrap_record: BootstrapRecord, node_id: int) 
     return bool(configuration.reservations) and configuration.member(node_id) is None
 
 
+def _find_last_change(configuration: Configuration, address: str) -> MemberChangeRecord | None:
+    return next((each for each in reversed(configuration.history) if is_same_address(each.raft_addr, address)), None)
+
+
+@dataclass
 class Discovery(Collaborator):
     """Discovers the cluster's members and requests membership for this node."""
 
-    def __init__(
-        self,
-        state: ConsensusState,
-        nodes: KnownNodes,
-        prober: NodeProber,
-        member_changes: MemberChanges,
-        boots: PeerBoots,
-        copy_check: CopyCheck,
-        replacement_check: ReplacementCheck,
-    ) -> None:
+    _state: ConsensusState
+    _nodes: KnownNodes
+    _prober: NodeProber
+    _member_changes: MemberChanges
+    _boots: PeerBoots
+    _copy_check: CopyCheck
+    _replacement_check: ReplacementCheck
+
+    def __post_init__(self) -> None:
         self.non_member_messages = dict.fromkeys((peer.GetNodeInfo, peer.PrepareInit, peer.Invite), self._on_request)
-        self._state = state
-        boot = self._boot = state.boot
+        boot = self._boot = self._state.boot
         self._config = boot.config
         self._identity = boot.identity
-        self._nodes = nodes
-        self._prober = prober
-        self._boots = boots
-        self._copy_check = copy_check
-        self._replacement_check = replacement_check
-        self._member_changes = member_changes
-        self._outbox = state.outbox
         member_kind = LEARNER if boot.bootstrap_record is not None and boot.bootstrap_record.learner else VOTER
         own_row = configured_etcd_member(self._config, self._identity.node_id)
         self._join_message = peer.Join(
@@ -196,18 +194,8 @@ class Discovery(Collaborator):
         return min(self._next_probe_at, self._next_join_due_at, self._exit_at, *expiry_times)
 
     def run_housekeeping(self, core: Core, now: int) -> None:
+        """Send the probes and Join messages that are due. Raises RemovedFromCluster, RaftStateLost or ConfigInvalid."""
         self._report_rival_clusters(now)
-        for receiver, join in self._probe_and_collect_joins(core, now):
-            if receiver == self._identity.node_id:
-                self._member_changes.on_join(core, receiver, join, now)
-            else:
-                self._state.send(receiver, join)
-
-    def _probe_and_collect_joins(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
-        """Send the probes that are due, and return Join messages for the members (including this node if it leads).
-
-        Raises RemovedFromCluster, RaftStateLost or ConfigInvalid.
-        """
         if not self._is_connectable and self._has_peers:
             raise ConfigInvalid(
                 f"this node advertises {self._config.raft_address}, to which the other members of its cluster cannot "
@@ -215,11 +203,14 @@ class Discovery(Collaborator):
             )
         if core.role != "leader" and self._is_about_to_exit(core, now):
             self._next_probe_at = self._next_join_due_at = NEVER
-            return []
+            return
         self._restore_moved_address(core, now)
         self._send_probes(core, now)
         if self._config.has_key_delivery:
             self._report_key_recipients(core, now)
+        self._send_joins(core, now)
+
+    def _send_joins(self, core: Core, now: int) -> None:
         # An uncommitted configuration may be lost, and this node's membership with it.
         newest_configuration = self._newest_configuration(core)
         configuration = newest_configuration if newest_configuration.members else self._nodes.configuration
@@ -228,22 +219,21 @@ class Discovery(Collaborator):
         is_listed = own_member is not None and (own_member.raft_addr, own_member.client_addr) == own_addresses
         if own_member is not None and is_listed and not self._should_publish(configuration, own_member):
             self._next_join_due_at = NEVER
-            return []
+            return
         if now < self._next_join_due_at < NEVER:
-            return []
+            return
         self._next_join_due_at = now + JOIN_INTERVAL_MS
         if is_listed and self._follows_peer_urls and not core.leader_id:
-            return []  # the address may have been updated while this node was offline
+            return  # the address may have been updated while this node was offline
         self._has_sent_join = True
-        join_messages = [(node_id, self._join_message) for node_id in self._nodes.addresses]
         if core.role == "leader":
-            # The others must know its address to confirm the entry that changes it.
-            return [(self._identity.node_id, self._join_message), *join_messages]
-        if own_member is not None:
-            return join_messages
+            self._member_changes.on_join(core, self._identity.node_id, self._join_message, now)
         for node_id, address in self._nodes.addresses.items():
-            self._prober.send(self._nodes.routes.choose(address), node_id, self._join_message)
-        return []
+            # The others must know a leader's address to confirm the entry that changes it.
+            if core.role == "leader" or own_member is not None:
+                self._state.send(node_id, self._join_message)
+            else:
+                self._prober.send(self._nodes.routes.choose(address), node_id, self._join_message)
 
     def _should_publish(self, configuration: Configuration, own_member: Member) -> bool:
         """Whether this node's name or URLs differ from its row. A node with a full disk would never see the change."""
@@ -304,7 +294,7 @@ class Discovery(Collaborator):
             addresses |= peer_url_addresses(url for row in core.configuration.reservations for url in row.peer_urls)
         if addresses != self._key_recipients:
             self._key_recipients = addresses
-            self._outbox.append((SUPERVISOR, KeyRecipients(tuple(sorted(addresses)))))
+            self._state.outbox.append((SUPERVISOR, KeyRecipients(tuple(sorted(addresses)))))
 
     def on_probe_reply(self, core: Core, reply: FromPeer | NotRaftPort, now: int) -> None:
         if isinstance(reply, NotRaftPort):
@@ -362,9 +352,7 @@ class Discovery(Collaborator):
 
     def _warn_if_reservation_is_missing(self, core: Core) -> None:
         configuration, address = self._newest_configuration(core), self._address
-        last_change = next(
-            (change for change in reversed(configuration.history) if is_same_address(change.raft_addr, address)), None
-        )
+        last_change = _find_last_change(configuration, address)
         is_missing = (
             self._join_message.needs_reservation
             and last_change is not None
@@ -377,12 +365,8 @@ class Discovery(Collaborator):
 
     def _was_address_removed(self, core: Core, address: str) -> bool:
         """Whether the node at `address` was removed from this cluster, in which case its new cluster is not a rival."""
-        membership_actions = [
-            change.action
-            for change in self._newest_configuration(core).history
-            if is_same_address(change.raft_addr, address)
-        ]
-        return membership_actions[-1:] == ["removed"]
+        last_change = _find_last_change(self._newest_configuration(core), address)
+        return last_change is not None and last_change.action == "removed"
 
     # ---------------------------------------------------------------- probes from other nodes
 
@@ -395,7 +379,7 @@ class Discovery(Collaborator):
         else:
             reply = reply_to_prepare_init(identity, self._boot.bootstrap_record, request_header, message)
         header = self._state.make_header(request_header.sender, 0 if core is None else core.term)
-        self._outbox.append((PEERS, (incoming.envelope, peer.pack(header, reply))))
+        self._state.outbox.append((PEERS, (incoming.envelope, peer.pack(header, reply))))
         return True
 
     def _node_info(self, core: Core | None, nonce: int) -> peer.NodeInfo:
@@ -420,8 +404,7 @@ class Discovery(Collaborator):
 
     def _newest_configuration(self, core: Core) -> Configuration:
         """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""
-        _, newest_configuration = max(core.membership.committed, self._nodes.remote_configuration)
-        return newest_configuration
+        return max(core.membership.committed, self._nodes.remote_configuration).configuration
 
     def _is_about_to_exit(self, core: Core, now: int) -> bool:
         """Whether this node is removed and delays its exit. Raises RemovedFromCluster or RaftStateLost afterward."""
@@ -444,15 +427,12 @@ class Discovery(Collaborator):
         _, committed_configuration = core.membership.committed
         if committed_configuration.member(node_id) is None and not was_removed(node_id, newest_configuration):
             return  # it is not a member yet
-        replacement_member = next(
-            (member for member in newest_configuration.members if is_same_address(member.raft_addr, self._address)),
-            None,
-        )
-        if replacement_member is not None:
-            raise RaftStateLost(
-                f"node {node_id} was replaced by node {replacement_member.node_id}, which started at the same "
-                "address while this data directory was missing"
-            )
+        for member in newest_configuration.members:
+            if is_same_address(member.raft_addr, self._address):
+                raise RaftStateLost(
+                    f"node {node_id} was replaced by node {member.node_id}, which started at the same "
+                    "address while this data directory was missing"
+                )
         raise RemovedFromCluster(
             f"{self._config.raft_address} (node {node_id}) was removed from cluster {self._identity.cluster_id}. "
             f"{REJOIN_HINT}"

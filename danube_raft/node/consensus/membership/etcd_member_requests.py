@@ -23,7 +23,7 @@ from danube_raft.node.consensus.membership.member_changes import (
     MemberChanges,
 )
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
-from danube_raft.node.consensus.peers.prober import MAX_REPLY_AGE_MS, NodeProber
+from danube_raft.node.consensus.peers.prober import NodeProber
 from danube_raft.raft.core import Core
 from danube_raft.wire import cluster_operations
 from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembersOp
@@ -124,8 +124,8 @@ class EtcdMemberRequests:
     def _find_waiting_node(self, op: ChangeEtcdMembersOp, now: int) -> int:
         """Probe the first peer URLs. Returns the ID of a node that has responded there and has no log yet, or 0."""
         for address in sorted(peer_url_addresses(op.peer_urls[:MAX_TRACKED_URLS])):
-            result = self._prober.poll(address, now)
-            if result and result.info and not result.info.initialised and now - result.received_at <= MAX_REPLY_AGE_MS:
+            result = self._prober.poll_recent(address, now)
+            if result and result.info and not result.info.initialised:
                 return result.info.node_id
         return 0
 
@@ -159,7 +159,6 @@ def _check_peer_urls(core: Core, row: EtcdMember) -> None:
     addresses = [peer_url_address(url) for url in row.peer_urls]
     if not (row.member_id and addresses and all(map(is_address, addresses)) and row.is_within_size_limit):
         raise InvalidArgument(cluster_operations.INVALID_MEMBER_URLS)
-    if used_addresses := etcd_members.used_addresses(core.configuration, row.member_id) & normalize_addresses(
-        addresses
-    ):
+    other_addresses = etcd_members.used_addresses(core.configuration, row.member_id)
+    if used_addresses := other_addresses & normalize_addresses(addresses):
         raise MemberExists(f"another member has the address {min(used_addresses)}")

@@ -43,7 +43,7 @@ from danube_raft.node.consensus.membership.member_changes import (
     MemberChanges,
 )
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
-from danube_raft.node.consensus.peers.prober import MAX_REPLY_AGE_MS, NodeProber, ProbeResult
+from danube_raft.node.consensus.peers.prober import NodeProber, ProbeResult
 from danube_raft.node.consensus.snapshots.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
@@ -118,8 +118,7 @@ class MemberRequests(Collaborator):
         except DanubeRaftError as error:
             return error.code, error.message
         assert isinstance(op, MemberHistoryOp)
-        _, committed_configuration = core.membership.committed
-        return 0, committed_configuration.history
+        return 0, core.membership.committed.configuration.history
 
     def _serve_membership_change(
         self, core: Core, op: ChangeMembersOp | ChangeEtcdMembersOp, now: int
@@ -132,7 +131,7 @@ class MemberRequests(Collaborator):
                 return outcome
             op = outcome
         if op.action == "add":
-            return self._add_member(core, op.node, op.replace, as_learner=op.learner, force=op.force, now=now)
+            return self._add_member(core, op, now)
         if op.action == "transfer":
             return self._transfer_leadership(core, op.node, now)
         return self._change_member(core, op.action, op.node, force=op.force, now=now)
@@ -145,23 +144,18 @@ class MemberRequests(Collaborator):
         self, core: Core, action: str, node: str, *, force: bool, now: int, reason: str = "by an operator"
     ) -> MemberChangeProgress:
         """Remove, promote or demote a member."""
+        wait_reason = WAITING_FOR_COMMIT_MESSAGE if core.membership.is_changing else ""
         member = self._find_member(core, node)
         if member is None:
             if action == "remove" and (reservation := find_reservation(core.configuration, node)):
                 return self._etcd_member_requests.remove_reservation(core, reservation, now)
             removal_record = _find_removal(core, node)
             if action == "remove" and removal_record is not None:
-                return build_progress(
-                    removal_record.node_id,
-                    removal_record.raft_addr,
-                    WAITING_FOR_COMMIT_MESSAGE if core.membership.is_changing else "",
-                )
+                return build_progress(removal_record.node_id, removal_record.raft_addr, wait_reason)
             raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
         target_member_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
         if member.kind == target_member_kind:
-            return build_progress(
-                member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE if core.membership.is_changing else ""
-            )
+            return build_progress(member.node_id, member.raft_addr, wait_reason)
         lag_entries = core.log.last_index - core.leadership.match_indexes.get(member.node_id, core.log.last_index)
         if action == "promote" and lag_entries > self._state.config.snapshot_tail_entries:
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_CATCH_UP_MESSAGE, lag_entries)
@@ -174,13 +168,12 @@ class MemberRequests(Collaborator):
 
     def _transfer_leadership(self, core: Core, node: str, now: int) -> MemberChangeProgress:
         """Transfer leadership. If `node` is empty, the leader chooses; the reply names the target for retries."""
-        if node:
-            member = self._find_member(core, node)
-            if member is None:
-                raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
-            if member.node_id == self._state.identity.node_id:
-                return build_progress(member.node_id, member.raft_addr, "")
-        rejection = core.transfer_leadership(member.node_id if node and member else 0, now, peer.OPERATOR_REQUEST)
+        member = self._find_member(core, node)
+        if node and member is None:
+            raise MemberNotFound(NOT_A_MEMBER_MESSAGE.format(node=node))
+        if member and member.node_id == self._state.identity.node_id:
+            return build_progress(member.node_id, member.raft_addr, "")
+        rejection = core.transfer_leadership(member.node_id if member else 0, now, peer.OPERATOR_REQUEST)
         if rejection is not None and rejection.reason == TRANSFERRING:
             if self._state.identity.node_id not in core.configuration.voters:
                 raise NoLeader(LEADER_LEAVING_MESSAGE)  # its removal or demotion has started that transfer
@@ -195,26 +188,19 @@ class MemberRequests(Collaborator):
             raise Rejected(
                 f"{message_prefix} become leader now: the target must be a voter that is reachable and nearly caught up"
             )
-        return build_progress(
-            core.leadership.transfer_target,
-            self._nodes.addresses.get(core.leadership.transfer_target, ""),
-            "waiting for it to become leader",
-        )
+        target_id = core.leadership.transfer_target
+        return build_progress(target_id, self._nodes.addresses.get(target_id, ""), "waiting for it to become leader")
 
     # ---------------------------------------------------------------- adding a node
 
-    def _add_member(
-        self, core: Core, address: str, member_to_replace: str, *, as_learner: bool, force: bool, now: int
-    ) -> MemberChangeProgress:
+    def _add_member(self, core: Core, op: ChangeMembersOp, now: int) -> MemberChangeProgress:
         """Take the next step of an add request, and report its progress."""
-        member = self._find_member(core, address)
-        if member_to_replace:
-            self._check_replacement(core, member, member_to_replace)
+        member = self._find_member(core, op.node)
+        if op.replace:
+            self._check_replacement(core, member, op.replace)
         if member is not None:
-            return self._finish_adding_member(
-                core, member, address, member_to_replace, as_learner=as_learner, force=force, now=now
-            )
-        return self._invite_node(core, address, as_learner=as_learner, now=now)
+            return self._finish_adding_member(core, member, op, now)
+        return self._invite_node(core, op.node, as_learner=op.learner, now=now)
 
     def _invite_node(self, core: Core, address: str, *, as_learner: bool, now: int) -> MemberChangeProgress:
         """Invite the node at `address`, and report its progress."""
@@ -233,16 +219,11 @@ class MemberRequests(Collaborator):
         check_leader_is_connectable(self._state.config)
         addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
         addresses.pop(self._state.config.raft_address, None)
-        replies = [(candidate, self._prober.poll(candidate, now)) for candidate in addresses]
-        recent_probe_results = {
-            candidate: result
-            for candidate, result in replies
-            if result and now - result.received_at <= MAX_REPLY_AGE_MS
-        }
-        if address not in recent_probe_results:
+        results = {each: result for each in addresses if (result := self._prober.poll_recent(each, now))}
+        if address not in results:
             return self._handle_unresponsive_address(core, address)
-        new_node_info = self._validate_new_node(address, recent_probe_results.pop(address))
-        self._check_seeds(new_node_info, recent_probe_results)
+        new_node_info = self._validate_new_node(address, results.pop(address))
+        self._check_seeds(new_node_info, results)
         self._member_changes.invited_addresses[new_node_info.node_id] = address
         if new_node_info.cluster_id != self._state.identity.cluster_id:
             configuration = pack_bootstrap_configuration(
@@ -280,8 +261,8 @@ class MemberRequests(Collaborator):
     ) -> MemberChangeProgress | None:
         """Wait until a new node at the member's address has replaced it, which is automatic. Returns None if it has."""
         if member.node_id != self._state.identity.node_id:
-            result = self._prober.poll(member.raft_addr, now)
-            if result is None or result.info is None or now - result.received_at > MAX_REPLY_AGE_MS:
+            result = self._prober.poll_recent(member.raft_addr, now)
+            if result is None or result.info is None:
                 return build_progress(0, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
             if result.info.node_id != member.node_id:
                 return self._invite_node(core, member.raft_addr, as_learner=member.kind == LEARNER, now=now)
@@ -294,37 +275,27 @@ class MemberRequests(Collaborator):
             )
         return None
 
-    def _finish_adding_member(
-        self,
-        core: Core,
-        member: Member,
-        address: str,
-        member_to_replace: str,
-        *,
-        as_learner: bool,
-        force: bool,
-        now: int,
-    ) -> MemberChangeProgress:
+    def _finish_adding_member(self, core: Core, member: Member, op: ChangeMembersOp, now: int) -> MemberChangeProgress:
         """Complete an add request for an existing member: promote it, then remove the member that it replaces."""
-        if is_same_address(address, member.client_addr) and member.client_addr != member.raft_addr:
+        if is_same_address(op.node, member.client_addr) and member.client_addr != member.raft_addr:
             raise InvalidArgument(
-                f"{address} is the client address of {member.raft_addr} (node {member.node_id}), "
+                f"{op.node} is the client address of {member.raft_addr} (node {member.node_id}), "
                 "which is already a member"
             )
         if core.membership.is_changing:
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_COMMIT_MESSAGE)
-        old_member = self._find_member(core, member_to_replace)
+        old_member = self._find_member(core, op.replace)
         if old_member == member:
-            if progress := self._await_replacement_in_place(core, member, member_to_replace, now):
+            if progress := self._await_replacement_in_place(core, member, op.replace, now):
                 return progress
             old_member = None
-        if old_member is not None and not (force or self._nodes.is_reachable(member.node_id, now)):
+        if old_member is not None and not (op.force or self._nodes.is_reachable(member.node_id, now)):
             return build_progress(member.node_id, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
-        if member.kind == LEARNER and not as_learner:
-            return self._change_member(core, "promote", address, force=force, now=now)
+        if member.kind == LEARNER and not op.learner:
+            return self._change_member(core, "promote", op.node, force=op.force, now=now)
         if old_member is not None:
             reason = f"{REPLACED_BY}{member.node_id}"
-            return self._change_member(core, "remove", member_to_replace, force=force, now=now, reason=reason)
+            return self._change_member(core, "remove", op.replace, force=op.force, now=now, reason=reason)
         return build_progress(member.node_id, member.raft_addr, "") | {"kind": member.kind}
 
     def _validate_new_node(self, address: str, result: ProbeResult) -> peer.NodeInfo:
@@ -344,14 +315,12 @@ class MemberRequests(Collaborator):
 
     def _check_seeds(self, new_node: peer.NodeInfo, member_probe_results: dict[str, ProbeResult]) -> None:
         """Raise Rejected if a node has no seed but itself: with an empty disk it would bootstrap its own cluster."""
-        seeds = {
-            self._state.config.raft_address: self._state.config.seed_nodes,
-            new_node.raft_addr: new_node.seed_nodes,
-        }
+        config = self._state.config
+        seeds = {config.raft_address: config.seed_nodes, new_node.raft_addr: new_node.seed_nodes}
         seeds |= {address: result.info.seed_nodes for address, result in member_probe_results.items() if result.info}
-        if self._state.config.access_policy.trusts_stored_peer_urls:
+        if config.access_policy.trusts_stored_peer_urls:
             # Its seeds are the stored members, which do not show what it would do with an empty disk.
-            seeds.pop(self._state.config.raft_address)
+            seeds.pop(config.raft_address)
         for address, seed_addresses in seeds.items():
             if all(is_same_address(seed, address) for seed in seed_addresses):
                 raise Rejected(

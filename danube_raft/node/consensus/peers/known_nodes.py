@@ -125,10 +125,8 @@ class KnownNodes(Collaborator):
         confirms the address with Join.
         """
         if self._joining_node_public_keys is not None:
-            is_at_configured_address = (
-                self._node_id_by_address.get(normalize_address(self.configured_address(node_id))) == node_id
-            )
-            if core.leader_id or is_at_configured_address or not self.is_silent(node_id, now):
+            responder_id = self._node_id_by_address.get(normalize_address(self.configured_address(node_id)))
+            if core.leader_id or responder_id == node_id or not self.is_silent(node_id, now):
                 return
             self._ids_with_unconfirmed_address.add(node_id)
         self._record_address_change(core, node_id, address)
@@ -217,10 +215,7 @@ class KnownNodes(Collaborator):
         known_addresses |= {
             node_id: address for node_id, address in self._changed_addresses.items() if node_id in known_addresses
         }
-        known_addresses = {
-            **{node_id: node.raft_addr for node_id, node in self._joining_members.items()},
-            **known_addresses,
-        }
+        known_addresses = {node_id: node.raft_addr for node_id, node in self._joining_members.items()} | known_addresses
         self._public_keys |= {member.node_id: member.key for member in (*self._joining_members.values(), *members)}
         for node_id in self.addresses.keys() - known_addresses.keys() - self._former_members.keys():
             self._former_members[node_id] = (self.addresses[node_id], now + FORMER_MEMBER_LINK_TTL_MS)
@@ -299,15 +294,11 @@ class KnownNodes(Collaborator):
 
     def is_reachable(self, node_id: int, now: int) -> bool:
         """Whether messages have passed both ways within an election timeout. Only a leader hears from all members."""
-        return node_id == self._identity.node_id or self._is_recent_contact(
-            self._last_two_way_contact_at.get(node_id), now
-        )
+        return self._has_recent_contact(node_id, self._last_two_way_contact_at, now)
 
     def is_silent(self, node_id: int, now: int) -> bool:
         """Whether the node has sent nothing at all within an election timeout."""
-        return node_id != self._identity.node_id and not self._is_recent_contact(
-            self._last_message_at.get(node_id), now
-        )
+        return not self._has_recent_contact(node_id, self._last_message_at, now)
 
     def silent_addresses(self, now: int) -> set[str]:
         """The addresses of the silent members and joining nodes."""
@@ -322,8 +313,9 @@ class KnownNodes(Collaborator):
         contact_at = self._last_message_at.get(node_id)
         return None if contact_at is None else now - contact_at
 
-    def _is_recent_contact(self, contact_at: int | None, now: int) -> bool:
-        return contact_at is not None and now - contact_at <= self._config.election_min_ms
+    def _has_recent_contact(self, node_id: int, contact_at: dict[int, int], now: int) -> bool:
+        age_ms = now - contact_at.get(node_id, -NEVER)
+        return node_id == self._identity.node_id or age_ms <= self._config.election_min_ms
 
     # ---------------------------------------------------------------- human-readable reports
 

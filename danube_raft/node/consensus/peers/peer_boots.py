@@ -65,22 +65,17 @@ class _Inquiry:
     deferred_messages: deque[FromPeer] = field(default_factory=lambda: deque(maxlen=MAX_DEFERRED_MESSAGES))
 
 
+@dataclass
 class PeerBoots(Collaborator):
-    """Maintains `KnownNodes.admitted_boots`. `process_deferred` receives the messages that have waited for a probe."""
+    """Maintains `KnownNodes.admitted_boots`. `_process_deferred` gets the messages that have waited for a probe."""
 
-    def __init__(
-        self,
-        state: ConsensusState,
-        nodes: KnownNodes,
-        prober: NodeProber,
-        process_deferred: Callable[[FromPeer, int], None],
-    ) -> None:
+    _state: ConsensusState
+    _nodes: KnownNodes
+    _prober: NodeProber
+    _process_deferred: Callable[[FromPeer, int], None]
+
+    def __post_init__(self) -> None:
         self.member_messages = {peer.LaterBoot: self._on_later_boot}
-        self._state = state
-        self._config = state.config
-        self._nodes = nodes
-        self._prober = prober
-        self._process_deferred_message = process_deferred
         self._responders: dict[int, _PeerBoot] = {}
         """By node ID: the boot that last responded at the node's address."""
         self._latest_boots: dict[int, _PeerBoot] = {}
@@ -119,7 +114,7 @@ class PeerBoots(Collaborator):
 
     def request_address(self, header: peer.Header, address: str, now: int) -> bool:
         """Whether the sender may use `address` under its node ID. If not, a later request may succeed."""
-        node_id, config = header.sender, self._config
+        node_id, config = header.sender, self._state.config
         if self._nodes.addresses.get(node_id, address) == address:
             return True
         if self._responders.get(node_id, _PeerBoot()).has_sent(header):
@@ -180,7 +175,7 @@ class PeerBoots(Collaborator):
             inquiry.address, inquiry.probe_count = address, 0
         elif now < inquiry.next_probe_at:
             return
-        inquiry.next_probe_at = now + self._config.heartbeat_ms
+        inquiry.next_probe_at = now + self._state.config.heartbeat_ms
         inquiry.probe_count += 1
         for target_address in sorted({address, self._nodes.configured_address(node_id)} - {""}):
             self._prober.identify_boot(target_address)
@@ -198,7 +193,7 @@ class PeerBoots(Collaborator):
             )
         for incoming in inquiry.deferred_messages:
             if responder.has_sent(incoming.header):
-                self._process_deferred_message(incoming, now)
+                self._process_deferred(incoming, now)
             else:
                 self._state.counters["peer_messages_refused"] += 1
 

@@ -60,6 +60,11 @@ class NodeProber:
             self.probe(address)
         return self._probe_results_by_address.get(address)
 
+    def poll_recent(self, address: str, now: int) -> ProbeResult | None:
+        """Like `poll`, but return None for a reply that is older than `MAX_REPLY_AGE_MS`."""
+        result = self.poll(address, now)
+        return result if result and now - result.received_at <= MAX_REPLY_AGE_MS else None
+
     def unresponsive_addresses(self, now: int) -> set[str]:
         """The addresses that were recently passed to `poll` and have no recent reply."""
         results = self._probe_results_by_address

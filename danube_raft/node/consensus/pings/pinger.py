@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from statistics import median_high
 
 from danube_raft.config import NEVER
@@ -32,25 +33,22 @@ ELECTION_TIMEOUTS_PER_PADDED_PING = 12
 log = logging.getLogger("danube_raft.consensus")
 
 
+@dataclass
 class Pinger(Collaborator):
     """Sends pings and replies, and keeps `ConsensusState.pings`."""
 
-    def __init__(
-        self,
-        state: ConsensusState,
-        spare_voters: SpareVoters,
-        forwarded_batches: WaitTracker,
-        describe_node: Callable[[int], str],
-    ) -> None:
+    _state: ConsensusState
+    _spare_voters: SpareVoters
+    _forwarded_batches: WaitTracker
+    _describe_node: Callable[[int], str]
+
+    def __post_init__(self) -> None:
+        state = self._state
         self._older_releases = OlderReleases(state, self._on_ping, self._on_reply, self._speed_up)
         self.member_messages = self._older_releases.handlers
         self.observed_raft_messages = {peer.HeartbeatReply: self._on_heartbeat_reply}
-        self._state = state
         self._node_id = state.identity.node_id
-        self._spare_voters = spare_voters
-        self._forwarded_batches = forwarded_batches
         self._uncommitted_entries = WaitTracker()
-        self._describe_node = describe_node
         self._usual_interval_ms = state.config.election_min_ms // 2
         self.urgent_interval_ms = max(state.config.heartbeat_ms, min(URGENT_INTERVAL_MS, self._usual_interval_ms // 3))
         self._last_round_at = self._fast_until = -NEVER

@@ -65,7 +65,6 @@ class SnapshotCoordinator(Collaborator):
         )
         self._state = state
         self._outbox = state.outbox
-        self._send = state.send
         self._log_retention = Retention(state.config)
         self.record_committed = self._log_retention.record_committed
         self._sender = SnapshotSender(state.config, state.outbox, state.send, describe_node)
@@ -79,7 +78,7 @@ class SnapshotCoordinator(Collaborator):
         self._next_snapshot_request_at = 0
         self._has_received_snapshot_list = False
         self._local_snapshots: local.SnapshotsFound | None = None
-        self._startup_snapshot_index: int | None = None
+        self._startup_snapshot_index = 0
         self._should_purge_log = False
         self._log_pin_index: int | None = None
         self._awaited_chain_indexes: set[int] = set()
@@ -102,17 +101,14 @@ class SnapshotCoordinator(Collaborator):
 
     def run_housekeeping(self, core: Core, now: int) -> None:
         """Act on the messages received."""
-        is_kv_state_loaded, leader_term_starts = self._state.is_kv_state_loaded, self._state.leader_term_starts
         self._choose_startup_snapshot(core)
         if self._awaited_chain_indexes:
             self._request_chains(core)
         if not self._has_kv_state:
             self._load_or_request_snapshot(core, now)
-        snapshot_install_request = (
-            self._receiver.install(core, now) if is_kv_state_loaded or not self._has_kv_state else None
-        )
-        if snapshot_install_request is not None:
-            self._outbox.append((LOG, snapshot_install_request._replace(term_starts=leader_term_starts)))
+        can_install = self._state.is_kv_state_loaded or not self._has_kv_state
+        if can_install and (request := self._receiver.install(core, now)):
+            self._outbox.append((LOG, request._replace(term_starts=self._state.leader_term_starts)))
         self._sender.tick(
             core.leadership.progress_states,
             core.leadership.match_indexes,
@@ -138,11 +134,8 @@ class SnapshotCoordinator(Collaborator):
         )
 
     def next_timer(self, core: Core) -> int:
-        return (
-            self._sender.next_timer()
-            if self._has_kv_state or not _can_request_snapshot(core)
-            else self._next_snapshot_request_at
-        )
+        is_requesting = not self._has_kv_state and _can_request_snapshot(core)
+        return self._next_snapshot_request_at if is_requesting else self._sender.next_timer()
 
     # ---------------------------------------------------------------- kv-server
 
@@ -199,25 +192,12 @@ class SnapshotCoordinator(Collaborator):
             )
             self._has_kv_state, self._diverged_index = False, local_snapshots.diverged_index
             return
-        matching_snapshot = next(
-            (
-                index_and_term
-                for index_and_term in local_snapshots.points
-                if core.log.has_durable_entry(*index_and_term)
-            ),
-            None,
-        )
+        matching_snapshot = next((each for each in local_snapshots.points if core.log.has_durable_entry(*each)), None)
         if matching_snapshot is None and core.log.purged_index:
-            if local_snapshots.unreadable_name:
-                raise DiskFailed(
-                    UNREADABLE_SNAPSHOT_MESSAGE.format(
-                        index=core.log.purged_index, name=local_snapshots.unreadable_name
-                    )
-                )
-            if local_snapshots.newer_format_name:
-                raise NewerFormat(
-                    NEWER_SNAPSHOT_MESSAGE.format(index=core.log.purged_index, newer=local_snapshots.newer_format_name)
-                )
+            if name := local_snapshots.unreadable_name:
+                raise DiskFailed(UNREADABLE_SNAPSHOT_MESSAGE.format(index=core.log.purged_index, name=name))
+            if name := local_snapshots.newer_format_name:
+                raise NewerFormat(NEWER_SNAPSHOT_MESSAGE.format(index=core.log.purged_index, newer=name))
             if core.membership.was_always_sole_voter:
                 raise Corrupt(NO_SNAPSHOT_MESSAGE.format(index=core.log.purged_index))
             log.warning(
@@ -228,16 +208,10 @@ class SnapshotCoordinator(Collaborator):
             self._has_kv_state = False
             return
         index, term = matching_snapshot or (0, 0)
-        if self._startup_snapshot_index is not None:
-            fallback_description = (
-                "the whole log" if matching_snapshot is None else f"the older snapshot at index {index}"
-            )
-            log.warning(
-                "the snapshot at index %d cannot be used: recovering from %s",
-                self._startup_snapshot_index,
-                fallback_description,
-            )
-        self._startup_snapshot_index = None if matching_snapshot is None else index
+        if failed_index := self._startup_snapshot_index:
+            fallback = f"the older snapshot at index {index}" if index else "the whole log"
+            log.warning("the snapshot at index %d cannot be used: recovering from %s", failed_index, fallback)
+        self._startup_snapshot_index = index
         self._outbox.append((KV, local.LoadSnapshot(index, term)))
 
     def _load_or_request_snapshot(self, core: Core, now: int) -> None:
@@ -247,7 +221,7 @@ class SnapshotCoordinator(Collaborator):
             self._load_initial_snapshot(local.SnapshotInstalled(snapshot.index, snapshot.term))
         elif _can_request_snapshot(core) and now >= self._next_snapshot_request_at:
             self._next_snapshot_request_at = now + SNAPSHOT_REQUEST_INTERVAL_MS
-            self._send(core.leader_id, peer.AskSnapshot(self._min_snapshot_index(core)))
+            self._state.send(core.leader_id, peer.AskSnapshot(self._min_snapshot_index(core)))
 
     def _min_snapshot_index(self, core: Core) -> int:
         """The index that the leader's snapshot must reach, for a node without a state."""
@@ -289,7 +263,7 @@ class SnapshotCoordinator(Collaborator):
 
     def _reply_to_leader(self, core: Core, reply: peer.SnapshotChunkReply | None) -> None:
         if reply is not None and core.leader_id and core.role == "follower":
-            self._send(core.leader_id, reply)
+            self._state.send(core.leader_id, reply)
 
     def _purge_log(self, core: Core, pinned_index: int | None, now: int) -> None:
         if core.passive:
@@ -433,22 +407,14 @@ class Retention:
         return older_snapshot.stamp_ms if older_snapshot is not None and older_snapshot.index <= index else 0
 
     def _retained_log_start_index(self, index: int) -> int:
-        start_index_by_entry_count = index - self._config.snapshot_tail_entries
         log_bytes_up_to_index = self._log_bytes_up_to(index)
         start_indexes_by_size = [
             checkpoint_index
             for checkpoint_index, total_bytes in self._size_checkpoints
             if log_bytes_up_to_index - total_bytes >= self._config.snapshot_tail_bytes and checkpoint_index <= index
         ]
-        return (
-            max(start_index_by_entry_count, start_indexes_by_size[-1])
-            if start_indexes_by_size
-            else start_index_by_entry_count
-        )
+        return max([index - self._config.snapshot_tail_entries, *start_indexes_by_size])
 
     def _log_bytes_up_to(self, index: int) -> int:
         """Bytes of the log up to `index`, or up to the last mark before it."""
-        return max(
-            (total_bytes for checkpoint_index, total_bytes in self._size_checkpoints if checkpoint_index <= index),
-            default=0,
-        )
+        return max((each.total_bytes for each in self._size_checkpoints if each.entry_index <= index), default=0)

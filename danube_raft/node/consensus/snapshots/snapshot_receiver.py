@@ -65,15 +65,7 @@ class SnapshotReceiver:
             return peer.SnapshotChunkReply(chunk.index, chunk.last_term, chunk.size_bytes, installed=True)
         if core.log.is_installing_snapshot:
             return None
-        snapshot = SnapshotDone(
-            index=chunk.index,
-            term=chunk.last_term,
-            chain=chunk.chain,
-            size_bytes=chunk.size_bytes,
-            sha256=chunk.sha256,
-            stamp_ms=chunk.stamp_ms,
-            configuration=chunk.configuration,
-        )
+        snapshot = SnapshotDone._make(chunk[: len(SnapshotDone._fields)])  # as in `SnapshotTransfer.take_chunks`
         if snapshot != self._incoming_snapshot:
             self._incoming_snapshot, self.is_complete, self._started_at = snapshot, False, now
             log.info(

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from danube_raft.config import NEVER, Config, scale_snapshot_limit
@@ -52,21 +53,17 @@ class _LogPin(NamedTuple):
     match_index: int = 0
 
 
+@dataclass
 class SnapshotSender:
-    """All snapshot transfers of a leader. `outbox` is the consensus outbox; `send` sends a message to a peer."""
+    """All snapshot transfers of a leader. `_outbox` is the consensus outbox; `_send` sends a message to a peer."""
 
-    def __init__(
-        self,
-        config: Config,
-        outbox: list[tuple[str, Any]],
-        send: Callable[[int, peer.Message], None],
-        describe_node: Callable[[int], str],
-    ) -> None:
-        self._config = config
-        self._outbox = outbox
-        self._send = send
-        self._describe_node = describe_node
-        self._probe_interval_ms = HEARTBEATS_BEFORE_PROBE * config.heartbeat_ms
+    _config: Config
+    _outbox: list[tuple[str, Any]]
+    _send: Callable[[int, peer.Message], None]
+    _describe_node: Callable[[int], str]
+
+    def __post_init__(self) -> None:
+        self._probe_interval_ms = HEARTBEATS_BEFORE_PROBE * self._config.heartbeat_ms
         self._transfers: dict[int, SnapshotTransfer] = {}
         self._snapshot_requests: dict[int, _SnapshotRequest] = {}
         """By peer: its latest request."""
@@ -84,9 +81,7 @@ class SnapshotSender:
         return None if transfer is None else max(transfer.snapshot.size_bytes - transfer.acked_offset, 0)
 
     def next_timer(self) -> int:
-        if not self._transfers:
-            return NEVER
-        return min(transfer.probe_at for transfer in self._transfers.values())
+        return min([transfer.probe_at for transfer in self._transfers.values()]) if self._transfers else NEVER
 
     def pinned_index(self, now: int) -> int | None:
         """Index of the oldest snapshot after which the log must be kept; None: there is none."""
@@ -101,22 +96,11 @@ class SnapshotSender:
         """Record that peer `peer_id`, which has no state, requests a snapshot that reaches `index`."""
         self._snapshot_requests[peer_id] = _SnapshotRequest(index, now + REQUEST_TTL_MS)
 
-    def _peers_needing_snapshot(
-        self, progress_states: Mapping[int, str], newest_snapshot: local.SnapshotDone, now: int
-    ) -> list[int]:
+    def _peers_needing_snapshot(self, progress_states: Mapping[int, str], newest_index: int, now: int) -> list[int]:
         """The peers that need a snapshot now."""
-        self._snapshot_requests = {
-            peer_id: request for peer_id, request in self._snapshot_requests.items() if now < request.expires_at
-        }
-        return [
-            peer_id
-            for peer_id, state in progress_states.items()
-            if state == "snapshot"
-            or (
-                peer_id in self._snapshot_requests
-                and self._snapshot_requests[peer_id].min_index <= newest_snapshot.index
-            )
-        ]
+        self._snapshot_requests = {key: each for key, each in self._snapshot_requests.items() if now < each.expires_at}
+        requester_ids = [key for key, each in self._snapshot_requests.items() if each.min_index <= newest_index]
+        return [each for each, state in progress_states.items() if state == "snapshot" or each in requester_ids]
 
     def tick(
         self,
@@ -131,7 +115,7 @@ class SnapshotSender:
             self._transfers.clear()
             self._log_retention_pins.clear()
             return
-        peer_ids = self._peers_needing_snapshot(progress_states, newest_snapshot, now)
+        peer_ids = self._peers_needing_snapshot(progress_states, newest_snapshot.index, now)
         for peer_id in [peer_id for peer_id in self._transfers if peer_id not in peer_ids]:
             self._finish_transfer(peer_id, now)
         for peer_id, pin in list(self._log_retention_pins.items()):
@@ -255,16 +239,9 @@ class SnapshotSender:
 
     def _finish_transfer(self, peer_id: int, now: int) -> None:
         transfer = self._transfers.pop(peer_id)
-        elapsed_ms = now - transfer.started_at
+        name, index = self._describe_node(peer_id), transfer.snapshot.index
         self._log_retention_pins[peer_id] = _LogPin(transfer.snapshot, transfer.progress_at)
         if transfer.is_installed:
-            log.info(
-                "%s installed the snapshot at index %d after %d ms",
-                self._describe_node(peer_id),
-                transfer.snapshot.index,
-                elapsed_ms,
-            )
+            log.info("%s installed the snapshot at index %d after %d ms", name, index, now - transfer.started_at)
         else:
-            log.info(
-                "%s no longer needs the snapshot at index %d", self._describe_node(peer_id), transfer.snapshot.index
-            )
+            log.info("%s no longer needs the snapshot at index %d", name, index)
