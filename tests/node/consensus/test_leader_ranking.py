@@ -115,3 +115,46 @@ def test_outdated_report_of_fast_disks_does_not_move_the_leader():
 def test_rival_commits_faster_if_the_leaders_quorum_needs_a_slow_disk():
     reports = {1: make_state(0, 700, {}), 2: make_state(1, 0, {1: 1, 3: 1})}
     assert LeaderRanking(voters((1, 2, 3)), LEADER, reports, {2: 1, 3: UNREACHABLE_MS}).commits_faster(2)
+
+
+def rank(voter_count, slow_links, default_ms=1, older_ids=(), **options):
+    """`slow_links` is by ascending pair of voters. The nodes in `older_ids` report no links, as in 0.6.0."""
+    nodes = range(1, voter_count + 1)
+    rows = {a: {b: slow_links.get((min(a, b), max(a, b)), default_ms) for b in nodes} | {a: 0} for a in nodes}
+    states = {
+        node: make_state(commit_latency_ms(voters(nodes), row, {}), 0, {} if node in older_ids else row)
+        for node, row in rows.items()
+        if row[LEADER] < UNREACHABLE_MS
+    }
+    return LeaderRanking(voters(nodes), LEADER, states, rows[LEADER], **options)
+
+
+def test_overdue_writes_count_only_if_a_rival_can_commit_without_the_leader():
+    assert rank(3, {}, measured_commit_ms=1_500).better_ids == [2, 3]
+    assert not rank(3, {(2, 3): UNREACHABLE_MS}, measured_commit_ms=1_500).better_ids
+
+
+def test_lagging_voter_is_no_successor_for_a_moderate_gain():
+    links = {(1, other): 400 for other in (2, 3, 4, 5)} | {(2, other): 60 for other in (3, 4, 5)}
+    assert rank(5, links, default_ms=120).better_ids == [2]
+    assert not rank(5, links, default_ms=120, lagging_ids=[2]).better_ids
+
+
+def test_voter_that_reports_no_links_does_not_count_as_better_connected():
+    assert rank(5, {(1, 5): 500, (2, 3): UNREACHABLE_MS}, older_ids=(2, 3)).better_ids == [4]
+
+
+@pytest.mark.parametrize(("link_ms", "better_ids"), [(800, [2]), (1_200, [])])
+def test_link_to_an_unreached_voter_counts_only_if_it_would_serve(link_ms, better_ids):
+    assert rank(3, {(1, 3): UNREACHABLE_MS, (2, 3): link_ms}).better_ids == better_ids
+
+
+def test_voter_behind_the_leaders_slow_link_is_no_successor():
+    """The transfer would block the writes until its deadline, and fail."""
+    assert rank(5, {(1, 4): 1_500, (1, 5): 1_500}).better_ids == [2, 3]
+
+
+def test_stopped_voter_is_no_outage():
+    links = {(1, other): 300 for other in (2, 3, 4)} | {(other, 5): UNREACHABLE_MS for other in (1, 2, 3, 4)}
+    assert rank(5, links).better_ids
+    assert not rank(5, links).has_outage(1_000)

@@ -3,11 +3,24 @@
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.node.handler import KV
-from danube_raft.wire import local, peer
+from danube_raft.node.handler import KV, LOG
+from danube_raft.wire import features, local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Member, pack_configuration
 from tests.support.stepped.scripted_voters import RELEASES, UNREACHABLE_MS, ScriptedVoters, follow, lead
 from tests.support.stepped.stepped_consensus import FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
+
+
+def stall_disk(peers):
+    peers.node.is_disk_stalled = True
+    peers.node.receive(KV, local.Propose(1, b"batch"))
+
+
+def run_ignoring_transfers(peers, duration_ms):
+    """Return the role of node 2 afterward."""
+    ends_at = peers.node.now + duration_ms
+    while peers.run(ends_at - peers.node.now):
+        pass
+    return peers.node.handler.report(peers.node.now)["role"]
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -61,8 +74,7 @@ def test_leader_stays_after_one_pause(pause_ms, phase_ms):
 def test_paused_leader_does_not_take_its_pending_write_for_a_stalled_disk():
     """A transfer for a stalled disk waits until the target has the log, which a bad link may prevent."""
     peers, transfers = lead(), []
-    peers.node.is_disk_stalled = True
-    peers.node.receive(KV, local.Propose(1, b"batch"))
+    stall_disk(peers)
     for _ in range(8):
         peers.node.now += 1_050
         peers.node.tick()
@@ -84,15 +96,24 @@ def test_leader_stays_if_its_latency_rises_with_its_traffic(earlier_bytes_per_ms
     assert bool(peers.run(3_000)) == is_transferred
 
 
-def test_leader_chosen_by_operator_leaves_only_if_it_becomes_slower():
-    peers = follow(round_trip_ms={1: 200, 3: 200})
+@pytest.mark.parametrize(("round_trip_ms", "is_transferred"), [(300, False), (1_200, True)])
+def test_steady_traffic_explains_a_limited_delay(round_trip_ms, is_transferred):
+    peers = lead(bytes_per_ms=20_000)
+    peers.run(4_000)
+    peers.round_trip_ms = {1: round_trip_ms, 3: round_trip_ms}
+    assert bool(peers.run(5_000)) == is_transferred
+
+
+@pytest.mark.parametrize("distance_ms", [0, 200])
+def test_leader_chosen_by_operator_leaves_only_if_it_becomes_slower(distance_ms):
+    peers = follow(round_trip_ms=dict.fromkeys((1, 3), distance_ms))
     node = peers.node
     node.receive_from_peer(1, peer.TimeoutNow(peer.OPERATOR_REQUEST))
     node.term += 1
     node.receive_from_peer(3, peer.VoteReply(True))
     node.sent.clear()
     assert peers.run(3_000) is None
-    peers.round_trip_ms = {1: 500, 3: 500}
+    peers.round_trip_ms = dict.fromkeys((1, 3), distance_ms + 300)
     assert peers.run(3_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
 
 
@@ -113,8 +134,9 @@ def test_leader_with_a_link_that_fails_again_and_again_transfers():
 
 
 @pytest.mark.parametrize(("healthy_ms", "is_transferred"), [(1_200, True), (6_000, False)])
-def test_short_stalls_of_all_links_add_up_only_if_frequent(healthy_ms, is_transferred):
-    peers, transfers = lead(), []
+@pytest.mark.parametrize("write_wait_ms", [0, 150], ids=["idle", "busy"])
+def test_short_stalls_of_all_links_add_up_only_if_frequent(write_wait_ms, healthy_ms, is_transferred):
+    peers, transfers = lead(reply_fields={"write_wait_ms": write_wait_ms}), []
     for _ in range(5):
         peers.round_trip_ms = {}
         transfers.append(peers.run(500))
@@ -136,11 +158,10 @@ def test_retransmissions_that_pings_miss_count_if_they_delay_a_quorum(late_ids, 
     assert any([*transfers, peers.run(2_000)]) == is_transferred
 
 
-def test_distant_leader_stays_among_nodes_that_send_no_reports():
+def lead_five(feature_level):
     members = (*MEMBERS, Member(5, VOTER, "127.0.0.1:5", "127.0.0.1:15"))
     recovered = FIRST_ENTRY_ONLY._replace(configurations=((1, pack_configuration(Configuration(members))),))
     node = SteppedConsensus(members=members, recovered=recovered)
-    node.receive(KV, local.Applied(0, feature_level=5))
     node.advance(2_000)
     for reply, term in ((peer.PreVoteReply(2, True), 1), (peer.VoteReply(True), 2)):
         node.term = term
@@ -149,6 +170,30 @@ def test_distant_leader_stays_among_nodes_that_send_no_reports():
     for voter in (1, 3, 4, 5):
         node.receive_from_peer(voter, peer.AppendReply(True, 2, 0, 0, True))
     node.sent.clear()
+    node.receive(KV, local.Applied(0, feature_level=feature_level))
+    return node
+
+
+@pytest.mark.parametrize(
+    ("node_1", "node_3"),
+    [
+        ((1, (0, 400, 1, 1, UNREACHABLE_MS)), (1, (1, 400, 0, 1, 1))),
+        ((200, (0, 400, 1, 1, 1)), (1, (1, 400, 0, 1, 1))),
+    ],
+    ids=["cut_link", "slow_disk"],
+)
+def test_leader_chooses_the_fast_successor_that_reaches_the_most_voters(node_1, node_3):
+    replies = {
+        node_id: {"voter_ids": (1, 2, 3, 4, 5), "commit_ms": commit_ms, "best_ms": link_ms, "worst_ms": link_ms}
+        for node_id, (commit_ms, link_ms) in ((1, node_1), (3, node_3))
+    }
+    peers = ScriptedVoters(lead_five(features.LATENCY_REPORTS), {1: 400, 3: 400}, reply_fields_by_node=replies)
+    assert peers.run(4_000)
+    assert peers.node.handler._state.core.leadership.transfer_target == 3
+
+
+def test_distant_leader_stays_among_nodes_that_send_no_reports():
+    node = lead_five(feature_level=5)
     assert ScriptedVoters(node, {1: 0, 3: 200, 4: 200, 5: 200}).run(5_000) is None
     assert node.handler.report(node.now)["role"] == "leader"
 
@@ -174,27 +219,21 @@ def test_leader_stays_if_no_voter_reaches_the_silent_follower():
 def test_stalled_leader_leaves_only_for_a_quorum_of_faster_disks(conditions, is_transferred):
     peers = lead(**conditions)
     peers.run(500)
-    peers.node.is_disk_stalled = True
-    peers.node.receive(KV, local.Propose(1, b"batch"))
+    stall_disk(peers)
     assert bool(peers.run(2_600 if is_transferred else 5_500)) == is_transferred
     assert peers.node.handler.report(peers.node.now)["role"] == "leader"
 
 
 def test_leader_whose_quorum_needs_its_slow_disk_transfers_quickly():
     peers = lead({3: 0})
-    peers.node.is_disk_stalled = True
-    peers.node.receive(KV, local.Propose(1, b"batch"))
+    stall_disk(peers)
     assert peers.run(1_700) == peer.TimeoutNow(peer.STALLED_DISK)
 
 
 def test_stalled_leader_steps_down_if_its_transfer_fails():
     peers = lead()
-    peers.node.is_disk_stalled = True
-    peers.node.receive(KV, local.Propose(1, b"batch"))
-    ends_at = peers.node.now + 3_800
-    while peers.run(ends_at - peers.node.now):
-        pass
-    assert peers.node.handler.report(peers.node.now)["role"] == "follower"
+    stall_disk(peers)
+    assert run_ignoring_transfers(peers, 3_800) == "follower"
 
 
 @pytest.mark.parametrize("pause_ms", [300, 900, 1_400])
@@ -261,3 +300,141 @@ def test_long_stall_of_a_link_counts_only_if_the_rivals_link_is_steady(distance_
     """TCP's backoff stalls a busy connection for seconds, while the next ping repairs the loss of a ping."""
     peers = lead({1: 0}, between_ms=150, reply_fields={"best_ms": (0, 0, distance_ms)})
     assert bool(peers.run(8_000)) == is_transferred
+
+
+@pytest.mark.slow
+def test_backoff_of_the_previous_leader_is_limited_to_a_minute():
+    peers = succeed(3_600_000)
+    peers.round_trip_ms = {1: 300, 3: 300}
+    assert peers.run(63_000)
+
+
+def test_backoff_does_not_apply_to_a_frozen_disk():
+    peers = succeed(60_000)
+    stall_disk(peers)
+    assert peers.run(2_600) == peer.TimeoutNow(peer.STALLED_DISK)
+
+
+def test_backoff_applies_if_the_queue_of_a_full_link_explains_the_outage():
+    peers = succeed(60_000)
+    peers.round_trip_ms, peers.bytes_per_ms = {1: 1_200, 3: 1_200}, 2_000
+    assert peers.run(7_000) is None
+
+
+def test_backoff_applies_after_a_failed_transfer():
+    """Each attempt blocks the writes for an election timeout."""
+    peers = lead({1: 300, 3: 300})
+    assert peers.run(2_500)
+    run_ignoring_transfers(peers, 1_100)
+    assert peers.run(1_600) is None
+    assert peers.run(2_000)
+
+
+def test_stalled_leader_resends_a_lost_timeout_now():
+    peers = lead()
+    stall_disk(peers)
+    assert peers.run(2_600)
+    run_ignoring_transfers(peers, 400)
+    assert peers.run(400) == peer.TimeoutNow(peer.STALLED_DISK)
+
+
+def test_stalled_leader_steps_down_if_no_follower_has_matched_its_log():
+    peers = lead(lagging_ids=(1, 3), lagging_index=0)
+    stall_disk(peers)
+    assert run_ignoring_transfers(peers, 3_000) == "follower"
+
+
+@pytest.mark.parametrize(("is_disk_stalled", "role"), [(False, "leader"), (True, "follower")])
+def test_starved_leader_steps_down_after_a_failed_transfer_only_if_its_disk_is_frozen(is_disk_stalled, role):
+    peers = lead()
+    if is_disk_stalled:
+        stall_disk(peers)
+    for _ in range(3):
+        peers.node.now += 400
+        peers.node.tick()
+    assert peers.run(25) == peer.TimeoutNow(peer.SLOW_CPU)
+    assert run_ignoring_transfers(peers, 1_500) == role
+
+
+@pytest.mark.parametrize("conditions", [{}, {"round_trip_ms": {3: 0}, "between_ms": UNREACHABLE_MS}], ids=str)
+def test_idle_leader_with_a_frozen_disk_stays(conditions):
+    """It still confirms reads, and an election might wait for a frozen disk."""
+    peers = lead(**conditions)
+    peers.node.is_disk_stalled = True
+    assert peers.run(20_000) is None
+
+
+def test_leader_with_a_slow_disk_stays_if_the_followers_commit_without_it():
+    assert write_to_slow_disk(lead()) is None
+
+
+def test_leader_with_a_slow_disk_and_a_cut_link_names_the_link():
+    assert write_to_slow_disk(lead({3: 0})) == peer.TimeoutNow(peer.UNREACHED_VOTER)
+
+
+def write_to_slow_disk(peers):
+    peers.node.is_disk_stalled = True
+    for seq in range(1, 8):
+        peers.node.receive(KV, local.Propose(seq, b"batch"))
+        if transfer := peers.run(800):
+            return transfer
+        peers.node.receive(LOG, local.Durable(peers.node.pop_sent(local.Write)[-1].seq))
+    return None
+
+
+def test_distant_leader_with_a_cut_link_names_the_link():
+    """With this cause, the transfer waits until the successor has the log and can win."""
+    assert lead({3: 150}, between_ms=150).run(6_000) == peer.TimeoutNow(peer.UNREACHED_VOTER)
+
+
+def test_leader_chooses_the_successor_with_the_longest_log():
+    peers = lead({1: 300, 3: 300})
+    peers.run(500)
+    peers.lagging_ids = (1,)
+    peers.node.receive(KV, local.Propose(1, b"batch"))
+    assert peers.run(2_000)
+    assert peers.node.handler._state.core.leadership.transfer_target == 3
+
+
+def test_leader_whose_own_writes_are_overdue_transfers_without_waiting_for_acks():
+    peers = lead(bytes_per_ms=2_000)
+    peers.run(2_000)
+    peers.bytes_per_ms, peers.lagging_ids = 500, (1, 3)
+    peers.node.receive(KV, local.Propose(1, b"batch"))
+    assert peers.run(7_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
+
+
+def test_busy_leader_stays_while_no_write_is_overdue():
+    assert lead(reply_fields={"write_wait_ms": 300}).run(23_000) is None
+
+
+def test_separate_bursts_of_load_do_not_add_up():
+    peers = lead()
+    for write_wait_ms, duration_ms in ((1_500, 1_000), (0, 20_000), (1_500, 4_000)):
+        peers.reply_fields = {"write_wait_ms": write_wait_ms}
+        assert peers.run(duration_ms) is None
+
+
+def test_late_heartbeats_of_one_follower_do_not_move_the_leader():
+    peers = lead()
+    for _ in range(30):
+        sent_at = peers.node.handler._state.core.cluster_time(peers.node.now) - 200
+        peers.node.receive_from_peer(3, peer.HeartbeatReply(0, 0, 0, True, time_ms=sent_at))
+        assert peers.run(200) is None
+
+
+@pytest.mark.parametrize(
+    ("worst_ms", "is_transferred"), [((1, 0, 0), True), ((400, 0, 0), False)], ids=["steady", "lossy_follower"]
+)
+def test_outages_of_a_link_add_up_unless_the_rivals_link_to_that_voter_loses_packets(worst_ms, is_transferred):
+    peers, transfers = lead(), []
+    for _ in range(4):
+        peers.round_trip_ms = {3: 0}
+        transfers.append(peers.run(1_300))
+        peers.round_trip_ms = {1: 200, 3: 0}
+        transfers.append(peers.run(600))
+        peers.reply_fields_by_node = {3: {"worst_ms": worst_ms}}
+        transfers.append(peers.run(300))
+        peers.round_trip_ms, peers.reply_fields_by_node = {1: 0, 3: 0}, {}
+        transfers.append(peers.run(2_000))
+    assert any(transfers) == is_transferred

@@ -25,9 +25,11 @@ class ScriptedVoters:
     mtu_ids: tuple = ()
     """The nodes whose path drops large packets."""
     lagging_ids: tuple = ()
+    lagging_index: int = 1
     bytes_per_ms: int = 0
     release: str = "current"
     reply_fields: dict = field(default_factory=dict)
+    reply_fields_by_node: dict = field(default_factory=dict)
     received: list = field(default_factory=list)
     _replies: list = field(default_factory=list)
 
@@ -55,7 +57,7 @@ class ScriptedVoters:
         row = (UNREACHABLE_MS if node_id in self.mtu_ids else self.round_trip_ms[node_id], self.between_ms)
         commit_ms = min(row) + self.disk_ms
         if isinstance(message, peer.Heartbeat):
-            index = 1 if node_id in self.lagging_ids else log.last_index
+            index = self.lagging_index if node_id in self.lagging_ids else log.last_index
             return peer.HeartbeatReply(
                 0, index, log.term_at(index), True, time_ms=message.time_ms, disk_latency_ms=self.disk_ms
             )
@@ -68,7 +70,8 @@ class ScriptedVoters:
         if self.release != "current":
             return peer.PingReply(message.time_ms) if self.release == "0.6.0" else state
         times = (0, *row) if node_id == 1 else (*row[::-1], 0)
-        return state._replace(commit_ms=commit_ms, best_ms=times, worst_ms=times)._replace(**self.reply_fields)
+        fields = self.reply_fields | self.reply_fields_by_node.get(node_id, {})
+        return state._replace(commit_ms=commit_ms, best_ms=times, worst_ms=times)._replace(**fields)
 
     def list_received(self, kind):
         return [message for message in self.received if isinstance(message, kind)]

@@ -100,7 +100,7 @@ class Succession(Collaborator):
             self._leadership = _Leadership(backoff_ms, state.counters[PEER_SENT_BYTES], now)
 
     def _on_timeout_now(self, core: Core, header: peer.Header, message: peer.TimeoutNow, now: int) -> None:  # noqa: ARG002
-        if message.cause == peer.OPERATOR_REQUEST and header.term == core.term:
+        if message.cause == peer.OPERATOR_REQUEST:
             self._operator_chosen_term = header.term + 1
 
     def before_output(self, core: Core, now: int) -> None:
@@ -136,7 +136,7 @@ class Succession(Collaborator):
             return
         leadership.outranked_at, leadership.outranked_since = now, min(leadership.outranked_since, now)
         state.successor_backoff_ms = min(max(MIN_BACKOFF_MS, 2 * leadership.backoff_ms), MAX_BACKOFF_MS)
-        is_outage = not ranking.ignores_load and ranking.has_outage(state.config.election_min_ms + traffic.queueing_ms)
+        is_outage = ranking.has_outage(state.config.election_min_ms + traffic.queueing_ms)
         if now < leadership.outranked_since + self._choose_wait_ms(core, leadership, ranking, is_outage, now):
             return
         self._pinger.mark_urgent(now)
@@ -172,8 +172,8 @@ class Succession(Collaborator):
             silent_ms = min(now - progress.replied_at - config.heartbeat_ms, config.election_min_ms)
             link_ms[node_id] = max(history.times(now).recent_ms, silent_ms)
             # After a pause, the newer replies of a rival may still be unread.
-            has_backlog = self._state.resumed_at == now and node_id in leadership.timers
-            if (reply := history.reply) and now - history.replied_at < config.election_max_ms * (1 + has_backlog):
+            has_paused = self._state.resumed_at == now
+            if (reply := history.reply) and now - history.replied_at < config.election_max_ms * (1 + has_paused):
                 # Only the other end notices if its large packets are lost.
                 inbound_ms = dict(zip(reply.voter_ids, reply.best_ms, strict=False)).get(self._node_id, 0)
                 states[node_id], link_ms[node_id] = reply, max(link_ms[node_id], inbound_ms)
@@ -233,7 +233,7 @@ class Succession(Collaborator):
             cause = peer.UNREACHED_VOTER
         else:
             cause = peer.SLOW_CPU if running_ms < self._confirmation_ms else peer.SLOW_NETWORK
-        successor_ids = successor_ids or ranking.better_ids * (not core.membership.is_changing)
+        successor_ids = successor_ids or ranking.better_ids
         successor_ids.sort(key=lambda each: (-ranking.count_served_voters(each), -match_indexes[each], link_ms[each]))
         for successor_id in successor_ids:
             if core.transfer_leadership(successor_id, now, cause) is None:
