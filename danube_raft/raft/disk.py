@@ -1,4 +1,4 @@
-"""Judges this node's disk by the timing of its log writes, and of the probes that test it while it is idle.
+"""Judges this node's disk by the timing of its log writes, and of the fsyncs that test it while it is idle.
 
     overdue   a write has been pending for election_min_ms     it explains why the node lags or nothing commits
     frozen    the disk has completed nothing for that long     the node does not campaign, and may drain its clients
@@ -16,24 +16,24 @@ from danube_raft.raft.writes import LogWrites
 
 
 class Disk:
-    """The measurements and the verdicts. A probe counts as a write. A passive node's last write stays pending."""
+    """The measurements and the verdicts. A test counts as a write. A passive node's last write stays pending."""
 
     def __init__(self, config: Config, writes: LogWrites) -> None:
         self._config = config
         self._writes = writes
-        self._probe_sent_at = NEVER
-        """NEVER unless a probe is in flight."""
-        self._last_probe = (0, 0)
+        self._test_sent_at = NEVER
+        """NEVER unless a test is in flight."""
+        self._last_test = (0, 0)
         """Like `LogWrites.last_write`."""
         self._peer_latency_ms: int | None = None
         self.quorum_latency_ms = 0
         """The latency of the slowest other disk that a quorum with this node needs."""
 
-    def start_probe(self, now: int) -> None:
-        self._probe_sent_at = now
+    def start_test(self, now: int) -> None:
+        self._test_sent_at = now
 
-    def finish_probe(self, now: int) -> None:
-        self._last_probe, self._probe_sent_at = (now, now - self._probe_sent_at), NEVER
+    def finish_test(self, now: int) -> None:
+        self._last_test, self._test_sent_at = (now, now - self._test_sent_at), NEVER
 
     def record_peer_latencies(self, latencies_ms: list[int], voter_count: int) -> None:
         """Record the `last_latency_ms` of the other voters."""
@@ -43,12 +43,12 @@ class Disk:
     @property
     def last_latency_ms(self) -> int:
         """The duration of the last completed write."""
-        return max(self._writes.last_write, self._last_probe)[1]
+        return max(self._writes.last_write, self._last_test)[1]
 
     def pending_ms(self, now: int) -> int:
         """The age of the oldest pending write, or 0."""
         inflight = self._writes.inflight
-        return now - min(self._probe_sent_at, inflight[0].issued_at if inflight else now)
+        return now - min(self._test_sent_at, inflight[0].issued_at if inflight else now)
 
     def latency_ms(self, now: int) -> int:
         """The duration of the last or the oldest pending write, whichever is longer."""
@@ -57,13 +57,13 @@ class Disk:
     def stall_ms(self, now: int) -> int:
         """For how long the disk has completed no write, although one was due."""
         inflight = self._writes.inflight
-        due_at = min(self._probe_sent_at, inflight[0].due_at if inflight else now)
-        return max(0, now - max(due_at, self._writes.last_write[0], self._last_probe[0]))
+        due_at = min(self._test_sent_at, inflight[0].due_at if inflight else now)
+        return max(0, now - max(due_at, self._writes.last_write[0], self._last_test[0]))
 
     def idle_ms(self, now: int) -> int:
         """For how long the disk has had nothing to write."""
-        is_busy = self._writes.inflight or self._probe_sent_at != NEVER
-        return 0 if is_busy else now - max(self._writes.last_write, self._last_probe)[0]
+        is_busy = self._writes.inflight or self._test_sent_at != NEVER
+        return 0 if is_busy else now - max(self._writes.last_write, self._last_test)[0]
 
     @property
     def limit_ms(self) -> int:

@@ -117,7 +117,7 @@ class ConsensusState:
         return self.core
 
     def make_header(self, receiver: int, term: int) -> peer.Header:
-        """Return the header for a probe or its reply."""
+        """Return the header for a query or its reply."""
         identity = self.identity
         return peer.Header(identity.cluster_id, identity.node_id, receiver, term, identity.boot_epoch, self.boot_nonce)
 

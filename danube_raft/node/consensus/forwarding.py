@@ -4,7 +4,7 @@
   nodes that each consider the other the leader would forward a request back and forth forever.
 - The kv-server of an older release resends its batches. If the leader has already appended a batch in this term, it
   drops the copy: either the entry commits, or the leadership ends and every kv-server is notified.
-- A probe for lost batches is appended only if its predecessor is missing, so a slow disk gets no additional write.
+- A check for lost batches is appended only if its predecessor is missing, so a slow disk gets no additional write.
 - Clients repeat a slow write, at the same node or at another. If this node has already forwarded or appended all
   writes of a batch in this term, it passes on an empty batch instead, so that a payload crosses each link once.
   Safety does not depend on that, because the kv-server checks the sessions (`kv_server/data/writes.py`).
@@ -217,8 +217,8 @@ class Forwarding(Collaborator):
             self._reject_batch(origin, "not-leader", 0)
             return
         last_appended = self._last_epoch_and_seq_by_node.get(node_id, (0, 0))
-        is_probe = payload == EMPTY_BATCH and not write_ids
-        if (boot_epoch, seq - 1 if is_probe else seq) <= last_appended:
+        is_loss_check = payload == EMPTY_BATCH and not write_ids
+        if (boot_epoch, seq - 1 if is_loss_check else seq) <= last_appended:
             return
         rejection = core.propose(origin, payload, self._state.wall_clock_ms(), now)
         if rejection is None:

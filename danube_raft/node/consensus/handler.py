@@ -50,11 +50,11 @@ from danube_raft.node.consensus.leadership.succession import Succession
 from danube_raft.node.consensus.membership.discovery import Discovery
 from danube_raft.node.consensus.membership.member_changes import MemberChanges
 from danube_raft.node.consensus.membership.member_requests import MemberRequests
+from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.chunk_support import ChunkSupport
 from danube_raft.node.consensus.peers.copy_check import CopyCheck
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, LeaderlessLogger
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
-from danube_raft.node.consensus.peers.prober import NodeProber
 from danube_raft.node.consensus.peers.replacement_check import ReplacementCheck
 from danube_raft.node.consensus.pings.pinger import Pinger
 from danube_raft.node.consensus.report_relay import ReportRelay
@@ -143,19 +143,19 @@ class Consensus(Handler):
         nodes = self._known_nodes = KnownNodes(state)
         self.is_known_key = nodes.is_known_key
         """Whether a public key may connect to the Raft port."""
-        prober = NodeProber(state, nodes.routes)
-        boots = self._peer_boots = PeerBoots(state, nodes, prober, self._on_peer_message)
+        queries = AddressQueries(state, nodes.routes)
+        boots = self._peer_boots = PeerBoots(state, nodes, queries, self._on_peer_message)
         self._admit_boot = boots.admit_boot
-        copy_check = CopyCheck(state, nodes, prober)
-        replacement_check = ReplacementCheck(state, nodes, prober)
+        copy_check = CopyCheck(state, nodes, queries)
+        replacement_check = ReplacementCheck(state, nodes, queries)
         elections = self._leader_changes = LeaderChanges(state.config, state.identity.node_id, nodes)
         snapshots = self._snapshot_coordinator = SnapshotCoordinator(state, nodes.describe_node)
-        member_changes = MemberChanges(state, nodes, prober, boots)
+        member_changes = MemberChanges(state, nodes, queries, boots)
         member_requests = MemberRequests(
-            state, nodes, prober, member_changes, snapshots, elections.record_leader_transfer
+            state, nodes, queries, member_changes, snapshots, elections.record_leader_transfer
         )
         self._forwarding = Forwarding(state, member_requests.serve)
-        self._discovery = Discovery(state, nodes, prober, member_changes, boots, copy_check, replacement_check)
+        self._discovery = Discovery(state, nodes, queries, member_changes, boots, copy_check, replacement_check)
         self._commit_index_sender = CommitIndexSender(state)
         self._data_losses = DataLosses(nodes)
         self._history_check = HistoryCheck(state, self._on_member_message, snapshots.on_leader_change)
@@ -232,9 +232,9 @@ class Consensus(Handler):
             self._on_send_failed(message, now)
         elif edge == PROBES:
             state.housekeeping_due_at = now
-            # Without a core, the probe predates the last start.
+            # Without a core, the query predates the last start.
             if state.core is not None:
-                self._discovery.on_probe_reply(state.core, message, now)
+                self._discovery.on_query_reply(state.core, message, now)
 
     def resume(self, pause_ms: int, now: int) -> None:
         self._leader_changes.record_process_pause(pause_ms, now)
@@ -492,7 +492,7 @@ class Consensus(Handler):
     def _on_send_failed(self, failure: SendFailed, now: int) -> None:
         """Handle a message that the link could not send.
 
-        If a message is lost later in transit, a probe of Raft or of the kv-server reveals that.
+        If a message is lost later in transit, a probe of Raft or an empty batch of the kv-server reveals that.
         """
         if not (self._forwarding.on_send_failed(failure.message) or type(failure.message) in _DISPENSABLE_MESSAGES):
             if isinstance(failure.message, peer.SnapshotChunk):

@@ -4,7 +4,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import RemovedFromCluster
-from danube_raft.node.consensus.membership.discovery import JOIN_INTERVAL_MS, PROBE_INTERVAL_MS
+from danube_raft.node.consensus.membership.discovery import JOIN_INTERVAL_MS, QUERY_INTERVAL_MS
 from danube_raft.node.handler import PROBES, FromPeer, PeerProbe, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
@@ -37,7 +37,7 @@ def test_joining_node_finds_leader_at_its_new_address():
         (member_1.raft_addr, 1, member_1),
         (NEW_ADDRESS, 3, member_3._replace(raft_addr=NEW_ADDRESS)),
     ):
-        node.advance(PROBE_INTERVAL_MS)
+        node.advance(QUERY_INTERVAL_MS)
         assert probed_address in {probe.address for probe in node.pop_sent(PeerProbe)}
         info = peer.NodeInfo(sender, CLUSTER, member.raft_addr, member.client_addr, (), True, 3, 1, members, 20)
         header = peer.Header(CLUSTER, sender, 4, 1, 1)

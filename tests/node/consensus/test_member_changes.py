@@ -8,7 +8,7 @@ from danube_raft.config import Config
 from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.membership.discovery import JOIN_INTERVAL_MS
 from danube_raft.node.consensus.membership.member_changes import CATCH_UP_CHECK_INTERVAL_MS, MAX_JOINING_NODES
-from danube_raft.node.consensus.peers.prober import MAX_REPLY_AGE_MS
+from danube_raft.node.consensus.peers.address_queries import MAX_REPLY_AGE_MS
 from danube_raft.node.handler import KV, LINKS, PROBES, FromPeer, LinkDown, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import pack, unpack

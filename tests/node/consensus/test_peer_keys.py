@@ -9,7 +9,7 @@ import pytest
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.node.consensus.membership.discovery import PROBE_INTERVAL_MS
+from danube_raft.node.consensus.membership.discovery import QUERY_INTERVAL_MS
 from danube_raft.node.consensus.peers.known_nodes import MAX_TERM_INCREASE
 from danube_raft.node.handler import KV, LINKS, PEERS, PROBES, FromPeer, PeerProbe, SetPeers, ToPeer
 from danube_raft.node.transport.authenticator import Authenticator
@@ -301,7 +301,7 @@ def link_address(node, node_id):
 def find_node_3_at(node, address):
     """Node 3 responds at `address`, and not at its configured address."""
     for _ in range(5):
-        node.advance(PROBE_INTERVAL_MS)
+        node.advance(QUERY_INTERVAL_MS)
         deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, address)
     assert link_address(node, 3) == address
 
@@ -354,7 +354,7 @@ def test_follower_returns_to_leaders_old_address_if_it_still_responds(node):
     assert link_address(node, 3) == new_address
     # The first reply is lost. In the meantime, client requests go to the wrong address.
     for _ in range(2):
-        for _ in range(PROBE_INTERVAL_MS // 200):
+        for _ in range(QUERY_INTERVAL_MS // 200):
             node.receive_from_peer(3, HEARTBEAT)
             node.advance(200)
         assert configured_address in [probe.address for probe in node.pop_sent(PeerProbe)]

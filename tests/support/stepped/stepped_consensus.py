@@ -7,7 +7,7 @@ from dataclasses import replace
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.handler import MAX_APPLY_DELAY_MS, Consensus
-from danube_raft.node.consensus.snapshots.snapshot_sender import HEARTBEATS_BEFORE_PROBE
+from danube_raft.node.consensus.snapshots.snapshot_sender import HEARTBEATS_BEFORE_LOSS_CHECK
 from danube_raft.node.handler import KV, LINKS, LOG, PEERS, FromPeer, ToPeer
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
@@ -33,7 +33,7 @@ CHAIN = bytes(range(16))
 SHA = bytes(32)
 NO_TERM_STARTS = pack_term_starts([TermStart(0, 0)])
 SMALL_LIMITS = replace(Config(), snapshot_tail_entries=2, snapshot_chunk_bytes=100)
-SILENCE_MS = HEARTBEATS_BEFORE_PROBE * SMALL_LIMITS.heartbeat_ms
+SILENCE_MS = HEARTBEATS_BEFORE_LOSS_CHECK * SMALL_LIMITS.heartbeat_ms
 
 
 def recovered(purged=0, last=9, term=1):
@@ -55,7 +55,7 @@ def _is_heartbeat_reply(item):
 
 
 def identify_sender(consensus, header, now):
-    """Act as if the sender of `header` had responded to a probe at its address."""
+    """Act as if the sender of `header` had responded to a query at its address."""
     nodes = consensus._known_nodes
     if address := nodes.addresses.get(header.sender):
         consensus._peer_boots.on_node_info(consensus._state.core, nodes.routes.choose(address), header, now)
@@ -83,7 +83,7 @@ class SteppedConsensus(SteppedHandler):
         self.node_id = node_id
         self.is_disk_stalled = False
         self.are_senders_at_their_addresses = True
-        """Whether the sender of each message counts as having responded to a probe at its address."""
+        """Whether the sender of each message counts as having responded to a query at its address."""
         port = MEMBERS[node_id - 1].raft_addr.rpartition(":")[2]
         config = replace(
             config or Config(), raft_listen=f"127.0.0.1:{port}", client_listen=f"127.0.0.1:{int(port) + 10}"

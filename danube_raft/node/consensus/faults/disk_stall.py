@@ -39,7 +39,7 @@ class DiskStall(Collaborator):
     """Detects the faults `DISK_STALLED`, `BLOCKED_BY_DISK` and `WRITES_STALLED`."""
 
     def __init__(self, state: ConsensusState, oldest_chunk_age_ms: Callable[[int], int]) -> None:
-        self.local_messages = {local.DiskProbe: lambda _, now: state.require_core().disk.finish_probe(now)}
+        self.local_messages = {local.DiskProbe: lambda _, now: state.require_core().disk.finish_test(now)}
         self._state = state
         self._oldest_chunk_age_ms = oldest_chunk_age_ms
         self._is_blocked = False
@@ -66,9 +66,9 @@ class DiskStall(Collaborator):
         condition.set_fault(BLOCKED_BY_DISK, is_active=is_moving_clients)
         condition.set_fault(WRITES_STALLED, is_active=self._have_writes_stalled(core, now) and not is_moving_clients)
         interval_ms = state.config.heartbeat_ms if is_stalled else 2 * state.config.election_max_ms
-        needs_probes = is_stalled or (core.leader_id and len(core.configuration.members) > 1 and not core.passive)
-        if needs_probes and core.disk.idle_ms(now) >= interval_ms:
-            core.disk.start_probe(now)
+        needs_tests = is_stalled or (core.leader_id and len(core.configuration.members) > 1 and not core.passive)
+        if needs_tests and core.disk.idle_ms(now) >= interval_ms:
+            core.disk.start_test(now)
             state.outbox.append((LOG, local.DiskProbe()))
 
     def _have_writes_stalled(self, core: Core, now: int) -> bool:

@@ -1,19 +1,19 @@
 """Discovery of the other members and of this node's own membership.
 
-- A leaderless node probes every known address, of members and seeds, for the node's identity and the member list. It
+- A leaderless node queries every known address, of members and seeds, for the node's identity and the member list. It
   thereby finds members that have moved and learns what changed while it was offline. Every node replies immediately.
 - A node that is not yet a member, or whose address, name or URLs have changed, sends Join to all known members until
   the configuration lists it correctly. Only the leader changes the configuration in response. A member sends Join over
-  its links, which authenticate its node key. Any other node sends it as a probe, because the members lack its key.
-- Under etcd's rules, the stored peer URLs determine a member's address. After `etcdctl member update`, the node probes
+  its links, which authenticate its node key. Any other node sends it as a query, because the members lack its key.
+- Under etcd's rules, the stored peer URLs determine a member's address. After `etcdctl member update`, the node queries
   its new URL and moves once it receives its own reply, so an update that precedes the new listener interrupts nothing.
-- Members with several peer URLs are always probed, so that the links use a URL that works (`routes.py`).
+- Members with several peer URLs are always queried, so that the links use a URL that works (`routes.py`).
 - A node that advertises a wildcard or port 0 must be the only member. It exits otherwise, and admits no other node.
 - A removed node learns of its removal from its own log or from another node, and exits. With an etcd port, it first
   leaves time for the response to a MemberRemove that it has served itself, as etcd does.
 - If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily
   replaced this one, for example because a volume was mounted late. The node then restarts under a new ID.
-- Seeds that are not members are probed for as long as the node runs, because they may belong to another cluster. A
+- Seeds that are not members are queried for as long as the node runs, because they may belong to another cluster. A
   node never guesses which of two clusters is correct: it reports the conflict and is not ready while it lasts.
   It stays ready if this cluster has removed the seed, or has replaced the seed's cluster (`replacement_check.py`).
 - With peer certificates, a node that does not respond may lack the cluster key, so the supervisor learns its address.
@@ -40,11 +40,11 @@ from danube_raft.node.condition import OTHER_CLUSTER, REPLACED_CLUSTER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
 from danube_raft.node.consensus.membership.member_changes import MemberChanges
+from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.copy_check import CopyCheck
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
-from danube_raft.node.consensus.peers.prober import NodeProber
-from danube_raft.node.consensus.peers.replacement_check import REPLACEMENT_PROBE_NONCE, ReplacementCheck
+from danube_raft.node.consensus.peers.replacement_check import REPLACEMENT_QUERY_NONCE, ReplacementCheck
 from danube_raft.node.handler import PEERS, SUPERVISOR, FromPeer, NotRaftPort
 from danube_raft.raft.core import Core
 from danube_raft.wire import features, peer
@@ -61,9 +61,9 @@ from danube_raft.wire.entry import (
 from danube_raft.wire.local import KeyRecipients
 from danube_raft.wire.status import ConsensusStatus
 
-PROBE_INTERVAL_MS = 1_000
-SEED_PROBE_INTERVAL_MS = 5_000
-MAX_SEED_REPLY_AGE_MS = 2 * SEED_PROBE_INTERVAL_MS + PROBE_INTERVAL_MS
+QUERY_INTERVAL_MS = 1_000
+SEED_QUERY_INTERVAL_MS = 5_000
+MAX_SEED_REPLY_AGE_MS = 2 * SEED_QUERY_INTERVAL_MS + QUERY_INTERVAL_MS
 JOIN_INTERVAL_MS = 100
 REMOVAL_EXIT_DELAY_MS = 1_000
 REJOIN_HINT = (
@@ -100,7 +100,7 @@ class Discovery(Collaborator):
 
     _state: ConsensusState
     _nodes: KnownNodes
-    _prober: NodeProber
+    _queries: AddressQueries
     _member_changes: MemberChanges
     _boots: PeerBoots
     _copy_check: CopyCheck
@@ -131,7 +131,7 @@ class Discovery(Collaborator):
         self._has_sent_join = False
         policy = self._config.access_policy
         self._follows_peer_urls = policy.trusts_stored_peer_urls and has_peer_url(own_row.peer_urls, self._address)
-        self._next_probe_at = self._next_join_due_at = 0
+        self._next_query_at = self._next_join_due_at = 0
         self._exit_at = NEVER
         self._key_recipients: set[str] | None = None
         self._foreign_seeds: dict[str, _ForeignSeed] = {}
@@ -191,10 +191,10 @@ class Discovery(Collaborator):
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
         expiry_times = [seed.expires_at for seed in self._foreign_seeds.values()]
-        return min(self._next_probe_at, self._next_join_due_at, self._exit_at, *expiry_times)
+        return min(self._next_query_at, self._next_join_due_at, self._exit_at, *expiry_times)
 
     def run_housekeeping(self, core: Core, now: int) -> None:
-        """Send the probes and Join messages that are due. Raises RemovedFromCluster, RaftStateLost or ConfigInvalid."""
+        """Send the due queries and Join messages. Raises RemovedFromCluster, RaftStateLost or ConfigInvalid."""
         self._report_rival_clusters(now)
         if not self._is_connectable and self._has_peers:
             raise ConfigInvalid(
@@ -202,10 +202,10 @@ class Discovery(Collaborator):
                 "connect: advertise the node's host and a fixed port"
             )
         if core.role != "leader" and self._is_about_to_exit(core, now):
-            self._next_probe_at = self._next_join_due_at = NEVER
+            self._next_query_at = self._next_join_due_at = NEVER
             return
         self._restore_moved_address(core, now)
-        self._send_probes(core, now)
+        self._send_queries(core, now)
         if self._config.has_key_delivery:
             self._report_key_recipients(core, now)
         self._send_joins(core, now)
@@ -233,7 +233,7 @@ class Discovery(Collaborator):
             if core.role == "leader" or own_member is not None:
                 self._state.send(node_id, self._join_message)
             else:
-                self._prober.send(self._nodes.routes.choose(address), node_id, self._join_message)
+                self._queries.send(self._nodes.routes.choose(address), node_id, self._join_message)
 
     def _should_publish(self, configuration: Configuration, own_member: Member) -> bool:
         """Whether this node's name or URLs differ from its row. A node with a full disk would never see the change."""
@@ -261,7 +261,7 @@ class Discovery(Collaborator):
             "etcd_member_pending": own_member is None or self._should_publish(configuration, own_member),
         }
 
-    def _send_probes(self, core: Core, now: int) -> None:
+    def _send_queries(self, core: Core, now: int) -> None:
         known_addresses = set(self._nodes.addresses.values())
         normalized_addresses = normalize_addresses(known_addresses)
         target_addresses = {
@@ -275,45 +275,45 @@ class Discovery(Collaborator):
             members = (*self._nodes.configuration.members, *self._nodes.remote_configuration.configuration.members)
             target_addresses |= known_addresses | {member.raft_addr for member in members}
         target_addresses = {address for address in target_addresses if not is_same_address(address, self._address)}
-        # Probe faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
-        interval_ms = SEED_PROBE_INTERVAL_MS if core.leader_id and not urgent_addresses else PROBE_INTERVAL_MS
+        # Query faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
+        interval_ms = SEED_QUERY_INTERVAL_MS if core.leader_id and not urgent_addresses else QUERY_INTERVAL_MS
         if not target_addresses:
-            self._next_probe_at = NEVER
-        elif now >= self._next_probe_at or self._next_probe_at > now + interval_ms:
-            self._next_probe_at = now + interval_ms
+            self._next_query_at = NEVER
+        elif now >= self._next_query_at or self._next_query_at > now + interval_ms:
+            self._next_query_at = now + interval_ms
             for address in sorted(target_addresses):
-                self._prober.probe(address)
+                self._queries.identify(address)
 
     def _report_key_recipients(self, core: Core, now: int) -> None:
         """Name the silent members and the added or reserved addresses. No other seed may receive the cluster key."""
         addresses: set[str] = set()
         # Followers exchange no messages, so they would all appear silent to each other.
         if core.leader_id in (0, self._identity.node_id):
-            for address in self._nodes.silent_addresses(now) | self._prober.unresponsive_addresses(now):
+            for address in self._nodes.silent_addresses(now) | self._queries.unresponsive_addresses(now):
                 addresses.update(self._nodes.routes.list_addresses(address))
             addresses |= peer_url_addresses(url for row in core.configuration.reservations for url in row.peer_urls)
         if addresses != self._key_recipients:
             self._key_recipients = addresses
             self._state.outbox.append((SUPERVISOR, KeyRecipients(tuple(sorted(addresses)))))
 
-    def on_probe_reply(self, core: Core, reply: FromPeer | NotRaftPort, now: int) -> None:
+    def on_query_reply(self, core: Core, reply: FromPeer | NotRaftPort, now: int) -> None:
         if isinstance(reply, NotRaftPort):
-            self._prober.record_reply(reply.address, reply, now)
+            self._queries.record_reply(reply.address, reply, now)
         elif isinstance(reply.message, peer.NodeInfo):
             dialed_address, header, info = reply.envelope[0].decode(), reply.header, reply.message
             self._replacement_check.on_node_info(dialed_address, info)
             address = self._nodes.record_route(dialed_address, info, now)
-            is_boot_probe = info.nonce == self._state.boot_nonce
-            if is_boot_probe:
+            is_boot_query = info.nonce == self._state.boot_nonce
+            if is_boot_query:
                 self._copy_check.on_boot_identified(core, dialed_address, header, info)
             self._boots.on_node_info(core, dialed_address, header, now)
-            if info.nonce == REPLACEMENT_PROBE_NONCE:
+            if info.nonce == REPLACEMENT_QUERY_NONCE:
                 return
             if self._boots.is_responder(header):
                 self._copy_check.on_member_info(core, info)
-            if not is_boot_probe:
-                self._prober.record_reply(dialed_address, info, now)
-                self._prober.record_reply(address, info, now)
+            if not is_boot_query:
+                self._queries.record_reply(dialed_address, info, now)
+                self._queries.record_reply(address, info, now)
                 self._on_node_info(core, address, header, info, now)
 
     def _on_node_info(self, core: Core, address: str, header: peer.Header, info: peer.NodeInfo, now: int) -> None:
@@ -330,7 +330,7 @@ class Discovery(Collaborator):
             self._nodes.record_remote_configurations(info, address)
             if info.configuration_index:
                 self._warn_if_reservation_is_missing(core)
-            self._nodes.record_probe_responder(info.node_id, address)
+            self._nodes.record_query_responder(info.node_id, address)
             self._nodes.record_unconfirmed_address(core, info.node_id, info.raft_addr, now)
         elif info.initialised and find_reservation(core.configuration, address):
             log.warning(
@@ -368,14 +368,14 @@ class Discovery(Collaborator):
         last_change = _find_last_change(self._newest_configuration(core), address)
         return last_change is not None and last_change.action == "removed"
 
-    # ---------------------------------------------------------------- probes from other nodes
+    # ---------------------------------------------------------------- queries from other nodes
 
     def _on_request(self, incoming: FromPeer, message: _Request, now: int) -> bool:
         """Reply to a request for this node's identity, or to a request to join a cluster."""
         identity, core, request_header = self._identity, self._state.core, incoming.header
         if isinstance(message, peer.GetNodeInfo):
             reply: peer.Message = self._node_info(core, message.nonce)
-            self._boots.on_probe(request_header, now)
+            self._boots.on_query(request_header, now)
         else:
             reply = reply_to_prepare_init(identity, self._boot.bootstrap_record, request_header, message)
         header = self._state.make_header(request_header.sender, 0 if core is None else core.term)

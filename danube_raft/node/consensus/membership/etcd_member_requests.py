@@ -22,8 +22,8 @@ from danube_raft.node.consensus.membership.member_changes import (
     LEADER_NOT_READY_MESSAGE,
     MemberChanges,
 )
+from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
-from danube_raft.node.consensus.peers.prober import NodeProber
 from danube_raft.raft.core import Core
 from danube_raft.wire import cluster_operations
 from danube_raft.wire.cluster_operations import ChangeEtcdMembersOp, ChangeMembersOp
@@ -32,7 +32,7 @@ from danube_raft.wire.status import EtcdMemberStatus, MemberChangeProgress
 
 MAX_RESERVATIONS = 8
 MAX_TRACKED_URLS = 4
-"""How many peer URLs of a reservation are probed, or recorded in the history."""
+"""How many peer URLs of a reservation are queried, or recorded in the history."""
 WAITING_FOR_COMMIT_MESSAGE = "waiting for the change to be committed"
 WAITING_FOR_CATCH_UP_MESSAGE = "waiting for it to catch up"
 
@@ -68,7 +68,7 @@ class EtcdMemberRequests:
 
     _state: ConsensusState
     _nodes: KnownNodes
-    _prober: NodeProber
+    _queries: AddressQueries
     _member_changes: MemberChanges
 
     def serve(self, core: Core, op: ChangeEtcdMembersOp, now: int) -> MemberChangeProgress | ChangeMembersOp:
@@ -122,9 +122,9 @@ class EtcdMemberRequests:
         return build_progress(member["node_id"] or self._find_waiting_node(op, now), "", "")
 
     def _find_waiting_node(self, op: ChangeEtcdMembersOp, now: int) -> int:
-        """Probe the first peer URLs. Returns the ID of a node that has responded there and has no log yet, or 0."""
+        """Query the first peer URLs. Returns the ID of a node that has responded there and has no log yet, or 0."""
         for address in sorted(peer_url_addresses(op.peer_urls[:MAX_TRACKED_URLS])):
-            result = self._prober.poll_recent(address, now)
+            result = self._queries.poll_recent(address, now)
             if result and result.info and not result.info.initialised:
                 return result.info.node_id
         return 0

@@ -24,9 +24,9 @@ from danube_raft.config.peer_urls import find_reservation
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.membership import etcd_members
+from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.peers.peer_boots import PeerBoots
-from danube_raft.node.consensus.peers.prober import NodeProber
 from danube_raft.node.handler import FromPeer
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import Rejection
@@ -97,13 +97,13 @@ class JoiningNode:
 class MemberChanges(Collaborator):
     """Lets joining nodes catch up and changes the configuration. Only the leader acts on these requests."""
 
-    def __init__(self, state: ConsensusState, nodes: KnownNodes, prober: NodeProber, boots: PeerBoots) -> None:
+    def __init__(self, state: ConsensusState, nodes: KnownNodes, queries: AddressQueries, boots: PeerBoots) -> None:
         self.non_member_messages = {peer.Join: self._on_peer_join}
         self._state = state
         self._config = state.config
         self._has_cluster_key = state.boot.keys is not None
         self._nodes = nodes
-        self._prober = prober
+        self._queries = queries
         self._boots = boots
         self.invited_addresses: dict[int, str] = {}
         """The nodes that an admin has added since this process started: the Raft address by node ID."""
@@ -185,11 +185,11 @@ class MemberChanges(Collaborator):
     def _responds_at_own_address(self, new_member: Member, now: int) -> bool:
         """Whether a node that has authenticated with only the cluster key is the node at the address that it claims.
 
-        The leader probes only for nodes that have consent, because any holder of the cluster key could otherwise keep
+        The leader queries only for nodes that have consent, because any holder of the cluster key could otherwise keep
         it busy with made-up addresses.
         """
-        probe_result = self._prober.poll(new_member.raft_addr, now)
-        responder = None if probe_result is None else probe_result.info
+        query_result = self._queries.poll(new_member.raft_addr, now)
+        responder = None if query_result is None else query_result.info
         return responder is not None and (responder.node_id, responder.key) == (new_member.node_id, new_member.key)
 
     def before_output(self, core: Core, now: int) -> None:

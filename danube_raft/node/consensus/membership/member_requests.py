@@ -1,6 +1,6 @@
 """Operator requests about membership: list, add, remove, promote or demote members, or transfer leadership.
 
-Any node can list the members; only the leader changes them (`member_changes.py`). `members add` probes an address and
+Any node can list the members; only the leader changes them (`member_changes.py`). `members add` queries an address and
 invites the node there, which then joins like any other node. The operator's client repeats its request until the reply
 reports completion.
 
@@ -42,8 +42,8 @@ from danube_raft.node.consensus.membership.member_changes import (
     REPLACED_BY,
     MemberChanges,
 )
+from danube_raft.node.consensus.peers.address_queries import AddressQueries, QueryResult
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes, was_removed
-from danube_raft.node.consensus.peers.prober import NodeProber, ProbeResult
 from danube_raft.node.consensus.snapshots.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
@@ -81,7 +81,7 @@ class MemberRequests(Collaborator):
 
     _state: ConsensusState
     _nodes: KnownNodes
-    _prober: NodeProber
+    _queries: AddressQueries
     _member_changes: MemberChanges
     _snapshot_coordinator: SnapshotCoordinator
     _on_leader_transfer: Callable[[str, int], None]
@@ -89,7 +89,7 @@ class MemberRequests(Collaborator):
 
     def __post_init__(self) -> None:
         self.local_messages = {local.TransferLeadership: self._on_shutdown_transfer}
-        self._etcd_member_requests = EtcdMemberRequests(self._state, self._nodes, self._prober, self._member_changes)
+        self._etcd_member_requests = EtcdMemberRequests(self._state, self._nodes, self._queries, self._member_changes)
 
     def _on_shutdown_transfer(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
         core = self._state.core
@@ -219,7 +219,7 @@ class MemberRequests(Collaborator):
         check_leader_is_connectable(self._state.config)
         addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
         addresses.pop(self._state.config.raft_address, None)
-        results = {each: result for each in addresses if (result := self._prober.poll_recent(each, now))}
+        results = {each: result for each in addresses if (result := self._queries.poll_recent(each, now))}
         if address not in results:
             return self._handle_unresponsive_address(core, address)
         new_node_info = self._validate_new_node(address, results.pop(address))
@@ -230,7 +230,7 @@ class MemberRequests(Collaborator):
                 core.configuration.members, rows_with_several_urls(core.configuration)
             )
             invitation = peer.Invite(self._state.identity.cluster_id, configuration, LEARNER if as_learner else VOTER)
-            self._prober.send(address, new_node_info.node_id, invitation)
+            self._queries.send(address, new_node_info.node_id, invitation)
         return build_progress(new_node_info.node_id, address, WAITING_FOR_JOIN_MESSAGE)
 
     def _handle_unresponsive_address(self, core: Core, address: str) -> MemberChangeProgress:
@@ -261,7 +261,7 @@ class MemberRequests(Collaborator):
     ) -> MemberChangeProgress | None:
         """Wait until a new node at the member's address has replaced it, which is automatic. Returns None if it has."""
         if member.node_id != self._state.identity.node_id:
-            result = self._prober.poll_recent(member.raft_addr, now)
+            result = self._queries.poll_recent(member.raft_addr, now)
             if result is None or result.info is None:
                 return build_progress(0, member.raft_addr, WAITING_FOR_RESPONSE_MESSAGE)
             if result.info.node_id != member.node_id:
@@ -298,7 +298,7 @@ class MemberRequests(Collaborator):
             return self._change_member(core, "remove", op.replace, force=op.force, now=now, reason=reason)
         return build_progress(member.node_id, member.raft_addr, "") | {"kind": member.kind}
 
-    def _validate_new_node(self, address: str, result: ProbeResult) -> peer.NodeInfo:
+    def _validate_new_node(self, address: str, result: QueryResult) -> peer.NodeInfo:
         """The node at `address`, if it can be added."""
         info = result.info
         if info is None:
@@ -313,11 +313,11 @@ class MemberRequests(Collaborator):
             )
         return info
 
-    def _check_seeds(self, new_node: peer.NodeInfo, member_probe_results: dict[str, ProbeResult]) -> None:
+    def _check_seeds(self, new_node: peer.NodeInfo, member_query_results: dict[str, QueryResult]) -> None:
         """Raise Rejected if a node has no seed but itself: with an empty disk it would bootstrap its own cluster."""
         config = self._state.config
         seeds = {config.raft_address: config.seed_nodes, new_node.raft_addr: new_node.seed_nodes}
-        seeds |= {address: result.info.seed_nodes for address, result in member_probe_results.items() if result.info}
+        seeds |= {address: result.info.seed_nodes for address, result in member_query_results.items() if result.info}
         if config.access_policy.trusts_stored_peer_urls:
             # Its seeds are the stored members, which do not show what it would do with an empty disk.
             seeds.pop(config.raft_address)

@@ -3,12 +3,12 @@
 The members ignore such a node (`peer_boots.py`), but would mistake it for a move once the original stops. The evidence
 is always first-hand: another boot responds under this node's ID, or under an ID that this node replaces.
 
-- A leaderless node probes the address that its own configuration lists for it. That includes the address which it
+- A leaderless node queries the address that its own configuration lists for it. That includes the address which it
   advertises, because under etcd's rules a copy advertises the stored URL of the original.
-- It also probes the addresses that other members list for it. Their view may be outdated, so a node there counts as
+- It also queries the addresses that other members list for it. Their view may be outdated, so a node there counts as
   the original only if it has a leader.
 - Copies behind a partition may have elected a leader and stored their own addresses. A leader that has moved therefore
-  probes the silent members, and heeds those that have no record of the move. Once it exits, the others are leaderless.
+  queries the silent members, and heeds those that have no record of the move. Once it exits, the others are leaderless.
 - The links open only after the first check, because releases up to 0.5.0 give an ID to the highest boot epoch. The
   check ends with any reply, with a member's message, or after the longest election timeout.
 """
@@ -18,26 +18,26 @@ from __future__ import annotations
 from danube_raft.config import NEVER, is_address
 from danube_raft.errors import DataDirCopied
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
-from danube_raft.node.consensus.peers.prober import NodeProber
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Configuration, MemberChangeRecord, unpack_configuration
 
-PROBE_INTERVAL_MS = 1_000
+QUERY_INTERVAL_MS = 1_000
 
 
 class CopyCheck(Collaborator):
     """Searches for another node with this node's ID."""
 
-    def __init__(self, state: ConsensusState, nodes: KnownNodes, prober: NodeProber) -> None:
+    def __init__(self, state: ConsensusState, nodes: KnownNodes, queries: AddressQueries) -> None:
         self._state = state
         self._identity = state.identity
         self._own_ids = (state.identity.node_id, *state.boot.replaces)
         self._nodes = nodes
-        self._prober = prober
+        self._queries = queries
         self._open_links_at = NEVER
-        self._next_probe_at = NEVER
+        self._next_query_at = NEVER
         self._reported_addresses: dict[int, str] = {}
         """By member: the address that it lists for this node, if this node lists another."""
 
@@ -56,17 +56,17 @@ class CopyCheck(Collaborator):
         elif core.role == "leader" and self._own_moves(nodes.configuration):
             addresses = nodes.silent_addresses(now)
         if not addresses:
-            self._next_probe_at = NEVER
-        elif not now < self._next_probe_at < NEVER:
-            self._next_probe_at = now + PROBE_INTERVAL_MS
+            self._next_query_at = NEVER
+        elif not now < self._next_query_at < NEVER:
+            self._next_query_at = now + QUERY_INTERVAL_MS
             for address in sorted(addresses):
-                self._prober.identify_boot(address)
+                self._queries.identify_boot(address)
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
-        return min(self._next_probe_at, NEVER if self._nodes.are_links_open else self._open_links_at)
+        return min(self._next_query_at, NEVER if self._nodes.are_links_open else self._open_links_at)
 
     def on_member_info(self, core: Core, info: peer.NodeInfo) -> None:
-        """Probe the address that a member lists for this node, if this node lists another."""
+        """Query the address that a member lists for this node, if this node lists another."""
         self._reported_addresses.pop(info.node_id, None)
         if not info.configuration:
             return
@@ -76,10 +76,10 @@ class CopyCheck(Collaborator):
         address = self._own_address(configuration)
         if address not in ("", self._own_address(own_configuration)):
             self._reported_addresses[info.node_id] = address
-            self._prober.identify_boot(address)
+            self._queries.identify_boot(address)
 
     def on_boot_identified(self, core: Core, address: str, header: peer.Header, info: peer.NodeInfo) -> None:
-        """Evaluate a reply to `NodeProber.identify_boot`. Raises DataDirCopied."""
+        """Evaluate a reply to `AddressQueries.identify_boot`. Raises DataDirCopied."""
         is_stored_address = address == self._own_address(self._nodes.configuration)
         is_duplicate = (
             header.cluster_id == self._identity.cluster_id

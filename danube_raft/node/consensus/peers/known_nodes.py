@@ -118,7 +118,7 @@ class KnownNodes(Collaborator):
             self._reported_entries[address] = ConfigurationEntry(index, unpack_configuration(info.latest_configuration))
 
     def record_unconfirmed_address(self, core: Core, node_id: int, address: str, now: int) -> None:
-        """Record a probe reply that claims that member `node_id` has this address.
+        """Record a query reply that claims that member `node_id` has this address.
 
         With a cluster key, the reply shows only possession of that key. It is therefore used only while there is no
         leader, and only for a member that is silent and does not respond at its configured address. The member itself
@@ -150,14 +150,14 @@ class KnownNodes(Collaborator):
         member = self.configuration.member(node_id)
         return "" if member is None else member.raft_addr
 
-    def record_probe_responder(self, node_id: int, address: str) -> None:
+    def record_query_responder(self, node_id: int, address: str) -> None:
         """Record that a node of this cluster responded at `address`. An unknown ID means the member lost its data."""
         self._node_id_by_address[normalize_address(address)] = node_id
         if is_same_address(address, self.configured_address(node_id)):
             self._revert_unconfirmed_addresses({node_id})
 
     def record_route(self, address: str, info: peer.NodeInfo, now: int) -> str:
-        """Record a probe reply, and return the Raft address for which it counts."""
+        """Record a query reply, and return the Raft address for which it counts."""
         old_route = self.routes.choose(info.raft_addr)
         address = self.routes.record_response(address, info, now)
         self._have_peers_changed |= self.routes.choose(info.raft_addr) != old_route

@@ -1,17 +1,17 @@
 """Decides which process speaks for a node ID, because a copy of a data directory has the original's ID and node key.
 
 Invariant: under each ID, this node admits the messages of one *boot* at a time, and only after that boot has responded
-to a probe at the address to which this node sends. While the member responds there, only the member itself or the
+to a query at the address to which this node sends. While the member responds there, only the member itself or the
 configuration changes that address. A copy therefore has no effect, whatever its boot epoch, term or advertised address.
 
 - A boot is identified by its epoch and its nonce, because a copy counts the same epochs as the original.
-- The messages of an unknown boot wait for the probe. A starting node probes all members, which probe it in turn, so a
+- The messages of an unknown boot wait for the query. A starting node queries all members, which query it in turn, so a
   failover rarely waits.
 - Another boot may move a member once the old address has been unresponsive for the shortest and the longest election
-  timeout together. That time is counted in probes, so a pause of this process does not shorten it.
+  timeout together. That time is counted in queries, so a pause of this process does not shorten it.
 - The epochs of the boots admitted under one ID strictly increase. A boot that would break this order runs on an old
   copy, which may lack votes and acknowledged entries. LaterBoot makes it take a new ID.
-- A probe reply does not authenticate the node ID, so only a message over a link raises the known epoch.
+- A query reply does not authenticate the node ID, so only a message over a link raises the known epoch.
 
 `copy_check.py` is the other side, which makes a copy exit.
 """
@@ -27,8 +27,8 @@ from typing import NamedTuple
 from danube_raft.config import NEVER, is_same_address
 from danube_raft.errors import RaftStateLost
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
-from danube_raft.node.consensus.peers.prober import NodeProber
 from danube_raft.node.handler import FromPeer
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
@@ -36,7 +36,7 @@ from danube_raft.wire import peer
 MAX_DEFERRED_MESSAGES = 64
 """Per node ID. Older deferred messages are dropped, and their senders retry them."""
 INQUIRY_TTL_MS = 6_000
-"""How long the probes continue after the last sign of an unknown boot. It exceeds the probe intervals of discovery."""
+"""How long the queries continue after the last sign of an unknown boot. It exceeds the query intervals of discovery."""
 
 log = logging.getLogger("danube_raft.members")
 
@@ -54,24 +54,24 @@ class _PeerBoot(NamedTuple):
 
 @dataclass(slots=True)
 class _Inquiry:
-    """The probes of a node's address, from the first sign of an unknown boot until the node responds there."""
+    """The queries of a node's address, from the first sign of an unknown boot until the node responds there."""
 
     header: peer.Header
     """The header of the message that has started the inquiry."""
     address: str = ""
     expires_at: int = 0
-    next_probe_at: int = 0
-    probe_count: int = 0
+    next_query_at: int = 0
+    query_count: int = 0
     deferred_messages: deque[FromPeer] = field(default_factory=lambda: deque(maxlen=MAX_DEFERRED_MESSAGES))
 
 
 @dataclass
 class PeerBoots(Collaborator):
-    """Maintains `KnownNodes.admitted_boots`. `_process_deferred` gets the messages that have waited for a probe."""
+    """Maintains `KnownNodes.admitted_boots`. `_process_deferred` gets the messages that have waited for a query."""
 
     _state: ConsensusState
     _nodes: KnownNodes
-    _prober: NodeProber
+    _queries: AddressQueries
     _process_deferred: Callable[[FromPeer, int], None]
 
     def __post_init__(self) -> None:
@@ -119,14 +119,14 @@ class PeerBoots(Collaborator):
             return True
         if self._responders.get(node_id, _PeerBoot()).has_sent(header):
             return True
-        unresponsive_ms = (self._inquire(header, now).probe_count - 1) * config.heartbeat_ms
+        unresponsive_ms = (self._inquire(header, now).query_count - 1) * config.heartbeat_ms
         is_unresponsive = unresponsive_ms >= config.election_min_ms + config.election_max_ms
         member = self._nodes.remote_configuration.configuration.member(node_id)
         is_committed = member is not None and member.raft_addr == address
         return (is_unresponsive or is_committed) and self._nodes.is_silent(node_id, now)
 
-    def on_probe(self, header: peer.Header, now: int) -> None:
-        """Identify a node that has probed this node, before it sends a message that would have to wait."""
+    def on_query(self, header: peer.Header, now: int) -> None:
+        """Identify a node that has queried this node, before it sends a message that would have to wait."""
         if self._is_known_node(header) and not self.is_responder(header):
             self._inquire(header, now)
 
@@ -154,10 +154,10 @@ class PeerBoots(Collaborator):
                 self._state.counters["peer_messages_refused"] += len(inquiry.deferred_messages)
                 del self._inquiries[node_id]
             else:
-                self._probe_if_due(node_id, inquiry, now)
+                self._query_if_due(node_id, inquiry, now)
 
     def next_timer(self, core: Core) -> int:  # noqa: ARG002
-        return min([inquiry.next_probe_at for inquiry in self._inquiries.values()], default=NEVER)
+        return min([inquiry.next_query_at for inquiry in self._inquiries.values()], default=NEVER)
 
     def _is_known_node(self, header: peer.Header) -> bool:
         return header.cluster_id == self._state.identity.cluster_id and header.sender in self._nodes.addresses
@@ -165,20 +165,20 @@ class PeerBoots(Collaborator):
     def _inquire(self, header: peer.Header, now: int) -> _Inquiry:
         inquiry = self._inquiries.setdefault(header.sender, _Inquiry(header))
         inquiry.expires_at = now + INQUIRY_TTL_MS
-        self._probe_if_due(header.sender, inquiry, now)
+        self._query_if_due(header.sender, inquiry, now)
         self._state.housekeeping_due_at = now
         return inquiry
 
-    def _probe_if_due(self, node_id: int, inquiry: _Inquiry, now: int) -> None:
+    def _query_if_due(self, node_id: int, inquiry: _Inquiry, now: int) -> None:
         address = self._nodes.addresses[node_id]
         if address != inquiry.address:
-            inquiry.address, inquiry.probe_count = address, 0
-        elif now < inquiry.next_probe_at:
+            inquiry.address, inquiry.query_count = address, 0
+        elif now < inquiry.next_query_at:
             return
-        inquiry.next_probe_at = now + self._state.config.heartbeat_ms
-        inquiry.probe_count += 1
+        inquiry.next_query_at = now + self._state.config.heartbeat_ms
+        inquiry.query_count += 1
         for target_address in sorted({address, self._nodes.configured_address(node_id)} - {""}):
-            self._prober.identify_boot(target_address)
+            self._queries.identify_boot(target_address)
 
     def _finish_inquiry(self, inquiry: _Inquiry, responder: _PeerBoot, now: int) -> None:
         header = inquiry.header

@@ -11,8 +11,8 @@ every other recovery of one of them that has a lower `recovery_ms`.
 - The exit changes no data. The node stays down until an operator deletes one file (`storage/data_dir.py`), so the old
   cluster can return after a mistaken recovery.
 
-A leaderless node probes all members from its start (`discovery.py`), so it usually exits before any election. Old nodes
-that cannot reach the new cluster may elect a leader, so a node with a leader keeps probing the silent members.
+A leaderless node queries all members from its start (`discovery.py`), so it usually exits before any election. Old
+nodes that cannot reach the new cluster may elect a leader, so a node with a leader keeps querying the silent members.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from __future__ import annotations
 from danube_raft.config import normalize_addresses
 from danube_raft.errors import ClusterReplaced
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
+from danube_raft.node.consensus.peers.address_queries import AddressQueries
 from danube_raft.node.consensus.peers.known_nodes import KnownNodes
-from danube_raft.node.consensus.peers.prober import NodeProber
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.entry import MAX_REPLACED_CLUSTERS, Configuration, unpack_configuration
 from danube_raft.wire.status import ConsensusStatus
 
-PROBE_INTERVAL_MS = 1_000
-REPLACEMENT_PROBE_NONCE = 2
+QUERY_INTERVAL_MS = 1_000
+REPLACEMENT_QUERY_NONCE = 2
 """Marks the replies that discovery ignores, so that a stranger at a dead member's address makes no node unready."""
 
 
@@ -44,29 +44,29 @@ def is_replaced(cluster_id: int, configuration: Configuration, other_id: int, ot
 class ReplacementCheck(Collaborator):
     """Searches the members' addresses for a cluster that has replaced this node's cluster."""
 
-    def __init__(self, state: ConsensusState, nodes: KnownNodes, prober: NodeProber) -> None:
+    def __init__(self, state: ConsensusState, nodes: KnownNodes, queries: AddressQueries) -> None:
         self._identity = state.identity
         self._nodes = nodes
-        self._prober = prober
-        self._next_probe_at = 0
+        self._queries = queries
+        self._next_query_at = 0
         self._found_ids: tuple[int, ...] = ()
 
     def list_replaced_ids(self) -> tuple[int, ...]:
-        """Return the earlier recoveries that probes have found, and the clusters that the configuration lists."""
+        """Return the earlier recoveries that queries have found, and the clusters that the configuration lists."""
         return self._found_ids + self._nodes.configuration.replaced_cluster_ids
 
     def run_housekeeping(self, core: Core, now: int) -> None:
         """This needs no timer, because heartbeats trigger housekeeping."""
         if not core.leader_id:
-            self._next_probe_at = now + PROBE_INTERVAL_MS
-        elif now >= self._next_probe_at:
-            self._next_probe_at = now + PROBE_INTERVAL_MS
+            self._next_query_at = now + QUERY_INTERVAL_MS
+        elif now >= self._next_query_at:
+            self._next_query_at = now + QUERY_INTERVAL_MS
             for member in self._nodes.configuration.members:
                 if self._nodes.is_silent(member.node_id, now):
-                    self._prober.probe(member.raft_addr, REPLACEMENT_PROBE_NONCE)
+                    self._queries.identify(member.raft_addr, REPLACEMENT_QUERY_NONCE)
 
     def on_node_info(self, dialed_address: str, info: peer.NodeInfo) -> None:
-        """Evaluate the reply to any probe. Raises ClusterReplaced."""
+        """Evaluate the reply to any query. Raises ClusterReplaced."""
         cluster_id = self._identity.cluster_id
         if info.cluster_id == cluster_id or not info.configuration:
             return

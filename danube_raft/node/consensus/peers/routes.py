@@ -1,7 +1,7 @@
 """The addresses at which this node dials the members that have several peer URLs.
 
 A member has one Raft address, which identifies it everywhere. As in etcd, it need not be reachable there if it has
-other peer URLs. Probes then go to all of them, and everything else goes to the first at which the member has recently
+other peer URLs. Queries then go to all of them, and everything else goes to the first at which the member has recently
 responded.
 
 A URL may lead to another node, as `localhost` does. A response therefore counts only if it comes from this cluster and

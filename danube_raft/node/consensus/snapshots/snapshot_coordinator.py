@@ -41,7 +41,7 @@ from danube_raft.wire.status import ConsensusStatus
 
 SNAPSHOT_REQUEST_INTERVAL_MS = 1_000
 MAX_UNSTAGED_CHUNKS = 64
-"""The largest `snapshot_window_chunks`. More are dropped, because the leader keeps probing while the disk hangs."""
+"""The largest `snapshot_window_chunks`. More are dropped, because the leader sends loss checks while the disk hangs."""
 SOLE_VOTER_DIVERGED_MESSAGE = (
     "the state of this node diverged at or before entry {index}. This node is the only voter, so no other node has "
     "the correct state: restore a backup into a new cluster (`danube-raft node recover`)"

@@ -10,8 +10,8 @@
   `snapshot_backoff_max_ms`. A leader that replaced its snapshot in that case would fill its own disk.
 - The receiver reports the offset that it needs next, and the leader relies on nothing else, so a new leader resumes
   where the previous one stopped.
-- After `HEARTBEATS_BEFORE_PROBE` heartbeat intervals without progress, the leader sends a probe. Only its reply can
-  cause a resend (`snapshot_transfer.py`).
+- After `HEARTBEATS_BEFORE_LOSS_CHECK` heartbeat intervals without progress, the leader sends a loss check. Only its
+  reply can cause a resend (`snapshot_transfer.py`).
 - A transfer ends once the peer's log is known to start after the snapshot, because the peer then needs only entries.
   The leader retains those entries until the peer has reached the newest snapshot, or has made no progress for
   `snapshot_pin_ms`.
@@ -31,7 +31,7 @@ from danube_raft.node.consensus.snapshots.snapshot_transfer import SnapshotTrans
 from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
 
-HEARTBEATS_BEFORE_PROBE = 10
+HEARTBEATS_BEFORE_LOSS_CHECK = 10
 REQUEST_TTL_MS = 5_000
 """How long a peer's snapshot request stays valid. The peer repeats it every second."""
 
@@ -63,7 +63,7 @@ class SnapshotSender:
     _describe_node: Callable[[int], str]
 
     def __post_init__(self) -> None:
-        self._probe_interval_ms = HEARTBEATS_BEFORE_PROBE * self._config.heartbeat_ms
+        self._loss_check_interval_ms = HEARTBEATS_BEFORE_LOSS_CHECK * self._config.heartbeat_ms
         self._transfers: dict[int, SnapshotTransfer] = {}
         self._snapshot_requests: dict[int, _SnapshotRequest] = {}
         """By peer: its latest request."""
@@ -81,7 +81,7 @@ class SnapshotSender:
         return None if transfer is None else max(transfer.snapshot.size_bytes - transfer.acked_offset, 0)
 
     def next_timer(self) -> int:
-        return min([transfer.probe_at for transfer in self._transfers.values()]) if self._transfers else NEVER
+        return min([transfer.loss_check_at for transfer in self._transfers.values()]) if self._transfers else NEVER
 
     def pinned_index(self, now: int) -> int | None:
         """Index of the oldest snapshot after which the log must be kept; None: there is none."""
@@ -110,7 +110,7 @@ class SnapshotSender:
         purged_index: int,
         now: int,
     ) -> None:
-        """Start and end transfers, send their chunks and probes, and request further chunks from the log-writer."""
+        """Start and end transfers, send their chunks and loss checks, and request more chunks from the log-writer."""
         if newest_snapshot is None:
             self._transfers.clear()
             self._log_retention_pins.clear()
@@ -154,7 +154,7 @@ class SnapshotSender:
             # A peer without a state reports this once it loads the snapshot.
             self._snapshot_requests.pop(sender, None)
             transfer.rewind(snapshot_bytes)
-            transfer.probe_at = now + self._probe_interval_ms
+            transfer.loss_check_at = now + self._loss_check_interval_ms
         elif reply.offset <= 0 and transfer.is_awaiting_confirmation and not has_peer_restarted:
             log.warning(
                 "%s rejected the snapshot at index %d after receiving all of it: verifying the local file",
@@ -167,15 +167,15 @@ class SnapshotSender:
             transfer.rewind(max(reply.offset, 0), window=0)
         elif transfer.acked_offset < reply.offset <= snapshot_bytes:
             transfer.record_progress(self._config, reply.offset, now)
-            transfer.probe_at = now + self._probe_interval_ms
+            transfer.loss_check_at = now + self._loss_check_interval_ms
         elif reply.offset == transfer.acked_offset:
             transfer.record_repeated_offset()
             if transfer.acked_offset < transfer.sent_offset:
                 # The reply may have been matched with a lost chunk, and then only further replies reveal a new loss.
-                transfer.probe_at = min(transfer.probe_at, now + self._config.heartbeat_ms)
+                transfer.loss_check_at = min(transfer.loss_check_at, now + self._config.heartbeat_ms)
 
     def on_send_failed(self, peer_id: int) -> None:
-        """Record that the link could not send a chunk or a probe to peer `peer_id`."""
+        """Record that the link could not send a chunk or a loss check to peer `peer_id`."""
         transfer = self._transfers.get(peer_id)
         if transfer is not None:
             transfer.record_send_failure()
@@ -191,7 +191,7 @@ class SnapshotSender:
     def _verify_snapshot_and_back_off(self, transfer: SnapshotTransfer, now: int) -> None:
         """Request verification of a possibly corrupt snapshot. If it is intact, it is resent after a backoff."""
         transfer.rewind(0, window=0)
-        transfer.probe_at = now + max(self._probe_interval_ms, self._config.snapshot_backoff_max_ms)
+        transfer.loss_check_at = now + max(self._loss_check_interval_ms, self._config.snapshot_backoff_max_ms)
         self._outbox.append((KV, local.CheckSnapshot(transfer.snapshot.index, transfer.snapshot.term)))
 
     def _continue_transfer(
@@ -209,15 +209,15 @@ class SnapshotSender:
             self._start_transfer(peer_id, newest_snapshot, now)
         elif transfer.window == 0 and transfer.acked_offset == 0 and newest_snapshot != transfer.snapshot:
             self._start_transfer(peer_id, newest_snapshot, now)
-        elif now >= transfer.probe_at:
-            self._probe(peer_id, transfer, now)
+        elif now >= transfer.loss_check_at:
+            self._check_for_loss(peer_id, transfer, now)
 
-    def _probe(self, peer_id: int, transfer: SnapshotTransfer, now: int) -> None:
-        transfer.probe_at = now + self._probe_interval_ms
+    def _check_for_loss(self, peer_id: int, transfer: SnapshotTransfer, now: int) -> None:
+        transfer.loss_check_at = now + self._loss_check_interval_ms
         if transfer.sent_offset == transfer.acked_offset:
             transfer.window = max(transfer.window, 1)
         if transfer.sent_offset:
-            self._send(peer_id, transfer.take_probe())
+            self._send(peer_id, transfer.take_loss_check())
             # Reading a byte keeps the file open, so that a slow transfer survives the deletion of its snapshot.
             snapshot = transfer.snapshot
             self._outbox.append((LOG, local.ReadChunk(snapshot.index, snapshot.term, snapshot.size_bytes - 1, 1)))
@@ -229,7 +229,7 @@ class SnapshotSender:
         if previous_transfer is not None and not previous_transfer.boot_epoch:
             # The peer has never replied, so the new transfer must not extend the time for which the log is pinned.
             transfer.progress_at = previous_transfer.progress_at
-        transfer.probe_at = now + self._probe_interval_ms
+        transfer.loss_check_at = now + self._loss_check_interval_ms
         log.info(
             "sending the snapshot at index %d (%d bytes) to %s",
             snapshot.index,

@@ -3,7 +3,7 @@
     0 ≤ acked_offset ≤ sent_offset ≤ read_offset ≤ size
 
 - Only a reply causes a resend. The connection is ordered, and the receiver replies to each chunk with the offset that
-  it needs next. An offset below the end of that chunk therefore proves a loss. A *probe* is an empty chunk at
+  it needs next. An offset below the end of that chunk therefore proves a loss. A *loss check* is an empty chunk at
   `sent_offset`, which queues behind the data and reveals the loss of the last chunks or of their replies.
 - A reply does not name its chunk, so it is matched with the oldest chunk that can have caused it. After a loss that
   chunk may be too old. This delays the detection of the next loss, but never mistakes slowness for a loss.
@@ -11,7 +11,7 @@
   fills a fast link, and keeps the queue of a slow link short, because a queued chunk cannot be withdrawn.
 - Reads run ahead of the link, because the log-writer serves them only between its fsyncs.
 
-`snapshot_sender.py` decides which snapshot to send, and when to probe.
+`snapshot_sender.py` decides which snapshot to send, and when to check for a loss.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from danube_raft.wire import local, peer
 
 RATE_PERIOD_MS = 1_000
 MAX_GROWN_WINDOW_CHUNKS = 32
-"""Half of what a receiver queues for its disk, which leaves room for probes."""
+"""Half of what a receiver queues for its disk, which leaves room for loss checks."""
 MAX_AWAITED_REPLIES = 256
-"""Further probes are taken for lost, because the queues of the link and of the receiver are shorter."""
+"""Further loss checks are taken for lost, because the queues of the link and of the receiver are shorter."""
 _DEFAULTS = Config()
 
 
@@ -38,7 +38,7 @@ class SnapshotTransfer:
         self.started_at = now
         self.progress_at = now
         """When the receiver's offset last advanced."""
-        self.probe_at = now
+        self.loss_check_at = now
         self.boot_epoch = 0
         """Boot epoch in the last reply of the receiver; 0: no reply yet."""
         self.is_installed = False
@@ -51,7 +51,7 @@ class SnapshotTransfer:
         self._pending_reads: deque[local.ReadChunk] = deque()
         self._unsent_chunks: deque[local.Chunk] = deque()
         self._awaited_offsets: list[int] = []
-        """The end of each chunk and probe that has no reply yet, in the order of sending."""
+        """The end of each chunk and loss check that has no reply yet, in the order of sending."""
         self._stale_reply_count = 0
         """How many of `_awaited_offsets` precede the last rewind. Their replies repeat a known loss."""
         self._progress_times: deque[int] = deque()
@@ -66,7 +66,7 @@ class SnapshotTransfer:
         return self.snapshot.index == index and self.snapshot.term == term
 
     def rewind(self, offset: int, window: int = 1) -> None:
-        """Continue at `offset`, starting with a single chunk. With `window` 0, wait until `probe_at` first."""
+        """Continue at `offset`, starting with a single chunk. With `window` 0, wait until `loss_check_at` first."""
         self.acked_offset = self.sent_offset = self._read_offset = offset
         self.window = window
         self._pending_reads.clear()
@@ -101,14 +101,14 @@ class SnapshotTransfer:
             self._awaited_offsets.append(self.sent_offset)
             yield peer.SnapshotChunk(*self.snapshot, chunk.offset, chunk.data)
 
-    def take_probe(self) -> peer.SnapshotChunk:
-        """Return a probe, and await its reply."""
+    def take_loss_check(self) -> peer.SnapshotChunk:
+        """Return a loss check, and await its reply."""
         if len(self._awaited_offsets) - self._stale_reply_count < MAX_AWAITED_REPLIES:
             self._awaited_offsets.append(self.sent_offset)
         return peer.SnapshotChunk(*self.snapshot, self.sent_offset, b"")
 
     def record_send_failure(self) -> None:
-        """Await one reply less, and send only probes until the link works again."""
+        """Await one reply less, and send only loss checks until the link works again."""
         self.window = 0
         if len(self._awaited_offsets) > self._stale_reply_count:
             self._awaited_offsets.pop()
