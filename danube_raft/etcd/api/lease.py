@@ -7,6 +7,7 @@ import math
 import secrets
 from collections import deque
 from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 from time import monotonic
@@ -222,6 +223,7 @@ def _renew_together(client: Client, batch_by_stream: Mapping[KeepAlive, list[int
     client.run(_try_renewal(leases, requested_at), on_renewal, on_error)
 
 
+@dataclass(eq=False, repr=False)
 class KeepAlive:
     """The renewals of one call. As in etcd, responses are in the order of the requests, and an error ends the call.
 
@@ -234,29 +236,22 @@ class KeepAlive:
     call of the Go client sooner.
     """
 
-    def __init__(
-        self,
-        call: Rpc,
-        client: Client,
-        activity: ConnectionActivity,
-        schedule_round: Callable[[KeepAlive, float], None],
-    ) -> None:
-        self._call = call
-        self._client = client
-        self._activity = activity
-        self._schedule_round = schedule_round
-        self._round_requests: deque[int] = deque()
-        """The lease of each request of the current round that has no response yet."""
-        self._waiting_requests: deque[int] = deque()
-        """The lease of each request that arrived after the current round had started."""
-        self._outcomes: dict[int, bytes | EtcdError] = {}
-        """By lease: the serialized response, or the final error, in the current round."""
-        self._is_half_closed = False
-        self._can_wait = True
-        """False once a waiting request has made the next round start immediately."""
-        self._round_started_at = 0.0
-        self._due_at_by_lease: dict[int, float] = {}
-        """When half of the TTL has passed since this call last renewed each lease."""
+    _call: Rpc
+    _client: Client
+    _activity: ConnectionActivity
+    _schedule_round: Callable[[KeepAlive, float], None]
+    _round_requests: deque[int] = field(default_factory=deque)
+    """The lease of each request of the current round that has no response yet."""
+    _waiting_requests: deque[int] = field(default_factory=deque)
+    """The lease of each request that arrived after the current round had started."""
+    _outcomes: dict[int, bytes | EtcdError] = field(default_factory=dict)
+    """By lease: the serialized response, or the final error, in the current round."""
+    _is_half_closed: bool = False
+    _can_wait: bool = True
+    """False once a waiting request has made the next round start immediately."""
+    _round_started_at: float = 0.0
+    _due_at_by_lease: dict[int, float] = field(default_factory=dict)
+    """When half of the TTL has passed since this call last renewed each lease."""
 
     def on_request(self, request: Any) -> None:
         """Renew a lease."""

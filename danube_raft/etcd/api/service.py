@@ -20,6 +20,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Generator
+from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple, TypeAlias
@@ -189,60 +190,36 @@ class Client(NamedTuple):
         exchange: Exchange | None = None,
     ) -> Execution:
         """Run a procedure to completion. `on_result` receives its result, and `on_error` its error."""
-        execution = Execution(self, procedure, on_result, on_error, NODE_REQUEST_TIMEOUT_MS, exchange)
+        execution = Execution(self, procedure, on_result, on_error, NODE_REQUEST_TIMEOUT_MS, exchange, self.deadline)
         execution.step(None)
         return execution
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Execution:
     """A running procedure. Each reply from the node advances it by one step."""
 
-    __slots__ = (
-        "_client",
-        "_exchange",
-        "_is_cancelled",
-        "_is_cleaning_up",
-        "_last_op_name",
-        "_on_error",
-        "_on_result",
-        "_procedure",
-        "_request_id",
-        "_retryable_request",
-        "_timeout_ms",
-        "_turn",
-        "deadline",
-        "node_timeout_ms",
-        "write_error",
-    )
-
-    def __init__(
-        self,
-        client: Client,
-        procedure: Procedure,
-        on_result: Callable[[Any], None],
-        on_error: Callable[[EtcdError], None],
-        timeout_ms: int,
-        exchange: Exchange | None = None,
-    ) -> None:
-        """`timeout_ms` limits each request. A procedure that takes turns needs the `exchange` of its call."""
-        self._exchange = exchange
-        self._turn: Turn | None = None
-        self._client = client
-        self._procedure = procedure
-        self._on_result = on_result
-        self._on_error = on_error
-        self._timeout_ms = timeout_ms
-        self.deadline = client.deadline
-        self._is_cleaning_up = False
-        self._is_cancelled = False
-        """Whether the client has cancelled or disconnected."""
-        self._last_op_name, self._request_id = "", 0
-        """The operation name and the ID of the last request."""
-        self._retryable_request: NodeRequest | None = None
-        """The last request, while it is still eligible for one retry after a denial."""
-        self.node_timeout_ms = NODE_REQUEST_TIMEOUT_MS
-        self.write_error: EtcdError | None = None
-        """Fails the procedure instead of its first write."""
+    _client: Client
+    _procedure: Procedure
+    _on_result: Callable[[Any], None]
+    _on_error: Callable[[EtcdError], None]
+    _timeout_ms: int
+    """Limits each request."""
+    _exchange: Exchange | None
+    """A procedure that takes turns needs the exchange of its call."""
+    deadline: float | None = None
+    node_timeout_ms: int = NODE_REQUEST_TIMEOUT_MS
+    write_error: EtcdError | None = None
+    """Fails the procedure instead of its first write."""
+    _turn: Turn | None = None
+    _is_cleaning_up: bool = False
+    _is_cancelled: bool = False
+    """Whether the client has cancelled or disconnected."""
+    _last_op_name: str = ""
+    _request_id: int = 0
+    """The operation name and the ID of the last request."""
+    _retryable_request: NodeRequest | None = None
+    """The last request, while it is still eligible for one retry after a denial."""
 
     def cancel(self) -> None:
         """Handle the loss of the client.

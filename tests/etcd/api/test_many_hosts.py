@@ -25,7 +25,8 @@ def test_hosts_share_frames_and_requests_keep_their_caller_and_order(host_count)
     users = [b"", *(pack_caller(rng.randbytes(9), b"%d" % host) for host in range(host_count))]
     for request_id in range(3 * GUARANTEED_REQUESTS_PER_FRAME):
         user, packed = rng.choice(users), pack_request("get", request_id, "k" * rng.randint(1, 500))
-        queue.add(PendingRequest(user, codec.unpack(packed), packed))
+        fields = codec.unpack(packed)
+        queue.add(PendingRequest(fields[REQUEST_ID], user, fields, packed, len(packed)))
         sent[user].append(request_id)
     for _ in range(3):
         frame = queue.select_frame()

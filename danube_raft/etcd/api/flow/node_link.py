@@ -72,6 +72,8 @@ MAX_PENDING_REQUESTS = 100_000
 """Requests without a response, whether they were sent or not."""
 MAX_QUEUE_BYTES = 128 << 20
 """Requests that were not sent yet, or are in the backlog."""
+REQUEST_OVERHEAD_BYTES: Final = 200
+"""The memory that a waiting request is charged in addition to its packed size."""
 TIMEOUT_SWEEP_INTERVAL_S = 1.0
 """How often new requests get their timers. Most have a response by then, and never need one."""
 REPLY_GRACE_MS = 1_000
@@ -174,7 +176,8 @@ class NodeLink:
                 self._loop.call_soon(_invoke_reply_callback, callback, TOO_LARGE_REPLY)
                 return request_id
         deadline = monotonic() + min(timeout_ms, MAX_REQUEST_DURATION_MS) / 1_000
-        request = PendingRequest(user, fields, packed, callback, deadline, client_id, call_deadline)
+        size = len(packed) + REQUEST_OVERHEAD_BYTES
+        request = PendingRequest(request_id, user, fields, packed, size, callback, deadline, client_id, call_deadline)
         self._pending_requests[request_id] = request
         if self._reply_queue.is_full and self._reply_queue.has_replies_for(reader_id):
             self._add_to_backlog(request)
@@ -291,7 +294,9 @@ class NodeLink:
     def _enqueue_watch_request(self, user: bytes, op: str, request_id: int, arguments: WireArray) -> None:
         """Send a watch request, which is not tracked as pending."""
         fields = (VERSION, op, request_id, None, None, None, None, None, None, *arguments)
-        self._move(PendingRequest(user, fields, self._pack(fields)), self._send_queue)
+        packed = self._pack(fields)
+        request = PendingRequest(request_id, user, fields, packed, len(packed) + REQUEST_OVERHEAD_BYTES)
+        self._move(request, self._send_queue)
         self._send_soon()
 
     # ---------------------------------------------------------------- sending

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from typing import Final, Protocol
+from dataclasses import dataclass
+from typing import Protocol
 
 from danube_raft.node.handler import SUPERUSER, pack_caller
 from danube_raft.wire import codec
 from danube_raft.wire.client import (
     OP,
-    REQUEST_ID,
     TIMEOUT_MS,
     WireReply,
 )
@@ -20,9 +20,6 @@ from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from danube_raft.wire.operations import OPERATIONS
 
 ReplyCallback = Callable[[WireReply], None]
-
-REQUEST_OVERHEAD_BYTES: Final = 200
-"""The memory that a waiting request is charged in addition to its packed size."""
 
 
 class RequestQueue(Protocol):
@@ -35,50 +32,26 @@ class RequestQueue(Protocol):
         """Remove a request that is in this queue."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class PendingRequest:
     """The state of one request. Times are monotonic."""
 
-    __slots__ = (
-        "call_deadline",
-        "callback",
-        "client_id",
-        "deadline",
-        "fields",
-        "id",
-        "is_cancelled",
-        "packed",
-        "queue",
-        "size_bytes",
-        "timer",
-        "user",
-    )
-
-    def __init__(
-        self,
-        user: bytes,
-        fields: WireArray,
-        packed: bytes,
-        callback: ReplyCallback | None = None,
-        deadline: float = math.inf,
-        client_id: int | None = None,
-        call_deadline: float | None = None,
-    ) -> None:
-        self.id: int = fields[REQUEST_ID]
-        self.user = user
-        self.fields = fields
-        self.packed = packed
-        """Empty once the request has been sent."""
-        self.size_bytes = len(packed) + REQUEST_OVERHEAD_BYTES
-        self.callback = callback
-        """None for the requests of watches, which are forgotten once they are sent."""
-        self.deadline = deadline
-        """When the node must have responded."""
-        self.client_id = client_id
-        self.call_deadline = call_deadline
-        self.is_cancelled = False
-        self.queue: RequestQueue | None = None
-        self.timer: asyncio.TimerHandle | None = None
-        """Ends the wait in the backlog, or else the wait for the response."""
+    id: int
+    user: bytes
+    fields: WireArray
+    packed: bytes
+    """Empty once the request has been sent."""
+    size_bytes: int
+    callback: ReplyCallback | None = None
+    """None for the requests of watches, which are forgotten once they are sent."""
+    deadline: float = math.inf
+    """When the node must have responded."""
+    client_id: int | None = None
+    call_deadline: float | None = None
+    is_cancelled: bool = False
+    queue: RequestQueue | None = None
+    timer: asyncio.TimerHandle | None = None
+    """Ends the wait in the backlog, or else the wait for the response."""
 
     @property
     def kind(self) -> str:
