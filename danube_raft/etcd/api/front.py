@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from time import monotonic
 from typing import Final
+from weakref import WeakSet
 
 from danube_raft.etcd.api import (
     cluster,
@@ -59,7 +60,6 @@ LEADERLESS_GRACE_S: Final = 3.0
 LEADER_LONG_POLL_TIMEOUT_MS: Final = 10_000
 LEADER_QUERY_TIMEOUT_MS: Final = 1_000
 RETRY_DELAY_S: Final = 0.1
-MIN_TRACKED_CALLS_TO_PRUNE: Final = 100
 VERSION_RESPONSE: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), ETCD_VERSION)
 
 UNARY_METHODS: Final[Mapping[str, Service]] = {
@@ -153,10 +153,8 @@ class EtcdRouter:
         self._health_check_client = Client(link, INTERNAL_SUPERUSER)
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
         self.has_leader = True
-        self._calls_needing_leader: set[Rpc] = set()
-        """Calls that require a leader, including completed calls that have not been swept yet."""
-        self._finished_call_prune_threshold = MIN_TRACKED_CALLS_TO_PRUNE
-        """The size of `_calls_needing_leader` at which completed calls are swept."""
+        self._calls_needing_leader: WeakSet[Rpc] = WeakSet()
+        """The exchange keeps an open call alive. A completed call stays until it is collected."""
         self._leaderless_timer: asyncio.TimerHandle | None = None
         self._leader_lost_at = 0.0
         self._last_leader_id = self._last_leader_term = 0
@@ -271,13 +269,6 @@ class EtcdRouter:
             return False
         if method.is_server_streaming:
             self._calls_needing_leader.add(call)
-            if len(self._calls_needing_leader) >= self._finished_call_prune_threshold:
-                self._calls_needing_leader = {
-                    open_call for open_call in self._calls_needing_leader if not open_call.exchange.is_finished
-                }
-                self._finished_call_prune_threshold = max(
-                    MIN_TRACKED_CALLS_TO_PRUNE, 2 * len(self._calls_needing_leader)
-                )
         return True
 
     def leader_changed(self, leader_id: int) -> None:
@@ -316,8 +307,7 @@ class EtcdRouter:
     def _fail_calls_needing_leader(self) -> None:
         """Fail the calls that require a leader, so that their clients try another node."""
         self._leaderless_timer = None
-        calls, self._calls_needing_leader = self._calls_needing_leader, set()
-        for call in calls:
+        for call in list(self._calls_needing_leader):
             if not call.exchange.is_finished:
                 fail_with_no_leader_error(call)
 

@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from time import monotonic
 from typing import Any, Final, NamedTuple
+from weakref import WeakSet
 
 from danube_raft.etcd.api.records import EtcdError
 from danube_raft.etcd.api.request_limits import find_write_size_error
@@ -57,7 +58,6 @@ RETRY_GAP_S: Final = 1.0
 """Covers the client's backoff, which is 25 ms by default. A longer gap would take more equal calls for retries."""
 STREAM_RETRY_LIMITS: Final = {WATCH_PATH: (10, 0.3), "/etcdserverpb.Lease/LeaseKeepAlive": (3, 0.8)}
 """How often a new stream is redirected, and the seconds in which it returns. The backoffs are up to 0.1 s and 0.5 s."""
-MIN_TRACKED_STREAMS_TO_PRUNE: Final = 100
 MIN_RETRY_TIME_MS: Final = 100
 """A call is redirected only if this much of its time is left afterwards."""
 MAX_HELD_BYTES: Final = 32 << 20
@@ -129,9 +129,9 @@ class Redirects:
         self._held_bytes = 0
         self._streams_to_end: set[Rpc] = set()
         self._retries = Retries()
-        self._streams: dict[Rpc, WatchStream | None] = {}
-        """The Go client's streams, with None for keep-alives. Finished streams stay until they are pruned."""
-        self._stream_prune_threshold = MIN_TRACKED_STREAMS_TO_PRUNE
+        self._keep_alive_calls: WeakSet[Rpc] = WeakSet()
+        self._watch_streams: WeakSet[WatchStream] = WeakSet()
+        """The Go client's streams, which their exchanges keep alive. Finished streams stay until they are collected."""
 
     def leader_changed(self, has_leader: bool, election_ends_at: float) -> None:
         """`election_ends_at` is the monotonic time by which a node that can reach a quorum should have a leader."""
@@ -144,13 +144,12 @@ class Redirects:
         could_read, self._condition = self._condition.can_read, Condition.from_status(status)
         self._update()
         if could_read and self._is_blocked:
-            self._prune_streams()
-            for call, watches in self._streams.items():
-                if watches is None:
-                    _redirect(call)
-                elif watches.can_resume_exactly(status.get("compaction_revision", 0)):
-                    watches.close()
-                    _redirect(call)
+            for call in [call for call in self._keep_alive_calls if not call.exchange.is_finished]:
+                _redirect(call)
+            for stream in [stream for stream in self._watch_streams if not stream.call.exchange.is_finished]:
+                if stream.can_resume_exactly(status.get("compaction_revision", 0)):
+                    stream.close()
+                    _redirect(stream.call)
 
     @property
     def _is_blocked(self) -> bool:
@@ -284,16 +283,7 @@ class Redirects:
         watches = WatchStream(call, client)
         watches.open()
         if _is_go_client(call.exchange.headers.fields):
-            self._track_stream(call, watches)
-
-    def _track_stream(self, call: Rpc, watches: WatchStream | None = None) -> None:
-        self._streams[call] = watches
-        if len(self._streams) >= self._stream_prune_threshold:
-            self._prune_streams()
-
-    def _prune_streams(self) -> None:
-        self._streams = {call: watches for call, watches in self._streams.items() if not call.exchange.is_finished}
-        self._stream_prune_threshold = max(MIN_TRACKED_STREAMS_TO_PRUNE, 2 * len(self._streams))
+            self._watch_streams.add(watches)
 
     def serve_keep_alive(self, serve: Callable[[Rpc, Client], None], call: Rpc, client: Client) -> None:
         """Serve a keep-alive stream with `serve`, and end it if it needs a renewal that this node cannot commit.
@@ -304,7 +294,7 @@ class Redirects:
         serve(call, client)
         if not _is_go_client(call.exchange.headers.fields):
             return
-        self._track_stream(call)
+        self._keep_alive_calls.add(call)
         renew = call.on_message
 
         def on_first_request(request: Any) -> None:

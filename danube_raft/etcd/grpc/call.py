@@ -117,7 +117,7 @@ class Rpc(Protocol):
 class GrpcCall:
     """A call that uses gRPC's message framing."""
 
-    __slots__ = ("_buffer", "_decode_message", "_has_sent_headers", "_needed_bytes", "exchange", "on_end", "on_message")
+    __slots__ = ("__weakref__", "_buffer", "_decode", "_is_open", "_needed_bytes", "exchange", "on_end", "on_message")
 
     def __init__(self, exchange: Exchange, decode: Callable[[bytes], Any]) -> None:
         """`decode` parses the bytes of a message for `on_message`, and raises ValueError if they are malformed."""
@@ -128,8 +128,8 @@ class GrpcCall:
         """An incomplete message. It grows in place, because a copy for each frame would take quadratic time."""
         self._needed_bytes = 0
         """The size that `_buffer` must reach before it is parsed again."""
-        self._decode_message = decode
-        self._has_sent_headers = False
+        self._decode = decode
+        self._is_open = False
         exchange.on_data = self._receive
         exchange.on_end = self._on_request_end
 
@@ -160,7 +160,7 @@ class GrpcCall:
                     encoding = exchange.headers.fields.get("grpc-encoding") or "identity"
                     payload = _decompress(payload, encoding, exchange.max_message_bytes)
                 exchange.message_bytes = len(payload)
-                message = self._decode_message(payload)
+                message = self._decode(payload)
             except _DecompressionError as error:
                 self.finish(status=error.status, text=str(error))
                 return
@@ -183,11 +183,11 @@ class GrpcCall:
         self.on_end()
 
     def open(self) -> None:
-        self._has_sent_headers = True
+        self._is_open = True
         self.exchange.send_headers(200, _RESPONSE_HEADERS)
 
     def send_batch(self, messages: Sequence[bytes]) -> None:
-        if not self._has_sent_headers:
+        if not self._is_open:
             self.open()
         data = b"".join([_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message for message in messages])
         # Above `MAX_UNSENT_BYTES`, a write of more than one frame would reset the stream.
@@ -195,7 +195,7 @@ class GrpcCall:
             self.exchange.write(data[offset : offset + MAX_FRAME_BYTES])
 
     def send(self, message: bytes) -> None:
-        if not self._has_sent_headers:
+        if not self._is_open:
             self.open()
         self.exchange.write(_MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message)
 

@@ -73,7 +73,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._linger_timer.cancel()
         protocol, self._protocol = self._protocol, asyncio.Protocol()
         protocol.connection_lost(error)
-        # Finished calls may refer to this transport until they are pruned or collected.
+        # Finished calls may refer to this transport until they are collected.
         del self._ssl_object, self._incoming, self._outgoing
 
     def pause_writing(self) -> None:
