@@ -9,8 +9,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from asyncio import TimerHandle, get_running_loop
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from time import monotonic
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from danube_raft.etcd.grpc.headers import Headers
 from danube_raft.etcd.grpc.limits import MAX_MESSAGE_BYTES
@@ -44,6 +45,9 @@ UNKNOWN_CALLER = Caller()
 class Exchange(ABC):
     """A single request. Subclasses implement sending the response."""
 
+    connection: object
+    """The identity of the connection."""
+
     __slots__ = (
         "caller",
         "deadline",
@@ -76,7 +80,7 @@ class Exchange(ABC):
         """Receives the request body in chunks."""
         self.on_end: Callable[[], None] = ignore
         """Called when the request body is complete."""
-        self.on_close: Callable[[], None] = ignore
+        self.on_close: Callable[[], object] = ignore
         """Called once, when the response has been sent, the client has cancelled, or the connection is lost."""
         self.on_sent: Callable[[], None] = ignore
         """Called whenever all written data has been handed to the transport."""
@@ -113,11 +117,6 @@ class Exchange(ABC):
 
     @property
     @abstractmethod
-    def connection(self) -> object:
-        """The identity of the connection."""
-
-    @property
-    @abstractmethod
     def is_blocked(self) -> bool:
         """Whether the response waits for the client to read."""
 
@@ -132,7 +131,7 @@ class Exchange(ABC):
             # The response has started, so an error cannot replace it.
             self.deadline_timer.cancel()
         if not self.is_finished:
-            self.on_sent = _PartWriter(self, parts, on_progress, trailers).on_sent
+            self.on_sent = _PartWriter(self, _split_parts(parts), on_progress, trailers).on_sent
             self.on_sent()
 
     def finish_trailers_only(self, headers: HeaderFields, trailers: HeaderFields) -> None:
@@ -147,21 +146,17 @@ def _split_parts(parts: Iterable[bytes]) -> Iterator[bytes]:
             yield part[offset : offset + MAX_PART_BYTES]
 
 
+@dataclass(eq=False, repr=False)
 class _PartWriter:
     """Writes the parts of a response as fast as the client reads them."""
 
-    def __init__(
-        self,
-        exchange: Exchange,
-        parts: Iterable[bytes],
-        on_progress: Callable[[int], None],
-        trailers: HeaderFields | None,
-    ) -> None:
-        self._exchange, self._parts, self._on_progress = exchange, _split_parts(parts), on_progress
-        self._trailers = trailers
-        self._unsent_bytes = 0
-        self._is_writing = False
-        """Whether `_write_parts` is running or scheduled."""
+    _exchange: Exchange
+    _parts: Iterator[bytes]
+    _on_progress: Callable[[int], None]
+    _trailers: HeaderFields | None
+    _unsent_bytes: int = 0
+    _is_writing: bool = False
+    """Whether `_write_parts` is running or scheduled."""
 
     def on_sent(self) -> None:
         self._on_progress(self._unsent_bytes)
@@ -184,7 +179,5 @@ class _PartWriter:
         self._is_writing = False
 
 
-class RequestHandler(Protocol):
-    """A request handler. It sets the callbacks of the exchange, and responds immediately or later."""
-
-    def __call__(self, exchange: Exchange) -> None: ...
+RequestHandler: TypeAlias = Callable[[Exchange], None]
+"""Sets the callbacks of the exchange, and responds immediately or later."""

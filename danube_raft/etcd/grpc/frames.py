@@ -74,11 +74,10 @@ class ConnectionFault(Exception):
 
 
 class StreamFault(Exception):
-    """A stream error: the stream is reset with this code."""
+    """A stream error: the stream of the current frame is reset with this code."""
 
-    def __init__(self, stream_id: int, code: ErrorCode) -> None:
-        super().__init__(stream_id, code)
-        self.stream_id = stream_id
+    def __init__(self, code: ErrorCode) -> None:
+        super().__init__(code)
         self.code = code
 
 

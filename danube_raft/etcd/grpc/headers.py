@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import ClassVar, Final, NamedTuple
 
 import hpack
+from hpack.hpack import encode_integer
 from hpack.huffman_table import decode_huffman
 
 from danube_raft.etcd.grpc.frames import ConnectionFault, ErrorCode
@@ -152,11 +153,4 @@ def encode_header(name: str, value: str) -> bytes:
 
 def _encode_string(text: str) -> bytes:
     data = text.encode("latin-1")
-    if len(data) < 0x7F:
-        return bytes((len(data),)) + data
-    length_prefix, remaining_length = bytearray((0x7F,)), len(data) - 0x7F
-    while remaining_length >= 0x80:
-        length_prefix.append(remaining_length & 0x7F | 0x80)
-        remaining_length >>= 7
-    length_prefix.append(remaining_length)
-    return bytes(length_prefix) + data
+    return bytes(encode_integer(len(data), prefix_bits=7)) + data

@@ -26,30 +26,30 @@ def is_websocket_request(fields: HeaderFields) -> bool:
 class Http1Exchange(Exchange):
     """An HTTP/1.1 request. The response uses chunked encoding unless it has a Content-Length header."""
 
-    __slots__ = ("_connection", "_has_sent_headers")
+    __slots__ = ("_has_sent_headers", "connection")
 
     def __init__(self, connection: Http1, headers: Headers, caller: Caller) -> None:
         super().__init__(headers, caller)
-        self._connection = connection
+        self.connection: Http1 = connection
         self._has_sent_headers = False
 
     def send_headers(self, status: int, fields: HeaderFields) -> None:
         if not self._has_sent_headers and not self.is_finished:
             self._has_sent_headers = True
-            self._connection.send(
+            self.connection.send(
                 h11.Response(status_code=status, headers=list(fields.items()), reason=REASON_PHRASES.get(status, ""))
             )
 
     def set_partial_bytes(self, size: int) -> bool:
-        self._connection.partial_message_bytes = size
+        self.connection.partial_message_bytes = size
         return True
 
     def write(self, data: bytes) -> None:
         if not self.is_finished:
-            self._write_encoded(self._connection.encode(h11.Data(data=data)))
+            self._write_encoded(self.connection.encode(h11.Data(data=data)))
 
     def _write_encoded(self, data: bytes) -> None:
-        connection = self._connection
+        connection = self.connection
         if connection.unsent_bytes > limits.MAX_UNSENT_BYTES:
             self.abort()
             return
@@ -62,22 +62,18 @@ class Http1Exchange(Exchange):
     def finish(self, trailers: HeaderFields | None = None) -> None:  # noqa: ARG002 -- HTTP/1.1 clients ignore trailers
         if not self.is_finished:
             self.is_finished = True
-            self._connection.send(h11.EndOfMessage())
+            self.connection.send(h11.EndOfMessage())
             self.notify_closed()
-            self._connection.start_next_request()
-
-    @property
-    def connection(self) -> Http1:
-        return self._connection
+            self.connection.start_next_request()
 
     @property
     def is_blocked(self) -> bool:
-        return self._connection.is_paused
+        return self.connection.is_paused
 
     def abort(self) -> None:
         if not self.is_finished:
             self.drop()
-            self._connection.close()
+            self.connection.close()
 
     def drop(self) -> None:
         """End the exchange because the connection is closed, or has switched protocols."""

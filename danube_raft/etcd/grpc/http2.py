@@ -98,19 +98,12 @@ class Http2(Streams):
         """Send GOAWAY, so that the client sends new requests elsewhere."""
         if not self._is_draining:
             self._is_draining = True
-            self.write(
-                pack_frame(FrameType.GOAWAY, 0, 0, UINT32.pack(self._last_stream_id) + UINT32.pack(ErrorCode.NO_ERROR))
-            )
+            self.send_goaway(ErrorCode.NO_ERROR)
 
-    def fail(self, fault: ConnectionFault) -> None:
-        """Send GOAWAY with the reason for a connection error."""
-        payload = UINT32.pack(self._last_stream_id) + UINT32.pack(fault.code) + fault.text.encode()
+    def send_goaway(self, code: ErrorCode, reason: str = "") -> None:
+        """Send GOAWAY, with the reason if it reports a connection error."""
+        payload = UINT32.pack(self._last_stream_id) + UINT32.pack(code) + reason.encode()
         self.write(pack_frame(FrameType.GOAWAY, 0, 0, payload))
-
-    def _reset_stream(self, stream_id: int, code: ErrorCode) -> None:
-        self.write(pack_frame(FrameType.RST_STREAM, 0, stream_id, UINT32.pack(code)))
-        if stream_id in self.streams:
-            self._abort_stream(self.streams[stream_id])
 
     # ---------------------------------------------------------------- receiving
 
@@ -152,7 +145,7 @@ class Http2(Streams):
             try:
                 handlers[frame_type](self, flags, stream_id, data[payload_offset:offset])
             except StreamFault as fault:
-                self._reset_stream(fault.stream_id, fault.code)
+                self.reset_stream(stream_id, fault.code)
         return offset
 
     def _count_control_frame(self) -> None:
@@ -180,15 +173,14 @@ class Http2(Streams):
             self._count_control_frame()
         stream = self.streams.get(stream_id) or self._find_stream(stream_id)
         if stream is None or stream.is_request_complete:
-            raise StreamFault(stream_id, ErrorCode.STREAM_CLOSED)
+            raise StreamFault(ErrorCode.STREAM_CLOSED)
         if self.unsent_bytes and stream_id in self._blocked_streams and self._is_send_queue_full():
-            self.reset_backlogged_stream(stream)
+            stream.abort()
             return
         data = strip_padding(payload) if flags & PADDED else payload
         stream.received_bytes += len(data)
         if flags & END_STREAM:
-            stream.is_request_complete = True
-            self._check_content_length(stream)
+            self._complete_request(stream)
         else:
             stream.bytes_since_window_update += size
             if stream.bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
@@ -199,10 +191,11 @@ class Http2(Streams):
         if flags & END_STREAM:
             stream.on_end()
 
-    def _check_content_length(self, stream: Stream) -> None:
+    def _complete_request(self, stream: Stream) -> None:
+        stream.is_request_complete = True
         content_length = stream.headers.fields.get("content-length")
         if content_length is not None and content_length != str(stream.received_bytes):
-            raise StreamFault(stream.stream_id, ErrorCode.PROTOCOL_ERROR)
+            raise StreamFault(ErrorCode.PROTOCOL_ERROR)
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if flags & PADDED:
@@ -237,19 +230,18 @@ class Http2(Streams):
             return
         self._last_stream_id = stream_id
         if not headers.is_valid:
-            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
+            raise StreamFault(ErrorCode.PROTOCOL_ERROR)
         if (
             self._is_draining
-            or len(self.streams) + self._cancelled_but_running_count >= limits.MAX_CONCURRENT_CALLS
+            or len(self.streams) + self.cancelled_but_running_count >= limits.MAX_CONCURRENT_CALLS
             or (self.unsent_bytes and self._is_send_queue_full())
         ):
             # REFUSED_STREAM guarantees that the request was not processed, so the client may retry it.
-            raise StreamFault(stream_id, ErrorCode.REFUSED_STREAM)
+            raise StreamFault(ErrorCode.REFUSED_STREAM)
         stream = self.streams[stream_id] = Stream(self, stream_id, headers)
         self._request_handler(stream)
         if flags & END_STREAM:
-            stream.is_request_complete = True
-            self._check_content_length(stream)
+            self._complete_request(stream)
             stream.on_end()
 
     def _process_trailers(self, stream_id: int, flags: int) -> None:
@@ -257,9 +249,8 @@ class Http2(Streams):
         if stream is None or stream.is_request_complete:
             raise ConnectionFault(ErrorCode.STREAM_CLOSED, "the stream is closed")
         if not flags & END_STREAM:
-            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
-        stream.is_request_complete = True
-        self._check_content_length(stream)
+            raise StreamFault(ErrorCode.PROTOCOL_ERROR)
+        self._complete_request(stream)
         stream.on_end()
 
     def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
@@ -267,9 +258,9 @@ class Http2(Streams):
         if not stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PRIORITY frame on stream 0")
         if len(payload) != 5:
-            raise StreamFault(stream_id, ErrorCode.FRAME_SIZE_ERROR)
+            raise StreamFault(ErrorCode.FRAME_SIZE_ERROR)
         if UINT32.unpack_from(payload)[0] & frames.STREAM_ID_MASK == stream_id:
-            raise StreamFault(stream_id, ErrorCode.PROTOCOL_ERROR)
+            raise StreamFault(ErrorCode.PROTOCOL_ERROR)
 
     def _on_rst_stream(self, flags: int, stream_id: int, payload: bytes) -> None:  # noqa: ARG002
         self._remaining_rst_stream_budget -= 1
@@ -340,7 +331,7 @@ class Http2(Streams):
                 return
             stream.window += increment
             if not increment or stream.window > frames.MAX_WINDOW:
-                raise StreamFault(stream_id, ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR)
+                raise StreamFault(ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR)
             if self._blocked_streams.pop(stream_id, None) is not None:
                 stream.send()
             return

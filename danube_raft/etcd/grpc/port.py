@@ -127,7 +127,7 @@ class HttpConnection(asyncio.Protocol):
                 protocol.receive(data[offset : offset + INPUT_CHUNK_BYTES])
         except ConnectionFault as fault:
             assert isinstance(protocol, Http2)
-            protocol.fail(fault)
+            protocol.send_goaway(fault.code, fault.text)
             self.close()
 
     def _process_input_backlog(self) -> None:
@@ -144,10 +144,8 @@ class HttpConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _detect_protocol(self, data: bytes) -> Http1 | Http2:
-        host, session = (
-            peer_host(self._transport.get_extra_info("peername")),
-            self._transport.get_extra_info("ssl_object"),
-        )
+        host = peer_host(self._transport.get_extra_info("peername"))
+        session = self._transport.get_extra_info("ssl_object")
         caller = Caller(self._port.certificate_user(session), host, session is not None, self._is_local)
         if data.startswith(PREFACE[:4]):
             protocol = Http2(self.write, self._serve, caller, self.write_later)

@@ -3,8 +3,8 @@
 Invariants:
 - `unsent_bytes` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
 - A stream is in `_blocked_streams` while it has queued data that cannot be sent.
-- `_cancelled_but_running_count` counts cancelled requests whose work is still in progress:
-  `len(streams) + _cancelled_but_running_count ≤ MAX_CONCURRENT_CALLS`.
+- `cancelled_but_running_count` counts cancelled requests whose work is still in progress:
+  `len(streams) + cancelled_but_running_count ≤ MAX_CONCURRENT_CALLS`.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ class Stream(Exchange):
     """A request on an HTTP/2 connection."""
 
     __slots__ = (
-        "_connection",
         "_final_frame",
         "_has_sent_headers",
         "_partial_message_bytes",
         "_queue",
         "_queued_bytes",
         "bytes_since_window_update",
+        "connection",
         "is_closed",
         "is_request_complete",
         "received_bytes",
@@ -61,7 +61,7 @@ class Stream(Exchange):
         self.is_request_complete = False
         """Whether the client has sent END_STREAM."""
         self.is_closed = False
-        self._connection = connection
+        self.connection: Streams = connection
         self._queue: deque[bytes | memoryview] | None = None
         """Allocated on demand, because most responses are sent immediately."""
         self._queued_bytes = 0
@@ -75,7 +75,7 @@ class Stream(Exchange):
         return self._queued_bytes > limits.MAX_FRAME_BYTES
 
     def set_partial_bytes(self, size: int) -> bool:
-        connection = self._connection
+        connection = self.connection
         connection.partial_message_bytes += size - self._partial_message_bytes
         self._partial_message_bytes = size
         return connection.partial_message_bytes <= max(
@@ -86,11 +86,7 @@ class Stream(Exchange):
         if not self.is_finished and not self._has_sent_headers:
             self._has_sent_headers = True
             block = encode_header_block({":status": str(status), **fields})
-            self._connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, block))
-
-    @property
-    def connection(self) -> object:
-        return self._connection
+            self.connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, block))
 
     @property
     def is_blocked(self) -> bool:
@@ -98,7 +94,8 @@ class Stream(Exchange):
 
     def abort(self) -> None:
         if not self.is_closed:
-            self._connection.reset_backlogged_stream(self)
+            # Unlike other codes, INTERNAL_ERROR lets etcd's Go client resume its watches.
+            self.connection.reset_stream(self.stream_id, ErrorCode.INTERNAL_ERROR)
 
     def finish_with_parts(
         self, parts: Iterable[bytes], on_progress: Callable[[int], None], trailers: HeaderFields | None = None
@@ -107,11 +104,11 @@ class Stream(Exchange):
         super().finish_with_parts(parts, on_progress, trailers)
 
     def write(self, data: bytes) -> None:
-        connection, size = self._connection, len(data)
+        connection, size = self.connection, len(data)
         if not size or self.is_finished:
             return
         if connection.unsent_bytes > limits.MAX_UNSENT_BYTES and self._queued_bytes + size > limits.MAX_FRAME_BYTES:
-            connection.reset_backlogged_stream(self)
+            self.abort()
             return
         if self._queue is None:
             self._queue = deque()
@@ -134,7 +131,8 @@ class Stream(Exchange):
     def _end_work(self) -> None:
         if self.is_working:
             self.is_working = False
-            self._connection.on_request_work_done(self)
+            # A cancelled request now frees its slot in `MAX_CONCURRENT_CALLS`.
+            self.connection.cancelled_but_running_count -= self.is_closed
 
     def _finish_with(self, final_frame: bytes) -> None:
         self._end_work()
@@ -144,7 +142,7 @@ class Stream(Exchange):
 
     def send_response(self, headers: bytes, body: bytes, trailers: bytes) -> None:
         """Send a complete response with pre-encoded headers. This is the fast path for the common case."""
-        connection, size = self._connection, len(body)
+        connection, size = self.connection, len(body)
         if (
             self._has_sent_headers
             or self.is_finished
@@ -175,7 +173,7 @@ class Stream(Exchange):
 
     def send(self) -> None:
         """Send as much queued data as the windows allow, and the final frame once the queue is empty."""
-        connection, queue = self._connection, self._queue
+        connection, queue = self.connection, self._queue
         while queue:
             if connection.window <= 0 or self.window <= 0 or connection.is_paused:
                 connection.mark_blocked(self)
@@ -204,7 +202,7 @@ class Stream(Exchange):
         """Mark the stream as closed and discard its unsent data."""
         self.is_finished = self.is_closed = True
         self.set_partial_bytes(0)
-        self._connection.unsent_bytes -= self._queued_bytes
+        self.connection.unsent_bytes -= self._queued_bytes
         self._queue = None
         self._queued_bytes = 0
 
@@ -233,7 +231,7 @@ class Streams:
         """Called when response data stays queued, which can happen without any traffic."""
         self.streams: dict[int, Stream] = {}
         self._blocked_streams: dict[int, Stream] = {}
-        self._cancelled_but_running_count = 0
+        self.cancelled_but_running_count = 0
 
     def mark_blocked(self, stream: Stream) -> None:
         """Record that a stream is blocked by flow control or by the transport."""
@@ -250,12 +248,8 @@ class Streams:
             self._blocked_streams.pop(stream.stream_id, None)
         if not stream.is_request_complete:
             # The client can stop sending the rest of its request.
-            self.write(pack_frame(FrameType.RST_STREAM, 0, stream.stream_id, UINT32.pack(ErrorCode.NO_ERROR)))
+            self.reset_stream(stream.stream_id, ErrorCode.NO_ERROR)
         stream.notify_closed()
-
-    def on_request_work_done(self, stream: Stream) -> None:
-        """Record that a request's work is done. A cancelled request then frees its slot in `MAX_CONCURRENT_CALLS`."""
-        self._cancelled_but_running_count -= stream.is_closed
 
     def resume(self) -> None:
         """Retry the blocked streams after the transport has drained or a window has grown."""
@@ -266,11 +260,11 @@ class Streams:
         for stream in sorted(blocked_streams.values(), key=Stream.has_large_backlog):
             stream.send()
 
-    def reset_backlogged_stream(self, stream: Stream) -> None:
-        """Reset a stream because too much data is queued. Unlike other codes, INTERNAL_ERROR lets etcd's Go client
-        resume its watches."""
-        self.write(pack_frame(FrameType.RST_STREAM, 0, stream.stream_id, UINT32.pack(ErrorCode.INTERNAL_ERROR)))
-        self._abort_stream(stream)
+    def reset_stream(self, stream_id: int, code: ErrorCode) -> None:
+        """Send RST_STREAM, and abort the stream if it is open."""
+        self.write(pack_frame(FrameType.RST_STREAM, 0, stream_id, UINT32.pack(code)))
+        if stream_id in self.streams:
+            self._abort_stream(self.streams[stream_id])
 
     def connection_lost(self) -> None:
         """Abort all streams because the connection is closed."""
@@ -281,5 +275,5 @@ class Streams:
         del self.streams[stream.stream_id]
         self._blocked_streams.pop(stream.stream_id, None)
         stream.drop()
-        self._cancelled_but_running_count += stream.is_working
+        self.cancelled_but_running_count += stream.is_working
         stream.notify_closed()

@@ -329,7 +329,7 @@ async def test_range_stream_reads_next_page_only_after_sending(cancels):
         call.client.h2.reset_stream(call.stream_id)
     call.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1_000})
     call.client.step()
-    assert (len(call.link.requests), call.client.server._cancelled_but_running_count) == (2 if cancels else 3, 0)
+    assert (len(call.link.requests), call.client.server.cancelled_but_running_count) == (2 if cancels else 3, 0)
 
 
 @pytest.mark.process

@@ -139,7 +139,7 @@ async def test_cancelled_call_is_never_sent():
     call.client.server.connection_lost()
     call.router.leader_changed(OTHER_NODE_ID)
     assert (sent_operations(call), call.router.redirects._held_bytes) == ([], 0)
-    assert call.client.server._cancelled_but_running_count == 0
+    assert call.client.server.cancelled_but_running_count == 0
 
 
 async def test_call_is_not_redirected_during_election(clock):

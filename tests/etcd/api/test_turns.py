@@ -403,7 +403,7 @@ def test_cancellation_frees_waiting_reading_and_sending_turns(port):
     reading.connection.h2.reset_stream(reading.stream_id)
     port.settle()
     assert not port.long_lane._started
-    assert not any(connection.server._cancelled_but_running_count for connection in port.connections)
+    assert not any(connection.server.cancelled_but_running_count for connection in port.connections)
 
 
 def test_waiting_reads_are_limited(port, monkeypatch):
