@@ -12,7 +12,7 @@
     watches/      the Watch service
     range_stream.py   a range, sent page by page
     snapshot.py, snapshot_export.py   snapshots in etcd's file format, and the child process that writes them
-    health.py, probes.py, metrics.py     gRPC's health service; `/health`, `/livez` and `/readyz`; `/metrics`
+    health.py, probes.py      gRPC's health service; `/health`, `/livez` and `/readyz`
     unsupported.py    errors for unsupported calls, with alternatives
     records.py    shared conversions: headers, records, key ranges and errors
     flow/         flow control: the connection to the kv-server, and the queues in which a request can wait
@@ -20,7 +20,7 @@
     front.py      routes requests, and tracks whether there is a leader
     redirects.py  moves the Go client away from a node that cannot serve it
     retries.py    recognizes that client's retries
-    monitoring.py     routes the requests at `etcd_metrics_listen`
+    monitoring.py     serves `/metrics`, and routes the requests at `etcd_metrics_listen`
     startup_probes.py     serves that address while a new node waits for its cluster
     sockets.py    binds the URLs
     tls.py, auto_tls.py   load and reload the certificates; generate a self-signed one

@@ -33,8 +33,7 @@ from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.gateway import GRPC_METHOD_BY_PATH, JsonCall, respond_error, respond_json
 from danube_raft.etcd.api.health import Health
 from danube_raft.etcd.api.messages import METHODS, Method
-from danube_raft.etcd.api.metrics import FetchMetrics, serve_metrics
-from danube_raft.etcd.api.monitoring import serve_monitoring
+from danube_raft.etcd.api.monitoring import FetchMetrics, serve_metrics, serve_monitoring
 from danube_raft.etcd.api.redirects import (
     REQUIRE_LEADER_HEADER,
     Redirects,
@@ -85,12 +84,6 @@ UNARY_METHODS: Final[Mapping[str, Service]] = {
     "/v3electionpb.Election/Resign": election.resign,
 }
 """Unary methods: one request, one response."""
-STREAMING_METHODS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
-    "/etcdserverpb.KV/RangeStream": range_stream.serve,
-    "/v3electionpb.Election/Observe": election.observe,
-}
-
-
 HANDLERS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     **{path: partial(serve_unary, service) for path, service in UNARY_METHODS.items()},
     "/etcdserverpb.Cluster/MemberAdd": partial(cluster.serve_member_change, cluster.add_member),
@@ -98,7 +91,8 @@ HANDLERS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     "/etcdserverpb.Cluster/MemberUpdate": partial(cluster.serve_member_change, cluster.update_member),
     "/etcdserverpb.Cluster/MemberPromote": partial(cluster.serve_member_change, cluster.promote_member),
     "/etcdserverpb.Maintenance/MoveLeader": partial(cluster.serve_member_change, cluster.move_leader),
-    **STREAMING_METHODS,
+    "/etcdserverpb.KV/RangeStream": range_stream.serve,
+    "/v3electionpb.Election/Observe": election.observe,
 }
 
 
@@ -233,11 +227,10 @@ class EtcdRouter:
 
     def _serve_json(self, exchange: Exchange, path: str) -> None:
         call = JsonCall(exchange, path)
-        if exchange.headers.fields.get(JSON_REQUIRE_LEADER_HEADER) != "true":
-            self._handlers[path](call, self._callers.client_for_json_request(exchange))
-        elif not self.has_leader:
+        requires_leader = exchange.headers.fields.get(JSON_REQUIRE_LEADER_HEADER) == "true"
+        if requires_leader and not self.has_leader:
             call.on_end = partial(fail_with_no_leader_error, call)
-        elif self._admit_call_needing_leader(call, METHODS[path]):
+        elif not requires_leader or self._admit_call_needing_leader(call, METHODS[path]):
             self._handlers[path](call, self._callers.client_for_json_request(exchange))
 
     def _serve_websocket(self, path: str, exchange: Exchange) -> None:
@@ -283,7 +276,6 @@ class EtcdRouter:
         self.redirects.leader_changed(self.has_leader, self._leader_lost_at + redirect_grace_s)
         if self._leaderless_timer is not None:
             self._leaderless_timer.cancel()
-            self._leaderless_timer = None
         if not self.has_leader:
             self._leaderless_timer = asyncio.get_running_loop().call_later(
                 self._leader_lost_at + stream_grace_s - monotonic(), self._fail_calls_needing_leader
@@ -306,7 +298,6 @@ class EtcdRouter:
 
     def _fail_calls_needing_leader(self) -> None:
         """Fail the calls that require a leader, so that their clients try another node."""
-        self._leaderless_timer = None
         for call in list(self._calls_needing_leader):
             if not call.exchange.is_finished:
                 fail_with_no_leader_error(call)

@@ -24,6 +24,7 @@ from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.records import (
     EtcdError,
     check_key,
+    clamp_to_supported_int_range,
     fill_key_value,
     header_only_response,
     is_one_key,
@@ -101,18 +102,7 @@ def _selects_queue_end(request: Any) -> bool:
 
 def _read_queue_end(request: Any, consistency: str) -> Reading[Any]:
     """Read through a transaction, which uses the node's lock index. Returns None unless it is a small read."""
-    start, end = key_range(request)
-    step = RangeStep(
-        prefix=b"",
-        start=start,
-        end=end,
-        limit=1,
-        keys_only=request.keys_only,
-        order="create_revision",
-        descending=request.sort_order == SORT_DESCENDING,
-        max_create_revision=positive_or_none(request.max_create_revision),
-        total=True,
-    )
+    step = range_step(request)
     reply = yield NodeRequest(ReadTxnOp((), (step.to_step(),), (), turns.SMALL_READ_BYTES), consistency)
     if not has_result(reply):
         return None
@@ -122,6 +112,38 @@ def _read_queue_end(request: Any, consistency: str) -> Reading[Any]:
     for record in result.records:
         _add_record(response, record, request.keys_only)
     return with_header(response, reply)
+
+
+def range_step(request: Any) -> RangeStep:
+    """The transaction step for a Range request. Raises EtcdError."""
+    check_sort_options(request)
+    start, end = key_range(request)
+    min_mod_revision, max_mod_revision = _revision_filter(request.min_mod_revision, request.max_mod_revision)
+    min_create_revision, max_create_revision = _revision_filter(
+        request.min_create_revision, request.max_create_revision
+    )
+    return RangeStep(
+        prefix=b"",
+        start=start,
+        end=end,
+        limit=1 if request.count_only else positive_or_none(request.limit),
+        keys_only=request.keys_only or request.count_only,
+        revision=positive_or_none(request.revision),
+        order=ETCD_SORT_TARGETS[request.sort_target],
+        descending=request.sort_order == SORT_DESCENDING,
+        min_mod_revision=min_mod_revision,
+        max_mod_revision=max_mod_revision,
+        min_create_revision=min_create_revision,
+        max_create_revision=max_create_revision,
+        total=True,
+    )
+
+
+def _revision_filter(min_revision: int, max_revision: int) -> tuple[int, int | None]:
+    """A revision filter for the node. A negative upper limit excludes every record."""
+    if max_revision < 0:
+        return MAX_INTEGER, None
+    return clamp_to_supported_int_range(min_revision), positive_or_none(max_revision)
 
 
 def _encode_list(request: Any, range_op: RangeOp, reply: WireReply) -> Reading[ChunkedMessage]:

@@ -272,15 +272,12 @@ class KeepAlive:
     def on_end(self) -> None:
         """Handle the end of the client's request stream."""
         self._is_half_closed = True
-        if self._is_idle():
+        if not (self._round_requests or self._waiting_requests):
             self._call.finish()
 
     @property
     def is_open(self) -> bool:
         return not self._call.exchange.is_finished
-
-    def _is_idle(self) -> bool:
-        return not (self._round_requests or self._waiting_requests)
 
     def start_round(self) -> list[list[int]]:
         """Start a round with the waiting requests. Returns its leases in batches; all but the last are full."""

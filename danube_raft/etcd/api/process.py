@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import itertools
 import logging
 import os
 import sys
@@ -18,7 +19,7 @@ from danube_raft.etcd.api.flow.bounded_selector import BoundedSelector
 from danube_raft.etcd.api.flow.node_link import NodeLink
 from danube_raft.etcd.api.flow.response_memory import ResponseMemory
 from danube_raft.etcd.api.front import EtcdRouter, LeaderPoll
-from danube_raft.etcd.api.monitoring import MAX_MONITORING_CONNECTIONS
+from danube_raft.etcd.api.monitoring import create_monitoring_port
 from danube_raft.etcd.api.records import HEADER_IDS, EtcdError
 from danube_raft.etcd.api.scrapes import MetricsFetcher
 from danube_raft.etcd.api.service import INTERNAL_SUPERUSER, READ_BARRIER, Client, parse_status
@@ -84,13 +85,6 @@ def _handle_callback_error(loop: asyncio.AbstractEventLoop, context: dict[str, A
     loop.default_exception_handler(context)
 
 
-def _start_task(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-    """Start a background task. asyncio would report its failure only when it frees the task, at the exit."""
-    task = asyncio.create_task(coroutine)
-    task.add_done_callback(_log_task_failure)
-    return task
-
-
 def _log_task_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         exit_if_out_of_memory(error)
@@ -120,43 +114,39 @@ class _EtcdProcess:
         describe_rejection = self._certificates.describe_rejection
         self._grpc_port = GrpcPort(self._router.serve, connections_max, find_user, describe_rejection)
         memory.configure_port(self._grpc_port)
-        self._monitoring_port = GrpcPort(
-            self._router.serve_only_monitoring,
-            MAX_MONITORING_CONNECTIONS,
-            find_user,
-            describe_rejection,
-            evicts_idle=True,
-        )
+        self._monitoring_port = create_monitoring_port(describe_rejection)
         self._exit_stack = contextlib.ExitStack()
         self._stop_event = asyncio.Event()
         self._leader_poll_event = asyncio.Event()
-        self._progress_report_count = 0
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
         loop.add_reader(sys.stdin.fileno(), self._stop_event.set)
-        report_task = _start_task(self._report_to_supervisor())
-        reload_task = _start_task(self._reload_certificates())
-        auth_task = _start_task(self._poll_auth_enabled())
-        self._exit_stack.callback(auth_task.cancel)
+        self._start_task(self._report_to_supervisor())
+        self._start_task(self._reload_certificates())
+        self._start_task(self._poll_auth_enabled())
         try:
             await self._listen_for_monitoring()
             if await self._wait_until_servable():
                 urls = await self._listen_for_clients()
-                self._exit_stack.callback(_start_task(self._log_when_serving(urls)).cancel)
-                self._exit_stack.callback(_start_task(self._follow_node_status()).cancel)
+                self._start_task(self._log_when_serving(urls))
+                self._start_task(self._follow_node_status())
                 self._supervisor_edge.send([Ready(ETCD, os.getpid())])
                 LeaderPoll(self._node_link, self._on_leader_poll).query_leader()
                 await self._stop_event.wait()
                 await self._grpc_port.drain(SHUTDOWN_GRACE_S)
         finally:
-            report_task.cancel()
-            reload_task.cancel()
             await self._monitoring_port.drain(0)
             await self._grpc_port.drain(0)
             self._exit_stack.close()
             loop.remove_reader(sys.stdin.fileno())
             self._node_link.close()
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Start a background task. asyncio would report its failure only when it frees the task, at the exit."""
+        task = asyncio.create_task(coroutine)
+        task.add_done_callback(_log_task_failure)
+        self._exit_stack.callback(task.cancel)
 
     async def _listen_for_monitoring(self) -> None:
         """Probes are served from the start. They report no leader until clients are served too."""
@@ -255,12 +245,11 @@ class _EtcdProcess:
 
     async def _report_to_supervisor(self) -> None:
         """Periodically report liveness and statistics to the supervisor."""
-        while True:
-            self._progress_report_count += 1
+        for report_count in itertools.count(1):
             status: EtcdStatus = {
                 "etcd_connections": self._grpc_port.connection_count,
                 "etcd_connections_max": self._grpc_port.connections_max,
                 **self._certificates.report,
             }
-            self._supervisor_edge.send([ProgressReport(self._progress_report_count), StatusReport(status)])
+            self._supervisor_edge.send([ProgressReport(report_count), StatusReport(status)])
             await asyncio.sleep(self._config.progress_ms / 1_000)

@@ -114,10 +114,8 @@ class RangeStream:
                 fill_key_value(range_response.kvs.add(), record)
         if self._page_token is None or self._sent_record_count == total_records:
             range_response.header.CopyFrom(header_and_count.header)
-            range_response.count, range_response.more = (
-                header_and_count.count,
-                self._sent_record_count < header_and_count.count,
-            )
+            range_response.count = header_and_count.count
+            range_response.more = self._sent_record_count < header_and_count.count
         return response
 
     def _send(self, result: Any) -> None:

@@ -100,7 +100,7 @@ class NodeRequest(NamedTuple):
     is_cleanup: bool = False
     """Whether the request is sent even if its call was cancelled or has expired."""
     logs_denial: bool = True
-    """False in a retry or a probe, so that each denied call is logged once."""
+    """False in a retry or a size estimate, so that each denied call is logged once."""
 
 
 INTERNAL_SUPERUSER = pack_caller(SUPERUSER)
@@ -166,7 +166,7 @@ class Client(NamedTuple):
 
     async def request(self, node_request: NodeRequest) -> WireReply:
         """Send one request to the node, and return its reply. Raises EtcdError."""
-        reply: WireReply = await self.result(_single_request_procedure(node_request))
+        reply: WireReply = await self.result(send_request(node_request))
         return reply
 
     async def result(self, procedure: Procedure) -> Any:
@@ -337,7 +337,8 @@ def _is_write(node_request: NodeRequest | TakeTurn) -> bool:
     return isinstance(node_request, NodeRequest) and node_request.operation.declaration.kind == WRITE
 
 
-def _single_request_procedure(node_request: NodeRequest) -> Procedure:
+def send_request(node_request: NodeRequest) -> Procedure:
+    """The procedure that consists of one request, and returns its reply."""
     return (yield node_request)
 
 
@@ -398,7 +399,7 @@ def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc,
         call.exchange.is_working = True
         task = asyncio.ensure_future(service(request, client._replace(deadline=call.exchange.deadline)))
         task.add_done_callback(finish)
-        call.exchange.on_close = partial(_cancel_task, task)
+        call.exchange.on_close = task.cancel
 
     def finish(task: asyncio.Future[Any]) -> None:
         if task.cancelled():
@@ -413,7 +414,3 @@ def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc,
 
     call.on_message = on_request
     call.on_end = partial(call.finish, None, Status.INTERNAL, "grpc: the call has no message")
-
-
-def _cancel_task(task: asyncio.Future[Any]) -> None:
-    task.cancel()

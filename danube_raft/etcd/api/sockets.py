@@ -100,9 +100,9 @@ def _shorten(path: Path) -> Iterator[str]:
 
 def _remove_stale_socket(path: Path, address: str) -> None:
     if path.is_socket():
-        with socket.socket(socket.AF_UNIX) as probe_socket:
-            probe_socket.setblocking(False)
-            if probe_socket.connect_ex(address) == errno.ECONNREFUSED:
+        with socket.socket(socket.AF_UNIX) as client_socket:
+            client_socket.setblocking(False)
+            if client_socket.connect_ex(address) == errno.ECONNREFUSED:
                 path.unlink()
     elif os.path.lexists(path):
         raise FileExistsError(errno.EEXIST, "the path exists and is not a socket")

@@ -13,22 +13,16 @@ from contextlib import ExitStack, suppress
 
 from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError
-from danube_raft.etcd.api.monitoring import MAX_MONITORING_CONNECTIONS, serve_monitoring
+from danube_raft.etcd.api.monitoring import create_monitoring_port, serve_monitoring
 from danube_raft.etcd.api.sockets import listen_on_urls
 from danube_raft.etcd.api.tls import Certificates
-from danube_raft.etcd.grpc.port import GrpcPort
 from danube_raft.node.system import logs
 from danube_raft.node.system.child_process import read_request
 
 
 async def _serve(config: Config) -> None:
     certificates, stop_event = Certificates(config), asyncio.Event()
-    port = GrpcPort(
-        serve_monitoring,
-        MAX_MONITORING_CONNECTIONS,
-        describe_rejection=certificates.describe_rejection,
-        evicts_idle=True,
-    )
+    port = create_monitoring_port(certificates.describe_rejection)
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), stop_event.set)
     with ExitStack() as exit_stack:
         await listen_on_urls(

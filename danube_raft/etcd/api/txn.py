@@ -28,12 +28,9 @@ from danube_raft.etcd.api.flow.large_reads import (
 )
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
 from danube_raft.etcd.api.kv import (
-    ETCD_SORT_TARGETS,
-    SORT_DESCENDING,
-    check_sort_options,
     delete_range_step,
-    positive_or_none,
     put_step,
+    range_step,
     read_range_at,
 )
 from danube_raft.etcd.api.locks import check_recipe_key_collision
@@ -92,12 +89,9 @@ MAX_BATCHED_RANGES: Final = 256
 
 def txn(request: Any, max_txn_ops: int = DEFAULT_MAX_TXN_STEPS) -> Procedure:
     """Serve Txn."""
-    swap = _translate_swap(request)
-    return (
-        _run_transaction(request, max_txn_ops)
-        if swap is None
-        else _run_swap(swap, reads_on_failure=bool(request.failure))
-    )
+    if (swap := _translate_swap(request)) is None:
+        return _run_transaction(request, max_txn_ops)
+    return _run_swap(swap, reads_on_failure=bool(request.failure))
 
 
 def _translate_swap(request: Any) -> CompareAndSwapOp | None:
@@ -219,7 +213,7 @@ def _operation_step_at(revision: int, operation: Any) -> WireStep | None:
     """`read_range_at` rejects a range above `revision`, which the node may have reached in the meantime."""
     if operation.HasField("request_txn") or operation.request_range.revision > revision:
         return None
-    step = _range_step(operation.request_range)
+    step = range_step(operation.request_range)
     return step._replace(revision=step.revision or revision, watchable=step.revision is not None).to_step()
 
 
@@ -302,11 +296,8 @@ def _mark_watchable(transaction: TxnOp) -> TxnOp:
             return _mark_watchable(step).to_step()
         return step._replace(watchable=True).to_step() if isinstance(step, RangeStep) else wire_step
 
-    return TxnOp(
-        compare=transaction.compare,
-        then=tuple(map(mark_step, transaction.then)),
-        else_=tuple(map(mark_step, transaction.else_)),
-    )
+    then, else_ = tuple(map(mark_step, transaction.then)), tuple(map(mark_step, transaction.else_))
+    return transaction._replace(then=then, else_=else_)
 
 
 def _translate_compare(compare: Any) -> WireCondition:
@@ -346,7 +337,7 @@ def _translate_operation(operation: Any, operations_left: int, contents: _Conten
     elif _is_plain_get(request):
         step = GetStep(key=request.key)
     else:
-        step = _range_step(request)
+        step = range_step(request)
     contents.steps.append(step)
     return step.to_step()
 
@@ -354,39 +345,6 @@ def _translate_operation(operation: Any, operations_left: int, contents: _Conten
 def _is_plain_get(request: Any) -> bool:
     """Whether a range reads one key and has no options. The node serves that much faster as a get."""
     return len(request.ListFields()) == 1 and 0 < len(request.key) <= MAX_KEY_BYTES
-
-
-def _range_step(request: Any) -> RangeStep:
-    check_sort_options(request)
-    start, end = key_range(request)
-    min_mod_revision, max_mod_revision = _revision_filter(request.min_mod_revision, request.max_mod_revision)
-    min_create_revision, max_create_revision = _revision_filter(
-        request.min_create_revision, request.max_create_revision
-    )
-    return RangeStep(
-        prefix=b"",
-        start=start,
-        end=end,
-        limit=1 if request.count_only else positive_or_none(request.limit),
-        keys_only=request.keys_only or request.count_only,
-        revision=positive_or_none(request.revision),
-        order=ETCD_SORT_TARGETS[request.sort_target],
-        descending=request.sort_order == SORT_DESCENDING,
-        min_mod_revision=min_mod_revision,
-        max_mod_revision=max_mod_revision,
-        min_create_revision=min_create_revision,
-        max_create_revision=max_create_revision,
-        total=True,
-    )
-
-
-def _revision_filter(min_revision: int, max_revision: int) -> tuple[int, int | None]:
-    """A revision filter for the node. A negative upper limit excludes every record."""
-    return (
-        (MAX_INTEGER, None)
-        if max_revision < 0
-        else (clamp_to_supported_int_range(min_revision), positive_or_none(max_revision))
-    )
 
 
 def _fill_records(response: Any, field_name: str, records: Sequence[WireRecord]) -> ChunkedMessage | None:

@@ -21,10 +21,6 @@ _REASONS_BY_METHOD: Final = {
     "/grpc.reflection.": _REFLECTION_REASON,
 }
 """By prefix of a gRPC path."""
-_REASONS_BY_ROUTE: Final = {
-    "/v3/maintenance/downgrade": _DOWNGRADE_REASON,
-}
-"""By prefix of a path of the JSON gateway."""
 _KNOWN_SERVICES: Final = frozenset(path.split("/")[1] for path in METHODS)
 MAX_PATH_CHARACTERS: Final = 200
 """How much of an unknown path is repeated in the error, which must fit into one frame."""
@@ -41,4 +37,4 @@ def explain_method(path: str) -> str:
 
 def explain_route(path: str) -> str | None:
     """Why this path of etcd's JSON gateway is not served; None if etcd lacks it too."""
-    return next((reason for prefix, reason in _REASONS_BY_ROUTE.items() if path.startswith(prefix)), None)
+    return _DOWNGRADE_REASON if path.startswith("/v3/maintenance/downgrade") else None

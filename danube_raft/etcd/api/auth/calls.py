@@ -111,9 +111,9 @@ async def _read_roles(client: Client, name: str = "") -> tuple[RoleListResult, W
     return RoleListOp.read_result(reply[REPLY_RESULT:]), reply
 
 
-def _header_only_response(reply: WireReply) -> Any:
-    """The response to any change: all of them have only a header."""
-    return with_header(messages.AuthEnableResponse(), reply)
+async def _apply_change(client: Client, operation: Operation[Any]) -> Any:
+    """Submit a change, and return its response. The responses to all changes have only a header."""
+    return with_header(messages.AuthEnableResponse(), await _submit_auth_change(client, operation))
 
 
 # ---------------------------------------------------------------- users
@@ -136,7 +136,7 @@ async def _user_delete(request: Any, client: Client) -> Any:
     reply = await _submit_auth_change(client, UserRemoveOp(name=request.name))
     if not UserRemoveOp.read_result(reply[REPLY_RESULT:]).removed_count:
         raise server_error(*_USER_NOT_FOUND_ERROR)
-    return _header_only_response(reply)
+    return with_header(messages.AuthEnableResponse(), reply)
 
 
 async def _require_user_and_role_names(
@@ -152,16 +152,12 @@ async def _require_user_and_role_names(
 
 async def _user_grant_role(request: Any, client: Client) -> Any:
     await _require_user_and_role_names(client, request.user, request.role, _ROLE_NOT_FOUND_ERROR)
-    return _header_only_response(
-        await _submit_auth_change(client, UserGrantRoleOp(name=request.user, role=request.role))
-    )
+    return await _apply_change(client, UserGrantRoleOp(name=request.user, role=request.role))
 
 
 async def _user_revoke_role(request: Any, client: Client) -> Any:
     await _require_user_and_role_names(client, request.name, request.role, AUTH_ERRORS[accounts.ROLE_NOT_GRANTED])
-    return _header_only_response(
-        await _submit_auth_change(client, UserRevokeRoleOp(name=request.name, role=request.role))
-    )
+    return await _apply_change(client, UserRevokeRoleOp(name=request.name, role=request.role))
 
 
 # ---------------------------------------------------------------- roles
@@ -169,7 +165,7 @@ async def _user_revoke_role(request: Any, client: Client) -> Any:
 
 async def _role_add(request: Any, client: Client) -> Any:
     await _require_valid_argument(client, request.name, (Status.INVALID_ARGUMENT, "role name is empty"))
-    return _header_only_response(await _submit_auth_change(client, RoleAddOp(role=request.name)))
+    return await _apply_change(client, RoleAddOp(role=request.name))
 
 
 async def _role_get(request: Any, client: Client) -> Any:
@@ -191,7 +187,7 @@ async def _role_list(_: Any, client: Client) -> Any:
 
 async def _role_delete(request: Any, client: Client) -> Any:
     await _require_valid_argument(client, request.role, _ROLE_NOT_FOUND_ERROR)
-    return _header_only_response(await _submit_auth_change(client, RoleRemoveOp(role=request.role)))
+    return await _apply_change(client, RoleRemoveOp(role=request.role))
 
 
 async def _role_grant_permission(request: Any, client: Client) -> Any:
@@ -204,20 +200,20 @@ async def _role_grant_permission(request: Any, client: Client) -> Any:
     grant_op = RoleGrantOp(
         role=request.name, key=perm.key, range_end=perm.range_end, access=ACCESS_TYPES[perm.permType]
     )
-    return _header_only_response(await _submit_auth_change(client, grant_op))
+    return await _apply_change(client, grant_op)
 
 
 async def _role_revoke_permission(request: Any, client: Client) -> Any:
     await _require_valid_argument(client, request.role, _ROLE_NOT_FOUND_ERROR)
     revoke_op = RoleRevokeOp(role=request.role, key=request.key, range_end=request.range_end)
-    return _header_only_response(await _submit_auth_change(client, revoke_op))
+    return await _apply_change(client, revoke_op)
 
 
 # ---------------------------------------------------------------- the service
 
 
 async def _disable_auth(_: Any, client: Client) -> Any:
-    return _header_only_response(await _submit_auth_change(client, AuthDisableOp()))
+    return await _apply_change(client, AuthDisableOp())
 
 
 async def _auth_status(_: Any, client: Client) -> Any:
@@ -284,7 +280,7 @@ class AuthService:
     async def _enable_auth(self, _: Any, client: Client) -> Any:
         # Otherwise no client of this port could log in, or disable authentication again.
         _require_passwords_allowed(client)
-        return _header_only_response(await _submit_auth_change(client, AuthEnableOp()))
+        return await _apply_change(client, AuthEnableOp())
 
     async def _authenticate(self, request: Any, client: Client) -> Any:
         if request.ByteSize() > MAX_LOGIN_REQUEST_BYTES:
@@ -310,7 +306,7 @@ class AuthService:
         create_op = UserCreateOp(
             name=request.name, password_hash=password_hash, secret=secrets.token_bytes(TOKEN_SECRET_BYTES)
         )
-        return _header_only_response(await _submit_auth_change(client, create_op))
+        return await _apply_change(client, create_op)
 
     async def _change_password(self, request: Any, client: Client) -> Any:
         await _require_valid_argument(client, request.name, _USER_NOT_FOUND_ERROR)
@@ -319,7 +315,7 @@ class AuthService:
         password_hash = b"" if is_password_empty else await self._password_hash(request, client)
         token_secret = secrets.token_bytes(TOKEN_SECRET_BYTES)
         change_op = UserPasswordOp(name=request.name, password_hash=password_hash, secret=token_secret)
-        return _header_only_response(await _submit_auth_change(client, change_op))
+        return await _apply_change(client, change_op)
 
     async def _password_hash(self, request: Any, client: Client) -> bytes:
         _require_passwords_allowed(client)

@@ -18,7 +18,7 @@ import hashlib
 import logging
 import os
 import secrets
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -83,7 +83,7 @@ class Logins:
         self._thread_pool = ThreadPoolExecutor(HASH_THREAD_COUNT, "bcrypt")
         self._login_queues = _KeyedQueues()
         self._hash_queues_by_host = _KeyedQueues()
-        self._failure_counts: dict[Hashable, int] = {}
+        self._failure_counts: Counter[Hashable] = Counter()
         """By throttle key (host, user, has a token): the failure count. One expires every `FAILURE_EXPIRY_S`."""
         self._result_cache: OrderedDict[bytes, bool] = OrderedDict()
         """By keyed digest of user, hash and password; the least recently used first. A new password has a new hash."""
@@ -103,7 +103,7 @@ class Logins:
             repr((user, password_hash, password)).encode(), key=self._result_cache_secret
         ).digest()
         async with self._login_queues.wait_until_first_in_queue(throttle_key):
-            if self._failure_counts.get(throttle_key, 0) >= FAILURES_BEFORE_THROTTLING:
+            if self._failure_counts[throttle_key] >= FAILURES_BEFORE_THROTTLING:
                 await asyncio.sleep(GUESS_INTERVAL_S)
             if cache_key in self._result_cache:
                 self._result_cache.move_to_end(cache_key)
@@ -122,9 +122,7 @@ class Logins:
     def _count_failure(self, throttle_key: Hashable) -> None:
         if throttle_key not in self._failure_counts:
             asyncio.get_running_loop().call_later(FAILURE_EXPIRY_S, self._decrement_failure_count, throttle_key)
-        self._failure_counts[throttle_key] = min(
-            self._failure_counts.get(throttle_key, 0) + 1, 2 * FAILURES_BEFORE_THROTTLING
-        )
+        self._failure_counts[throttle_key] = min(self._failure_counts[throttle_key] + 1, 2 * FAILURES_BEFORE_THROTTLING)
 
     def _decrement_failure_count(self, throttle_key: Hashable) -> None:
         self._failure_counts[throttle_key] -= 1

@@ -77,9 +77,9 @@ def take_turn_for_write(steps: Iterable[Operation[Any]]) -> Reading[None]:
     ranges = tuple([read.to_step() for step in steps if (read := _returned_range(step)) is not None])
     if not ranges:
         return
-    probe = ReadTxnOp((), ranges, (), turns.SMALL_READ_BYTES)
+    size_estimate = ReadTxnOp((), ranges, (), turns.SMALL_READ_BYTES)
     try:
-        reply = yield NodeRequest(probe, STALE, retries_denial=False, logs_denial=False)
+        reply = yield NodeRequest(size_estimate, STALE, retries_denial=False, logs_denial=False)
     except EtcdError as error:
         # If a range is invalid or denied, only the write shows whether that matters.
         if error.code == Uncertain.code:

@@ -141,7 +141,7 @@ class NodeLink:
         self._decoder = ReplyDecoder(self._watches, self._try_defer)
         self._pack = codec.packer()
         self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
-        callbacks = SocketCallbacks(self._receive, self._send_soon, self._fail_all)
+        callbacks = SocketCallbacks(self._receive, self.poll_soon, self._fail_all)
         self._socket = NodeSocket(config, address, keys, callbacks)
 
     # ---------------------------------------------------------------- requests
@@ -185,7 +185,7 @@ class NodeLink:
         batcher = self._writes if op in _WRITE_OPERATIONS else self._reads if consistency == LINEARIZABLE else None
         self._move(request, batcher or self._send_queue)
         if batcher is None or len(batcher.held) >= batcher.window.target_size:
-            self._send_soon()
+            self.poll_soon()
         elif batcher.timer is None:
             batcher.timer = self._loop.call_later(batcher.window.closes_at - monotonic(), self._send_batch, batcher)
         return request_id
@@ -261,7 +261,7 @@ class NodeLink:
             request.repack(monotonic())
             self._start_reply_timer(request)
             self._move(request, self._send_queue)
-            self._send_soon()
+            self.poll_soon()
 
     def _expire(self, request: PendingRequest) -> None:
         self._finish(request, BACKLOG_TIMEOUT_REPLY)
@@ -297,11 +297,12 @@ class NodeLink:
         packed = self._pack(fields)
         request = PendingRequest(request_id, user, fields, packed, len(packed) + REQUEST_OVERHEAD_BYTES)
         self._move(request, self._send_queue)
-        self._send_soon()
+        self.poll_soon()
 
     # ---------------------------------------------------------------- sending
 
-    def _send_soon(self) -> None:
+    def poll_soon(self) -> None:
+        """Send and receive in this event-loop iteration, without waiting for the socket's descriptor."""
         if not self._is_send_scheduled:
             self._is_send_scheduled = True
             self._loop.call_soon(self._send_batch)
@@ -330,10 +331,6 @@ class NodeLink:
         self._socket.is_blocked = False
 
     # ---------------------------------------------------------------- receiving
-
-    def poll_soon(self) -> None:
-        """Use the socket in this event-loop iteration, without waiting for its descriptor."""
-        self._send_soon()
 
     def _receive(self, body: bytes) -> None:
         for batcher in self._batchers:

@@ -106,11 +106,8 @@ class ProgressNotifier:
             self._serve_waiting_requests()
 
     def _serve_waiting_requests(self) -> None:
-        self._active_request_count, self._waiting_request_count, self._query_attempts = (
-            self._waiting_request_count,
-            0,
-            0,
-        )
+        self._active_request_count = self._waiting_request_count
+        self._waiting_request_count = self._query_attempts = 0
         if self._active_request_count:
             self._query_watch_progress()
 

@@ -63,18 +63,12 @@ def rejection_fields(reason: str) -> dict[str, Any]:
 def _translate_watch(request: Any) -> WatchKeyOp | WatchRangeOp:
     """The node's operation for a create request, without a start revision."""
     filters = request.filters[:]
-    wants_puts, wants_deletes = FILTER_NO_PUT not in filters, FILTER_NO_DELETE not in filters
+    flags = {"prev": request.prev_kv, "puts": FILTER_NO_PUT not in filters, "deletes": FILTER_NO_DELETE not in filters}
     start = request.key or b"\0"
     end = request.range_end or start + b"\0"
     if end == start + b"\0" and len(start) <= MAX_KEY_BYTES:
-        return WatchKeyOp(key=start, prev=request.prev_kv, puts=wants_puts, deletes=wants_deletes)
-    return WatchRangeOp(
-        start=truncate_range_bound(start),
-        end=to_range_end(end),
-        prev=request.prev_kv,
-        puts=wants_puts,
-        deletes=wants_deletes,
-    )
+        return WatchKeyOp(key=start, **flags)
+    return WatchRangeOp(start=truncate_range_bound(start), end=to_range_end(end), **flags)
 
 
 class WatchOwner(Protocol):
@@ -176,13 +170,9 @@ class RangeWatch:
                 self._has_passed_read_barrier = True
                 self.start()
 
-        self._stream.client.link.request(
-            INTERNAL_SUPERUSER,
-            READ_BARRIER.operation.declaration.name,
-            READ_BARRIER.operation,
-            on_barrier,
-            READ_BARRIER.consistency,
-            NODE_REQUEST_TIMEOUT_MS,
+        read, consistency = READ_BARRIER.operation, READ_BARRIER.consistency
+        self.link.request(
+            INTERNAL_SUPERUSER, read.declaration.name, read, on_barrier, consistency, NODE_REQUEST_TIMEOUT_MS
         )
 
     def close(self) -> None:

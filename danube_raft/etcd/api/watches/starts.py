@@ -37,10 +37,8 @@ class WatchStarts:
         """Start a watch now, or queue it if the window is full."""
         if len(self._starting_watches) < MAX_STARTS_IN_FLIGHT:
             self._send(watch)
-            return
-        if call not in self._queues_by_call:
-            self._queues_by_call[call] = OrderedDict()
-        self._queues_by_call[call][watch] = None
+        else:
+            self._queues_by_call.setdefault(call, OrderedDict())[watch] = None
 
     def drop_queued_watches(self, call: object) -> None:
         """Forget the queued starts of a call that has ended."""
