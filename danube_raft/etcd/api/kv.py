@@ -33,13 +33,7 @@ from danube_raft.etcd.api.records import (
     to_node_lease_id,
     with_header,
 )
-from danube_raft.etcd.api.service import (
-    WAIT_UNTIL_CLIENT_DEADLINE,
-    NodeRequest,
-    Procedure,
-    parse_status,
-    require_admin,
-)
+from danube_raft.etcd.api.service import WAIT_UNTIL_CLIENT_DEADLINE, NodeRequest, Procedure, parse_status, require_admin
 from danube_raft.etcd.grpc.call import Status
 from danube_raft.node.alarms import find_blocking_alarms
 from danube_raft.wire import features

@@ -29,11 +29,7 @@ from danube_raft.etcd.api.flow.chunks import ChunkedMessage
 from danube_raft.etcd.api.flow.client_ids import assign_client_id
 from danube_raft.etcd.api.flow.node_link import CONNECTION_LOST_REPLY, NodeLink
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn, Turn, TurnResult, send_response
-from danube_raft.etcd.api.records import (
-    ACCESS_DENIED_CODES,
-    EtcdError,
-    translate_error,
-)
+from danube_raft.etcd.api.records import ACCESS_DENIED_CODES, EtcdError, translate_error
 from danube_raft.etcd.api.request_limits import find_write_size_error
 from danube_raft.etcd.grpc.call import Rpc, Status
 from danube_raft.etcd.grpc.exchange import Exchange, ignore

@@ -27,12 +27,7 @@ from danube_raft.etcd.api.flow.large_reads import (
     take_turn_for_write,
 )
 from danube_raft.etcd.api.flow.turns import LONG_LANE, TakeTurn
-from danube_raft.etcd.api.kv import (
-    delete_range_step,
-    put_step,
-    range_step,
-    read_range_at,
-)
+from danube_raft.etcd.api.kv import delete_range_step, put_step, range_step, read_range_at
 from danube_raft.etcd.api.locks import check_recipe_key_collision
 from danube_raft.etcd.api.records import (
     check_key,

@@ -4,15 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from danube_raft.etcd.api.flow.batch_window import (
-    BatchWindow,
-)
+from danube_raft.etcd.api.flow.batch_window import BatchWindow
 from danube_raft.etcd.api.flow.pending_request import PendingRequest
-from danube_raft.wire.client import (
-    REPLY_STATUS,
-    STATUS_OK,
-    WireReply,
-)
+from danube_raft.wire.client import REPLY_STATUS, STATUS_OK, WireReply
 
 
 class Batcher:

@@ -46,22 +46,11 @@ from danube_raft.etcd.api.flow.send_queue import SendQueue, pack_frame
 from danube_raft.etcd.api.flow.turns import create_lanes
 from danube_raft.node.system.host import cpu_times
 from danube_raft.wire import codec
-from danube_raft.wire.client import (
-    CLIENT_ID,
-    LINEARIZABLE,
-    REPLY_RESULT,
-    TIMEOUT_MS,
-    VERSION,
-    WireReply,
-)
+from danube_raft.wire.client import CLIENT_ID, LINEARIZABLE, REPLY_RESULT, TIMEOUT_MS, VERSION, WireReply
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.declarations import READ, WRITE
-from danube_raft.wire.limits import (
-    GUARANTEED_FRAME_BYTES,
-    MAX_COMMAND_BYTES,
-    MAX_REQUEST_DURATION_MS,
-)
+from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, MAX_COMMAND_BYTES, MAX_REQUEST_DURATION_MS
 from danube_raft.wire.operations import OPERATIONS
 
 _WRITE_OPERATIONS: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.kind == WRITE)

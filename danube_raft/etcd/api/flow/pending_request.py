@@ -10,11 +10,7 @@ from typing import Protocol
 
 from danube_raft.node.handler import SUPERUSER, pack_caller
 from danube_raft.wire import codec
-from danube_raft.wire.client import (
-    OP,
-    TIMEOUT_MS,
-    WireReply,
-)
+from danube_raft.wire.client import OP, TIMEOUT_MS, WireReply
 from danube_raft.wire.codec import WireArray
 from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 from danube_raft.wire.operations import OPERATIONS

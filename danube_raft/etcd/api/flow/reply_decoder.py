@@ -20,11 +20,7 @@ import msgpack
 
 from danube_raft.etcd.api.flow.reply_queue import MAX_IMMEDIATE_REPLY_BYTES
 from danube_raft.wire import codec
-from danube_raft.wire.client import (
-    REPLY_REQUEST_ID,
-    REPLY_STATUS,
-    WireReply,
-)
+from danube_raft.wire.client import REPLY_REQUEST_ID, REPLY_STATUS, WireReply
 
 _REPLY_HEADER_BYTES: Final = 2
 """A reply has fewer than 16 fields and a version below 128, so each takes one byte."""

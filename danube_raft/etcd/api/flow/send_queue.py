@@ -9,10 +9,7 @@ from operator import attrgetter
 from danube_raft.etcd.api.flow.pending_request import PendingRequest
 from danube_raft.node.handler import SEVERAL_CALLERS
 from danube_raft.wire import codec
-from danube_raft.wire.limits import (
-    GUARANTEED_FRAME_BYTES,
-    GUARANTEED_REQUESTS_PER_FRAME,
-)
+from danube_raft.wire.limits import GUARANTEED_FRAME_BYTES, GUARANTEED_REQUESTS_PER_FRAME
 
 _get_user = attrgetter("user")
 
