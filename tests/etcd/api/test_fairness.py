@@ -180,7 +180,7 @@ async def test_port_serves_light_client_between_large_replies(monkeypatch, kind)
         await ports.run(20)
         light_client = Connection(ports, kind)
         await ports.run(30)
-        light_client.assert_served_within(10)
+        light_client.assert_served_within(7 if kind == "list" else 5)
 
 
 async def test_stream_of_events_yields_to_the_event_loop(monkeypatch):

@@ -1,4 +1,4 @@
-"""A gRPC call: compressed messages, and how its status is sent."""
+"""A gRPC call: compressed messages, and how its response and status are sent."""
 
 import gzip
 import tracemalloc
@@ -6,7 +6,9 @@ import tracemalloc
 import pytest
 
 from danube_raft.etcd.grpc.call import GrpcCall, Status
+from danube_raft.etcd.grpc.exchange import OUTPUT_BUDGET_S
 from danube_raft.etcd.grpc.limits import MAX_MESSAGE_BYTES
+from tests.etcd.api.event_loop import next_iteration
 from tests.support.etcd.http2_client import REQUEST, Client
 
 GZIPPED = gzip.compress(b"hello")
@@ -69,3 +71,19 @@ def test_error_before_first_message_is_sent_trailers_only(has_sent):
     assert (headers, trailers, has_ended) == (
         (response_headers, status, True) if has_sent else (response_headers | status, response_headers | status, True)
     )
+
+
+async def test_response_in_parts_yields_to_the_event_loop(monkeypatch):
+    sent_sizes = []
+    monkeypatch.setattr("danube_raft.etcd.grpc.exchange.monotonic", lambda: 0.3 * OUTPUT_BUDGET_S * sum(sent_sizes))
+
+    def respond_in_parts(exchange):
+        exchange.send_headers(200, {})
+        exchange.on_end = lambda: exchange.finish_with_parts([b"x"] * 6, sent_sizes.append)
+
+    client = Client(respond_in_parts)
+    stream_id = client.request(b"request")
+    assert sum(sent_sizes) == 4
+    await next_iteration()
+    client.step()
+    assert client.response(stream_id)[1] == b"x" * 6
