@@ -149,7 +149,7 @@ def _add_comparison_options(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         type=int,
         choices=comparison.PLAN,
-        help="round-trip times between the nodes, in ms (default: all)",
+        help="round-trip times between the nodes, in ms; with 1, each fsync takes 2 ms (default: all)",
     )
     group.add_argument(
         "--seconds",

@@ -1,8 +1,9 @@
 """Runs one load through one client library against running nodes.
 
-There is a load program for each language: `etcd/load`, `python/load.py` and `rust/`. All three do the same work:
+There is a load program for each kind of client: `etcd/load`, `python/load.py`, `python/req_load.py` and `rust/`. All do
+the same work:
 
-- The only argument is a JSON object: the fields of `Load`, and `store`, `endpoints` and `seconds`.
+- The last argument is a JSON object: the fields of `Load`, and `store`, `endpoints` and `seconds`.
 - Client c of n sends one request at a time, for the keys c, c + n, c + 2n and so on, modulo the number of keys.
 - The program prints `begin` after the warm-up and `end` after the measurement, and then a JSON object with its figures.
 - A request that spans `begin` or `end` counts with the share of its duration that lies between them. Otherwise a slow
@@ -29,7 +30,7 @@ from typing import NamedTuple
 from tests.benchmarks import build
 from tests.benchmarks.systems import ETCD, Figures, System
 
-GO, PYTHON, RUST, GENERATOR = "go", "python", "rust", "generator"
+GO, PYTHON, RUST, REQ, GENERATOR = "go", "python", "rust", "req", "generator"
 NATIVE = "native"
 """The page readers of `python/pages.py`."""
 DEFAULT_DURATION_S = 3.0
@@ -71,6 +72,8 @@ def load_command(client: str, store: str, tree: Path) -> list[str | Path]:
     if client == GENERATOR:
         return [build.python_for_checkout(tree), "-P", "-m", "danube_raft_cli", "bench"]
     python = build.python_with_etcd_client() if store == ETCD else build.python_for_checkout(tree)
+    if client == REQ and store != ETCD:
+        return [python, build.BENCH_DIR / "python" / "req_load.py", tree / "examples" / "req_client.py"]
     return [python, build.BENCH_DIR / "python" / "load.py"]
 
 
@@ -85,8 +88,9 @@ def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
     snapshots_before = nodes.count_snapshots()
     with _start_load(nodes, leader, client, load, seconds) as process:
         _read_line(process)
-        started_at, cpu_before_s = time.monotonic(), nodes.cpu_s()
+        started_at, cpu_before_s, emulation_before_s = time.monotonic(), nodes.cpu_s(), nodes.emulation_cpu_s()
         _read_line(process)
+        emulation_cores = (nodes.emulation_cpu_s() - emulation_before_s) / (time.monotonic() - started_at)
         cores = (nodes.cpu_s() - cpu_before_s) / (time.monotonic() - started_at)
         if load.mode == "next-write":
             return _measure_failover(nodes, leader, process)
@@ -94,7 +98,9 @@ def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
     assert figures.get("p50_ms", 0) >= nodes.delay_ms or load.mode == "get", "the nodes bypass the delaying proxy"
     if snapshots_before is not None:
         figures["snapshots"] = nodes.count_snapshots() - snapshots_before
-    return figures | nodes.network | {"nodes_cpu_us_per_op": cores / figures["ops_per_s"] * 1e6}
+    if nodes.emulation:
+        figures |= nodes.emulation | {"emulation_cores": emulation_cores}
+    return figures | {"nodes_cpu_us_per_op": cores / figures["ops_per_s"] * 1e6}
 
 
 def run_together(nodes: System, client: str, heavy: Load, light: Load, seconds: float) -> tuple[Figures, Figures]:

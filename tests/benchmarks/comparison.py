@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.benchmarks import clients
-from tests.benchmarks.clients import GENERATOR, GO, PYTHON, RUST, Load
+from tests.benchmarks.clients import GENERATOR, GO, PYTHON, REQ, RUST, Load
 from tests.benchmarks.danube_cluster import BaselineCluster
 from tests.benchmarks.results import Results, Run
-from tests.benchmarks.systems import BASELINE, DANUBE, System
+from tests.benchmarks.systems import BASELINE, DANUBE, ORDINARY_DELAY_MS, System
 
 
 class Case(NamedTuple):
@@ -54,6 +54,7 @@ CASES = {
 last because they leave work in the background."""
 
 _NATIVE_CLIENT_CASES = ("put-1", "put-1000", "get-1", "get-1000")
+_ORDINARY_CASES = dict.fromkeys((GO, PYTHON, RUST, REQ), ("put-1", "put-30"))
 _DELAYED_NETWORK_CASES = {
     GO: ("put-1", "put-follower", "put-300", "put-1000", "get-linearizable", "mixed"),
     PYTHON: ("put-1", "put-1000"),
@@ -64,8 +65,10 @@ PLAN: dict[int, dict[str, Collection[str]]] = {
         GO: CASES.keys() - {"put-follower", "get-1000", "capacity"},
         PYTHON: _NATIVE_CLIENT_CASES,
         RUST: _NATIVE_CLIENT_CASES,
+        REQ: ("put-1", "put-30"),
         GENERATOR: ("capacity",),
     },
+    ORDINARY_DELAY_MS: _ORDINARY_CASES,
     2: _DELAYED_NETWORK_CASES,
     60: _DELAYED_NETWORK_CASES,
 }
@@ -77,10 +80,11 @@ DEFAULT_PLAN: dict[int, dict[str, Collection[str]]] = {
 """The part of `PLAN` that runs if no case is named, and that the performance page shows."""
 WARM_PLAN: dict[int, dict[str, Collection[str]]] = {
     0: {
-        GO: ("put-1", "put-30", "put-300", "put-1000", "get-1", "get-linearizable"),
+        GO: ("put-1", "put-30", "put-1000", "get-1", "get-linearizable"),
         PYTHON: ("put-1", "put-1000"),
         RUST: ("put-1", "put-1000"),
     },
+    ORDINARY_DELAY_MS: _ORDINARY_CASES,
     60: {GO: ("put-1",), PYTHON: ("put-1",), RUST: ("put-1",)},
 }
 """Replaces `DEFAULT_PLAN` with `--warm`. It includes the table of the README."""

@@ -9,16 +9,17 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable, Sequence
 
-from tests.benchmarks.clients import GENERATOR, GO, PYTHON, RUST
+from tests.benchmarks.clients import GENERATOR, GO, PYTHON, REQ, RUST
 from tests.benchmarks.comparison import CASES, PLAN, Step, select_steps
 from tests.benchmarks.results import Results
-from tests.benchmarks.systems import BASELINE, DANUBE, ETCD
+from tests.benchmarks.systems import BASELINE, DANUBE, ETCD, ORDINARY_DELAY_MS
 
 MISSING = "–"
 TITLES = {
     GO: "etcd's Go client against both stores",
     PYTHON: "Python: aetcd against etcd, `AsyncMetadataStore` against danube-raft",
     RUST: "Rust: etcd-client against etcd, danube-raft-client against danube-raft",
+    REQ: "REQ: aetcd against etcd, the REQ example against danube-raft",
     GENERATOR: "Server capacity: the load generator of `danube-raft bench`, not comparable with a client library",
 }
 
@@ -76,6 +77,10 @@ def caption(results: Results) -> str:
             lines.append(
                 f"Measured round trip of the {delay_ms} ms network: {format_median_and_range(round_trips)} ms."
             )
+    if emulated := [run.figures for run in results.runs if "fsync_ms" in run.figures]:
+        fsync_ms = format_median_and_range([figures["fsync_ms"] for figures in emulated])
+        cores = format_median_and_range([figures["emulation_cores"] for figures in emulated])
+        lines.append(f"On the {ORDINARY_DELAY_MS} ms network, fsync takes {fsync_ms} ms. Emulation uses {cores} cores.")
     if conditions["share"] < 1:
         lines.append(f"This is a trial with {conditions['share']:.0%} of the work: do not quote it.")
     lines += [

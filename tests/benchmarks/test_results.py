@@ -10,13 +10,15 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from tests.benchmarks import comparison, neighbors, performance_page, table
+from tests.benchmarks import clients, comparison, neighbors, performance_page, table
 from tests.benchmarks.build import ROOT
 from tests.benchmarks.comparison import Step
+from tests.benchmarks.danube_cluster import DanubeCluster
 from tests.benchmarks.results import Results, Run
 from tests.benchmarks.sick_node import overload_report
 from tests.benchmarks.sick_node.availability_report import ALL_SERVE, format_summary
 from tests.benchmarks.sick_node.overload_cases import is_overload_case
+from tests.benchmarks.systems import ORDINARY_DELAY_MS, ORDINARY_FSYNC_MS
 from tests.benchmarks.table import comparison_table
 
 PUT = Step(0, "go", "put-1")
@@ -71,6 +73,19 @@ def test_neighbor_targets_use_median_p99_and_every_lost_lease(rounds, expected):
         ("pages", "danube-raft", "native"): [{"p99_ms": p99_ms, "lost_leases": lost} for p99_ms, lost in rounds],
     }
     assert [measurement.meets_target for measurement in neighbors.check_targets(runs)] == expected
+
+
+@pytest.mark.process
+@pytest.mark.needs_tools("go")
+def test_req_puts_wait_for_the_emulated_network_and_disk(tmp_path):
+    with DanubeCluster(tmp_path, ORDINARY_DELAY_MS) as nodes:
+        figures = clients.run(nodes, clients.REQ, clients.Load("put", 2, warm_up_s=0), 2)
+    assert figures["round_trip_ms"] >= ORDINARY_DELAY_MS
+    assert figures["fsync_ms"] >= ORDINARY_FSYNC_MS
+    assert figures["p50_ms"] >= ORDINARY_DELAY_MS + ORDINARY_FSYNC_MS
+    results = Results()
+    results.add(Run("put-1", nodes.name, figures, ORDINARY_DELAY_MS, clients.REQ, 1), "here")
+    assert "On the 1 ms network, fsync takes" in table.format_tables(results)
 
 
 def test_speedup_ratio_exceeds_one_if_benchmark_is_faster_than_etcd():

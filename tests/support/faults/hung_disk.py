@@ -20,9 +20,9 @@ PR_SET_NO_NEW_PRIVS = 38
 
 
 @contextmanager
-def open_disks(count):
+def open_disks(count, selector=None):
     """Yield `count` disks. Each responds until its `stall` is called."""
-    loop = asyncio.new_event_loop()
+    loop = asyncio.SelectorEventLoop(selector)
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     with ExitStack() as stack:

@@ -14,8 +14,11 @@ import (
 	"log"
 	"net"
 	"os"
+	"runtime"
 	"slices"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 const (
@@ -50,8 +53,16 @@ func forward(from, to net.Conn, delay time.Duration) {
 			queue <- chunk{bytes.Clone(buffer[:count]), time.Now().Add(delay)}
 		}
 	}()
+	// time.Sleep would round a short delay up to a millisecond.
+	descriptor := must(unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_NONBLOCK))
+	timer, expirations := os.NewFile(uintptr(descriptor), "timer"), make([]byte, 8)
+	defer timer.Close()
 	for next := range queue {
-		time.Sleep(time.Until(next.deliverAt))
+		if wait := time.Until(next.deliverAt); wait > 0 {
+			expiry := unix.ItimerSpec{Value: unix.NsecToTimespec(wait.Nanoseconds())}
+			must(0, unix.TimerfdSettime(descriptor, 0, &expiry, nil))
+			must(timer.Read(expirations))
+		}
 		if _, err := to.Write(next.data); err != nil {
 			from.Close() // stops the reader, which closes the queue
 		}
@@ -102,6 +113,7 @@ func main() {
 	if len(os.Args) < 3 {
 		log.Fatal("usage: delay ROUND_TRIP TARGET...")
 	}
+	runtime.GOMAXPROCS(1) // waking a second thread costs more than forwarding a chunk
 	roundTrip := must(time.ParseDuration(os.Args[1]))
 	var addresses []string
 	for _, target := range os.Args[2:] {
