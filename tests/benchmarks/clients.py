@@ -11,6 +11,9 @@ the same work:
   `begin` and `end`.
 - A failed request, a missing key or a missing event fails the run.
 
+In the mode next-write, the leader of an idle cluster is killed, and the client starts a put every 20 ms. The kill
+closes the leader's connections. After a power loss, danube-raft would also wait for an election timeout.
+
 The load generator of `danube-raft bench` is not a client library. It runs only against danube-raft, as "server
 capacity".
 """

@@ -3,6 +3,9 @@
 All clients use one follower of three nodes. The light clients use etcd's Go client in a process of their own, and hold
 a lease of 5 s. Their requests time out after 5 s, and a failed request counts in the latencies too. Each run measures
 the heavy client alone, and then beside the light clients. The clusters run all the time, and take turns under load.
+
+The light clients send at most 200 requests per second in total, and wait for each response, so the p99 of a slow run is
+its slowest request. The native readers use session reads and decode no page, so their rate is not comparable to etcd's.
 """
 
 from __future__ import annotations

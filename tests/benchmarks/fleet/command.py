@@ -1,11 +1,15 @@
 """`scripts/bench fleet`: what thousands of mostly idle clients cost, and what happens when all return at once.
 
 Each client has its own connections and source address, a renewed lease with one key, and two watches. Each run takes
-one fleet on three new nodes through the phases of its case. docs/reference/performance.md describes the method.
+one fleet on three new nodes through the phases of its case. The clients run on the nodes' cores, and each Rust client
+has its own thread, so a large fleet also measures the clients. All share one certificate or access key, if the case has
+one. A REQ client is the broker of docs/build/req.md, and needs a C compiler. A light REQ client is its port to Go,
+which needs no threads and half of the key exchanges.
 
 figures:
-  calm           every client has its lease and watches, and has seen a new put
+  calm           the time to converge: every client has its lease and watches, and has seen a new put
   node_cores     the CPU use of all three nodes
+  kib_per_client the growth of the average node's anonymous memory over the empty cluster, per client
   lost_leases    clients whose key no longer has its original lease, according to the store
   abandoned      leases that their clients considered lost
   errors, dials  failed attempts and TCP connection attempts of the clients

@@ -3,7 +3,8 @@
 Each run has a new cluster in a private network, so a batch of runs (--jobs) can share a machine. No measurement starts
 until all clusters of the batch have started. That suffices for combined faults, which are judged in seconds, but the
 latencies of single faults need an idle machine. Every history is checked for linearizability.
-docs/reference/performance.md describes the load of single faults.
+tests/benchmarks/sick_node/client_log.py describes the load of single faults. All of --clients run at once on
+danube-raft, so only --clients go gives both stores the same load.
 
 columns of single faults:
   p50, p99, failed   requests that started during the fault; a failed request counts as 5,000 ms
@@ -43,7 +44,7 @@ targets of combined faults:
 
 narrow links:
   Each of three nodes sends to its peers through one token bucket. A case sets its own load and duration, and
-  docs/reference/performance.md describes the method. A cell shows a figure, in bold if it misses, and its bound:
+  sick_node/overload.py describes the method. A cell shows a figure, in bold if it misses, and its bound:
     puts/s           successes under a steady load: at least 80 % of the load or, if that is less, of the capacity
     recovery         the time until the latency is normal: at most twice what the backlog needs, plus 3 s
     sent             the bytes on the worst uplink: at most 1.2 times those of the undisturbed load
@@ -122,12 +123,12 @@ def _build_parser() -> argparse.ArgumentParser:
     ]
     combinations = [
         *(f"  {name:<19}{NAMED:<11}{each.describe()}" for name, each in NAMED_COMBINATIONS.items()),
-        f"  {LEADER_FAULTS + ':N[-N]':<30}drawn from these seeds (default: {DEFAULT_SEEDS}); the leader is sick",
-        f"  {FOLLOWER_FAULTS + ':N[-N]':<30}drawn likewise; only followers are sick",
+        f"  {LEADER_FAULTS + ':N[-N]':<30}random, from these seeds (default: {DEFAULT_SEEDS}); the leader is sick",
+        f"  {FOLLOWER_FAULTS + ':N[-N]':<30}likewise; only followers are sick",
     ]
     overload_cases = [
         *(f"  {name:<16}{NARROW:<14}{case.describe()}" for name, case in NAMED_CASES.items()),
-        f"  {DISTURBED + ':N[-N]':<30}drawn from these seeds: a load below capacity, and one passing disturbance",
+        f"  {DISTURBED + ':N[-N]':<30}random, from these seeds: a load below capacity, and one passing disturbance",
         f"  {OFFERED + ':N':<30}an open loop at N % of capacity (default: {','.join(map(str, OFFERED_PERCENTS))})",
     ]
     parser = argparse.ArgumentParser(

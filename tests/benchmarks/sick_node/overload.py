@@ -1,5 +1,14 @@
 """One run on narrow links: how many puts succeed under a steady load, or when does a backlog end?
 
+- *Successes* are counted for 10 s, after 6 s of the same load, through a client that may use all nodes.
+- *Recovery* is the time from the end of a disturbance to the start of the last late put, through a client that stays at
+  one follower. A put is late if it fails, or takes 0.3 s more than twice the best undisturbed put and any injected
+  fsync time. Three seconds without a late put must follow. "Never" means not within a second after the target.
+- *Sent* bytes come from the kernel's counters. They are compared with the lag plus what as many puts took before the
+  disturbance, except in a partition, which loses packets.
+- *Catch-up* is the time from when a restarted follower listens until its status shows the lag as applied. Only the case
+  `snapshot` changes settings, so that both stores purge their logs early.
+
 The load programs have this interface:
 
     PROGRAM BYTES ENDPOINTS KEY RATE WRITERS
