@@ -50,6 +50,7 @@ class PendingCall:
         "due_at",
         "endpoint",
         "error",
+        "failed_links",
         "hedge_queue",
         "is_parked",
         "on_done",
@@ -74,6 +75,8 @@ class PendingCall:
         """The queue in which that attempt waits to be sent."""
         self.hedge_queue: dict[PendingCall, bytes] | None = None
         """The queue in which the hedge waits to be sent. A call is in at most one queue."""
+        self.failed_links: tuple[str, ...] = ()
+        """The second connections that have failed. The renewal's next attempt at such a node uses the first."""
         self.is_parked = False
         """Whether the connection was lost, and the owner has yet to report the cause."""
         self.due_at = math.inf
@@ -307,14 +310,21 @@ class Multiplexer:
             return
         self._schedule_timer(pending, attempt.connect_deadline)
 
-    def _enqueue(self, pending: PendingCall, attempt: Attempt, now: float) -> tuple[dict[PendingCall, bytes], str]:
+    def _enqueue(
+        self, pending: PendingCall, attempt: Attempt, now: float, may_bypass: bool = True
+    ) -> tuple[dict[PendingCall, bytes], str]:
         """Queue an attempt or hedge, and return its queue and the name of its link. Raises Rejected."""
         link_name, min_active_at, call = attempt.endpoint, attempt.min_active_at, pending.call
-        if self._min_link_active_at > min_active_at:  # noqa: PLR1730 -- saves a call per request
+        if may_bypass and self._min_link_active_at > min_active_at:
             min_active_at = self._min_link_active_at
-        if call.is_renewal and (call.is_unanswered or self._has_backlog()):
-            link_name = BYPASS_LINK_PREFIX + link_name
-            min_active_at = now - TIMEOUT_MS if call.is_unanswered else min_active_at
+        if may_bypass and call.is_renewal and (call.is_unanswered or self._has_backlog()):
+            # Without DNS or a free descriptor, only the existing connections work.
+            if (bypass_name := BYPASS_LINK_PREFIX + link_name) not in pending.failed_links:
+                bypass_active_at = now - TIMEOUT_MS if call.is_unanswered else min_active_at
+                with suppress(Rejected):
+                    bypass = attempt._replace(endpoint=bypass_name, min_active_at=bypass_active_at)
+                    return self._enqueue(pending, bypass, now, may_bypass=False)
+            pending.failed_links = tuple(name for name in pending.failed_links if name != bypass_name)
         if self._ensure_link(link_name, min_active_at):
             self._write_order.sent_number_by_endpoint.pop(link_name, None)
             for other in self.pending_calls.values():
@@ -351,6 +361,8 @@ class Multiplexer:
                 pending.hedge_queue, _ = self._enqueue(pending, hedge, now)
 
     def _on_unreachable(self, pending: PendingCall, now: float, failure: HandshakeFailure) -> None:
+        if pending.endpoint.startswith(BYPASS_LINK_PREFIX):
+            pending.failed_links += (pending.endpoint,)
         try:
             pending.call.on_unreachable(pending.endpoint.removeprefix(BYPASS_LINK_PREFIX), now, *failure)
         except DanubeRaftError as error:

@@ -8,6 +8,7 @@ import pytest
 from danube_raft import errors
 from danube_raft.client.core import multiplexer
 from danube_raft.client.core.link import BYPASS_LINK_PREFIX
+from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.wire import client as wire
 from tests.support.client.model_cluster import ADDRESSES, A, B, C, World
 from tests.support.suite.seeds import series
@@ -260,6 +261,24 @@ def test_renewal_passes_a_backlog_on_its_own_connection(world, count, size, pref
     world.start(*RENEWAL)
     world.run()
     assert world.sent_to == [A] * count + [prefix + A]
+
+
+@pytest.mark.parametrize("has_descriptors", [True, False])
+@pytest.mark.parametrize("working_link", [A, B])
+def test_renewal_uses_the_first_connection_if_no_other_opens(world, working_link, has_descriptors):
+    def ensure_link(name, _min_active_at):
+        if name.startswith(BYPASS_LINK_PREFIX) and not has_descriptors:
+            raise errors.Overloaded("cannot create a socket")
+
+    world.multiplexer = Multiplexer(ensure_link)
+    for name, link in world.links.items():
+        link.is_connected = name == working_link
+    world.serve = lambda name, request: world.reply(4_000 if request[wire.OP] == "put" else 5, name, request, 0, 1)
+    world.start("put", ("/k", bytes(100_000)))
+    world.after(1, world.start, *RENEWAL)
+    world.run()
+    assert world.calls[1].error is None
+    assert world.latency_by_start[1] < 2_000
 
 
 def test_earned_budget_retries_large_write_without_evidence(world):
