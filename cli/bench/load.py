@@ -27,7 +27,7 @@ import zmq
 from danube_raft.client.core.call import decode_error
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import open_context, open_dealer, poll_timeout_ms
-from danube_raft.client.core.watch_protocol import PROBE_INTERVAL_MS
+from danube_raft.client.core.watch_protocol import PROGRESS_INTERVAL_MS
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.net import describe_dns_failures, ipc_url, is_ip_address, is_unix_endpoint, resolve
@@ -45,7 +45,7 @@ TIMEOUT_CHECK_INTERVAL_S = 0.25
 """Interval between checks for requests that have timed out."""
 WATCH_CREDIT_BYTES = 8 << 20
 """More than the usual credit of a watch: the generator must not slow down the events that it measures."""
-KEEP_ALIVE_INTERVAL_S = PROBE_INTERVAL_MS / 1000
+KEEP_ALIVE_INTERVAL_S = PROGRESS_INTERVAL_MS / 1000
 """Time between two keep-alives of a watch: a node closes a watch whose client sends nothing for 30 s."""
 
 _MSGPACK_UINT32_TAG = b"\xce"

@@ -17,7 +17,7 @@ from pathlib import Path
 import zmq
 from zmq.utils import z85
 
-from danube_raft.client.core.port_probe import CurveKey, PortState, probe_client_port
+from danube_raft.client.core.port_diagnosis import CurveKey, PortState, diagnose_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import ConfigInvalid, DanubeRaftError, Unauthenticated
 from danube_raft.net import is_unix_endpoint
@@ -81,7 +81,7 @@ def find_port_key(settings: Settings, address: str, candidates: Sequence[str]) -
     socket or a slow port needs a request.
     """
     for key in () if is_unix_endpoint(address) else candidates:
-        if probe_client_port(address, CurveKey(key.encode(), *zmq.curve_keypair())) is PortState.RESPONSIVE:
+        if diagnose_client_port(address, CurveKey(key.encode(), *zmq.curve_keypair())) is PortState.RESPONSIVE:
             return key
     with suppress(DanubeRaftError), MetadataStore(address, timeout_ms=settings.timeout_ms) as store:
         return next(iter(store.whoami()["client_port"]), None)

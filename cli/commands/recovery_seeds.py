@@ -35,7 +35,7 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.net import lookup
 from danube_raft.node.boot import read_cluster_keys
 from danube_raft.node.key_delivery.listeners import ListenerKind, identify_listener
-from danube_raft.node.transport import peer_probe
+from danube_raft.node.transport import peer_query
 from danube_raft.storage.cluster_key_file import read_delivered_keys
 from danube_raft.wire.address import split_host_port
 from danube_raft.wire.entry import MAX_REPLACED_CLUSTERS, Configuration, unpack_configuration
@@ -143,7 +143,7 @@ def _query_members(config: Config, addresses: list[str]) -> dict[str, NodeInfo]:
         return {}
     # Under etcd's flags, the command's settings lack the peer certificates, but the directory has the key.
     cluster_keys = read_cluster_keys(config) or read_delivered_keys(Path(config.data_dir))
-    replies = peer_probe.probe_seeds(replace(config, seed_nodes=tuple(addresses)), cluster_keys, SEED_QUERY_TIMEOUT_MS)
+    replies = peer_query.query_seeds(replace(config, seed_nodes=tuple(addresses)), cluster_keys, SEED_QUERY_TIMEOUT_MS)
     silent_addresses = [address for address in addresses if address not in replies]
     with ThreadPoolExecutor(len(addresses)) as threads:
         listeners = threads.map(partial(identify_listener, config), silent_addresses)
@@ -164,7 +164,7 @@ def _query_seeds(config: Config) -> dict[str, NodeInfo]:
     """Return the replies by address. Raises ConfigInvalid if a seed runs, but this host lacks the key to query it."""
     cluster_keys = read_cluster_keys(config)
     if cluster_keys or not config.has_key_delivery:
-        return peer_probe.probe_seeds(config, cluster_keys, SEED_QUERY_TIMEOUT_MS)
+        return peer_query.query_seeds(config, cluster_keys, SEED_QUERY_TIMEOUT_MS)
     for address in config.seed_nodes:
         if (
             not is_same_address(address, config.raft_address)

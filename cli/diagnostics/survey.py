@@ -22,7 +22,7 @@ from typing import Any, TypeVar, cast
 
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.port_probe import PortState, probe_client_port
+from danube_raft.client.core.port_diagnosis import PortState, diagnose_client_port
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.config.thresholds import FSYNC_STALL_MS
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, Unauthenticated
@@ -421,10 +421,10 @@ class Surveyor:
         if (lookup_ms := 1_000 * (time.monotonic() - started_at)) >= SLOW_LOOKUP_MS and address != endpoint:
             return replace(self._query_node(address), slow_lookup_ms=lookup_ms)
         key = None if self._keyring is None else self._keyring.key_for_endpoint(endpoint)
-        port_state = probe_client_port(address, key)
+        port_state = diagnose_client_port(address, key)
         if port_state is PortState.CONNECTION_LIMIT:
             # Heavy packet loss can mislead one test.
-            port_state = probe_client_port(address, key)
+            port_state = diagnose_client_port(address, key)
         node.is_at_connection_limit = port_state is PortState.CONNECTION_LIMIT
         node.completes_handshakes = port_state is PortState.RESPONSIVE
         return node

@@ -85,7 +85,7 @@ CORE_PROCESS_MODULES = (
     "danube_raft.node.log_writer.handler",
     "danube_raft.node.consensus.handler",
     "danube_raft.node.kv_server.handler",
-    "danube_raft.node.transport.peer_probe",
+    "danube_raft.node.transport.peer_query",
     "danube_raft.storage.log_store",
     "encodings.idna",  # for `getaddrinfo`
 )

@@ -26,7 +26,7 @@ from danube_raft.node.handler import (
     LINKS,
     LOG,
     PEERS,
-    PROBES,
+    QUERIES,
     SUPERVISOR,
     Handler,
 )
@@ -93,7 +93,7 @@ def build_handler(
         return _build_log_writer(boot, report_progress)
     if process_name == CONSENSUS:
         from danube_raft.node.consensus.handler import Consensus  # noqa: PLC0415
-        from danube_raft.node.transport.peer_probe import ProbeSocket  # noqa: PLC0415
+        from danube_raft.node.transport.peer_query import QuerySocket  # noqa: PLC0415
         from danube_raft.node.transport.peers import PeerLinks, PeerPort  # noqa: PLC0415
 
         consensus, keys = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters), boot.keys
@@ -102,7 +102,7 @@ def build_handler(
         endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys)
         links = endpoints[LINKS] = PeerLinks(context, counters, keys)
         cluster_keys = keys.cluster if keys else ()
-        endpoints[PROBES] = ProbeSocket(context, boot.config, counters, cluster_keys, links.find_connected_ip)
+        endpoints[QUERIES] = QuerySocket(context, boot.config, counters, cluster_keys, links.find_connected_ip)
         return consensus
     handler = _build_kv_server(boot, counters, report_progress, on_state_loaded)
     connection_limit = ConnectionLimit(boot.config.connections_max)

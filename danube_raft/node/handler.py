@@ -6,7 +6,7 @@ every pending message, call `tick` once, and send the contents of `outbox`. `now
 
 An edge is a message channel, named after its far end: "kv-server", "consensus", "log-writer", "supervisor", "clients".
 Three edges lead to other nodes: "peers" receives from them (and replies to their queries), "links" sends to them, and
-"probes" queries whichever node listens at an address.
+"queries" reaches whichever node listens at an address.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ INTERNAL_IDENTITY_PREFIX = b"\0internal"
 """Starts the identity of each connection of `INTERNAL_CLIENTS`, and of no other."""
 PEERS = "peers"
 LINKS = "links"
-PROBES = "probes"
+QUERIES = "queries"
 AUTHENTICATOR = "authenticator"
 """The edge on which ZeroMQ requests authentication of new connections. It delivers no messages to the handler."""
 SEED = "seed:"
@@ -217,7 +217,7 @@ class ToPeer(NamedTuple):
     message: peer.Message
 
 
-class PeerProbe(NamedTuple):
+class PeerQuery(NamedTuple):
     """A query for whichever node listens at `address`. The reply is a FromPeer whose envelope is the address."""
 
     address: str

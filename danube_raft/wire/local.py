@@ -458,7 +458,7 @@ class FreeSpace(NamedTuple):
 FILE_CHECK_INTERVAL_MS = 1_000
 
 
-class DiskProbe(NamedTuple):
+class DiskTest(NamedTuple):
     """Consensus requests an fsync to test an idle disk. The log-writer returns the message when that has completed."""
 
 
@@ -592,7 +592,7 @@ Message = (
     | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | ChunkStaged | SpaceStatus
     | FreeSpace | FileCheck | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex
     | SupervisorReport | MetricsRequest | MetricsReply | GetOutline | Outline | CompareEntry | EntryCompared
-    | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients | DiskProbe | Faults | Received
+    | FetchReport | PackedReport | BuildReport | MemoryCapacity | KeyRecipients | DiskTest | Faults | Received
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

@@ -13,7 +13,7 @@ from danube_raft.wire import client as wire
 from danube_raft.wire import limits
 from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, OK, reject_with
 
-PROBE = OK
+EMPTY_READ = OK
 """The step for the read that precedes each batch."""
 
 
@@ -116,7 +116,13 @@ def test_put_many_retries_apply_once_and_last_put_wins(store, node, seed):
 
 @pytest.mark.usefixtures("long_attempt_timeout")
 def test_put_many_raises_incomplete_error_when_an_item_fails(store, node):
-    node.script += [PROBE, OK, reject_with(errors.LeaseNotFound("gone")), OK, reject_with(errors.KeyEmpty("empty"))]
+    node.script += [
+        EMPTY_READ,
+        OK,
+        reject_with(errors.LeaseNotFound("gone")),
+        OK,
+        reject_with(errors.KeyEmpty("empty")),
+    ]
     with pytest.raises(errors.Incomplete, match=r"2 failed \(the first at index 1\): gone") as caught:
         store.put_many((f"/k/{number}", number) for number in itertools.count())
     error = pickle.loads(pickle.dumps(caught.value))
@@ -168,7 +174,7 @@ def test_put_many_writes_items_yielded_before_iterator_raises(store, node):
 @pytest.mark.usefixtures("long_attempt_timeout")
 def test_cluster_outage_stops_put_many_even_with_on_error_callback(open_store, node, monkeypatch):
     monkeypatch.setattr(pipeline, "MAX_BATCH_ITEMS", 2)
-    node.script += [PROBE, OK, OK, *[reject_with(errors.PermissionDenied("no"))] * 2]
+    node.script += [EMPTY_READ, OK, OK, *[reject_with(errors.PermissionDenied("no"))] * 2]
     with open_store(node.endpoint) as store:
         with pytest.raises(errors.Incomplete, match="after 2 items: no"):
             store.put_many(generate_pairs(9), on_error=print)
@@ -180,7 +186,7 @@ def test_cluster_outage_stops_put_many_even_with_on_error_callback(open_store, n
 @pytest.mark.slow
 def test_bulk_put_without_response_is_uncertain(open_store, node):
     with open_store(node.endpoint, timeout_ms=800) as store:
-        node.script += [PROBE, *[DROP] * 9]
+        node.script += [EMPTY_READ, *[DROP] * 9]
         with pytest.raises(errors.Incomplete) as caught:
             store.put_many(generate_pairs(1))
         assert type(caught.value.__cause__) is errors.Uncertain
@@ -189,7 +195,7 @@ def test_bulk_put_without_response_is_uncertain(open_store, node):
 @pytest.mark.usefixtures("long_attempt_timeout")
 def test_puts_in_flight_fail_over_with_their_serials(open_store, node, other_node, threads):
     with open_store([node.endpoint, other_node.endpoint]) as store:
-        node.script += [PROBE, *[DROP] * 99]
+        node.script += [EMPTY_READ, *[DROP] * 99]
         bulk_write = threads.submit(store.put_many, generate_pairs(50))
         node.until(lambda: len(node.requests_for("put")) >= 50)
         node.close_port()
@@ -201,7 +207,7 @@ def test_puts_in_flight_fail_over_with_their_serials(open_store, node, other_nod
 def test_slow_put_stalls_bulk_write_when_serial_window_is_full(open_store, node, monkeypatch):
     monkeypatch.setattr(limits, "SESSION_SERIAL_WINDOW", 8)
     with open_store(node.endpoint) as store:
-        node.script += [PROBE, DROP]
+        node.script += [EMPTY_READ, DROP]
         assert store.put_many(generate_pairs(40)) == 40
     assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.requests_for("put")) == 7
 
@@ -250,7 +256,7 @@ async def test_async_iterables_and_callbacks_may_use_the_store(node, monkeypatch
 @pytest.mark.parametrize("interruption", ["cancel", "close"])
 async def test_interrupted_put_many_releases_serials(node, interruption):
     async with AsyncMetadataStore(node.endpoint) as store:
-        node.script += [PROBE, *[HOLD] * pipeline.WINDOW_REQUESTS_MIN]
+        node.script += [EMPTY_READ, *[HOLD] * pipeline.WINDOW_REQUESTS_MIN]
         task = asyncio.create_task(store.put_many(generate_pairs(1_000)))
         await asyncio.to_thread(node.until, lambda: len(node.requests_for("put")) >= pipeline.WINDOW_REQUESTS_MIN)
         if interruption == "cancel":
@@ -267,7 +273,7 @@ async def test_interrupted_put_many_releases_serials(node, interruption):
 
 
 def test_bulk_retry_does_not_overwrite_later_put(store, node):
-    node.script += [PROBE, reject_with(errors.NoLeader("none"))]
+    node.script += [EMPTY_READ, reject_with(errors.NoLeader("none"))]
     store.put_many([("/a", 1), (b"/a", 2)])
     assert store.get("/a").value == 2
 

@@ -21,7 +21,7 @@ def select_first_node(store, node):
     store._pool.session.select_cluster(node.cluster_id)
 
 
-def test_large_write_waits_at_node_that_completes_probes(node, other_node, open_store, monkeypatch):
+def test_large_write_waits_at_node_that_completes_canaries(node, other_node, open_store, monkeypatch):
     monkeypatch.setattr(silence, "RESPONSE_TIME_FRACTION", 100)  # the test machine may delay one node
     node.script.append(HOLD)
     with open_store([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store, ThreadPoolExecutor(1) as pool:

@@ -25,7 +25,7 @@ def disabled_hedging():
 @pytest.fixture(autouse=True)
 def disabled_failover(long_attempt_timeout, monkeypatch):
     """Only a hedge reaches the second node."""
-    monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", TIMEOUT_MS)
+    monkeypatch.setattr(watch_protocol, "PROGRESS_TIMEOUT_MS", TIMEOUT_MS)
 
 
 def test_write_is_hedged_with_same_serial(node, other_node, open_store):
@@ -86,7 +86,7 @@ def test_watch_resumes_at_node_that_completes_its_check(node, other_node, open_s
 
 
 def test_sleeping_watches_follow_the_watch_that_has_checked(node, other_node, open_store, monkeypatch):
-    monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", TIMEOUT_MS)
+    monkeypatch.setattr(watch_protocol, "PROGRESS_INTERVAL_MS", TIMEOUT_MS)
     node.script += [DROP] * 100
     with ThreadPoolExecutor(8) as pool, open_store([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:
         for watch in [store.watch("/a", from_revision=2) for _ in range(8)]:

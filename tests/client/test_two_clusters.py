@@ -174,7 +174,7 @@ def test_member_change_never_continues_in_other_cluster(node, other_node, store,
 @pytest.mark.slow
 def test_mirror_switches_from_leaderless_cluster_to_cluster_with_leader(node, other_node, monkeypatch):
     """A node of the old cluster remains beside the recovered cluster. Without a leader, it sends no progress marks."""
-    monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 50)
+    monkeypatch.setattr(watch_protocol, "PROGRESS_TIMEOUT_MS", 50)
     node._put("/k", b'"old"', prev=False)
     with MetadataStore([node.endpoint, other_node.endpoint]) as store, store.mirror("/") as mirror:
         assert mirror["/k"].value == "old"

@@ -25,7 +25,7 @@ from danube_raft.node.handler import (
     PEER_RECEIVED_BYTES,
     PEER_SENT_BYTES,
     PEERS,
-    PROBES,
+    QUERIES,
     SUPERVISOR,
     FromClient,
     FromPeer,
@@ -362,7 +362,7 @@ class Node:
                 envelope, frame = (frame.dialed_address.encode(), b"%d" % frame.sender), frame.frame
             self.peer_counters[PEER_RECEIVED_BYTES] += len(frame)
             header, message = peer.unpack(frame)
-            input_channel = PROBES if isinstance(message, peer.NodeInfo) else PEERS
+            input_channel = QUERIES if isinstance(message, peer.NodeInfo) else PEERS
             self._processes[CONSENSUS].deliver([(input_channel, FromPeer(envelope, header, message))])
 
     def link_down(self, peer_id):
@@ -398,7 +398,7 @@ class Node:
             elif edge == CLIENTS:
                 has_responded = True
                 self._send_to_client(message, send_failure_by_client)
-            elif edge == PROBES:
+            elif edge == QUERIES:
                 self._send_probe(message)
             elif edge == PEERS:
                 (dialed_address, requester_id), reply = message

@@ -83,7 +83,7 @@ LOCAL_MESSAGES = [
     local.BuildReport((7, 2, 9), "status", {"term": 3}),
     local.MemoryCapacity(9, 4),
     local.KeyRecipients(("a:1", "b:2")),
-    local.DiskProbe(),
+    local.DiskTest(),
     local.Faults(((1, ("mark",)),), True),
     local.Received(1),
 ]  # fmt: skip

@@ -1,4 +1,4 @@
-//! One transmission of a request or of a probe.
+//! One transmission of a request or of a canary.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    /// Creates a hedge or a probe, which has one deadline and accepts any connection.
+    /// Creates a hedge or a canary, which has one deadline and accepts any connection.
     pub fn new(id: u64, endpoint: Arc<str>, body: Vec<u8>, deadline: Instant) -> Attempt {
         Attempt {
             id,

@@ -62,7 +62,7 @@ type ConnectionPool = HashMap<Arc<str>, Vec<(Lane, Connection)>>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lane {
     Main,
-    /// Renewals, confirmations and probes that would wait behind a backlog. A node reads its connections in turn.
+    /// Renewals, confirmations and canaries that would wait behind a backlog. A node reads its connections in turn.
     Bypass,
 }
 
@@ -404,7 +404,7 @@ impl Dispatcher {
         let mut inbox = Inbox::new();
         let mut queued_attempt: Option<QueuedAttempt> = None;
         let mut queued_hedges: Vec<QueuedAttempt> = Vec::new();
-        let mut queued_probes: Vec<QueuedAttempt> = Vec::new();
+        let mut queued_canaries: Vec<QueuedAttempt> = Vec::new();
         // The connection of the current attempt, and all others that may deliver a late response.
         let (mut connection, mut other_connections) = (None::<Connection>, Vec::new());
         loop {
@@ -435,18 +435,18 @@ impl Dispatcher {
                 queued_hedges.push(enqueue_attempt(hedge, &hedge_connection, &inbox));
                 other_connections.push(hedge_connection);
             }
-            if let Some(probes) = call.next_probes(now) {
-                queued_probes.clear();
-                for (probe, is_for_suspect) in probes {
+            if let Some(canaries) = call.next_canaries(now) {
+                queued_canaries.clear();
+                for (canary, is_for_suspect) in canaries {
                     let lane = if is_for_suspect { Lane::Bypass } else { Lane::Main };
-                    let probe_connection = self.select_connection(&probe.endpoint, lane);
-                    queued_probes.push(enqueue_attempt(probe, &probe_connection, &inbox));
+                    let canary_connection = self.select_connection(&canary.endpoint, lane);
+                    queued_canaries.push(enqueue_attempt(canary, &canary_connection, &inbox));
                 }
             }
             loop {
                 let check_at = queued_attempt.as_ref().map(|attempt| attempt.next_check_at);
                 let wake_at = check_at.unwrap_or(call.wait_until);
-                let timers = [call.hedge_at, call.probe_at];
+                let timers = [call.hedge_at, call.canary_at];
                 let wake_at = timers.into_iter().flatten().fold(wake_at, Instant::min);
                 let next_notification = async {
                     tokio::select! {

@@ -2,9 +2,9 @@
 //! I/O. The Python client has the same rules, in `silence.py`.
 //!
 //! A node is *silent* if it has recently completed none of the client's similar requests. That proves no failure,
-//! because all nodes are silent while their disks stall. So a request that is expensive to retry *probes* every node
-//! with two empty reads. The stale read shows that a node runs, and the linearizable read that it reaches a quorum.
-//! A silent node has *failed* if another node *overtakes* it, by completing a probe or a retry that it does not.
+//! because all nodes are silent while their disks stall. So a request that is expensive to retry sends each node
+//! a *canary* of two empty reads. The stale read shows that a node runs, and the linearizable read that it reaches a quorum.
+//! A silent node has *failed* if another node *overtakes* it, by completing a canary or a retry that it does not.
 //! A *busy* node completes only old requests. It fails only against a *prompt* node, which an overload does not leave.
 //!
 //! Every `timeout` is the attempt timeout of a call, and the fractions refer to it.
@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A suspect has the response time from the sending of a probe, and the margin from another node's response.
+/// A suspect has the response time from the sending of a canary, and the margin from another node's response.
 const RESPONSE_TIME_FRACTION: f64 = 0.4;
 const MARGIN_FRACTION: f64 = 0.1;
-/// The margin grows with the stale read's latency, because a congested link also loses packets of the probes.
+/// The margin grows with the stale read's latency, because a congested link also loses packets of the canaries.
 const MARGIN_LATENCY_FACTOR: u32 = 4;
 /// A prompt node completes the linearizable read within this time.
 const PROMPT_FRACTION: f64 = 0.05;
@@ -29,14 +29,14 @@ pub(crate) enum Traffic {
     Read,
     LinearizableRead,
     SideEffect,
-    StaleProbe,
-    LinearizableProbe,
+    StaleCanary,
+    LinearizableCanary,
 }
 
 /// An endpoint index, and a part of its traffic.
 pub(crate) type Route = (usize, Traffic);
 
-/// A probe or a retry, whose completion on `route` is evidence against the suspect endpoint.
+/// A canary or a retry, whose completion on `route` is evidence against the suspect endpoint.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Trial {
     pub route: Route,
@@ -49,7 +49,7 @@ pub(crate) struct Silence {
     completed_at: BTreeMap<Route, Instant>,
     /// When that request was sent, because a node that falls ever further behind keeps completing old requests.
     sent_at: BTreeMap<Route, Instant>,
-    probed_at: BTreeMap<usize, Instant>,
+    canary_sent_at: BTreeMap<usize, Instant>,
     stale_latencies: BTreeMap<usize, Duration>,
     is_prompt: BTreeMap<usize, bool>,
     /// For a suspect's route: the trial that has overtaken it, and the period in which that counts.
@@ -61,14 +61,14 @@ impl Silence {
         self.completed_at.get(&route).is_none_or(|time| now >= *time + duration)
     }
 
-    /// Allows the caller to probe a suspect, or returns when to call again.
-    pub fn start_probe(&mut self, route: Route, timeout: Duration, now: Instant) -> Result<(), Instant> {
-        let last_event_at = self.sent_at.get(&route).max(self.probed_at.get(&route.0));
+    /// Allows the caller to test a suspect, or returns when to call again.
+    pub fn start_canary(&mut self, route: Route, timeout: Duration, now: Instant) -> Result<(), Instant> {
+        let last_event_at = self.sent_at.get(&route).max(self.canary_sent_at.get(&route.0));
         let due_at = last_event_at.map_or(now, |time| *time + timeout / 2);
         if now < due_at {
             return Err(due_at);
         }
-        self.probed_at.insert(route.0, now);
+        self.canary_sent_at.insert(route.0, now);
         Ok(())
     }
 
@@ -83,20 +83,20 @@ impl Silence {
         self.record_completion(trial.route, trial.sent_at, now);
         let (index, traffic) = trial.route;
         let stale_latency = self.stale_latencies.entry(index).or_default();
-        if traffic == Traffic::StaleProbe {
+        if traffic == Traffic::StaleCanary {
             *stale_latency = now - trial.sent_at;
         } else {
             self.is_prompt
                 .insert(index, now <= trial.sent_at + timeout.mul_f64(PROMPT_FRACTION));
         }
         let mut start = now + timeout.mul_f64(MARGIN_FRACTION);
-        if matches!(traffic, Traffic::StaleProbe | Traffic::LinearizableProbe) {
+        if matches!(traffic, Traffic::StaleCanary | Traffic::LinearizableCanary) {
             let response_due_at = trial.sent_at + timeout.mul_f64(RESPONSE_TIME_FRACTION);
             start = start.max(response_due_at.max(now + MARGIN_LATENCY_FACTOR * *stale_latency));
         }
         let (route, end) = ((trial.suspect_index, traffic), start + timeout);
         let current = self.overtakings.get(&route).filter(|(_, period)| now < period.end);
-        // Of the nodes that complete the same probe, the fastest replaces the suspect.
+        // Of the nodes that complete the same canary, the fastest replaces the suspect.
         let is_first = current.is_none_or(|(other, _)| other.sent_at < trial.sent_at);
         if is_first && self.completed_at.get(&route) < Some(&trial.sent_at) {
             let start = current.map_or(start, |(_, period)| period.start.min(start));
@@ -119,7 +119,7 @@ impl Silence {
         {
             return None;
         }
-        [Traffic::LinearizableProbe, traffic, Traffic::StaleProbe]
+        [Traffic::LinearizableCanary, traffic, Traffic::StaleCanary]
             .into_iter()
             .filter_map(|traffic| self.overtakings.get(&(index, traffic)))
             .filter(|(trial, _)| is_silent || self.is_prompt.get(&trial.route.0) == Some(&true))

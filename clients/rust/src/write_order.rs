@@ -290,7 +290,7 @@ mod tests {
         for _ in 0..5 {
             advance(Duration::from_millis(600)).await;
             let ops = other_node.drain(&dispatcher).await;
-            assert!(ops.iter().all(|op| op == "range"), "only probes: {ops:?}");
+            assert!(ops.iter().all(|op| op == "range"), "only canaries: {ops:?}");
         }
         bulk_write.abort();
         assert_eq!(drain_values(&mut other_node, &dispatcher).await, [1, 2, 3]);

@@ -9,7 +9,7 @@ so they behave identically.
   the deadline.
 - After 1 s without a response, the request fails over if its connection is dead (`tcp_state.py`), if the budget covers
   that (`retry_budget.py`), or if its node has failed (`silence.py`). Each such retry waits longer. Otherwise the
-  request stays. At `probe_at`, the caller sends `next_probes`.
+  request stays. At `canary_at`, the caller sends `next_canaries`.
 - A slow first attempt is hedged (`hedging.py`). At `hedge_at`, the caller calls `start_hedge`, and `on_hedge_sent` if
   it sends the hedge before the next attempt. A hedge may complete the call, but its failure causes no retry or error.
 - All attempts of a write carry the same serial, so the nodes deduplicate them. While an attempt is unsettled, the
@@ -35,12 +35,12 @@ from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link
 from danube_raft.client.core.retry_budget import REQUEST_OVERHEAD_BYTES, RETRY_SHARE, RetryBudget
 from danube_raft.client.core.session import ClientSession, SessionToken
 from danube_raft.client.core.silence import (
+    CANARY_DELAY_FRACTION,
+    CANARY_LEVELS,
     LOCAL_READS,
-    PROBE_DELAY_FRACTION,
-    PROBE_LEVELS,
     QUORUM_READS,
     WRITES,
-    ProbeRead,
+    CanaryRead,
 )
 from danube_raft.client.runtime.claim import Claim
 from danube_raft.net import describe_dns_failures
@@ -179,14 +179,14 @@ class Call:
         "_timeout_count",
         "_timeout_ms",
         "_unsettled_request_ids",
+        "canary_at",
+        "canary_reads",
         "cluster_id",
         "hedge_at",
         "is_movable",
         "is_renewal",
         "is_write",
         "node_id",
-        "probe_at",
-        "probe_reads",
         "result",
         "revision",
         "unanswered_since",
@@ -217,9 +217,9 @@ class Call:
         self.cluster_id = cluster_id
         """The cluster that the request is for, or 0 if it is not known yet."""
         self.wait_until = now
-        self.hedge_at = self.probe_at = math.inf
-        """When to call `start_hedge` and `next_probes`."""
-        self.probe_reads: dict[int, ProbeRead] = {}
+        self.hedge_at = self.canary_at = math.inf
+        """When to call `start_hedge` and `next_canaries`."""
+        self.canary_reads: dict[int, CanaryRead] = {}
         """The reads without a response, by request ID."""
         self._cost_bytes = 0
         """What a duplicate costs."""
@@ -293,9 +293,9 @@ class Call:
     @property
     def wake_at(self) -> float:
         """When the call needs attention if no reply arrives."""
-        if self.hedge_at <= self.probe_at <= self.wait_until:
+        if self.hedge_at <= self.canary_at <= self.wait_until:
             return self.hedge_at  # the usual order, for which `min` is too slow
-        return min(self.wait_until, self.hedge_at, self.probe_at)
+        return min(self.wait_until, self.hedge_at, self.canary_at)
 
     @property
     def fields(self) -> WireArray:
@@ -350,10 +350,12 @@ class Call:
         """Return the attempt to send now, or None to wait until `wake_at`. Raises the error of a failed request."""
         if self._current_request_id in self._endpoint_by_request_id and now >= min(self.wait_until, self._deadline):
             if now < self._deadline and not self._try_leave_node(now):
-                recheck_at = max(now + RECHECK_INTERVAL_MS, self._silent_at(self._endpoint_index, PROBE_DELAY_FRACTION))
+                recheck_at = max(
+                    now + RECHECK_INTERVAL_MS, self._silent_at(self._endpoint_index, CANARY_DELAY_FRACTION)
+                )
                 self.hedge_at, self.wait_until = math.inf, min(recheck_at, self._deadline)
-                if self.probe_at == math.inf and len(self._endpoints.addresses) > 1:
-                    self.probe_at = recheck_at
+                if self.canary_at == math.inf and len(self._endpoints.addresses) > 1:
+                    self.canary_at = recheck_at
                 return None
             self._on_attempt_timeout(now)
         if now >= self._deadline:
@@ -418,7 +420,7 @@ class Call:
         if self.wait_until >= self._deadline:
             self.wait_until = self._deadline
         elif len(self._endpoints.addresses) > 1:
-            self.probe_at = self.wait_until - (1 - PROBE_DELAY_FRACTION) * self._attempt_timeout_ms
+            self.canary_at = self.wait_until - (1 - CANARY_DELAY_FRACTION) * self._attempt_timeout_ms
         if self._latency_class is not None and not self._sent_at_by_request_id:
             self.hedge_at = now + self._grace_ms + self._endpoints.hedging.select_delay_ms(self._latency_class, now)
         self._sent_at_by_request_id[self._current_request_id] = now
@@ -465,27 +467,27 @@ class Call:
         busy_until = silence.succeeded_at[index, self._kind] + max(self._silence_ms, self._estimate_busy_wait_ms())
         return silence.find_replacement(index, now < busy_until, now)
 
-    def next_probes(self, now: float) -> dict[str, bytes]:
-        """Return the probes to send once each link is connected, by link name. Moves `probe_at` past `now`."""
+    def next_canaries(self, now: float) -> dict[str, bytes]:
+        """Return the canaries to send once each link is connected, by link name. Moves `canary_at` past `now`."""
         silence, suspect_index, timeout_ms = self._endpoints.silence, self._endpoint_index, self._attempt_timeout_ms
         # Without the grace, a slow moment would multiply the connections of a fleet.
-        due_at = max(self._suspect_at(suspect_index, PROBE_DELAY_FRACTION), self._started_at + 2 * self._grace_ms)
-        if now < max(due_at, silence.next_probe_at[suspect_index]):
-            # While another call probes, a timer for each call of a backlog would take the client's CPU time.
-            self.probe_at = due_at if now < due_at else math.inf
+        due_at = max(self._suspect_at(suspect_index, CANARY_DELAY_FRACTION), self._started_at + 2 * self._grace_ms)
+        if now < max(due_at, silence.next_canary_at[suspect_index]):
+            # While another call sends canaries, a timer for each call of a backlog would take the client's CPU time.
+            self.canary_at = due_at if now < due_at else math.inf
             return {}
-        self.probe_at = now + PROBE_DELAY_FRACTION * timeout_ms
+        self.canary_at = now + CANARY_DELAY_FRACTION * timeout_ms
         if self._cost_bytes <= MAX_HEDGED_REQUEST_BYTES and self._is_retry_covered(now):
             return {}
-        silence.next_probe_at[suspect_index], self.probe_at, probes = self.probe_at, now + timeout_ms, {}
+        silence.next_canary_at[suspect_index], self.canary_at, canaries = self.canary_at, now + timeout_ms, {}
         for index, address in enumerate(self._endpoints.addresses):
             body = b""
-            for level in PROBE_LEVELS:
+            for level in CANARY_LEVELS:
                 request_id = self._session.next_request_id()
-                self.probe_reads[request_id] = ProbeRead(suspect_index, index, level, now)
+                self.canary_reads[request_id] = CanaryRead(suspect_index, index, level, now)
                 body += wire.pack_operation(EMPTY_RANGE_READ, request_id, timeout_ms, level)
-            probes[BYPASS_LINK_PREFIX + address if index == suspect_index else address] = body
-        return probes
+            canaries[BYPASS_LINK_PREFIX + address if index == suspect_index else address] = body
+        return canaries
 
     def start_hedge(self, now: float) -> Attempt | None:
         """Return the hedge to send, if any. Requires `now` ≥ `hedge_at`, and moves `hedge_at` past `now`."""
@@ -590,7 +592,7 @@ class Call:
         """Process one reply. Ignores replies to other requests, and replies after the call has completed."""
         request_id = reply[wire.REPLY_REQUEST_ID]
         if request_id not in self._endpoint_by_request_id or self.result is not None:
-            read = self.probe_reads.pop(request_id, None)
+            read = self.canary_reads.pop(request_id, None)
             # A node whose read queue is full is busy, and has not failed.
             is_serving = reply[wire.REPLY_STATUS] in (wire.STATUS_OK, errors.Overloaded.code)
             if read is not None and is_serving and self._session.cluster_id in (0, reply[wire.REPLY_CLUSTER_ID]):
@@ -618,8 +620,8 @@ class Call:
             silence.succeeded_at[key] = now
             silence.last_success_sent_at[key] = sent_at = self._sent_at_by_request_id[request_id]
             if self._timeout_count and self._kind != LOCAL_READS and self._late_endpoint_index != endpoint_index:
-                # The retry has served as a probe for the requests that it has left without a budget.
-                read = ProbeRead(self._late_endpoint_index, endpoint_index, wire.LINEARIZABLE, self._started_at)
+                # The retry has served as a canary for the requests that it has left without a budget.
+                read = CanaryRead(self._late_endpoint_index, endpoint_index, wire.LINEARIZABLE, self._started_at)
                 silence.record_response(read, now, self._silence_ms)
             self._endpoints.retry_budget.deposit(RETRY_SHARE * self._cost_bytes)
             if len(self._unsettled_request_ids) > 1 and not self.is_write:
@@ -794,7 +796,7 @@ class Call:
         return self._endpoints.pacing.take_turn(self._session.random, now, max_delay_ms, self._deadline)
 
     def _schedule_retry(self, now: float, delay_ms: float) -> None:
-        self._current_request_id, self.hedge_at, self.probe_at = 0, math.inf, math.inf
+        self._current_request_id, self.hedge_at, self.canary_at = 0, math.inf, math.inf
         self.wait_until = min(now + delay_ms, self._deadline)
 
     def _rotate_endpoint(self, replacement_index: int | None = None) -> None:

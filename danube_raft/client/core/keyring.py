@@ -8,7 +8,7 @@ therefore remembers which key to use next for each endpoint. After a rejection i
 running application does not need a restart.
 
 A port usually rejects a client by closing the connection, for which ZeroMQ reports no reason. A node that is stopping,
-hung or at its connection limit also closes the connection, and only in those cases can a retry help. `port_probe.py`
+hung or at its connection limit also closes the connection, and only then can a retry help. `port_diagnosis.py`
 distinguishes the causes.
 """
 
@@ -23,7 +23,7 @@ from typing import NamedTuple
 from zmq.utils import z85
 
 from danube_raft.client.core.endpoints import QUOTES_AND_WHITESPACE
-from danube_raft.client.core.port_probe import CurveKey, PortState, probe_client_port
+from danube_raft.client.core.port_diagnosis import CurveKey, PortState, diagnose_client_port
 from danube_raft.client.runtime.shield import run_shielded
 from danube_raft.errors import ConfigInvalid, InvalidArgument
 from danube_raft.net import is_unix_endpoint
@@ -94,9 +94,9 @@ class Keyring:
     ) -> HandshakeFailure:
         """Return why the handshake with this key failed.
 
-        If the node's `zap_status` is 0, this method probes the literal `address` and may block briefly.
+        If the node's `zap_status` is 0, this method connects to the literal `address` and may block briefly.
         """
-        port_state = PortState.UNKNOWN if zap_status else probe_client_port(address, key)
+        port_state = PortState.UNKNOWN if zap_status else diagnose_client_port(address, key)
         if port_state in _PORT_FAILURES:
             return HandshakeFailure(port_failure=f"{endpoint} {_PORT_FAILURES[port_state]}")
         if zap_status == _ZAP_STATUS_UNKNOWN_KEY:

@@ -35,7 +35,7 @@ import zmq
 import zmq.backend
 
 from danube_raft.client.core.keyring import HandshakeFailure, Keyring
-from danube_raft.client.core.port_probe import HANDSHAKE_FAILED_EVENTS, CurveKey
+from danube_raft.client.core.port_diagnosis import HANDSHAKE_FAILED_EVENTS, CurveKey
 from danube_raft.client.core.tcp_state import is_connection_dead
 from danube_raft.client.runtime.poller import new_poller
 from danube_raft.client.runtime.shield import run_shielded
@@ -55,7 +55,7 @@ system would keep trying for minutes, at increasing intervals."""
 MAX_RECONNECT_INTERVAL_MS = 2**31 - 1
 """The longest reconnect interval that ZeroMQ supports: 24 days."""
 BYPASS_LINK_PREFIX = "bypass/"
-"""Precedes an address to name a second connection to it, on which lease renewals and probes pass a backlog."""
+"""Precedes an address to name a second connection to it, on which lease renewals and canaries pass a backlog."""
 TCP_STATE_LIFETIME_MS = 50
 
 _MONITORED_EVENTS = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED

@@ -106,7 +106,7 @@ class Multiplexer:
         self._is_write_stuck = False
         """Whether a write has missed its deadline at a node that completes none, since the last write started."""
         self._min_link_active_at = -math.inf
-        self._unsent_probe_by_link: dict[str, bytes] = {}
+        self._unsent_canary_by_link: dict[str, bytes] = {}
 
     def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
@@ -114,7 +114,7 @@ class Multiplexer:
         self.pending_calls[pending.call_id] = pending
         call, write_order = pending.call, self._write_order
         if call.is_write and (previous := write_order.newest) is not None and previous.call.endpoint != call.endpoint:
-            # Overlapping writes would otherwise stay forever at a node that completes probes but no writes.
+            # Overlapping writes would otherwise stay forever at a node that completes canaries but no writes.
             may_borrow = self._is_write_stuck and call.retry_budget.read_balance(now) > 0
             call.follow_write(previous.call.endpoint, may_borrow or self._is_movable(pending, now), now)
         self._advance_call(pending, now)
@@ -144,12 +144,12 @@ class Multiplexer:
 
     def has_unsent(self, endpoint: str) -> bool:
         """Whether `flush` has something to send on a link."""
-        return bool(self.queues.get(endpoint)) or endpoint in self._unsent_probe_by_link
+        return bool(self.queues.get(endpoint)) or endpoint in self._unsent_canary_by_link
 
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
-        if link.endpoint in self._unsent_probe_by_link and link.is_connected:
-            link.send(self._unsent_probe_by_link.pop(link.endpoint))
+        if link.endpoint in self._unsent_canary_by_link and link.is_connected:
+            link.send(self._unsent_canary_by_link.pop(link.endpoint))
         queue = self.queues.get(link.endpoint)
         sent_numbers = self._write_order.sent_number_by_endpoint
         while queue and link.is_connected:
@@ -288,8 +288,8 @@ class Multiplexer:
         call = pending.call
         if pending.write_number:
             call.is_movable = self._is_movable(pending, now)
-        if now >= call.probe_at:
-            self._queue_probes(pending, now)
+        if now >= call.canary_at:
+            self._queue_canaries(pending, now)
         try:
             attempt = call.next_attempt(now)
         except DanubeRaftError as error:
@@ -340,12 +340,12 @@ class Multiplexer:
         write_bytes = self._write_order.count_other_bytes(0)
         return len(self.pending_calls) > MAX_LIGHT_CALLS or write_bytes > MAX_LIGHT_WRITE_BYTES
 
-    def _queue_probes(self, pending: PendingCall, now: float) -> None:
-        for link_name, body in pending.call.next_probes(now).items():
+    def _queue_canaries(self, pending: PendingCall, now: float) -> None:
+        for link_name, body in pending.call.next_canaries(now).items():
             with suppress(Rejected):  # the process cannot open another socket
                 self._ensure_link(link_name, -math.inf)
-                self._unsent_probe_by_link[link_name] = body
-        for request_id in pending.call.probe_reads:
+                self._unsent_canary_by_link[link_name] = body
+        for request_id in pending.call.canary_reads:
             if request_id not in self._calls_by_request_id:
                 self._register_request(pending, request_id)
 

@@ -5,8 +5,8 @@ subscription starts there. Duplicate events after a reconnect or restart are rec
 revision that spans several frames is buffered until it is complete, and is dropped if the connection is lost first.
 
 Flow control is credit-based. The node may send only as many bytes as it has credit for, and regains credit when the
-caller consumes a revision, so a slow reader slows only its own watch. Every PROBE_INTERVAL_MS the client requests a
-progress mark, which also keeps the watch alive on the node. If the node does not reply within PROBE_TIMEOUT_MS, the
+caller consumes a revision, so a slow reader slows only its own watch. Every PROGRESS_INTERVAL_MS the client requests a
+progress mark, which also keeps the watch alive on the node. If the node does not reply within PROGRESS_TIMEOUT_MS, the
 watch fails over. While heartbeats show that the node is current, an idle watch only keeps itself alive.
 `now` is monotonic milliseconds.
 """
@@ -42,12 +42,12 @@ from danube_raft.wire.watch_operations import (
     WatchProgressOp,
 )
 
-PROBE_INTERVAL_MS = 5_000
+PROGRESS_INTERVAL_MS = 5_000
 """Interval of the requests for a progress mark."""
 KEEP_ALIVE_INTERVAL_MS = MIN_WATCH_IDLE_TIMEOUT_MS - 4_000
 FAST_PROGRESS_POLL_INTERVAL_MS = 20
 """Interval of those requests while the caller is waiting for a progress mark."""
-PROBE_TIMEOUT_MS = 3_000
+PROGRESS_TIMEOUT_MS = 3_000
 """A node that does not reply to a progress request within this time is considered unresponsive."""
 MAX_TRANSFER_TIMEOUT_MS = 60_000
 """A large event can take longer than that to arrive, and a new subscription would start its transfer again. So the
@@ -181,9 +181,9 @@ class WatchProtocol:
         """The events of a revision that is not complete yet, by key."""
         self._partial_revision = 0
         self._unacked_consumed_bytes = 0
-        self._next_probe_at = self._last_probe_at = self._keep_alive_at = now
+        self._next_progress_at = self._last_progress_at = self._keep_alive_at = now
         self._reply_deadline = now
-        self._transfer_timeout_ms = PROBE_TIMEOUT_MS
+        self._transfer_timeout_ms = PROGRESS_TIMEOUT_MS
         self._is_awaiting_events = False
         """Whether the last frame of this subscription was a mark below the node's revision."""
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
@@ -197,24 +197,24 @@ class WatchProtocol:
         self._incomplete_revision_events = {}
         self._unacked_consumed_bytes = 0
         self.connected = True
-        self._next_probe_at, self._last_probe_at = now + PROBE_INTERVAL_MS + self.slack_ms, now
+        self._next_progress_at, self._last_progress_at = now + PROGRESS_INTERVAL_MS + self.slack_ms, now
         self._keep_alive_at = now + KEEP_ALIVE_INTERVAL_MS
         # There may be no events. The reply to the progress request then shows that the node is alive.
-        self._reply_deadline = now + PROBE_TIMEOUT_MS
+        self._reply_deadline = now + PROGRESS_TIMEOUT_MS
         return (
             self._pack(self._options.to_operation(self.next_revision), self._watch_id) + self._build_progress_request()
         )
 
     def due_requests(self, now: float, is_node_current: Callable[[float], bool] = lambda _: False) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""
-        if now >= self._next_probe_at:
-            is_idle = not self._unacked_consumed_bytes and self._reply_deadline > self._next_probe_at
-            self._next_probe_at = now + PROBE_INTERVAL_MS + self.slack_ms
-            if is_idle and self._next_probe_at <= self._keep_alive_at and is_node_current(now):
-                self._reply_deadline = self._next_probe_at + PROBE_TIMEOUT_MS
+        if now >= self._next_progress_at:
+            is_idle = not self._unacked_consumed_bytes and self._reply_deadline > self._next_progress_at
+            self._next_progress_at = now + PROGRESS_INTERVAL_MS + self.slack_ms
+            if is_idle and self._next_progress_at <= self._keep_alive_at and is_node_current(now):
+                self._reply_deadline = self._next_progress_at + PROGRESS_TIMEOUT_MS
                 return None
-            self._last_probe_at, self._keep_alive_at = now, now + KEEP_ALIVE_INTERVAL_MS
-            self._reply_deadline = min(self._reply_deadline, now + PROBE_TIMEOUT_MS)
+            self._last_progress_at, self._keep_alive_at = now, now + KEEP_ALIVE_INTERVAL_MS
+            self._reply_deadline = min(self._reply_deadline, now + PROGRESS_TIMEOUT_MS)
             if self.slack_ms and not self._unacked_consumed_bytes:
                 # A node that announces its interval takes the progress request as a keep-alive.
                 return self._build_progress_request()
@@ -225,8 +225,8 @@ class WatchProtocol:
 
     def expedite_progress_request(self) -> None:
         """Request the next progress mark early, because the caller is waiting for it."""
-        self._next_probe_at = min(self._next_probe_at, self._last_probe_at + FAST_PROGRESS_POLL_INTERVAL_MS)
-        self._keep_alive_at = self._last_probe_at
+        self._next_progress_at = min(self._next_progress_at, self._last_progress_at + FAST_PROGRESS_POLL_INTERVAL_MS)
+        self._keep_alive_at = self._last_progress_at
 
     @property
     def check_timeout_ms(self) -> int:
@@ -283,11 +283,11 @@ class WatchProtocol:
 
     def next_timer_at(self) -> float:
         """The time at which `due_requests` or `has_timed_out` may change."""
-        return min(self._next_probe_at, self._reply_deadline + self._extra_reply_time_ms)
+        return min(self._next_progress_at, self._reply_deadline + self._extra_reply_time_ms)
 
     @property
     def _extra_reply_time_ms(self) -> int:
-        return self.slack_ms + (self._transfer_timeout_ms - PROBE_TIMEOUT_MS if self._is_awaiting_events else 0)
+        return self.slack_ms + (self._transfer_timeout_ms - PROGRESS_TIMEOUT_MS if self._is_awaiting_events else 0)
 
     def has_timed_out(self, now: float) -> bool:
         """Whether the node has not replied in time."""
@@ -313,7 +313,7 @@ class WatchProtocol:
         self._disconnect_count = self._auth_failure_count = 0
         self._has_worked = True
         self.has_node_replied = self.connected
-        self._reply_deadline = max(self._reply_deadline, max(self._next_probe_at, now) + PROBE_TIMEOUT_MS)
+        self._reply_deadline = max(self._reply_deadline, max(self._next_progress_at, now) + PROGRESS_TIMEOUT_MS)
         self._backoff_ms = RESUME_BACKOFF_MIN_MS
         if request_id != self._watch_id or self.error is not None:
             return size_bytes
@@ -321,7 +321,7 @@ class WatchProtocol:
         frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
         self._is_awaiting_events = isinstance(frame, wire.ProgressFrame) and frame.revision < reply[wire.REPLY_REVISION]
         if isinstance(frame, wire.EventsFrame):
-            self._transfer_timeout_ms = PROBE_TIMEOUT_MS
+            self._transfer_timeout_ms = PROGRESS_TIMEOUT_MS
             self._on_events(frame, size_bytes)
             return 0
         if self._partial_revision <= frame.revision:
@@ -365,7 +365,7 @@ class WatchProtocol:
     def _on_error_reply(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
         is_node_specific = isinstance(error, NODE_SPECIFIC_ERRORS) and self._disconnect_count + 1 < self._endpoint_count
         if request_id != self._watch_id or is_node_specific or isinstance(error, (*RETRYABLE_ERRORS, errors.Fatal)):
-            # A node that has dropped the watch rejects the next probe.
+            # A node that has dropped the watch rejects the next progress request.
             if self.connected:
                 self.on_disconnect(now)
         elif self.error is None:

@@ -56,7 +56,7 @@ class Channel:
         self._wake_fd = wake_fd
         self._needs_reset = False
         """Set during a call, and still set if an interrupt has ended the call."""
-        self._unsent_probe_by_link: dict[str, bytes] = {}
+        self._unsent_canary_by_link: dict[str, bytes] = {}
         self._set_links({})
 
     def run(self, call: Call, max_links: int = 1) -> None:
@@ -204,24 +204,24 @@ class Channel:
             poller.register(link.monitor, zmq.POLLIN)
         return poller
 
-    def _send_probes(self, call: Call) -> None:
-        """Open the links of the probes that are due, and send the probes that have a connection."""
-        if now_ms() >= call.probe_at:
-            for link_name, body in call.next_probes(now_ms()).items():
+    def _send_canaries(self, call: Call) -> None:
+        """Open the links of the canaries that are due, and send the canaries that have a connection."""
+        if now_ms() >= call.canary_at:
+            for link_name, body in call.next_canaries(now_ms()).items():
                 with suppress(Rejected):  # the process cannot open another socket
                     self.ensure_link(link_name)
-                    self._unsent_probe_by_link[link_name] = body
-        for link_name, body in list(self._unsent_probe_by_link.items()):
+                    self._unsent_canary_by_link[link_name] = body
+        for link_name, body in list(self._unsent_canary_by_link.items()):
             link = self._links.get(link_name)
             if link is None or (link.is_connected and link.send(body)):
-                del self._unsent_probe_by_link[link_name]
+                del self._unsent_canary_by_link[link_name]
 
     def _poll_replies(self, call: Call, hedge_endpoint: str = "") -> None:
         """Wait for replies, at most until the call has something else to do, and pass them to the call."""
         poller, now = self._poller, now_ms()
-        if hedge_endpoint or self._unsent_probe_by_link or now >= call.probe_at:
-            self._send_probes(call)
-            poller = self._build_poller(self._links, [hedge_endpoint, *self._unsent_probe_by_link])
+        if hedge_endpoint or self._unsent_canary_by_link or now >= call.canary_at:
+            self._send_canaries(call)
+            poller = self._build_poller(self._links, [hedge_endpoint, *self._unsent_canary_by_link])
         remaining_ms = poll_timeout_ms(call.wake_at - now)
         if not poller.sockets:
             # Without sockets, the poller would return at once.

@@ -67,7 +67,7 @@ from danube_raft.node.handler import (
     PEER_RECEIVED_BYTES,
     PEER_SENT_BYTES,
     PEERS,
-    PROBES,
+    QUERIES,
     FromPeer,
     Handler,
     LinkDown,
@@ -230,7 +230,7 @@ class Consensus(Handler):
             state.require_core().report_disconnected(message.node_id, now)
         elif edge == LINKS:
             self._on_send_failed(message, now)
-        elif edge == PROBES:
+        elif edge == QUERIES:
             state.housekeeping_due_at = now
             # Without a core, the query predates the last start.
             if state.core is not None:

@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from danube_raft.config import Config, is_address, is_loopback, normalize_address, normalize_addresses
 from danube_raft.net import has_valid_host, parse_host
-from danube_raft.node.transport.peer_probe import MAX_CONNECTED_ADDRESSES, probe_seeds
+from danube_raft.node.transport.peer_query import MAX_CONNECTED_ADDRESSES, query_seeds
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.key_delivery import KeyWanted
 
@@ -49,7 +49,7 @@ def describe_cluster_mismatch(
         return ""
     config = replace(config, seed_nodes=tuple(addresses[:MAX_CONNECTED_ADDRESSES]))
     try:
-        if probe_seeds(config, keys, REPLY_TIMEOUT_MS, needs_all=False):
+        if query_seeds(config, keys, REPLY_TIMEOUT_MS, needs_all=False):
             return ""
     except OSError as error:
         return f"the recipient's seed nodes cannot be queried: {error}"

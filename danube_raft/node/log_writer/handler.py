@@ -52,7 +52,7 @@ MIN_BYTES_PER_SPACE_CHECK = 256 << 10
 PURGE_COST_BYTES = 64 << 20
 """A purge counts as a write of this size, so that on a small volume the space that it frees is noticed at once."""
 
-_MUTATING_JOBS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex | local.DiskProbe
+_MUTATING_JOBS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex | local.DiskTest
 _DURABLE_READ_JOBS = local.ReadLog | local.GetChain | local.ReadChunk
 """Their results stay correct if later writes are dropped."""
 _Job = _MUTATING_JOBS | _DURABLE_READ_JOBS | local.GetOutline | local.CompareEntry
@@ -242,7 +242,7 @@ class LogWriter(Handler):
                 del self._jobs[position]
                 self._send(self._read_outline(job, last_index))
                 return True
-            elif not isinstance(job, local.CommitIndex | local.DiskProbe):
+            elif not isinstance(job, local.CommitIndex | local.DiskTest):
                 break
         return False
 
@@ -290,7 +290,7 @@ class LogWriter(Handler):
             self._bytes_until_disk_space_check -= PURGE_COST_BYTES
         elif isinstance(job, local.CommitIndex):
             self._durable_mark_keeper.record_commit(job.index)
-        elif isinstance(job, local.DiskProbe):
+        elif isinstance(job, local.DiskTest):
             self._rewrite_mark()
         elif isinstance(job, local.GetChain):
             # The kv-server is about to write a snapshot, which must not go into a directory that has replaced this one.
@@ -321,7 +321,7 @@ class LogWriter(Handler):
         # The mark must not go into a directory that has replaced this one.
         if not self._check_files():
             self._durable_mark_keeper.rewrite()
-            self._send(local.DiskProbe())
+            self._send(local.DiskTest())
 
     def _read_outline(self, job: local.GetOutline, last_index: int) -> local.Outline:
         store = self._store

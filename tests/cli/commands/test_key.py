@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from zmq.utils import z85
 
-from danube_raft.client.core.port_probe import PortState
+from danube_raft.client.core.port_diagnosis import PortState
 from danube_raft.errors import NoConnection
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import ClusterKey, UserKey
@@ -114,7 +114,7 @@ def test_key_retire_deletes_the_old_key_only_after_the_switch(run, key_dir, has_
 @pytest.mark.slow
 @pytest.mark.parametrize("states", ["new new", "new old", "down", "new down", "foreign", "unencrypted"])
 def test_key_retire_needs_the_new_key_at_the_running_nodes(run, key_dir, states, monkeypatch):
-    monkeypatch.setattr("danube_raft.client.core.port_probe.PROBE_TIMEOUT_S", 10)
+    monkeypatch.setattr("danube_raft.client.core.port_diagnosis.RESPONSE_TIMEOUT_S", 10)
     monkeypatch.setattr(key_refresh.MetadataStore, "whoami", Mock(side_effect=NoConnection("no access key")))
     run("key", "next", "cluster.key")
     run("key", "switch", "cluster.key")
@@ -133,7 +133,7 @@ def test_key_retire_needs_the_new_key_at_the_running_nodes(run, key_dir, states,
 
 @pytest.mark.parametrize(("order", "code"), [(1, 0), (-1, 2)])
 def test_key_retire_queries_a_port_that_it_cannot_probe(run, key_dir, monkeypatch, order, code):
-    monkeypatch.setattr(key_refresh, "probe_client_port", lambda *_: PortState.UNKNOWN)
+    monkeypatch.setattr(key_refresh, "diagnose_client_port", lambda *_: PortState.UNKNOWN)
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", "admin.key")
     (key_dir / "admin.key").unlink()
     for command in ("next", "switch", "admin"):

@@ -254,7 +254,7 @@ def test_recover_rejects_directory_in_use(run, tmp_path):
 def test_recover_is_rejected_if_a_seed_node_has_a_leader(run, tmp_path, monkeypatch, initialised, leader, code):
     info = NodeInfo(3, CLUSTER, "h:1", "h:2", (), initialised, leader, 1)
     monkeypatch.setattr(
-        "danube_raft.node.transport.peer_probe.probe_seeds",
+        "danube_raft.node.transport.peer_query.query_seeds",
         lambda config, _cluster, _wait_ms: dict.fromkeys(config.seed_nodes, info),
     )
     path = build_data_dir(tmp_path / "data")
@@ -281,7 +281,7 @@ def test_recover_is_rejected_if_a_seed_node_has_a_leader(run, tmp_path, monkeypa
 def test_recovered_node_must_be_a_seed_node(run, backup, tmp_path, monkeypatch, listen, advertise, seeds, code):
     records = {"h4:1": ["192.0.2.4:1"], "alias:1": ["192.0.2.4:1"], "interface:1": ["127.0.0.1:1"]}
     monkeypatch.setattr("danube_raft_cli.commands.recovery_seeds.lookup", lambda address: records.get(address, []))
-    monkeypatch.setattr("danube_raft.node.transport.peer_probe.probe_seeds", lambda *_: {})
+    monkeypatch.setattr("danube_raft.node.transport.peer_query.query_seeds", lambda *_: {})
     addresses = "--raft-listen", listen, "--raft-advertise", advertise, "--seed-nodes", seeds, "--insecure"
     result = run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data"), *addresses)
     assert result.code == code, result.err

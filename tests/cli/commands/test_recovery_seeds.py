@@ -24,7 +24,7 @@ CONFIGURATION = Configuration(MEMBERS, etcd_members=(ROW,), replaced_cluster_ids
 @pytest.fixture
 def plan(tmp_path, monkeypatch):
     def plan_replacement(address="h1:1", seeds=(), reply=None, listener=None, state=(CLUSTER, CONFIGURATION), now=1):
-        monkeypatch.setattr(recovery_seeds.peer_probe, "probe_seeds", lambda *_: {"h2:1": reply} if reply else {})
+        monkeypatch.setattr(recovery_seeds.peer_query, "query_seeds", lambda *_: {"h2:1": reply} if reply else {})
         monkeypatch.setattr(recovery_seeds, "identify_listener", lambda *_: listener)
         config = Config(data_dir=str(tmp_path), raft_advertise=address, seed_nodes=seeds)
         return recovery_seeds.plan_replacement(config, *state, now)

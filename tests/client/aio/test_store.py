@@ -383,8 +383,8 @@ def test_leadership_handle_requires_running_loop(node):
 @pytest.fixture
 def disabled_timeouts(monkeypatch):
     """Disable the watch's timers, so that only socket events can wake it."""
-    monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 600_000)
-    monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", 600_000)
+    monkeypatch.setattr(watch_protocol, "PROGRESS_TIMEOUT_MS", 600_000)
+    monkeypatch.setattr(watch_protocol, "PROGRESS_INTERVAL_MS", 600_000)
 
 
 @pytest.mark.usefixtures("disabled_timeouts")

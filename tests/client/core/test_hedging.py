@@ -231,7 +231,7 @@ def test_concurrent_writes_are_applied_in_starting_order(world, seed):
         world.after(rng.choice((1, 50, 400)), setattr, link, "is_connected", True)
 
     world.serve, start_at = serve, 0
-    world.probe_latency_ms = lambda endpoint, _: delay_ms[endpoint]
+    world.canary_latency_ms = lambda endpoint, _: delay_ms[endpoint]
     for number in range(200):
         start_at += rng.choice((0, 0, 1, 10, 100))
         world.after(start_at, world.start, "put", (str(number), bytes(rng.choice([1] * 20 + [70_000]))), 30_000)

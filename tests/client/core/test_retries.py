@@ -72,7 +72,7 @@ def test_many_small_writes_are_sent_once_in_a_stall(world):
 @pytest.mark.parametrize("has_quorum", [True, False])
 def test_new_client_sends_large_write_once_in_a_stall(world, has_quorum):
     world.latency_ms = lambda _: 3_200
-    world.probe_latency_ms = lambda endpoint, level: (
+    world.canary_latency_ms = lambda endpoint, level: (
         5 if has_quorum or level == wire.STALE else max(0, 3_000 - world.now) + (60 if endpoint == A else 5)
     )
     world.start(*LARGE_PUT)
@@ -85,7 +85,7 @@ def test_new_client_sends_large_write_once_in_a_stall(world, has_quorum):
 @pytest.mark.parametrize("failed_endpoints", [[A], [A, B]])
 def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, is_paused, count, size):
     world.latency_ms = lambda endpoint: math.inf if endpoint in failed_endpoints else 5
-    world.probe_latency_ms = lambda endpoint, level: (
+    world.canary_latency_ms = lambda endpoint, level: (
         world.latency_ms(endpoint) if is_paused or level == wire.LINEARIZABLE else 5
     )
     for _ in range(count):
@@ -94,15 +94,15 @@ def test_writes_leave_failed_node_after_one_second(world, failed_endpoints, is_p
     assert world.max_latency_ms() <= 1_005
 
 
-def test_probe_that_loses_a_packet_on_congested_link_causes_no_retry(world):
+def test_canary_that_loses_a_packet_on_congested_link_causes_no_retry(world):
     world.latency_ms = lambda _: 4_000
-    world.probe_latency_ms = lambda endpoint, _: 1_400 if endpoint == A else 400
+    world.canary_latency_ms = lambda endpoint, _: 1_400 if endpoint == A else 400
     world.start(*LARGE_PUT)
     world.run()
     assert world.sent_to == [A]
 
 
-def test_writes_leave_node_that_completes_only_probes(world):
+def test_writes_leave_node_that_completes_only_canaries(world):
     world.latency_ms = lambda endpoint: math.inf if endpoint == A else 5
     for number in range(40):
         world.after(number * 300, world.start, *LARGE_PUT)
@@ -126,20 +126,20 @@ def test_large_writes_of_a_new_client_in_a_slow_cluster_are_sent_once(world):
     assert world.sent_to == [A] * 10
 
 
-def test_node_that_completes_recent_writes_is_neither_probed_nor_left(world):
+def test_node_that_completes_recent_writes_is_neither_tested_nor_left(world):
     world.latency_ms = lambda _: 3_000 if len(world.sent_to) == 1 else 100
-    world.probe_latency_ms = lambda endpoint, _: math.inf if endpoint == A else 5
+    world.canary_latency_ms = lambda endpoint, _: math.inf if endpoint == A else 5
     for number in range(15):
         world.after(number * 200, world.start, *LARGE_PUT)
     world.run()
-    assert (world.sent_to, world.probed) == ([A] * 15, [])
+    assert (world.sent_to, world.canary_links) == ([A] * 15, [])
 
 
 @pytest.mark.parametrize(("size", "interval_ms"), [(10, 4), (2_000, 10), (30_000, 33), (100_000, 100)])
 @pytest.mark.parametrize("lag_factor", [0.5, 2])
 def test_writes_leave_node_that_falls_ever_further_behind(world, size, interval_ms, lag_factor):
     world.latency_ms = lambda endpoint: 5 + lag_factor * world.now * (endpoint == A)
-    world.probe_latency_ms = lambda endpoint, level: 5 if level == wire.STALE else world.latency_ms(endpoint)
+    world.canary_latency_ms = lambda endpoint, level: 5 if level == wire.STALE else world.latency_ms(endpoint)
     for start_ms in range(0, 5_000, interval_ms):
         world.after(start_ms, world.start, "put", ("/k", bytes(size)))
     world.run()
@@ -148,7 +148,7 @@ def test_writes_leave_node_that_falls_ever_further_behind(world, size, interval_
 
 def test_writes_stay_at_busy_node_if_the_others_are_slow_too(world):
     world.latency_ms = lambda _: 150 * len(world.sent_to)
-    world.probe_latency_ms = lambda endpoint, level: 5 if level == wire.STALE else (3_000 if endpoint == A else 200)
+    world.canary_latency_ms = lambda endpoint, level: 5 if level == wire.STALE else (3_000 if endpoint == A else 200)
     for _ in range(20):
         world.start(*LARGE_PUT)
     world.run()
@@ -163,11 +163,11 @@ def test_small_writes_leave_slow_node_despite_a_debt(world):
 
 
 @pytest.mark.parametrize("request_fields", [RENEWAL, ("put", ("/k", b"v"))], ids=lambda fields: fields[0])
-def test_request_within_the_budget_sends_no_probe(world, request_fields):
+def test_request_within_the_budget_sends_no_canary(world, request_fields):
     world.latency_ms = lambda _: 4_000
     world.start(*request_fields)
     world.run()
-    assert (world.calls[0].error, world.probed) == (None, [])
+    assert (world.calls[0].error, world.canary_links) == (None, [])
 
 
 @pytest.mark.parametrize("balance_bytes", [0, math.inf])
@@ -175,7 +175,7 @@ def test_request_within_the_budget_sends_no_probe(world, request_fields):
 def test_earlier_slow_write_does_not_delay_a_failover(world, request_fields, balance_bytes):
     world.endpoints.record_success(0, 0, True, 2_000, 0)
     world.endpoints.retry_budget.deposit(balance_bytes)
-    world.latency_ms = world.probe_latency_ms = lambda endpoint, *_: math.inf if endpoint == A else 5
+    world.latency_ms = world.canary_latency_ms = lambda endpoint, *_: math.inf if endpoint == A else 5
     world.start(*request_fields)
     world.run()
     assert world.max_latency_ms() == 1_005
@@ -209,7 +209,7 @@ def test_unanswered_renewal_tries_a_new_connection_and_keeps_the_old(world, endp
 @pytest.mark.parametrize("has_download", [False, True])
 def test_links_that_deliver_nothing_are_replaced_unless_an_older_call_waits(world, request_fields, has_download):
     world.latency_ms = lambda name: 5 if name in world.replaced_links else math.inf
-    world.probe_latency_ms = lambda *_: math.inf
+    world.canary_latency_ms = lambda *_: math.inf
     if has_download:
         world.after(59_000, world.start, "get", ("/k",), 20_000)
     for start_ms in (60_000, 66_000):

@@ -5,8 +5,8 @@ import pytest
 from danube_raft import errors
 from danube_raft.client.core.session import ClientSession
 from danube_raft.client.core.watch_protocol import (
-    PROBE_INTERVAL_MS,
-    PROBE_TIMEOUT_MS,
+    PROGRESS_INTERVAL_MS,
+    PROGRESS_TIMEOUT_MS,
     RESUME_BACKOFF_MIN_MS,
     WatchOptions,
     WatchProtocol,
@@ -67,7 +67,7 @@ def test_timeout_grows_until_an_announced_event_arrives():
     def time_out_after_mark(revision):
         """Returns how long the probe after the mark was unanswered."""
         driver.frame(wire.FRAME_PROGRESS, revision)
-        probe_at = driver.now + PROBE_INTERVAL_MS
+        probe_at = driver.now + PROGRESS_INTERVAL_MS
         while not driver.protocol.has_timed_out(driver.now):
             driver.protocol.due_requests(driver.now)
             driver.now = driver.protocol.next_timer_at()
@@ -179,12 +179,12 @@ def test_watch_times_out_if_periodic_progress_request_is_unanswered():
     driver = WatchDriver()
     driver.frame(wire.FRAME_PROGRESS, 4)
     driver.now = driver.protocol.next_timer_at()
-    assert driver.now == PROBE_INTERVAL_MS
+    assert driver.now == PROGRESS_INTERVAL_MS
     assert [request[wire.OP] for request in driver.record_requests(driver.protocol.due_requests(driver.now))] == [
         "watch_credit",
         "watch_progress",
     ]
-    driver.now += PROBE_TIMEOUT_MS - 1
+    driver.now += PROGRESS_TIMEOUT_MS - 1
     assert not driver.protocol.has_timed_out(driver.now)
     driver.now += 1
     assert driver.protocol.has_timed_out(driver.now)
@@ -194,8 +194,8 @@ def test_watch_times_out_if_periodic_progress_request_is_unanswered():
 
 def test_unanswered_subscription_times_out():
     driver = WatchDriver()
-    assert not driver.protocol.has_timed_out(PROBE_TIMEOUT_MS - 1)
-    assert driver.protocol.has_timed_out(PROBE_TIMEOUT_MS)
+    assert not driver.protocol.has_timed_out(PROGRESS_TIMEOUT_MS - 1)
+    assert driver.protocol.has_timed_out(PROGRESS_TIMEOUT_MS)
 
 
 def test_rejected_progress_request_resubscribes_watch():

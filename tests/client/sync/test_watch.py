@@ -39,8 +39,8 @@ def wait_for_subscription(node, watch, count=1):
 @pytest.fixture
 def disabled_timeouts(monkeypatch):
     """Disable the watch's timers, so that only socket events can wake it."""
-    monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 600_000)
-    monkeypatch.setattr(watch_protocol, "PROBE_INTERVAL_MS", 600_000)
+    monkeypatch.setattr(watch_protocol, "PROGRESS_TIMEOUT_MS", 600_000)
+    monkeypatch.setattr(watch_protocol, "PROGRESS_INTERVAL_MS", 600_000)
 
 
 def test_watch_by_default_delivers_only_events_after_its_creation(node, store):
@@ -99,7 +99,7 @@ def test_watch_fails_over_to_other_endpoint(node, other_node, open_store, thread
 
 def test_watch_fails_over_from_unresponsive_node(node, other_node, monkeypatch, open_store):
     """A slow response may make the watch leave the other node too, so that node sends the event to every watch."""
-    monkeypatch.setattr(watch_protocol, "PROBE_TIMEOUT_MS", 60)
+    monkeypatch.setattr(watch_protocol, "PROGRESS_TIMEOUT_MS", 60)
     node.sends_initial_progress = False
     frame = (wire.FRAME_EVENTS, (put_event("/a/2", b"2", 2),), 2, False)
     monkeypatch.setattr(other_node, "_watch", lambda op, *_: frame if op == "watch" else None)

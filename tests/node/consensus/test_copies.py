@@ -4,7 +4,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import DataDirCopied
-from danube_raft.node.handler import PROBES, FromPeer, PeerProbe, SetPeers
+from danube_raft.node.handler import QUERIES, FromPeer, PeerQuery, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, MemberChangeRecord, pack_configuration
 from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
@@ -22,10 +22,10 @@ def respond(node, address, node_id, boot, cluster_id=CLUSTER, **fields):
     info = peer.NodeInfo(node_id, cluster_id, address, "", (), True, 0, 0)._replace(**fields)
     header = peer.Header(cluster_id, node_id, 2, 1, **boot)
     for probe in [
-        probe for probe in node.peek(PeerProbe) if probe.address == address and type(probe.message) is peer.GetNodeInfo
+        probe for probe in node.peek(PeerQuery) if probe.address == address and type(probe.message) is peer.GetNodeInfo
     ]:
-        node.sent.remove((PROBES, probe))
-        node.receive(PROBES, FromPeer((address.encode(),), header, info._replace(nonce=probe.message.nonce)))
+        node.sent.remove((QUERIES, probe))
+        node.receive(QUERIES, FromPeer((address.encode(),), header, info._replace(nonce=probe.message.nonce)))
 
 
 def link_address(node):

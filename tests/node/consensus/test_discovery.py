@@ -3,7 +3,7 @@
 import pytest
 
 from danube_raft.errors import RemovedFromCluster
-from danube_raft.node.handler import PROBES, FromPeer
+from danube_raft.node.handler import QUERIES, FromPeer
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Configuration, MemberChangeRecord, pack_configuration
 from tests.support.stepped.stepped_consensus import CLUSTER, FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus, recovered
@@ -17,7 +17,7 @@ def test_removed_node_exits_after_restart_before_learning_commit_index():
     members = pack_configuration(Configuration((member_1, member_3), (), (removal,)))
     info = peer.NodeInfo(1, CLUSTER, member_1.raft_addr, member_1.client_addr, (), True, 1, 1, members, 20)
     with pytest.raises(RemovedFromCluster, match=r"127\.0\.0\.1:2 \(node 2\) was removed"):
-        node.receive(PROBES, FromPeer((member_1.raft_addr.encode(),), peer.Header(CLUSTER, 1, 2, 1, 1), info))
+        node.receive(QUERIES, FromPeer((member_1.raft_addr.encode(),), peer.Header(CLUSTER, 1, 2, 1, 1), info))
 
 
 def test_removed_seed_is_not_reported_as_another_cluster():
@@ -30,5 +30,5 @@ def test_removed_seed_is_not_reported_as_another_cluster():
     node.advance_as_leader(1_000, match=2)
     for address, is_rival in ((removed_member.raft_addr, False), ("127.0.0.1:99", True)):
         info = peer.NodeInfo(9, CLUSTER + 1, address, "127.0.0.1:98", (), True, 9, 1)
-        node.receive(PROBES, FromPeer((address.encode(),), peer.Header(CLUSTER + 1, 9, 2, 1, 1), info))
+        node.receive(QUERIES, FromPeer((address.encode(),), peer.Header(CLUSTER + 1, 9, 2, 1, 1), info))
         assert (address in node.handler.report(node.now)["other_cluster"]) == is_rival

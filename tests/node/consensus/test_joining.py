@@ -5,7 +5,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import RemovedFromCluster
 from danube_raft.node.consensus.membership.discovery import JOIN_INTERVAL_MS, QUERY_INTERVAL_MS
-from danube_raft.node.handler import PROBES, FromPeer, PeerProbe, SetPeers
+from danube_raft.node.handler import QUERIES, FromPeer, PeerQuery, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
@@ -38,13 +38,13 @@ def test_joining_node_finds_leader_at_its_new_address():
         (NEW_ADDRESS, 3, member_3._replace(raft_addr=NEW_ADDRESS)),
     ):
         node.advance(QUERY_INTERVAL_MS)
-        assert probed_address in {probe.address for probe in node.pop_sent(PeerProbe)}
+        assert probed_address in {probe.address for probe in node.pop_sent(PeerQuery)}
         info = peer.NodeInfo(sender, CLUSTER, member.raft_addr, member.client_addr, (), True, 3, 1, members, 20)
         header = peer.Header(CLUSTER, sender, 4, 1, 1)
-        node.receive(PROBES, FromPeer((probed_address.encode(),), header, info))
-    node.pop_sent(PeerProbe)
+        node.receive(QUERIES, FromPeer((probed_address.encode(),), header, info))
+    node.pop_sent(PeerQuery)
     node.advance(JOIN_INTERVAL_MS)
-    joins = {probe.address for probe in node.pop_sent(PeerProbe) if isinstance(probe.message, peer.Join)}
+    joins = {probe.address for probe in node.pop_sent(PeerQuery) if isinstance(probe.message, peer.Join)}
     assert NEW_ADDRESS in joins
 
 
@@ -107,7 +107,7 @@ def test_node_removed_while_down_exits_when_peer_reports_its_removal():
     info = peer.NodeInfo(1, CLUSTER, *MEMBERS[0][2:4], (), True, 1, 1, without_node_4(), 9)
     header = peer.Header(CLUSTER, 1, 4, 1, 1)
     with pytest.raises(RemovedFromCluster, match=r"127\.0\.0\.1:4 \(node 4\) was removed"):
-        node.receive(PROBES, FromPeer((address,), header, info))
+        node.receive(QUERIES, FromPeer((address,), header, info))
 
 
 def test_node_repeats_join_until_membership_is_committed():
@@ -118,7 +118,7 @@ def test_node_repeats_join_until_membership_is_committed():
     entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, full_configuration)
     node.receive_from_peer(1, peer.AppendEntries(1, 1, 1, 0, (entry,)))
     node.advance_as_leader(2 * JOIN_INTERVAL_MS)
-    joins = [probe for probe in node.pop_sent(PeerProbe) if isinstance(probe.message, peer.Join)]
+    joins = [probe for probe in node.pop_sent(PeerQuery) if isinstance(probe.message, peer.Join)]
     assert {join.header.receiver for join in joins} == {1, 2, 3}
     node.receive_from_peer(1, peer.AppendEntries(2, 2, 2, 0, ()))
     node.sent.clear()

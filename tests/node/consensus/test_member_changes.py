@@ -9,7 +9,7 @@ from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging,
 from danube_raft.node.consensus.membership.discovery import JOIN_INTERVAL_MS
 from danube_raft.node.consensus.membership.member_changes import CATCH_UP_CHECK_INTERVAL_MS, MAX_JOINING_NODES
 from danube_raft.node.consensus.peers.address_queries import MAX_REPLY_AGE_MS
-from danube_raft.node.handler import KV, LINKS, PROBES, FromPeer, LinkDown, SetPeers
+from danube_raft.node.handler import KV, LINKS, QUERIES, FromPeer, LinkDown, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import pack, unpack
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configuration
@@ -82,7 +82,7 @@ def test_member_add_still_returns_node_id_after_new_node_stops_responding():
 
     assert add() == 0
     info = peer.NodeInfo(4, 0, new_member.raft_addr, new_member.client_addr, ("a:1",), False, 0, 1)
-    node.receive(PROBES, FromPeer((new_member.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
+    node.receive(QUERIES, FromPeer((new_member.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
     assert add() == 4
     node.advance_as_leader(MAX_REPLY_AGE_MS + 1, match=2)
     assert add() == 4
@@ -166,7 +166,7 @@ def test_empty_node_at_member_address_is_reported_as_data_loss():
     node = SteppedConsensus()
     info = peer.NodeInfo(9, CLUSTER, MEMBERS[2].raft_addr, MEMBERS[2].client_addr, (), False, 0, 1)
     header = peer.Header(CLUSTER, 9, 2, 0, 1)
-    node.receive(PROBES, FromPeer((MEMBERS[2].raft_addr.encode(),), header, info))
+    node.receive(QUERIES, FromPeer((MEMBERS[2].raft_addr.encode(),), header, info))
     assert f"The data of {MEMBERS[2].raft_addr} is lost" in node.handler.report(node.now)["lost"]
 
 

@@ -11,7 +11,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, Rejected
 from danube_raft.node.consensus.membership.member_changes import CATCH_UP_CHECK_INTERVAL_MS
-from danube_raft.node.handler import KV, PeerProbe, SetPeers
+from danube_raft.node.handler import KV, PeerQuery, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, pack_configuration
 from tests.support.stepped.stepped_consensus import FIRST_ENTRY_ONLY, MEMBERS, SteppedConsensus
@@ -45,7 +45,7 @@ def test_only_member_may_move_to_any_address_but_cannot_grow(address):
     node = start((MEMBERS[1],), raft_advertise=address)
     node.advance(5_000)
     assert [row["raft_addr"] for row in status(node)["members"]] == [address]
-    assert not node.pop_sent(PeerProbe), "an unrelated node may have taken the previous port"
+    assert not node.pop_sent(PeerQuery), "an unrelated node may have taken the previous port"
     node.receive(KV, local.LeaderRequest(1, ("change_members", "add", MEMBERS[3].raft_addr)))
     code, message = node.pop_sent(local.LeaderResult)[-1].response
     assert (code, f"advertises {address}" in message) == (Rejected.code, True)

@@ -11,7 +11,7 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.node.consensus.membership.discovery import QUERY_INTERVAL_MS
 from danube_raft.node.consensus.peers.known_nodes import MAX_TERM_INCREASE
-from danube_raft.node.handler import KV, LINKS, PEERS, PROBES, FromPeer, PeerProbe, SetPeers, ToPeer
+from danube_raft.node.handler import KV, LINKS, PEERS, QUERIES, FromPeer, PeerQuery, SetPeers, ToPeer
 from danube_raft.node.transport.authenticator import Authenticator
 from danube_raft.node.transport.peers import PeerPort
 from danube_raft.wire import local, peer
@@ -220,7 +220,7 @@ def deliver_probe_reply(node, node_id, key, address):
     """Deliver the reply to the leader's probe of this address."""
     info = peer.NodeInfo(node_id, CLUSTER, address, "127.0.0.1:99", ("h:1",), False, 1, 1, key=key)
     header = peer.Header(CLUSTER, node_id, 2, 1, 1)
-    node.receive(PROBES, FromPeer((address.encode(),), header, info))
+    node.receive(QUERIES, FromPeer((address.encode(),), header, info))
 
 
 def try_join(node, keys, address, replaces=(3,)):
@@ -244,7 +244,7 @@ def test_join_is_accepted_only_after_node_answers_probe_at_claimed_address(node,
     node.win_election()
     address = KEYED_MEMBERS[2].raft_addr
     assert not try_join(node, keys, address)
-    assert address in [probe.address for probe in node.pop_sent(PeerProbe)]
+    assert address in [probe.address for probe in node.pop_sent(PeerQuery)]
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, address)
     assert not try_join(node, keys, address), "another node responds at that address"
     deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
@@ -289,7 +289,7 @@ def test_node_added_by_admin_can_join(node, keys):
 def test_join_from_unlisted_address_is_rejected_without_probing_it(node, keys):
     node.win_election()
     assert not try_join(node, keys, "127.0.0.1:98")
-    assert "127.0.0.1:98" not in [probe.address for probe in node.pop_sent(PeerProbe)]
+    assert "127.0.0.1:98" not in [probe.address for probe in node.pop_sent(PeerQuery)]
 
 
 def link_address(node, node_id):
@@ -349,7 +349,7 @@ def test_follower_returns_to_leaders_old_address_if_it_still_responds(node):
     find_node_3_at(node, new_address)
     node.term = 2
     node.receive_from_peer(3, HEARTBEAT)
-    node.pop_sent(PeerProbe)
+    node.pop_sent(PeerQuery)
     node.advance(200)
     assert link_address(node, 3) == new_address
     # The first reply is lost. In the meantime, client requests go to the wrong address.
@@ -357,7 +357,7 @@ def test_follower_returns_to_leaders_old_address_if_it_still_responds(node):
         for _ in range(QUERY_INTERVAL_MS // 200):
             node.receive_from_peer(3, HEARTBEAT)
             node.advance(200)
-        assert configured_address in [probe.address for probe in node.pop_sent(PeerProbe)]
+        assert configured_address in [probe.address for probe in node.pop_sent(PeerQuery)]
     deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
     node.advance(200)
     assert link_address(node, 3) == configured_address
@@ -380,5 +380,5 @@ def test_configuration_in_probe_reply_is_trusted_only_from_members(node):
             KEYED_MEMBERS[0].key,
         )
         header = peer.Header(CLUSTER, 1, 2, 1, 1)
-        node.receive(PROBES, FromPeer((address.encode(),), header, info))
+        node.receive(QUERIES, FromPeer((address.encode(),), header, info))
         assert node.handler.is_known_key(KEYED_MEMBERS[3].key) == (address == KEYED_MEMBERS[0].raft_addr)

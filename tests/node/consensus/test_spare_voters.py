@@ -172,7 +172,7 @@ def test_node_that_writes_does_not_probe_its_disk():
     for _ in range(10):
         assert cluster.put() == 0
         cluster.advance(1_000)
-    assert not any(node.sent[local.DiskProbe] for node in cluster.nodes.values())
+    assert not any(node.sent[local.DiskTest] for node in cluster.nodes.values())
 
 
 @pytest.mark.parametrize(("healthy_ids", "count"), [({1, 2, 3, 4}, 1), ({2, 3, 4}, 0), ({1, 2, 3}, 0), ({3, 4}, -1)])

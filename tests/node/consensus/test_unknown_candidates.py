@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.node.handler import PROBES, FromPeer
+from danube_raft.node.handler import QUERIES, FromPeer
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import NodeKeys, public_key
@@ -78,7 +78,7 @@ def report(node, latest=JOINT_CONFIGURATION, address=MEMBERS[0].raft_addr, **fie
     info = peer.NodeInfo(1, CLUSTER, MEMBERS[0].raft_addr, "", (), True, 0, 1)
     info = info._replace(latest_configuration=pack_configuration(latest), latest_configuration_index=10)
     info = info._replace(**fields)
-    node.receive(PROBES, FromPeer((address.encode(),), peer.Header(info.cluster_id, 1, 2, 1, 1), info))
+    node.receive(QUERIES, FromPeer((address.encode(),), peer.Header(info.cluster_id, 1, 2, 1, 1), info))
 
 
 def is_pre_vote_processed(node, sender=4):

@@ -64,7 +64,7 @@ def test_batches_split_at_size_limit_and_oversized_command_gets_own_batch():
     assert sizes[2] > 5_000
 
 
-def test_timer_sends_only_probes_until_the_loss_is_certain():
+def test_timer_sends_only_loss_checks_until_the_loss_is_certain():
     batches = queue_with_leader()
     add_put(batches, 1)
     (proposal,) = batches.tick(0)
@@ -76,7 +76,7 @@ def test_timer_sends_only_probes_until_the_loss_is_certain():
     assert batches.tick(1_600) == [Propose(3, proposal.payload)]
 
 
-def test_new_leader_gets_a_probe_and_then_the_lost_batches_in_order():
+def test_new_leader_gets_a_loss_check_and_then_the_lost_batches_in_order():
     batches = queue_with_leader()
     for number in (1, 2, 3):
         add_put(batches, number)

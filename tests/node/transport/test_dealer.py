@@ -6,12 +6,12 @@ from contextlib import ExitStack, closing
 import pytest
 
 from danube_raft.config import Config
-from danube_raft.node.handler import PeerProbe, SetPeers, ToPeer
+from danube_raft.node.handler import PeerQuery, SetPeers, ToPeer
 from danube_raft.node.transport import dealer, peers
 from danube_raft.node.transport.authenticator import Authenticator
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.node.transport.loop import drain
-from danube_raft.node.transport.peer_probe import ProbeSocket
+from danube_raft.node.transport.peer_query import QuerySocket
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
 from tests.support.faults.foreign_server import serve_http_errors
@@ -44,8 +44,8 @@ def open_seed_link(context, address, keys):
 
 
 def open_probes(context, address, keys):
-    return ProbeSocket(context, Config(), Counter(), keys.cluster if keys else ()), [
-        PeerProbe(address, HEADER, REQUEST)
+    return QuerySocket(context, Config(), Counter(), keys.cluster if keys else ()), [
+        PeerQuery(address, HEADER, REQUEST)
     ]
 
 

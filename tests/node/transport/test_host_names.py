@@ -9,9 +9,9 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import PortInUse
-from danube_raft.node.handler import FromPeer, LinkDown, PeerProbe, SetPeers, ToPeer
+from danube_raft.node.handler import FromPeer, LinkDown, PeerQuery, SetPeers, ToPeer
 from danube_raft.node.transport.local_edge import close_context, open_context
-from danube_raft.node.transport.peer_probe import ProbeSocket
+from danube_raft.node.transport.peer_query import QuerySocket
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
 from danube_raft.wire import peer
 from tests.support.host.fake_resolver import FakeResolver, has_ipv6
@@ -68,8 +68,8 @@ def test_sender_connects_to_the_resolved_address_that_responds(context, names, l
     port = listen(f"[::1]:{port_number}" if addresses == ["::1"] else f"127.0.0.1:{port_number}")
     message = ToPeer(HEADER, REQUEST)
     if kind == "probe":
-        sender = ProbeSocket(context, Config(), Counter())
-        message = PeerProbe(address, HEADER, REQUEST)
+        sender = QuerySocket(context, Config(), Counter())
+        message = PeerQuery(address, HEADER, REQUEST)
     elif kind == "seed":
         sender = SeedLink(context, address, Config(), Counter(), None)
     else:
@@ -83,17 +83,17 @@ def test_sender_connects_to_the_resolved_address_that_responds(context, names, l
             assert until(sender.receive, "the answer") == (FromPeer((address.encode(),), HEADER, REQUEST),)
 
 
-@pytest.mark.parametrize("kind", [PeerLinks, ProbeSocket, SeedLink])
+@pytest.mark.parametrize("kind", [PeerLinks, QuerySocket, SeedLink])
 def test_sender_reconnects_when_host_name_resolves_to_new_address(context, names, listen, kind):
     """Kubernetes pods behave this way."""
     (port_number,) = free_ports(1)
     address, names.addresses["host1"] = f"host1:{port_number}", [DEAD_HOST]
-    message = PeerProbe(address, HEADER, REQUEST) if kind is ProbeSocket else ToPeer(HEADER, REQUEST)
+    message = PeerQuery(address, HEADER, REQUEST) if kind is QuerySocket else ToPeer(HEADER, REQUEST)
     if kind is PeerLinks:
         sender = PeerLinks(context, Counter())
         sender.send([SetPeers(((7, address),))])
-    elif kind is ProbeSocket:
-        sender = ProbeSocket(context, Config(), Counter())
+    elif kind is QuerySocket:
+        sender = QuerySocket(context, Config(), Counter())
     else:
         sender = SeedLink(context, address, Config(), Counter(), None)
     with closing(sender):

@@ -12,10 +12,10 @@ import zmq
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Link
 from danube_raft.config import Config
-from danube_raft.node.handler import OpenPort, PeerProbe, SetPeers
+from danube_raft.node.handler import OpenPort, PeerQuery, SetPeers
 from danube_raft.node.transport.client_port import ClientPort
 from danube_raft.node.transport.local_edge import open_context
-from danube_raft.node.transport.peer_probe import ProbeSocket
+from danube_raft.node.transport.peer_query import QuerySocket
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
 from danube_raft.wire import peer
 from tests.support.nodes.ports import free_ports
@@ -47,8 +47,8 @@ def connect_peer(context, address):
 
 
 def connect_probe(context, address):
-    probes = ProbeSocket(context, Config(), Counter())
-    probes.send([PeerProbe(address, peer.Header(0, 1, 0, 0, 0), peer.GetNodeInfo(1))])
+    probes = QuerySocket(context, Config(), Counter())
+    probes.send([PeerQuery(address, peer.Header(0, 1, 0, 0, 0), peer.GetNodeInfo(1))])
     return probes
 
 

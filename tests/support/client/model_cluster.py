@@ -18,7 +18,7 @@ from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 
 ADDRESSES = A, B, C = "a:1", "b:1", "c:1"
 CLUSTER_ID = 9
-PROBE_ARGS = list(codec.unpack(wire.pack_operation(EMPTY_RANGE_READ, 1))[wire.ARGS :])
+CANARY_ARGS = list(codec.unpack(wire.pack_operation(EMPTY_RANGE_READ, 1))[wire.ARGS :])
 
 
 class ModelLink:
@@ -31,10 +31,10 @@ class ModelLink:
 
     def send(self, body):
         for fields in codec.unpack_stream(body):
-            is_probe = list(fields[wire.ARGS :]) == PROBE_ARGS
-            (self.world.probed if is_probe else self.world.sent_to).append(self.endpoint)
+            is_canary = list(fields[wire.ARGS :]) == CANARY_ARGS
+            (self.world.canary_links if is_canary else self.world.sent_to).append(self.endpoint)
             if not self.is_forgotten:
-                (self.world.serve_probe if is_probe else self.world.serve)(self.endpoint, fields)
+                (self.world.serve_canary if is_canary else self.world.serve)(self.endpoint, fields)
         return True
 
     def receive(self):
@@ -51,7 +51,7 @@ class World:
         link_names = [*ADDRESSES, *(BYPASS_LINK_PREFIX + address for address in ADDRESSES)]
         self.links = {name: ModelLink(self, name) for name in link_names}
         self.multiplexer = multiplexer.Multiplexer(self._ensure_link)
-        self.replaced_links, self.probed = [], []
+        self.replaced_links, self.canary_links = [], []
         self.sent_to, self.calls, self.latency_by_start = [], [], {}
         self._events, self._order = [], itertools.count()
 
@@ -72,12 +72,12 @@ class World:
     def serve(self, endpoint, request):
         self.reply(self.latency_ms(endpoint), endpoint, request, 0, 1, 1, None)
 
-    def probe_latency_ms(self, endpoint, consistency):
+    def canary_latency_ms(self, endpoint, consistency):
         return 5
 
-    def serve_probe(self, link_name, request):
+    def serve_canary(self, link_name, request):
         endpoint = link_name.removeprefix(BYPASS_LINK_PREFIX)
-        self.reply(self.probe_latency_ms(endpoint, request[wire.CONSISTENCY]), link_name, request, 0)
+        self.reply(self.canary_latency_ms(endpoint, request[wire.CONSISTENCY]), link_name, request, 0)
 
     def reply(self, delay_ms, endpoint, request, status, *result):
         body = codec.pack((wire.VERSION, request[wire.REQUEST_ID], status, CLUSTER_ID, 1, 1, 1, *result))

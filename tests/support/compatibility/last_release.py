@@ -32,6 +32,7 @@ TEST_REWRITES = {
     r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
     r"from danube_raft.client.core.probing import .*\n": "",
     r"(from danube_raft.client.core import) probing\n": r"\1 silence as probing\n",
+    r'watch_protocol, "PROBE_': 'watch_protocol, "PROGRESS_',
 }
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
 EXCEPTIONS = {}

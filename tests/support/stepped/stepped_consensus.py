@@ -107,8 +107,8 @@ class SteppedConsensus(SteppedHandler):
         sent_count = len(self.sent)
         super().tick()
         writes = [message.seq for _, message in self.sent[sent_count:] if isinstance(message, local.Write)]
-        if any(type(message) is local.DiskProbe for _, message in self.sent[sent_count:]) and not self.is_disk_stalled:
-            self.handler.receive(LOG, local.DiskProbe(), self.now)
+        if any(type(message) is local.DiskTest for _, message in self.sent[sent_count:]) and not self.is_disk_stalled:
+            self.handler.receive(LOG, local.DiskTest(), self.now)
         if writes and not self.is_disk_stalled:
             self.receive(LOG, local.Durable(writes[-1]))
 

@@ -20,7 +20,7 @@ from danube_raft.node.handler import (
     LINKS,
     LOG,
     PEERS,
-    PROBES,
+    QUERIES,
     SUPERVISOR,
     ClientQueueFull,
     FromClient,
@@ -188,7 +188,7 @@ class SteppedNode:
     def _route(self, sender, edge, message):
         if edge == SUPERVISOR:
             return
-        if edge == PROBES:
+        if edge == QUERIES:
             self.queries.append(message)
         elif edge == LINKS:
             if isinstance(message, ToPeer):
@@ -225,7 +225,7 @@ class SteppedNode:
 
     def queue_query_reply(self, item):
         """Queue the reply to a query for consensus."""
-        self._queues[CONSENSUS].append((PROBES, item))
+        self._queues[CONSENSUS].append((QUERIES, item))
 
     def pop_replies(self, request_id, envelope=ENVELOPE):
         """Remove and return the replies to one request so far."""

@@ -8,7 +8,7 @@
 //! - After at most 1 s without a response, it fails over if its connection is dead (see `tcp_state`), if its node has
 //!   failed (see `silence`), or if the budget covers that (see `retry_budget`). Otherwise it keeps waiting. Each such
 //!   retry waits longer. If the call `is_late`, the caller first updates `is_connection_dead`. The caller sends what
-//!   `next_probes` returns at `probe_at`.
+//!   `next_canaries` returns at `canary_at`.
 //! - A slow first attempt is hedged (see `hedging`). The caller sends what `next_hedge` returns at `hedge_at`.
 //!   A hedge may complete the request, but its failure causes no retry and no error. It counts as sent until the caller
 //!   reports `on_hedge_withdrawn`, because the rejection of the first attempt can overtake the report of the send.
@@ -52,8 +52,8 @@ const ATTEMPT_TIMEOUT_GROWTH_FACTOR: f64 = 1.5;
 const MAX_ATTEMPT_TIMEOUT_GROWTH_STEPS: i32 = 4;
 /// At a busy node, a request is late only after twice the client's last latency, or after this part of its timeout.
 const MAX_LATENCY_FRACTION: f64 = 0.6;
-/// A larger request probes even if the budget covers its retry, because that retry may reach another failed node.
-const MAX_UNPROBED_REQUEST_BYTES: usize = 64 * 1_024;
+/// A larger request sends canaries even if the budget covers its retry, which may reach another failed node.
+const MAX_BYTES_WITHOUT_CANARY: usize = 64 * 1_024;
 /// If a connection is neither established nor refused within this time, the request tries the next endpoint.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The initial backoff after a transient error. It doubles with each retry, with jitter.
@@ -187,8 +187,8 @@ pub(crate) struct Call<'a> {
     pub wait_until: Instant,
     /// When to call `next_hedge`.
     pub hedge_at: Option<Instant>,
-    /// When to call `next_probes`.
-    pub probe_at: Option<Instant>,
+    /// When to call `next_canaries`.
+    pub canary_at: Option<Instant>,
     /// How long the machine was suspended during the call. The local clock stops then, but the nodes' clocks do not.
     pub suspended_time: Duration,
     /// The position of a write among the client's writes, until its first attempt is over.
@@ -227,8 +227,8 @@ pub(crate) struct Call<'a> {
     pub is_connection_dead: bool,
     /// Whether a renewal may use a second connection. Not after one has failed to open while the first was up.
     pub may_bypass: bool,
-    /// The probes that may get a response, by request ID.
-    probes: HashMap<u64, Trial>,
+    /// The canaries that may get a response, by request ID.
+    canaries: HashMap<u64, Trial>,
     /// The number of retries for lack of a response.
     timed_retry_count: i32,
     /// Whether any attempt has had a response, even an error.
@@ -294,7 +294,7 @@ impl<'a> Call<'a> {
         Call {
             wait_until: now,
             hedge_at: None,
-            probe_at: None,
+            canary_at: None,
             suspended_time: Duration::ZERO,
             queue_position: None,
             session,
@@ -316,7 +316,7 @@ impl<'a> Call<'a> {
             is_awaiting_turn: false,
             is_connection_dead: false,
             may_bypass: true,
-            probes: HashMap::new(),
+            canaries: HashMap::new(),
             timed_retry_count: 0,
             has_response: false,
             silent_endpoint_index: None,
@@ -473,25 +473,26 @@ impl<'a> Call<'a> {
                 .with_retry_budget(|budget| budget.can_cover(self.cost_bytes(), now))
     }
 
-    /// Returns the probes to send now, each with whether it goes to the suspect node, where it must not wait behind
-    /// this request. Their failures need no report. Afterwards, `probe_at` is later than `now` or `None`.
-    pub fn next_probes(&mut self, now: Instant) -> Option<Vec<(Attempt, bool)>> {
-        self.probe_at.take_if(|probe_at| *probe_at <= now)?;
+    /// Returns the canaries to send now, each with whether it goes to the suspect node, where it must not wait behind
+    /// this request. Their failures need no report. Afterwards, `canary_at` is later than `now` or `None`.
+    pub fn next_canaries(&mut self, now: Instant) -> Option<Vec<(Attempt, bool)>> {
+        self.canary_at.take_if(|canary_at| *canary_at <= now)?;
         let (suspect_index, timeout) = (self.endpoint_index, self.attempt_timeout);
-        let turn = if self.request_bytes <= MAX_UNPROBED_REQUEST_BYTES && self.is_retry_covered(now) {
+        let turn = if self.request_bytes <= MAX_BYTES_WITHOUT_CANARY && self.is_retry_covered(now) {
             Err(now + timeout / 2)
         } else {
             self.endpoints
-                .with_silence(|silence| silence.start_probe(self.route(suspect_index), timeout, now))
+                .with_silence(|silence| silence.start_canary(self.route(suspect_index), timeout, now))
         };
-        self.probe_at = Some(turn.err().unwrap_or(now + timeout));
+        self.canary_at = Some(turn.err().unwrap_or(now + timeout));
         turn.ok()?;
-        self.probes.retain(|_, probe| now < probe.sent_at + MAX_SERVER_TIMEOUT);
+        self.canaries
+            .retain(|_, canary| now < canary.sent_at + MAX_SERVER_TIMEOUT);
         let mut reads = Vec::new();
         for (index, name) in self.endpoints.names().into_iter().enumerate() {
             for (traffic, level) in [
-                (Traffic::StaleProbe, "stale"),
-                (Traffic::LinearizableProbe, "linearizable"),
+                (Traffic::StaleCanary, "stale"),
+                (Traffic::LinearizableCanary, "linearizable"),
             ] {
                 let id = self.session.request_id();
                 let header = Header::new(id, milliseconds(timeout).max(1), Some(level));
@@ -501,7 +502,7 @@ impl<'a> Call<'a> {
                     suspect_index,
                     sent_at: now,
                 };
-                self.probes.insert(id, trial);
+                self.canaries.insert(id, trial);
                 let read = Attempt::new(id, name.clone(), body, now + timeout);
                 reads.push((read, index == suspect_index));
             }
@@ -626,9 +627,9 @@ impl<'a> Call<'a> {
             timeout = self.response_timeout(now);
         }
         self.wait_until = self.deadline.min(now.max(self.lock_wait_deadline) + timeout);
-        // The probes have a result when the attempt times out. The grace keeps a fleet from probing in a slow moment.
-        let probe_at = || (self.wait_until - self.attempt_timeout / 2).max(self.started_at + 2 * self.grace);
-        self.probe_at = (self.wait_until < self.deadline && self.endpoints.count() > 1).then(probe_at);
+        // Canaries have a result when the attempt times out. With the grace, a fleet sends none when briefly slow.
+        let canary_at = || (self.wait_until - self.attempt_timeout / 2).max(self.started_at + 2 * self.grace);
+        self.canary_at = (self.wait_until < self.deadline && self.endpoints.count() > 1).then(canary_at);
         self.is_awaiting_turn = false;
     }
 
@@ -717,9 +718,9 @@ impl<'a> Call<'a> {
             // A node whose read queue is full is busy, and has not failed.
             let is_completed = !matches!(&response.result, Err(error) if error.status != OVERLOADED)
                 && [0, response.cluster_id].contains(&self.session.cluster_id());
-            if let Some(probe) = self.probes.remove(&response.id).filter(|_| is_completed) {
+            if let Some(canary) = self.canaries.remove(&response.id).filter(|_| is_completed) {
                 self.endpoints
-                    .with_silence(|silence| silence.record_trial(probe, self.attempt_timeout, now));
+                    .with_silence(|silence| silence.record_trial(canary, self.attempt_timeout, now));
             }
             return Ok(None);
         };
@@ -952,7 +953,7 @@ impl<'a> Call<'a> {
 
     fn schedule_retry(&mut self, retry_at: Instant) {
         (self.current_attempt_id, self.hedge_at, self.is_awaiting_turn) = (0, None, false);
-        (self.queue_position, self.probe_at) = (None, None);
+        (self.queue_position, self.canary_at) = (None, None);
         self.wait_until = retry_at.min(self.deadline);
     }
 

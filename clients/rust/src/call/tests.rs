@@ -798,13 +798,13 @@ impl Harness {
             .with_silence(|silence| silence.record_completion(self.call.route(0), time, time));
     }
 
-    /// Returns when and where the request is sent again, if each node completes this many reads of every probe.
+    /// Returns when and where the request is sent again, if each node completes this many reads of every canary.
     fn find_retry(&mut self, completed_read_counts: [usize; 3]) -> Option<(Duration, Arc<str>)> {
         loop {
-            self.now = self.call.probe_at.into_iter().fold(self.call.wait_until, Instant::min);
-            let reads = self.call.next_probes(self.now).unwrap_or_default();
-            for (probe, count) in reads.chunks(2).zip(completed_read_counts) {
-                for (read, is_for_suspect) in &probe[..count] {
+            self.now = self.call.canary_at.into_iter().fold(self.call.wait_until, Instant::min);
+            let reads = self.call.next_canaries(self.now).unwrap_or_default();
+            for (canary, count) in reads.chunks(2).zip(completed_read_counts) {
+                for (read, is_for_suspect) in &canary[..count] {
                     assert_eq!(*is_for_suspect, &*read.endpoint == "a:1");
                     assert!(!self.is_completed_by(read.id, &[]));
                 }
@@ -823,7 +823,7 @@ fn bulk_writes_follow_a_retry_only_if_their_node_stays_silent() {
         let mut follower = first.send_another();
         // The node has completed an earlier write after these were sent.
         first.complete_other_write(10);
-        assert!(first.call.next_probes(*START + ms(500)).is_none());
+        assert!(first.call.next_canaries(*START + ms(500)).is_none());
         let retry = first.retry_at(1_100).unwrap();
         assert!(follower.retry_at(1_100).is_none(), "the budget covers one retry");
         first.now += ms(50);
@@ -857,7 +857,7 @@ fn bulk_write_is_retried_as_often_as_the_budget_covers() {
 }
 
 #[test]
-fn bulk_write_fails_over_only_to_a_node_with_better_probes() {
+fn bulk_write_fails_over_only_to_a_node_with_better_canaries() {
     for combination in 0..27 {
         let counts = [combination % 3, combination / 3 % 3, combination / 9];
         let best_endpoint = if counts[1] >= counts[2] { "b:2" } else { "c:3" };
@@ -878,13 +878,13 @@ fn bulk_write_leaves_a_lagging_node_that_completes_only_old_writes() {
 }
 
 #[test]
-fn calls_share_probes_and_a_late_overloaded_clears_the_suspect() {
+fn calls_share_canaries_and_a_late_overloaded_clears_the_suspect() {
     for (status, has_failed) in [(OVERLOADED, false), (12, true)] {
         let mut harness = send_bulk_put(0);
         let mut other = harness.send_another();
         harness.now += ms(500);
-        let reads = harness.call.next_probes(harness.now).unwrap();
-        assert!(other.call.next_probes(harness.now).is_none());
+        let reads = harness.call.next_canaries(harness.now).unwrap();
+        assert!(other.call.next_canaries(harness.now).is_none());
         harness.respond(reads[3].0.id, CLUSTER_ID, 4).unwrap();
         harness.now += ms(450);
         harness.reject(reads[1].0.id, status).unwrap();

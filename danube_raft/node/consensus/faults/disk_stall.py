@@ -39,7 +39,7 @@ class DiskStall(Collaborator):
     """Detects the faults `DISK_STALLED`, `BLOCKED_BY_DISK` and `WRITES_STALLED`."""
 
     def __init__(self, state: ConsensusState, oldest_chunk_age_ms: Callable[[int], int]) -> None:
-        self.local_messages = {local.DiskProbe: lambda _, now: state.require_core().disk.finish_test(now)}
+        self.local_messages = {local.DiskTest: lambda _, now: state.require_core().disk.finish_test(now)}
         self._state = state
         self._oldest_chunk_age_ms = oldest_chunk_age_ms
         self._is_blocked = False
@@ -69,7 +69,7 @@ class DiskStall(Collaborator):
         needs_tests = is_stalled or (core.leader_id and len(core.configuration.members) > 1 and not core.passive)
         if needs_tests and core.disk.idle_ms(now) >= interval_ms:
             core.disk.start_test(now)
-            state.outbox.append((LOG, local.DiskProbe()))
+            state.outbox.append((LOG, local.DiskTest()))
 
     def _have_writes_stalled(self, core: Core, now: int) -> bool:
         if core.commit_index > self._commit_index or core.commit_index == core.log.last_index:

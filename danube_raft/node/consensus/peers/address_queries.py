@@ -1,6 +1,6 @@
 """Queries addresses to identify the nodes that listen there.
 
-Links lead to known nodes, whereas a query (`PeerProbe`) goes to whichever node listens at the address. With a cluster
+Links lead to known nodes, whereas a query (`PeerQuery`) goes to whichever node listens at the address. With a cluster
 key, the reply shows only that the node possesses that key; it does not authenticate the node's ID.
 """
 
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from danube_raft.node.consensus.collaborator import ConsensusState
 from danube_raft.node.consensus.peers.routes import Routes
-from danube_raft.node.handler import PROBES, NotRaftPort, PeerProbe
+from danube_raft.node.handler import QUERIES, NotRaftPort, PeerQuery
 from danube_raft.wire import peer
 
 QUERY_INTERVAL_MS = 400
@@ -48,7 +48,7 @@ class AddressQueries:
 
     def send(self, address: str, receiver: int, message: peer.Message) -> None:
         """Send a message to node `receiver` (0: any) at `address`."""
-        self._state.outbox.append((PROBES, PeerProbe(address, self._state.make_header(receiver, 0), message)))
+        self._state.outbox.append((QUERIES, PeerQuery(address, self._state.make_header(receiver, 0), message)))
 
     def poll(self, address: str, now: int) -> QueryResult | None:
         """Return the last reply from `address`, however old, and query again, at most once per `QUERY_INTERVAL_MS`."""

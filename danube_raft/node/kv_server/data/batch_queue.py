@@ -12,8 +12,8 @@ A batch that has only renewals may stay open for several iterations (`renewals.p
 
 Invariants:
 - A queued batch is in no entry that can be applied, and only a queued batch is proposed. A payload is therefore sent
-  again only after its loss is certain. A timer sends a *probe*, an empty batch that fences what was lost.
-- After a rejection or a change of term, only probes are sent until the affected batches are applied or fenced.
+  again only after its loss is certain. A timer sends a *loss check*, an empty batch that fences what was lost.
+- After a rejection or a change of term, only loss checks are sent until the affected batches are applied or fenced.
 - Batches are proposed in order of arrival, but lease renewals pass a backlog, so that it does not expire their leases.
 - Only an entry that was applied locally fences, because a snapshot does not record which batches were skipped.
 - A request gets exactly one response. At its deadline, that is `Uncertain` if it is in flight. A queued request is
@@ -159,8 +159,8 @@ class BatchQueue:
         """The seq of the newest proposal."""
         self._awaited_seq = 0
         """No batch is proposed until this seq is applied or fenced. 0 if there is none."""
-        self._probe_seq = -1
-        self._probe_at = NEVER
+        self._loss_check_seq = -1
+        self._loss_check_at = NEVER
         self._term = 0
         self._has_leader = False
         self._expiries: list[tuple[int, int, Batch]] = []
@@ -178,7 +178,7 @@ class BatchQueue:
     @property
     def next_tick_at(self) -> int:
         """When to call `tick`, unless a command is added or the state of a batch changes before."""
-        return min(self._probe_at, self._open_batch.held_until, self._expiries[0][0] if self._expiries else NEVER)
+        return min(self._loss_check_at, self._open_batch.held_until, self._expiries[0][0] if self._expiries else NEVER)
 
     @property
     def durations(self) -> Histogram:
@@ -271,7 +271,7 @@ class BatchQueue:
             self._open_renewals = Batch(RENEWALS_NUMBER)
         while self._expiries and now >= self._expiries[0][0]:
             self._expire(self._expiries[0][-1], now)
-        proposals = self._probe_if_overdue(now) if now >= self._probe_at else []
+        proposals = self._check_if_overdue(now) if now >= self._loss_check_at else []
         queued = self.queued
         while queued and self._has_leader and not self._awaited_seq:
             batch = queued[0]
@@ -290,7 +290,7 @@ class BatchQueue:
     def _start_timers(self, batch: Batch, now: int) -> None:
         batch.arrived_at = now
         self._schedule_expiry(batch)
-        self._probe_at = min(self._probe_at, now + self._config.propose_retry_ms)
+        self._loss_check_at = min(self._loss_check_at, now + self._config.propose_retry_ms)
 
     def _propose(self, batch: Batch, now: int) -> Propose:
         self.last_seq += 1
@@ -302,25 +302,25 @@ class BatchQueue:
         has_large_writes = len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
         return Propose(self.last_seq, payload, batch.list_write_ids() if has_large_writes else ())
 
-    def _probe_if_overdue(self, now: int) -> list[Propose]:
+    def _check_if_overdue(self, now: int) -> list[Propose]:
         interval_ms = self._config.propose_retry_ms
         if not self._has_leader or not self.waiting_commands:
-            # Without a pending batch there is no order to keep, and the next batch tests the leader as a probe would.
-            self._probe_at, self._awaited_seq = NEVER, 0
+            # Without a pending batch there is no order to keep, and the next batch tests the leader just as well.
+            self._loss_check_at, self._awaited_seq = NEVER, 0
             return []
         oldest_proposed_at = next((batch.proposed_at for batch in self._in_flight.values()), now)
         if not self._awaited_seq and now < oldest_proposed_at + interval_ms:
-            self._probe_at = oldest_proposed_at + interval_ms
+            self._loss_check_at = oldest_proposed_at + interval_ms
             return []
-        self._probe_at = now + interval_ms
-        if self._probe_seq != self.last_seq:
-            self._probe_seq = self.last_seq = self.last_seq + 1
-        return [Propose(self._probe_seq, EMPTY_BATCH)]
+        self._loss_check_at = now + interval_ms
+        if self._loss_check_seq != self.last_seq:
+            self._loss_check_seq = self.last_seq = self.last_seq + 1
+        return [Propose(self._loss_check_seq, EMPTY_BATCH)]
 
     def leader_changed(self, term: int, has_leader: bool, now: int) -> None:
         """Record the current role. The leader of a new term may lack the batches that are in flight."""
         if has_leader and (term != self._term or not self._has_leader):
-            self._term, self._probe_at = term, now
+            self._term, self._loss_check_at = term, now
             self._awaited_seq = max(self._in_flight, default=0)
         self._has_leader = has_leader
 
@@ -336,7 +336,7 @@ class BatchQueue:
             self._awaited_seq = max(self._awaited_seq, seq)
             if not by_other_node:
                 self._requeue(self._pop_in_flight(seq))
-        self._probe_at = min(self._probe_at, now + self._config.retry_min_ms)
+        self._loss_check_at = min(self._loss_check_at, now + self._config.retry_min_ms)
 
     # ---------------------------------------------------------------- applying
 

@@ -1,15 +1,15 @@
 """Finds out why a client port does not complete handshakes, because ZeroMQ reports no reason.
 
 ZeroMQ's own thread sends the greeting and checks the server key, even if the node is hung. The node itself then accepts
-or rejects the connection. A probe therefore separates three causes that look the same to a client:
+or rejects the connection. A diagnosis therefore separates three causes that look the same to a client:
 
 | Cause              | Encrypted port                                      | Unencrypted port                        |
 |--------------------|-----------------------------------------------------|-----------------------------------------|
 | another server key | closes without a reason                             |                                         |
-| connection limit   | ignores the client's key, but rejects a random key  | no READY; closes on the probe's READY   |
+| connection limit   | ignores the client's key, but rejects a random key  | no READY; closes on a READY             |
 | hung node          | ignores both keys                                   | no READY; the connection stays open     |
 
-A probe blocks for a few times `PROBE_TIMEOUT_S` at most, and sends no request.
+A diagnosis blocks for a few times `RESPONSE_TIMEOUT_S` at most, and sends no request.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from danube_raft.client.runtime.poller import new_poller
 from danube_raft.eintr import SignalSafeContext, retry_on_eintr
 from danube_raft.wire.address import split_host_port
 
-PROBE_TIMEOUT_S = 0.2
+RESPONSE_TIMEOUT_S = 0.2
 """How long to wait for each response. It can be short, because the port has just accepted a connection."""
-LIMIT_PROBE_ROUNDS = 2
+LIMIT_TEST_ROUNDS = 2
 """How often an encrypted port must ignore the client's key, because a lost packet has the same effect."""
 HANDSHAKE_FAILED_EVENTS = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
@@ -54,10 +54,10 @@ class CurveKey(NamedTuple):
 
 
 class PortState(enum.Enum):
-    """What a probe has found."""
+    """What a diagnosis has found."""
 
     UNKNOWN = enum.auto()
-    """No node is listening, or the probe was inconclusive."""
+    """No node is listening, or the diagnosis was inconclusive."""
     RESPONSIVE = enum.auto()
     """The node completes handshakes."""
     REQUIRES_KEY = enum.auto()
@@ -67,21 +67,21 @@ class PortState(enum.Enum):
     HUNG = enum.auto()
 
 
-def probe_client_port(address: str, key: CurveKey | None) -> PortState:
-    """Probe a port at which a handshake has failed. `key` is None if the client has no access key."""
+def diagnose_client_port(address: str, key: CurveKey | None) -> PortState:
+    """Diagnose a port at which a handshake has failed. `key` is None if the client has no access key."""
     host, port = split_host_port(address)
     started_at = time.monotonic()
     with (
         contextlib.suppress(OSError),
-        socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S) as connection,
+        socket.create_connection((host.strip("[]"), int(port)), RESPONSE_TIMEOUT_S) as connection,
     ):
         mechanism = _read_mechanism(connection)
         # An encrypted handshake needs about three times as many round trips as the greeting.
-        timeout_s = PROBE_TIMEOUT_S + 4 * (time.monotonic() - started_at)
+        timeout_s = RESPONSE_TIMEOUT_S + 4 * (time.monotonic() - started_at)
         if mechanism == b"CURVE":
-            return PortState.REQUIRES_KEY if key is None else _probe_encrypted(address, key, timeout_s)
+            return PortState.REQUIRES_KEY if key is None else _diagnose_encrypted(address, key, timeout_s)
         if mechanism == b"NULL":
-            return _probe_unencrypted(connection, timeout_s) if key is None else PortState.UNENCRYPTED
+            return _diagnose_unencrypted(connection, timeout_s) if key is None else PortState.UNENCRYPTED
     return PortState.UNKNOWN
 
 
@@ -93,7 +93,7 @@ def _read_mechanism(connection: socket.socket) -> bytes:
     return greeting[_MECHANISM_SLICE].rstrip(b"\0")
 
 
-def _probe_unencrypted(connection: socket.socket, timeout_s: float) -> PortState:
+def _diagnose_unencrypted(connection: socket.socket, timeout_s: float) -> PortState:
     """Send READY only after the node has had time to decide, because libzmq then closes a rejected connection."""
     connection.settimeout(timeout_s)
     connection.sendall(b"NULL".ljust(_GREETING_BYTES - len(_GREETING_PREFIX), b"\0"))
@@ -106,8 +106,8 @@ def _probe_unencrypted(connection: socket.socket, timeout_s: float) -> PortState
         return PortState.HUNG
 
 
-def _probe_encrypted(address: str, key: CurveKey, timeout_s: float) -> PortState:
-    for _ in range(LIMIT_PROBE_ROUNDS):
+def _diagnose_encrypted(address: str, key: CurveKey, timeout_s: float) -> PortState:
+    for _ in range(LIMIT_TEST_ROUNDS):
         event = _attempt_handshake(address, key, timeout_s)
         if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_AUTH):
             return PortState.RESPONSIVE
@@ -121,16 +121,16 @@ def _probe_encrypted(address: str, key: CurveKey, timeout_s: float) -> PortState
 
 def _attempt_handshake(address: str, key: CurveKey, timeout_s: float) -> int | None:
     """Return the monitor event with which the handshake ends, or None on a timeout."""
-    with SignalSafeContext() as context, context.socket(zmq.DEALER) as probe_socket:
-        probe_socket.linger = 0
-        probe_socket.ipv6 = address.startswith("[")
-        probe_socket.curve_serverkey, probe_socket.curve_publickey, probe_socket.curve_secretkey = key
+    with SignalSafeContext() as context, context.socket(zmq.DEALER) as dealer:
+        dealer.linger = 0
+        dealer.ipv6 = address.startswith("[")
+        dealer.curve_serverkey, dealer.curve_publickey, dealer.curve_secretkey = key
         events = HANDSHAKE_FAILED_EVENTS | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_CONNECT_RETRIED
-        with retry_on_eintr(probe_socket.get_monitor_socket, events) as monitor:
-            probe_socket.connect(f"tcp://{address}")
+        with retry_on_eintr(dealer.get_monitor_socket, events) as monitor:
+            dealer.connect(f"tcp://{address}")
             poller = new_poller()
             poller.register(monitor, zmq.POLLIN)
             has_event = bool(poller.poll(round(1_000 * timeout_s)))
             event = int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder) if has_event else None
-            probe_socket.disable_monitor()
+            dealer.disable_monitor()
     return event

@@ -12,9 +12,9 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, PortInUse
 from danube_raft.launch.start import ensure_cluster, locked_data_dir
-from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, PeerProbe, SendFailed, SetPeers, ToPeer
+from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, PeerQuery, SendFailed, SetPeers, ToPeer
 from danube_raft.node.transport.local_edge import open_context
-from danube_raft.node.transport.peer_probe import MAX_QUEUED_QUERIES, ProbeSocket, probe_seeds
+from danube_raft.node.transport.peer_query import MAX_QUEUED_QUERIES, QuerySocket, query_seeds
 from danube_raft.node.transport.peers import PeerLinks, bootstrap_endpoints
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
@@ -162,7 +162,7 @@ def test_probing_seed_node_succeeds_only_with_its_active_cluster_key(tmp_path, k
         seed = threading.Thread(target=reply_to_probes, args=(endpoints, info, stop_event))
         seed.start()
         try:
-            replies = probe_seeds(config_1, probe_keys, 1_000 if key_count == 1 else round(WAIT_S * 1000))
+            replies = query_seeds(config_1, probe_keys, 1_000 if key_count == 1 else round(WAIT_S * 1000))
         finally:
             stop_event.set()
             seed.join()
@@ -171,11 +171,11 @@ def test_probing_seed_node_succeeds_only_with_its_active_cluster_key(tmp_path, k
 
 def test_probes_use_the_last_ip_address_while_the_resolver_hangs(tmp_path, monkeypatch):
     (config,) = make_configs(tmp_path, 1)
-    probe = PeerProbe(config.raft_listen.replace("127.0.0.1", "localhost"), HEADER, peer.GetNodeInfo(1))
+    probe = PeerQuery(config.raft_listen.replace("127.0.0.1", "localhost"), HEADER, peer.GetNodeInfo(1))
     with (
         bootstrap_endpoints(config) as endpoints,
         zmq.Context() as context,
-        closing(ProbeSocket(context, config, Counter())) as probes,
+        closing(QuerySocket(context, config, Counter())) as probes,
     ):
         port = endpoints[PEERS]
         probes.send([probe])
@@ -183,7 +183,7 @@ def test_probes_use_the_last_ip_address_while_the_resolver_hangs(tmp_path, monke
         probes.receive()
         assert port.socket.poll(WAIT_S * 1000)
         port.receive()
-        monkeypatch.setattr("danube_raft.node.transport.peer_probe.resolve_in_background", lambda *_: None)
+        monkeypatch.setattr("danube_raft.node.transport.peer_query.resolve_in_background", lambda *_: None)
         probes.send([probe] * (MAX_QUEUED_QUERIES + 1))
         assert port.socket.poll(WAIT_S * 1000)
 
@@ -197,13 +197,13 @@ def test_probe_reaches_the_node_that_the_link_is_connected_to(tmp_path, monkeypa
         bootstrap_endpoints(config) as endpoints,
         open_context() as context,
         closing(PeerLinks(context, Counter())) as links,
-        closing(ProbeSocket(context, config, Counter(), (), links.find_connected_ip)) as probes,
+        closing(QuerySocket(context, config, Counter(), (), links.find_connected_ip)) as probes,
     ):
         links.send([SetPeers(((2, address),))])
         assert links.socket.poll(WAIT_S * 1000)
         links.receive()
         assert links._links[2].dealers[peer.CONTROL].socket.poll(WAIT_S * 1000, zmq.POLLOUT)
         resolver.addresses["member"] = later_ips
-        probes.send([PeerProbe(address, HEADER, peer.GetNodeInfo(1))])
+        probes.send([PeerQuery(address, HEADER, peer.GetNodeInfo(1))])
         assert zmq.select([endpoints[PEERS].socket, probes.socket], [], [], WAIT_S)[0] == [endpoints[PEERS].socket]
         assert links.socket.poll(WAIT_S * 1000), "an idle link must not keep probes at an outdated IP address"

@@ -10,7 +10,7 @@ import zmq
 
 from danube_raft import MetadataStore
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.port_probe import PortState, probe_client_port
+from danube_raft.client.core.port_diagnosis import PortState, diagnose_client_port
 from danube_raft.config import Config
 from danube_raft.errors import NoConnection
 from danube_raft.node.handler import OpenPort
@@ -72,13 +72,13 @@ def admin_key_file(path):
         (True, {"connections_max": 1}, PortState.CONNECTION_LIMIT),
     ],
 )
-def test_probe_finds_the_state_of_the_port(tmp_path, is_encrypted, fault, expected_state):
+def test_diagnosis_finds_the_state_of_the_port(tmp_path, is_encrypted, fault, expected_state):
     keys, key_file = admin_key_file(tmp_path / "keys")
     key = Keyring(key_file=key_file).key_for_endpoint("") if is_encrypted else None
     with client_port(keys if is_encrypted else None, **fault) as address:
         states = []
-        until(lambda: states.append(probe_client_port(address, key)) or expected_state in states, "the state")
-    # A slow machine may make a port look hung, or make a probe time out.
+        until(lambda: states.append(diagnose_client_port(address, key)) or expected_state in states, "the state")
+    # A slow machine may make a port look hung, or make a diagnosis time out.
     assert set(states) <= {expected_state, PortState.HUNG, PortState.UNKNOWN}
 
 
@@ -86,12 +86,12 @@ def test_key_of_another_cluster_is_recognized_on_a_hung_node(tmp_path):
     (keys, _), (_, other_key_file) = admin_key_file(tmp_path / "a"), admin_key_file(tmp_path / "b")
     key = Keyring(key_file=other_key_file).key_for_endpoint("")
     with client_port(keys, is_hung=True) as address:
-        until(lambda: probe_client_port(address, key) is PortState.OTHER_SERVER_KEY, "the diagnosis")
+        until(lambda: diagnose_client_port(address, key) is PortState.OTHER_SERVER_KEY, "the diagnosis")
 
 
 @pytest.mark.slow
 def test_valid_key_on_hung_node_fails_with_does_not_respond(tmp_path):
-    """The node's handshake timeout stays as it is. After a slow greeting, the probe would outlast a shorter one."""
+    """The node's handshake timeout stays as it is. After a slow greeting, the diagnosis would outlast a shorter one."""
     keys, key_file = admin_key_file(tmp_path / "keys")
     timeout_ms = authenticator.HANDSHAKE_TIMEOUT_MS + 700
 

@@ -17,7 +17,7 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.eintr import retry_on_eintr
 from danube_raft.net import is_ip_address, resolve_in_background
-from danube_raft.node.handler import FromPeer, NotRaftPort, PeerProbe
+from danube_raft.node.handler import FromPeer, NotRaftPort, PeerQuery
 from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.client_port import read_frames
 from danube_raft.node.transport.dealer import configure_reconnect
@@ -35,7 +35,7 @@ _ROUTING_ID_SEPARATOR = b"+"
 _connection_id_counter = itertools.count()
 
 
-class ProbeSocket:
+class QuerySocket:
     """A ROUTER that connects on demand to each queried address and receives the replies.
 
     It keeps connections to the last `MAX_CONNECTED_ADDRESSES` addresses. Each connection has a unique number, because
@@ -88,7 +88,7 @@ class ProbeSocket:
             NotRaftPort(frames[0].decode(errors="replace")),
         )
 
-    def send(self, messages: list[PeerProbe]) -> list[Any]:
+    def send(self, messages: list[PeerQuery]) -> list[Any]:
         """Send queries. Those that cannot be sent are dropped, since callers must tolerate lost replies anyway."""
         for address, header, message in messages:
             frame = peer.pack(header, message)
@@ -151,7 +151,7 @@ class ProbeSocket:
         retry_on_eintr(self.socket.disconnect, f"tcp://{self._connections.pop(address)[0]}")
 
 
-def probe_seeds(
+def query_seeds(
     config: Config, cluster_keys: tuple[ClusterKey, ...], wait_ms: int, *, needs_all: bool = True
 ) -> dict[str, peer.NodeInfo]:
     """Query all seeds concurrently. Returns by address the replies that arrive in time, or only the first.
@@ -162,9 +162,9 @@ def probe_seeds(
     try:
         context = open_context()
         try:
-            with closing(ProbeSocket(context, config, Counter(), cluster_keys)) as query_socket:
+            with closing(QuerySocket(context, config, Counter(), cluster_keys)) as query_socket:
                 header = peer.Header(0, 0, 0, 0, 0)
-                query_socket.send([PeerProbe(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
+                query_socket.send([PeerQuery(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
                 return _collect_replies(query_socket, reply_count, wait_ms)
         finally:
             close_context(context)
@@ -172,7 +172,7 @@ def probe_seeds(
         raise OSError(error.errno, error.strerror) from None
 
 
-def _collect_replies(query_socket: ProbeSocket, reply_count: int, wait_ms: int) -> dict[str, peer.NodeInfo]:
+def _collect_replies(query_socket: QuerySocket, reply_count: int, wait_ms: int) -> dict[str, peer.NodeInfo]:
     replies: dict[str, peer.NodeInfo] = {}
     deadline = time.monotonic() + wait_ms / 1000
     while len(replies) < reply_count and (remaining_s := deadline - time.monotonic()) > 0:
