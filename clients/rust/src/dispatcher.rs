@@ -2,7 +2,7 @@
 //!
 //! Any thread may use `Dispatcher::call`. The other async methods run on the client's I/O thread.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -407,8 +407,11 @@ impl Dispatcher {
         let mut queued_canaries: Vec<QueuedAttempt> = Vec::new();
         // The connection of the current attempt, and all others that may deliver a late response.
         let (mut connection, mut other_connections) = (None::<Connection>, Vec::new());
+        // Without DNS or a free descriptor, only the existing connections work. Where a second connection has failed
+        // beside a working first one, the next attempt uses the first.
+        let (mut lane, mut failed_bypasses) = (Lane::Main, BTreeSet::new());
         loop {
-            let (now, lane) = (Instant::now(), self.select_lane(call.request, call.may_bypass));
+            let now = Instant::now();
             call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - call.started_at));
             // The call times out only here, after everything that has arrived was processed below.
             if queued_attempt.is_none() {
@@ -424,6 +427,7 @@ impl Dispatcher {
                     if let Some(alive_since) = attempt.alive_since {
                         self.retire_connections(&attempt.endpoint, call.endpoint_index, alive_since);
                     }
+                    lane = self.select_lane(call.request, !failed_bypasses.remove(&attempt.endpoint));
                     let next_connection = self.select_connection(&attempt.endpoint, lane);
                     queued_attempt = Some(enqueue_attempt(attempt, &next_connection, &inbox));
                     other_connections.retain(Connection::is_connected);
@@ -431,7 +435,7 @@ impl Dispatcher {
                 }
             }
             if let Some(hedge) = call.next_hedge(now)? {
-                let hedge_connection = self.select_connection(&hedge.endpoint, lane);
+                let hedge_connection = self.select_connection(&hedge.endpoint, self.select_lane(call.request, true));
                 queued_hedges.push(enqueue_attempt(hedge, &hedge_connection, &inbox));
                 other_connections.push(hedge_connection);
             }
@@ -468,7 +472,8 @@ impl Dispatcher {
                     }
                     Some(Notification::Lost(id, failure)) => {
                         if let Some(unsent) = queued_attempt.take_if(|queued| queued.attempt.id == id) {
-                            call.may_bypass &= !self.is_connected(&unsent.attempt.endpoint);
+                            let has_failed = lane == Lane::Bypass && self.is_connected(&unsent.attempt.endpoint);
+                            failed_bypasses.extend(has_failed.then(|| unsent.attempt.endpoint.clone()));
                         }
                         call.on_connection_failure(id, failure, Instant::now())?;
                     }
@@ -490,6 +495,7 @@ impl Dispatcher {
                 unsent.next_check_at = call.next_recheck_at(now);
             } else if let Some(withdrawn) = queued_attempt.take_if(|attempt| attempt.send_token.claim()) {
                 if is_connected {
+                    failed_bypasses.extend((lane == Lane::Bypass).then(|| withdrawn.attempt.endpoint.clone()));
                     call.on_stalled(now);
                 } else {
                     call.on_connection_failure(withdrawn.attempt.id, Failure::Lost(String::new()), now)?;
@@ -881,6 +887,20 @@ mod tests {
             let _writes = dispatcher.write_window.acquire(17, 0).await;
             tokio::join!(renew(&dispatcher), node.serve("lease_keep_alive", Vec::new()));
         }
+    }
+
+    #[tokio::test]
+    async fn renewal_returns_to_a_second_connection_that_opens_late() {
+        let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
+        node.drain(&dispatcher).await;
+        let _writes = dispatcher.write_window.acquire(17, 0).await;
+        let serve = async {
+            node.expect_request("lease_keep_alive").await;
+            let second_link = with_timeout(accept(&node.listener)).await;
+            let _first_link = node.connection.replace(second_link);
+            node.serve("lease_keep_alive", Vec::new()).await;
+        };
+        tokio::join!(renew(&dispatcher), serve);
     }
 
     /// The node acknowledges the requests but never responds, like a proxy that has lost its other connection.

@@ -3,7 +3,7 @@
 //!
 //! A node is *silent* if it has recently completed none of the client's similar requests. That proves no failure,
 //! because all nodes are silent while their disks stall. So a request that is expensive to retry sends each node
-//! a *canary* of two empty reads. The stale read shows that a node runs, and the linearizable read that it reaches a quorum.
+//! a *canary* of two empty reads. The stale read shows that a node runs, and the linearizable that it has a quorum.
 //! A silent node has *failed* if another node *overtakes* it, by completing a canary or a retry that it does not.
 //! A *busy* node completes only old requests. It fails only against a *prompt* node, which an overload does not leave.
 //!

@@ -225,8 +225,6 @@ pub(crate) struct Call<'a> {
     is_awaiting_turn: bool,
     /// Whether the kernel reports the late attempt's connection as dead.
     pub is_connection_dead: bool,
-    /// Whether a renewal may use a second connection. Not after one has failed to open while the first was up.
-    pub may_bypass: bool,
     /// The canaries that may get a response, by request ID.
     canaries: HashMap<u64, Trial>,
     /// The number of retries for lack of a response.
@@ -315,7 +313,6 @@ impl<'a> Call<'a> {
             has_refused_hedge: false,
             is_awaiting_turn: false,
             is_connection_dead: false,
-            may_bypass: true,
             canaries: HashMap::new(),
             timed_retry_count: 0,
             has_response: false,
@@ -680,7 +677,7 @@ impl<'a> Call<'a> {
     /// Records that the current attempt was withdrawn at `send_deadline`. The request fails over, because the node may
     /// have stopped reading, but the endpoint is not marked down.
     pub fn on_stalled(&mut self, now: Instant) {
-        (self.has_stalled_attempt, self.may_bypass) = (true, false);
+        self.has_stalled_attempt = true;
         self.endpoints.deprioritize(self.endpoint_index);
         self.advance_endpoint();
         self.schedule_retry(now);
