@@ -158,3 +158,11 @@ def test_stopped_voter_is_no_outage():
     links = {(1, other): 300 for other in (2, 3, 4)} | {(other, 5): UNREACHABLE_MS for other in (1, 2, 3, 4)}
     assert rank(5, links).better_ids
     assert not rank(5, links).has_outage(1_000)
+
+
+def test_better_connected_rival_with_slow_commits_does_not_outrank():
+    link_ms = {}
+    for pair in map(frozenset, combinations(range(1, 8), 2)):
+        is_fast = pair <= {4, 5, 6, 7} or (LEADER in pair and pair <= {1, 2, 3, 4})
+        link_ms[pair] = 1 if is_fast else 50 if 5 in pair else 2_000
+    assert find_successors(LEADER, link_ms, dict.fromkeys(range(1, 8), 2) | {5: 200}) == {4}

@@ -5,7 +5,8 @@ each voter. A write at a voter takes the leader's commit latency, or the round t
 voter *outranks* the leader in two cases:
 
 1. Its commit latency is clearly lower, so a quorum is served better.
-2. It serves more voters clearly faster than it serves clearly slower. Voters in a healthy quorum count first.
+2. It commits about as fast, and serves more voters clearly faster than it serves clearly slower. Voters that belong to
+   a healthy quorum count first.
 
     L ─ ─ ✗ ─ ─ A      B serves all three voters, and outranks L.
       ╲       ╱        A serves A instead of L, and does not.
@@ -104,7 +105,7 @@ class LeaderRanking:
         leadership, although one of its links is often better than another by chance.
         """
         commit_ms, link_ms = max(self.leader_commit_ms, self.commit_ms(rival_id)), self._link_ms.get(rival_id, {})
-        if not self._states[rival_id].worst_ms:
+        if self._is_slower(commit_ms, self.leader_commit_ms) or not self._states[rival_id].worst_ms:
             return False
         gains = {}
         for voter in link_ms.keys() & self._configuration.voters:

@@ -136,7 +136,7 @@ class Succession(Collaborator):
             return
         leadership.outranked_at, leadership.outranked_since = now, min(leadership.outranked_since, now)
         state.successor_backoff_ms = min(max(MIN_BACKOFF_MS, 2 * leadership.backoff_ms), MAX_BACKOFF_MS)
-        is_outage = ranking.has_outage(state.config.election_min_ms + traffic.queueing_ms)
+        is_outage = not ranking.ignores_load and ranking.has_outage(state.config.election_min_ms + traffic.queueing_ms)
         if now < leadership.outranked_since + self._choose_wait_ms(core, leadership, ranking, is_outage, now):
             return
         self._pinger.mark_urgent(now)
