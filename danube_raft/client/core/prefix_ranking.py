@@ -77,7 +77,9 @@ class PrefixRanking:
             min_bytes = self._largest[-1].total_bytes if self._largest else 0
             self._largest += [size for size in self._unranked if size.total_bytes >= min_bytes]
             self._largest = _rank(self._largest)[: self._limit]
-            self._groups = _group(self._groups + self._unranked, self._last_key)
+            # The last prefixes keep their parent crowded, however few of its prefixes follow.
+            self._groups = _group(self._groups + self._unranked[:-MAX_GROUPS], self._last_key)
+            self._groups += self._unranked[-MAX_GROUPS:]
             self._unranked = []
 
     def result(self) -> list[PrefixSize]:
