@@ -437,6 +437,7 @@ class History:
         """Whether a retained event is the latest change of its key."""
         if event[VALUE] is None:
             chain = None if event[KEY] in self.records else self.find_chain(event[KEY])
+            assert chain or event[KEY] in self.records, "a retained tombstone is in a chain"
             return chain is not None and chain[-1] is event
         return self.records.get(event[KEY]) is event
 

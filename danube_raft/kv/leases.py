@@ -22,7 +22,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 from typing import Any, TypeAlias
 
@@ -39,22 +38,42 @@ _MAX_TABLE_BYTES_PER_KEY = 160
 """A dict does not shrink when keys are removed, so the keys of a lease are copied once their table is this sparse."""
 
 
-@dataclass(slots=True, eq=False, repr=False)
 class LeaseState:
     """One lease."""
 
-    id: int
-    ttl_ms: int
-    deadline_ms: int
-    private: bool
-    owner: str = ""
-    """The user who granted the lease. Empty for an admin."""
-    generation: int = 0
-    keys: dict[AnyKey, None] | tuple[AnyKey, ...] = ()
-    """An ordered set. Most leases have at most one key, for which a tuple takes a quarter of a dict's memory."""
-    heap_deadline_ms: int = 0
-    verified_write_permissions: object = None
-    """Permissions known to cover all keys. A cache for `lease_access.py`, not part of the replicated state."""
+    __slots__ = (
+        "deadline_ms",
+        "generation",
+        "heap_deadline_ms",
+        "id",
+        "keys",
+        "owner",
+        "private",
+        "ttl_ms",
+        "verified_write_permissions",
+    )
+
+    def __init__(
+        self,
+        lease_id: int,
+        ttl_ms: int,
+        deadline_ms: int,
+        private: bool,
+        owner: str = "",
+        generation: int = 0,
+    ) -> None:
+        self.id = lease_id
+        self.ttl_ms = ttl_ms
+        self.deadline_ms = deadline_ms
+        self.generation = generation
+        self.private = private
+        self.owner = owner
+        """The user who granted the lease. Empty for an admin."""
+        self.keys: dict[AnyKey, None] | tuple[AnyKey, ...] = ()
+        """An ordered set. Most leases have at most one key, for which a tuple takes a quarter of a dict's memory."""
+        self.heap_deadline_ms = deadline_ms
+        self.verified_write_permissions: object = None
+        """Permissions known to cover all keys. A cache for `lease_access.py`, not part of the replicated state."""
 
     def add_key(self, key: AnyKey) -> None:
         """Add a key that the lease does not have."""
@@ -100,7 +119,6 @@ class Leases:
         lease_table.next_id = next_id
         lease_table._by_id = SortedDict((lease.id, lease) for lease in leases)
         for lease in leases:
-            lease.heap_deadline_ms = lease.deadline_ms
             lease_table._index_by_owner(lease)
             lease_table.key_count += len(lease.keys)
         lease_table._deadline_heap = [(lease.heap_deadline_ms, lease.id) for lease in leases]

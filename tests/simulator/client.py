@@ -126,8 +126,8 @@ class Client:
         call = self._call
         if call is None or timer_generation != self._timer_generation:
             return
-        if self._now_ms() >= call.probe_at:
-            for link_name, body in call.next_probes(self._now_ms()).items():
+        if self._now_ms() >= call.canary_at:
+            for link_name, body in call.next_canaries(self._now_ms()).items():
                 self._send_request(self.number, link_name.removeprefix(BYPASS_LINK_PREFIX), body)
         try:
             attempt = call.next_attempt(self._now_ms())

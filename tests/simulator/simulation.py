@@ -42,7 +42,6 @@ import pytest
 
 from danube_raft.client.core import link
 from danube_raft.kv import limits
-from danube_raft.wire import arguments
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.entry import BootstrapRecord, Configuration, pack_configuration
 from tests.simulator.application import Applications
@@ -325,7 +324,7 @@ class Simulation:
         """Run both phases and all checks. Raises Violation, or any exception of the product."""
         with pytest.MonkeyPatch.context() as monkeypatch:
             monkeypatch.setattr(link, "time", VirtualTimeModule(self.schedule))
-            monkeypatch.setattr(arguments, "MIN_QUOTA_BYTES", 1)
+            monkeypatch.setattr("danube_raft.wire.limits.MIN_QUOTA_BYTES", 1)
             monkeypatch.setattr("danube_raft.kv.history.MAX_EVENTS_PER_COMPACTION", COMPACTION_STEP_EVENTS)
             try:
                 self._run()

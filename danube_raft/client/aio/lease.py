@@ -245,7 +245,8 @@ class AsyncLease(AsyncManagedResource):
         started_at = now_ms()
         request = lease_grant(self._ttl_ms)
         call = await self._store._call(request)  # noqa: SLF001
-        self._id, self._cluster_id = request.decode(call.fields), call.cluster_id
+        assert call.result is not None
+        self._id, self._cluster_id = request.decode(call.result), call.cluster_id
         self._may_exist_in_cluster, self._revoke_task = True, None
         self._renewed_at, self._loss_reason, self._last_error = started_at, "", None
         self._valid_until = started_at + self._ttl_ms

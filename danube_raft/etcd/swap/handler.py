@@ -142,7 +142,7 @@ class ConversionBootstrap(Bootstrap):
         return super()._node_info(nonce)._replace(conversion_offer=codec.pack(offer))
 
     def _describe_bootstrap_conflict(self, requested_record: BootstrapRecord) -> str | None:
-        if requested_record != self._bootstrap_record and requested_record.initialiser != self._source_id:
+        if requested_record != self._record and requested_record.initialiser != self._source_id:
             return "it holds data of etcd, and has yet to see that the initiator has converted a complete copy"
         return super()._describe_bootstrap_conflict(requested_record)
 
@@ -150,7 +150,7 @@ class ConversionBootstrap(Bootstrap):
         return peer.PrepareInitReply(False, "it holds data of etcd: empty its data directory", message.cluster_id)
 
     def _handle_node_info(self, info: peer.NodeInfo) -> None:
-        bootstrap_record = self._bootstrap_record
+        bootstrap_record = self._record
         super()._handle_node_info(info)
         if bootstrap_record is None or self.done:
             return
@@ -160,7 +160,7 @@ class ConversionBootstrap(Bootstrap):
             for member in self._members
             if member != self._own_member
         )
-        if self._bootstrap_record is None or is_initialiser_replaced:
+        if self._record is None or is_initialiser_replaced:
             self._discard_bootstrap_record()
 
     # ---------------------------------------------------------------- steps
@@ -169,7 +169,7 @@ class ConversionBootstrap(Bootstrap):
         self._source_id = 0
         if self.error is not None:
             return self._await_exits(now)
-        bootstrap_record = self._bootstrap_record
+        bootstrap_record = self._record
         if bootstrap_record is not None and bootstrap_record.initialiser != self._own_member.node_id:
             return [self._describe_initialiser_wait(bootstrap_record, now)]
         participants, running_nodes = self._select_participants(now), self._seeds.running_nodes(now)
@@ -341,7 +341,7 @@ class ConversionBootstrap(Bootstrap):
                 self._start_converter(_create_task(node_id, cluster_id, self._report, participants)),
             )
         bootstrap_record, converter = self._plan
-        if self._bootstrap_record is None:
+        if self._record is None:
             converter.poll()
             if converter.error is not None:
                 return self._fail(converter.error, now)
@@ -370,12 +370,12 @@ class ConversionBootstrap(Bootstrap):
 
     def _abandon_plan(self) -> None:
         self._close_converter()
-        if self._bootstrap_record is not None and self._bootstrap_record.initialiser == self._own_member.node_id:
+        if self._record is not None and self._record.initialiser == self._own_member.node_id:
             self._discard_bootstrap_record()
 
     def _discard_bootstrap_record(self) -> None:
         self._staging_dir.discard_bootstrap_record()
-        self._bootstrap_record, self._members = None, ()
+        self._record, self._members = None, ()
 
     def _join_converted_cluster(self, running_nodes: list[peer.NodeInfo], now: int) -> list[str]:
         """Join a cluster that already runs, if that cannot discard newer data of etcd.
