@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from mmap import mmap
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, Popen
 from typing import Self
@@ -30,12 +31,13 @@ import psutil
 from danube_raft.node.system.prctl import adopting_orphans
 
 from ..output import warn
-from .job_guard import POLL_INTERVAL_S, REPORT, UPDATE, fork_guard
+from .job_guard import POLL_INTERVAL_S, POLL_TIME, REPORT, UPDATE, fork_guard
 from .job_tree import (
     RELAYED_SIGNALS,
     STOP_SIGNALS,
     find_daemon_sessions,
     find_job,
+    find_old_sessions,
     has_signal,
     is_undisturbed,
     list_children,
@@ -72,6 +74,7 @@ class Job:
         """The processes that were stopped beyond the forwarding of a signal to a running command."""
         self._signaled_processes: set[psutil.Process] = set()
         self._daemon_sessions: set[int] = set()
+        self._poll_time = mmap(-1, POLL_TIME.size)
         self.guard_socket, owner_socket = socket.socketpair()
         with owner_socket, ExitStack() as stack:
             stack.enter_context(self.guard_socket)
@@ -87,7 +90,9 @@ class Job:
                 command,
                 env=env,
                 close_fds=False,
-                preexec_fn=partial(fork_guard, os.getpid(), owner_socket.fileno(), witness_fd, signal_mask, launcher),  # noqa: PLW1509 -- it takes no locks
+                preexec_fn=partial(  # noqa: PLW1509 -- it takes no locks
+                    fork_guard, os.getpid(), owner_socket.fileno(), witness_fd, self._poll_time, signal_mask, launcher
+                ),
             )
             self._resources = stack.pop_all()
         command_pid = read_report(self.guard_socket, None)
@@ -134,8 +139,14 @@ class Job:
 
     def release_daemons(self, *, has_exited: bool = False, needs_witness: bool = False) -> None:
         """Let the current daemons leave the job, if the command still runs or `has_exited` without being killed."""
-        known_sessions = self._daemon_sessions
+        known_sessions, now = self._daemon_sessions, time.monotonic()
         sessions = find_daemon_sessions(self._guard.pid, self._sessions, known_sessions)
+        if needs_witness:
+            sessions = sessions - (
+                find_old_sessions(self._guard.pid, *POLL_TIME.unpack(self._poll_time)) - known_sessions
+            )
+        elif sessions == known_sessions:
+            self._poll_time[:] = POLL_TIME.pack(now)
         # These checks follow the listing, because a signal precedes the orphans that it creates.
         if sessions == known_sessions or (needs_witness and not is_undisturbed(self._witness_pid)):
             return
@@ -203,7 +214,8 @@ class Job:
         self.release_daemons(needs_witness=True)
         self._is_signaled = True
         self._update_guard()
-        pids = self._list_processes()
+        # A listing misses a process whose parent dies meanwhile. The guard has then adopted it.
+        pids = self._list_processes() + find_job(list_children(self._guard.pid), self._daemon_sessions)
         self._sessions.update(pids, set(map(read_session, pids)) - self._daemon_sessions)
 
     def _send_signal(self, signal_number: int, is_target: Callable[[int], bool] = bool) -> None:

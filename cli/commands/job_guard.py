@@ -24,6 +24,7 @@ import struct
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
+from mmap import mmap
 
 from danube_raft.node.system import prctl
 
@@ -32,6 +33,7 @@ from .job_tree import (
     STOP_SIGNALS,
     find_daemon_sessions,
     find_job,
+    find_old_sessions,
     is_undisturbed,
     list_children,
     omit_ignored,
@@ -44,12 +46,19 @@ MAX_POLL_TIMEOUT_S = 3_600
 UPDATE = struct.Struct("diI")
 """From the owner: the `time.monotonic()` at which to kill the job, the witness's process ID (0 once the job has
 been signaled), and the size of the daemons' session IDs."""
+POLL_TIME = struct.Struct("d")
+"""The `time.monotonic()` of the owner's last poll. It is in shared memory, so that a poll does not wake the guard."""
 REPORT = struct.Struct("i")
 """To the owner: a process ID or an exit code."""
 
 
 def fork_guard(
-    owner_pid: int, owner_fd: int, witness_fd: int, signal_mask: Iterable[int], launcher: Callable[[], None] | None
+    owner_pid: int,
+    owner_fd: int,
+    witness_fd: int,
+    poll_time: mmap,
+    signal_mask: Iterable[int],
+    launcher: Callable[[], None] | None,
 ) -> None:
     """A `preexec_fn` that turns the child into the guard. It returns in a grandchild, which executes the command.
 
@@ -66,7 +75,7 @@ def fork_guard(
             try:
                 _detach(owner_pid, {owner_fd, witness_fd})
                 _report(owner_fd, command_pid)
-                _guard_job(command_pid, owner_fd, owner_session, bool(launcher))
+                _guard_job(command_pid, owner_fd, owner_session, poll_time, bool(launcher))
                 os._exit(0)
             finally:
                 os._exit(1)
@@ -120,7 +129,7 @@ def close_files(should_keep: Callable[[int], bool]) -> set[int]:
     return kept_fds
 
 
-def _guard_job(command_pid: int, owner_fd: int, owner_session: int, is_launcher: bool) -> None:
+def _guard_job(command_pid: int, owner_fd: int, owner_session: int, poll_time: mmap, is_launcher: bool) -> None:
     """Return when all processes of the job have exited."""
     wakeup_reader, wakeup_writer = os.pipe()
     os.set_blocking(wakeup_writer, False)
@@ -145,6 +154,7 @@ def _guard_job(command_pid: int, owner_fd: int, owner_session: int, is_launcher:
                 poller.unregister(owner_fd)
         elif time.monotonic() >= kill_at:
             sessions = find_daemon_sessions(os.getpid(), {owner_session, command_pid, -1}, daemon_sessions)
+            sessions -= find_old_sessions(os.getpid(), *POLL_TIME.unpack(poll_time)) - daemon_sessions
             if is_undisturbed(witness_pid) and is_undisturbed(command_pid, is_launcher):
                 daemon_sessions = sessions
             witness_pid = 0

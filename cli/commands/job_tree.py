@@ -6,12 +6,15 @@ the job's sessions while the command ran. The owner and the guard look for daemo
 That is too late after a signal to the whole process group, because a worker in its own session looks like a daemon once
 the signal has killed its parent. The witness, an idle process in that group with blocked signals, reveals such a
 signal. Then only the daemons of the owner's last poll survive, because the kernel reports no adoption.
+
+`pkill` can hit the owner and a parent without the witness. So the last look skips what the last poll left in the job.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from io import FileIO
@@ -22,6 +25,8 @@ import psutil
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 RELAYED_SIGNALS = (*STOP_SIGNALS, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 """A command that runs `kill $PPID` addresses the owner."""
+DETACH_S = 0.2
+"""A process of at most this age may have been on its way to become a daemon when a poll missed it."""
 _HAS_CHILDREN_FILES = Path("/proc/thread-self/children").exists()
 
 
@@ -53,6 +58,18 @@ def find_daemon_sessions(guard_pid: int, job_sessions: set[int], known_sessions:
     while sessions != known_sessions and (shared := sessions & set(map(read_session, find_job(roots, sessions)))):
         sessions -= shared
     return sessions if roots else known_sessions
+
+
+def find_old_sessions(guard_pid: int, polled_at: float) -> set[int]:
+    """Return the sessions of the guard's children that already ran before the poll at this `time.monotonic()`."""
+    sessions = set()
+    for pid in list_children(guard_pid):
+        with suppress(OSError, IndexError):
+            start_ticks = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19])
+            age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
+            if time.monotonic() - age_s < polled_at - DETACH_S:
+                sessions.add(read_session(pid))
+    return sessions
 
 
 def is_undisturbed(pid: int, is_launcher: bool = False) -> bool:

@@ -238,6 +238,42 @@ def test_worker_of_command_killed_with_its_owner_is_no_daemon(start_job, command
     until(lambda: not is_running(worker), "the worker to exit")
 
 
+@pytest.mark.parametrize("signal_name", ["SIGTERM", "SIGKILL"])
+@pytest.mark.parametrize("command", ["lock", "watch"])
+def test_worker_of_subshell_killed_with_its_owner_is_no_daemon(start_job, command, signal_name):
+    script = "(setsid sh -c 'sleep 1; echo $PPID $$; exec sleep 60' & wait); exec sleep 60"
+    owner, (parent, worker) = start_job(command, script, 1)
+    owner.send_signal(signal.SIGSTOP)
+    parent.kill()
+    until(lambda: not is_running(parent), "the subshell to exit")
+    owner.send_signal(signal.Signals[signal_name])
+    owner.send_signal(signal.SIGCONT)
+    until(lambda: not is_running(worker), "the worker to exit")
+
+
+def test_worker_orphaned_during_the_listing_is_no_daemon(run_live):
+    program = """if True:
+        import os, psutil, runpy
+        from danube_raft_cli.commands import job
+        find_job = job.find_job
+        def find_late(*arguments):
+            job.find_job = find_job
+            worker = psutil.Process(int(input()))
+            os.kill(parent_pid := worker.ppid(), 9)
+            while worker.ppid() == parent_pid:
+                pass
+            return find_job(*arguments)
+        job.find_job = find_late
+        runpy.run_module("danube_raft_cli", run_name="__main__")
+    """
+    script = """trap '' TERM; (setsid sh -c "echo \\$\\$; kill $PPID; exec sleep 2" & wait); exit 1"""
+    arguments = ["timeout", "-sKILL", "20", sys.executable, "-c", program, "lock", "/late", "--", "sh", "-c", script]
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as owner:
+        worker = psutil.Process(int(owner.stdout.readline()))
+        owner.stdin.write(b"%d\n" % worker.pid)
+        assert (owner.wait(TIMEOUT_S), is_running(worker)) == (1, False)
+
+
 @pytest.mark.parametrize("command", ["lock /fds -- sh -c", "watch /fds --initial --count 1 --exec"])
 def test_job_inherits_exactly_the_callers_files(run_live, store, command):
     store.put("/fds", 1)
