@@ -415,6 +415,17 @@ def test_separate_bursts_of_load_do_not_add_up():
         assert peers.run(duration_ms) is None
 
 
+def test_separate_episodes_of_overdue_writes_do_not_add_up():
+    """Each episode outlasts the backoff and starts the rivals' timers. Only an outage's timers survive the gaps."""
+    peers = lead(bytes_per_ms=2_000)
+    for _ in range(4):
+        peers.bytes_per_ms, peers.reply_fields = 2_000, {}
+        assert peers.run(5_000) is None
+        peers.bytes_per_ms, peers.reply_fields = 500, {"write_wait_ms": 1_500}
+        assert peers.run(2_750) is None
+    assert peers.run(1_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
+
+
 def test_late_heartbeats_of_one_follower_do_not_move_the_leader():
     peers = lead()
     for _ in range(30):
