@@ -125,7 +125,7 @@ class Client:
         return events, revision
 
     def _attempt(self, request: bytes, timeout_ms: int, probe_after_ms: int) -> tuple[int, Sequence[Any]]:
-        if self._await_response(0) != SILENT:  # the connection has ended since the last request
+        if self._monitor.get(zmq.EVENTS) != zmq.POLLOUT and self._await_response(0) != SILENT:  # the connection ended
             self._connect()
         unsent_count = probe_after_ms and self._read_byte_count()
         with suppress(zmq.Again):  # after a failed handshake, a blocking send would never return
