@@ -44,6 +44,7 @@ def normalize_host(host: str) -> str:
     return f"[{ip}{percent_sign}{zone}]" if isinstance(ip, ipaddress.IPv6Address) else str(ip)
 
 
+@lru_cache(maxsize=256)
 def normalize_address(address: str) -> str:
     """Return the normal form of `host:port`. Text without a colon stays as it is."""
     host, port = split_host_port(address.removesuffix("/"))

@@ -77,13 +77,18 @@ class Selection:
     __slots__ = ("has_only_text_prefixes", "options", "prefixes")
 
     def __init__(self, prefixes: AnyKey | tuple[AnyKey, ...], options: EventOptions = DEFAULT_OPTIONS) -> None:
+        self.options = options
+        if isinstance(prefixes, str):
+            # A long poll builds a selection for every event.
+            self.prefixes: tuple[AnyKey, ...] = (prefixes,)
+            self.has_only_text_prefixes = True
+            return
         disjoint_prefixes: list[AnyKey] = []
         for prefix in sorted(prefixes) if isinstance(prefixes, tuple) else (prefixes,):
             if not disjoint_prefixes or not has_prefix(prefix, disjoint_prefixes[-1]):
                 disjoint_prefixes.append(prefix)
         self.prefixes = tuple(disjoint_prefixes)
         self.has_only_text_prefixes = all(isinstance(prefix, str) for prefix in disjoint_prefixes)
-        self.options = options
 
     def passes_filters(self, history: History, event: Record) -> bool:
         """Whether the options include this event."""

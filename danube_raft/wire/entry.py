@@ -167,7 +167,7 @@ class Configuration(NamedTuple):
     @property
     def voters(self) -> tuple[int, ...]:
         """Node ids of the incoming (or only) set of voters, in member order."""
-        return tuple(member.node_id for member in self.members if member.kind == VOTER)
+        return tuple([member.node_id for member in self.members if member.kind == VOTER])
 
 
 class BootstrapRecord(NamedTuple):

@@ -567,7 +567,7 @@ def _is_string_array(value: WireArray) -> bool:
 
 
 def _is_integer_array(value: WireArray) -> bool:
-    return all(type(item) is int and 0 <= item < _INTEGER_LIMIT for item in value)
+    return not [item for item in value if type(item) is not int or not 0 <= item < _INTEGER_LIMIT]
 
 
 _ARRAY_VALIDATORS: dict[Any, Callable[[WireArray], bool]] = {

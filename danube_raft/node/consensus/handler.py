@@ -207,6 +207,14 @@ class Consensus(Handler):
                 self._raft_observers[message_type].append(observer)
             self._member_handlers.update(collaborator.member_messages)
             self._non_member_handlers.update(collaborator.non_member_messages)
+        self._before_output_hooks = self._list_hooks(Collaborator.before_output)
+        self._housekeeping_hooks = self._list_hooks(Collaborator.run_housekeeping)
+        self._timer_hooks = self._list_hooks(Collaborator.next_timer)
+
+    def _list_hooks(self, default: Callable[..., Any]) -> list[Callable[..., Any]]:
+        """Return the collaborators' overrides of a method. An idle node would otherwise mostly call empty defaults."""
+        hooks = [getattr(collaborator, default.__name__) for collaborator in self._collaborators]
+        return [hook for hook in hooks if hook.__func__ is not default]
 
     @property
     def ready(self) -> bool:
@@ -252,8 +260,8 @@ class Consensus(Handler):
                 state.resumed_at, state.pause_ms = now, late_ms
             core.tick(now)
         if now >= state.housekeeping_due_at:
-            for collaborator in self._collaborators:
-                collaborator.before_output(core, now)
+            for before_output in self._before_output_hooks:
+                before_output(core, now)
         peer_messages = self._dispatch_raft_output(core, now)
         if self._history_check.is_due:
             self._history_check.tick(core, now)
@@ -284,13 +292,13 @@ class Consensus(Handler):
         assert not core.log.has_unissued_write, "a commit index, purge or installation must not overtake a write"
         if state.feature_level >= features.COMMIT_OFFERS:
             core.enable_commit_offers()
-        for collaborator in self._collaborators:
-            collaborator.run_housekeeping(core, now)
+        for run_housekeeping in self._housekeeping_hooks:
+            run_housekeeping(core, now)
         self._known_nodes.update_links(core, now)
         if (faults := state.faults) != self._sent_faults:
             self._sent_faults = faults
             state.kv_outbox.append(faults)
-        self._housekeeping_deadline = min([collaborator.next_timer(core) for collaborator in self._collaborators])
+        self._housekeeping_deadline = min([next_timer(core) for next_timer in self._timer_hooks])
         is_busy = state.boot.read_only or not self._snapshot_coordinator.is_idle(core)
         state.housekeeping_due_at = (
             now if is_busy else min(now + state.config.heartbeat_ms, self._housekeeping_deadline)
