@@ -29,7 +29,7 @@ from tests.support.nodes.ports import free_ports
 def check(data_dir, **settings):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     config = Config(data_dir=str(data_dir), raft_listen=address, client_listen="local", convert_etcd_data=True)
-    check_swap(replace(config, **settings), findings := Findings())
+    check_swap(replace(config, health_listen="", **settings), findings := Findings())
     return findings
 
 
