@@ -399,6 +399,12 @@ impl Dispatcher {
         result
     }
 
+    fn enqueue_canary(&self, (canary, is_for_suspect): (Attempt, bool), inbox: &Inbox<Notification>) -> QueuedAttempt {
+        let lane = if is_for_suspect { Lane::Bypass } else { Lane::Main };
+        let connection = self.select_connection(&canary.endpoint, lane);
+        enqueue_attempt(canary, &connection, inbox)
+    }
+
     /// Performs the I/O of a call until it has an outcome.
     async fn drive_call(&self, call: &mut Call<'_>, start_uptime: Duration) -> Result<Reply> {
         let mut inbox = Inbox::new();
@@ -408,7 +414,8 @@ impl Dispatcher {
         // The connection of the current attempt, and all others that may deliver a late response.
         let (mut connection, mut other_connections) = (None::<Connection>, Vec::new());
         // Without DNS or a free descriptor, only the existing connections work. Where a second connection has failed
-        // beside a working first one, the next attempt uses the first.
+        // beside a working first one, the next attempt uses the first. From then on, so does every other attempt at a
+        // connected node, because a wait at each node in turn could outlast the lease.
         let (mut lane, mut failed_bypasses) = (Lane::Main, BTreeSet::new());
         loop {
             let now = Instant::now();
@@ -427,7 +434,10 @@ impl Dispatcher {
                     if let Some(alive_since) = attempt.alive_since {
                         self.retire_connections(&attempt.endpoint, call.endpoint_index, alive_since);
                     }
-                    lane = self.select_lane(call.request, !failed_bypasses.remove(&attempt.endpoint));
+                    let should_alternate = lane == Lane::Bypass && !failed_bypasses.is_empty();
+                    let needs_first = failed_bypasses.remove(&attempt.endpoint)
+                        || (should_alternate && self.is_connected(&attempt.endpoint));
+                    lane = self.select_lane(call.request, !needs_first);
                     let next_connection = self.select_connection(&attempt.endpoint, lane);
                     queued_attempt = Some(enqueue_attempt(attempt, &next_connection, &inbox));
                     other_connections.retain(Connection::is_connected);
@@ -441,11 +451,7 @@ impl Dispatcher {
             }
             if let Some(canaries) = call.next_canaries(now) {
                 queued_canaries.clear();
-                for (canary, is_for_suspect) in canaries {
-                    let lane = if is_for_suspect { Lane::Bypass } else { Lane::Main };
-                    let canary_connection = self.select_connection(&canary.endpoint, lane);
-                    queued_canaries.push(enqueue_attempt(canary, &canary_connection, &inbox));
-                }
+                queued_canaries.extend(canaries.into_iter().map(|canary| self.enqueue_canary(canary, &inbox)));
             }
             loop {
                 let check_at = queued_attempt.as_ref().map(|attempt| attempt.next_check_at);
@@ -887,6 +893,21 @@ mod tests {
             let _writes = dispatcher.write_window.acquire(17, 0).await;
             tokio::join!(renew(&dispatcher), node.serve("lease_keep_alive", Vec::new()));
         }
+    }
+
+    #[tokio::test]
+    async fn renewal_does_not_await_a_second_connection_at_each_node() {
+        let mut nodes = futures_util::future::join_all((0..5).map(|_| FakeNode::start())).await;
+        let names: Vec<&str> = nodes.iter().map(|node| &*node.endpoint).collect();
+        let dispatcher = dispatcher(&names, Duration::from_secs(5));
+        for node in &mut nodes {
+            node.drain(&dispatcher).await;
+        }
+        let _writes = dispatcher.write_window.acquire(17, 0).await;
+        let responses = nodes
+            .iter_mut()
+            .map(|node| Box::pin(node.serve("lease_keep_alive", Vec::new())));
+        let _ = tokio::join!(renew(&dispatcher), futures_util::future::select_all(responses));
     }
 
     #[tokio::test]
