@@ -543,12 +543,13 @@ class Call:
         """A large request can take seconds, and each retry would add as much work. Its node has just responded."""
         return max(self._attempt_timeout_ms, min(self._deadline - now, limits.MAX_REQUEST_DURATION_MS) / 2)
 
-    def on_unreachable(self, endpoint: str, now: float, auth_failure: str = "", port_failure: str = "") -> None:
+    def on_unreachable(self, link_name: str, now: float, auth_failure: str = "", port_failure: str = "") -> None:
         """Record that the connection to an endpoint was refused or lost, or was not established in time.
 
         The last two arguments are the fields of `HandshakeFailure`. Raises Unauthenticated if no endpoint is left to
         try.
         """
+        endpoint = link_name.removeprefix(BYPASS_LINK_PREFIX)
         # A handshake can fail long after its attempt, while the call waits for its turn.
         self._port_failure = port_failure or self._port_failure
         addresses, pacing = self._endpoints.addresses, self._endpoints.pacing
@@ -560,9 +561,12 @@ class Call:
             self._auth_failure = ""
         if not self._current_request_id or self.endpoint != endpoint:
             return
-        if not auth_failure:
+        if auth_failure:
+            if self._record_auth_failure(auth_failure):
+                self._endpoints.mark_down(self._endpoint_index, now)
+        elif link_name == endpoint or self._endpoints.silence.is_silent(self._endpoint_index, now - self._silence_ms):
+            # A node that serves on the first connection is up, even if no second one opens.
             pacing.record_failure(self._endpoint_index, len(addresses), self._session.random, now)
-        if not auth_failure or self._record_auth_failure(auth_failure):
             self._endpoints.mark_down(self._endpoint_index, now)
         self._rotate_endpoint()
         self._schedule_retry(now, 0)

@@ -364,7 +364,7 @@ class Multiplexer:
         if pending.endpoint.startswith(BYPASS_LINK_PREFIX):
             pending.failed_links += (pending.endpoint,)
         try:
-            pending.call.on_unreachable(pending.endpoint.removeprefix(BYPASS_LINK_PREFIX), now, *failure)
+            pending.call.on_unreachable(pending.endpoint, now, *failure)
         except DanubeRaftError as error:
             self._complete_call(pending, error)
         else:

@@ -74,6 +74,10 @@ class Silence:
             if now >= old_ends_at or starts_at < old_starts_at:
                 self._replacements[key] = index, starts_at, starts_at + timeout_ms
 
+    def is_silent(self, index: int, since: float) -> bool:
+        """Whether a node has completed no request of any kind since that time."""
+        return all(self.succeeded_at[index, kind] < since for kind in (WRITES, QUORUM_READS, LOCAL_READS))
+
     def find_replacement(self, suspect_index: int, is_busy: bool, now: float) -> int | None:
         """Return the endpoint to use instead of a silent or busy node, or None if that node has not failed."""
         for level in reversed(CANARY_LEVELS):

@@ -281,6 +281,16 @@ def test_renewal_uses_the_first_connection_if_no_other_opens(world, working_link
     assert world.latency_by_start[1] < 2_000
 
 
+def test_requests_stay_at_a_serving_node_whose_second_connection_fails(world):
+    for name, link in world.links.items():
+        link.is_connected = name == A
+    world.latency_ms = lambda _endpoint: 200
+    world.after(1_001, world.start, *RENEWAL)
+    world.run(300, 10)
+    assert world.latency_by_start.pop(1_001) < 1_000
+    assert world.max_latency_ms() == 200
+
+
 def test_earned_budget_retries_large_write_without_evidence(world):
     world.latency_ms = lambda endpoint: math.inf if endpoint == A and world.now >= 200 else 5
     for number in range(21):
