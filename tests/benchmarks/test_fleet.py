@@ -50,7 +50,9 @@ def test_one_bad_round_fails_only_this_checkout(tmp_path, capsys, figure, store,
     assert f"| restart | 1,500 | {figure} | 0 (0–1) |" in " ".join(capsys.readouterr().out.split())
 
 
-@pytest.mark.parametrize("runs", [[], [Run("restart", DANUBE, {"calm_s": 1}), Run("restart", ETCD, {"unfinished": 1})]])
+@pytest.mark.parametrize(
+    "runs", [[], [Run("restart", DANUBE, {"convergence_s": 1}), Run("restart", ETCD, {"unfinished": 1})]]
+)
 def test_record_without_a_measurement_fails(tmp_path, monkeypatch, runs):
     monkeypatch.setattr(Results, "read", lambda _: SimpleNamespace(runs=runs))
     assert command.main(["--show", str(tmp_path)]) == 1
@@ -107,7 +109,7 @@ def test_sharded_fleet_counts_revoked_leases_as_lost(tmp_path, client, tool):
         cluster.bootstrap()
         with closing(Clients(program, cluster.endpoints, ttl_s, cluster.credentials, tmp_path / "log")) as clients:
             fleet = Fleet(cluster, clients, size, ttl_s, limit_s=40)
-            assert dict(fleet.start())["calm_s"] > 0
+            assert dict(fleet.start())["convergence_s"] > 0
             shards = [child for child in psutil.Process().children() if cluster.credentials in child.cmdline()]
             assert len({each.laddr.ip for shard in shards for each in shard.net_connections("tcp")}) == size
             leases = cluster.fetch_leases(MEMBERS_PREFIX)

@@ -7,7 +7,7 @@ one. A REQ client is the broker of docs/build/req.md, and needs a C compiler. A 
 which needs no threads and half of the key exchanges.
 
 figures:
-  calm           the time to converge: every client has its lease and watches, and has seen a new put
+  convergence    the time until every client has its lease and watches, and has seen a new put
   node_cores     the CPU use of all three nodes
   kib_per_client the growth of the average node's anonymous memory over the empty cluster, per client
   lost_leases    clients whose key no longer has its original lease, according to the store

@@ -49,7 +49,7 @@ class Fleet:
             max_count = self._clients.read_counts().ready + self._clients.program.max_starting_clients
             self._clients.grow(min(due_count, max_count))
             hold_for(START_INTERVAL_S)
-        yield "calm_s", self._await_calm() - started_at
+        yield "convergence_s", self._await_convergence() - started_at
 
     def ramp(self) -> PhaseFigures:
         """like start, but over one renewal interval, so that the renewals are spread evenly"""
@@ -62,7 +62,7 @@ class Fleet:
         checkpoint_at = started_at + STORM_CHECKPOINT_S
         self._await(lambda counts: counts.registered == self._size or time.monotonic() >= checkpoint_at, "registration")
         yield "registered_by_45_s", self._clients.read_counts().registered
-        yield "calm_s", self._await_calm(extra_s=started_at - time.monotonic()) - started_at
+        yield "convergence_s", self._await_convergence(extra_s=started_at - time.monotonic()) - started_at
 
     def idle(self) -> PhaseFigures:
         """measure the cost over whole renewal intervals"""
@@ -109,7 +109,7 @@ class Fleet:
         self._cluster.kill(*self._cluster.hosts)
         started_at = time.monotonic()
         self._cluster.start(*self._cluster.hosts)
-        yield "calm_s", self._await_calm() - started_at
+        yield "convergence_s", self._await_convergence() - started_at
         yield "lost_leases", self.count_lost_leases(leases)
 
     def outage(self) -> PhaseFigures:
@@ -120,7 +120,7 @@ class Fleet:
         yield "outage_dials", self._clients.read_counts().dials - dial_count
         started_at = time.monotonic()
         self._cluster.start(*self._cluster.hosts)
-        yield "calm_s", self._await_calm() - started_at
+        yield "convergence_s", self._await_convergence() - started_at
 
     def failover(self) -> PhaseFigures:
         """kill the leader, start it again, then restart each node with SIGTERM; the clients converge after each"""
@@ -128,7 +128,7 @@ class Fleet:
         leader = self._cluster.hosts.await_leader()
         started_at = time.monotonic()
         self._cluster.kill(leader)
-        yield "calm_after_kill_s", self._await_calm() - started_at
+        yield "convergence_after_kill_s", self._await_convergence() - started_at
         self._cluster.start(leader)
         leader.await_serving()
         started_at = time.monotonic()
@@ -136,7 +136,7 @@ class Fleet:
             host.stop(wait_s=self._limit_s)
             self._cluster.start(host)
             host.await_serving()
-            self._await_calm()
+            self._await_convergence()
         yield "rolling_restart_s", time.monotonic() - started_at
         yield "lost_leases", self.count_lost_leases(leases)
 
@@ -149,10 +149,10 @@ class Fleet:
     def verify(self) -> PhaseFigures:
         """Check that a new put reaches every open watch, and that every client has a lease that it can renew.
 
-        The first calm does not show the former, because a client that starts late finds that put in its list.
+        The first convergence does not show the former, because a late client finds that put in its list.
         """
         leases = self._cluster.fetch_leases(MEMBERS_PREFIX)
-        self._await_calm()
+        self._await_convergence()
         yield "lost_leases", self.count_lost_leases(leases)
 
     def count_lost_leases(self, leases: set[str]) -> int:
@@ -168,16 +168,16 @@ class Fleet:
         self._clients.broadcast(command)
         self._await(lambda counts: counts.completed == expected_count, f"all clients to {command}", extra_s)
 
-    def _await_calm(self, extra_s: float = 0) -> float:
+    def _await_convergence(self, extra_s: float = 0) -> float:
         """Wait until every client has its lease and watches and has seen a new put, and return that time."""
         generation, is_written = next(self._generations), False
 
-        def is_calm(counts: Counts) -> bool:
+        def has_converged(counts: Counts) -> bool:
             nonlocal is_written
             is_written = is_written or self._cluster.put(SHARED_KEY, generation)
             return counts.ready == self._size and counts.generations == generation * self._size
 
-        self._await(is_calm, "calm", extra_s)
+        self._await(has_converged, "convergence", extra_s)
         return time.monotonic()
 
     def _await(self, condition: Callable[[Counts], bool], description: str, extra_s: float = 0) -> None:

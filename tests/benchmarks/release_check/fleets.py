@@ -22,7 +22,7 @@ JUDGED_FIGURES = {
     "errors": ("failed requests", Tolerance(1.25, SIZE / 10)),
     "lost_leases": ("lost leases", Tolerance()),
     "abandoned": ("abandoned leases", Tolerance()),
-    "calm_after_kill_s": ("recovery s", Tolerance(1.1, 0.5)),
+    "convergence_after_kill_s": ("recovery s", Tolerance(1.1, 0.5)),
     "dials": ("connections", Tolerance(1.25, SIZE)),
 }
 """All are those of the last phase."""
