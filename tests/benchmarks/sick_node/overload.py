@@ -43,7 +43,7 @@ from tests.benchmarks.systems import Figures
 
 RAMP_S, STEADY_S = 6, 10
 """Successes count only after more than a client's timeout, because until then even an unbounded queue serves."""
-LEAD_S, STEADY_S, POLL_S = 0.5, 3, 0.2
+LEAD_S, NORMAL_S, POLL_S = 0.5, 3, 0.2
 """The load before a disturbance, the time of normal latency that ends a run, and the interval of that check."""
 LATENCY_MARGIN_S = 0.3
 REPLACEMENT_WAIT_S = 30
@@ -76,10 +76,10 @@ def measure_overload(setup: Setup, case: OverloadCase, log_dir: Path, await_batc
 
 
 def find_recovery_s(puts: Sequence[Operation], start: float, max_latency_s: float) -> float:
-    """The time from `start` to the last late or failed put. Infinite unless `STEADY_S` of normal puts follow it."""
+    """The time from `start` to the last late or failed put. Infinite unless `NORMAL_S` of normal puts follow it."""
     late_starts = [put.started_at for put in puts if put.outcome != OK or put.ended_at - put.started_at > max_latency_s]
     normal_at = max([start, *late_starts])
-    return normal_at - start if puts and puts[-1].started_at >= normal_at + STEADY_S else math.inf
+    return normal_at - start if puts and puts[-1].started_at >= normal_at + NORMAL_S else math.inf
 
 
 def compare_traffic(sent_bytes: Sequence[float], expected_bytes: Sequence[float], has_same_leader: bool) -> Figures:
@@ -163,7 +163,7 @@ class Trial:
             assert not self.count_new_terms(), "the leader changed too early"
             self._limit_uplinks(self._case.narrow_positions)
             start = time.time()
-            while "recovery_s" not in figures and time.time() < start + REPLACEMENT_WAIT_S + STEADY_S:
+            while "recovery_s" not in figures and time.time() < start + REPLACEMENT_WAIT_S + NORMAL_S:
                 threading.Event().wait(POLL_S)
                 if self._cluster.find_leader(self._nodes[F1:]):
                     figures.setdefault("replacement_s", time.time() - start)
@@ -219,7 +219,7 @@ class Trial:
         """Wait until the backlog is gone and the latency is normal, or that is overdue. Returns the times."""
         figures: Figures = {}
         drained_at = start + self._case.compute_drain_s()
-        while time.time() < start + limit_s + STEADY_S + 1:
+        while time.time() < start + limit_s + NORMAL_S + 1:
             threading.Event().wait(POLL_S)
             if self._case.leader_fsync_s:
                 # The leader's disk must be busy even if the lagging follower forwards no put.
