@@ -276,6 +276,7 @@ def _show_record(parser: argparse.ArgumentParser, path: Path) -> int:
     if any(run.timeline for run in results.runs):
         print(performance_page.format_sick_node_table(results))
         return 0
+    print(performance_page.format_comparison_table(results), end="\n\n")
     return _print_tables(results)
 
 

@@ -97,7 +97,7 @@ HEADLINE_DELAYS_MS = (0, 60)
 HEADLINE_DURATIONS_S = {"put-1": 5.0, "put-1000": 30.0, "put-1000 at 60 ms": 45.0}
 """The length of the headline runs, by case, or by case and network.
 
-Those with 1,000 clients must include a snapshot, which a node writes after about 240,000 puts."""
+Those with 1,000 clients include a snapshot on a fast machine, because a node writes one after about 240,000 puts."""
 
 
 class Step(NamedTuple):

@@ -1,4 +1,4 @@
-"""The charts and the sick-node table of docs/reference/performance.md, from the records in the folder beside it.
+"""The charts and tables of docs/reference/performance.md, from the records in the folder beside it.
 
 `scripts/bench --draw RECORD DIR` writes the charts for which a record has runs, and `scripts/bench --show RECORD`
 prints its tables.
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from tests.benchmarks import table
 from tests.benchmarks.charts import COLOURS, GREY, GRID, WIDTH, Axis, document, dot, line, polyline, rectangle, text
 from tests.benchmarks.clients import GO, PYTHON, RUST
-from tests.benchmarks.comparison import CASES, DEFAULT_PLAN, Step, select_steps
+from tests.benchmarks.comparison import CASES, PLAN, Step, select_steps
 from tests.benchmarks.results import Results, Run
 from tests.benchmarks.sick_node.combinations import is_combination
 from tests.benchmarks.sick_node.figures import TIMELINE_STEP_S, TIMEOUT_MS
@@ -30,6 +30,7 @@ LIBRARIES = {GO: "Go", RUST: "Rust", PYTHON: "Python"}
 PUT_PANELS = {
     "1,000 clients on loopback": (0, "put-1000"),
     "1 client on loopback": (0, "put-1"),
+    "1 client, 1 ms between the nodes, fsync of 2 ms": (1, "put-1"),
     "1 client, 60 ms between the nodes": (60, "put-1"),
 }
 OVERLOAD_LINES = {
@@ -37,7 +38,6 @@ OVERLOAD_LINES = {
     (DANUBE, GO): ("danube-raft, Go client", COLOURS[DANUBE]),
     (DANUBE, "asyncio"): ("danube-raft, native client", "#1a8a5a"),
 }
-RATIO_TICKS = (0.25, 0.5, 1, 2, 4, 8)
 SICK_NODE_SERIES = ((ETCD, "Go"), (DANUBE, "Go"), (DANUBE, "native"))
 SICK_NODE_FIGURES = {"p99_ms": ",.0f", "failed_percent": ".0f", "watch_lag_s": ".1f", "lost_leases": "g"}
 
@@ -49,12 +49,9 @@ def draw_charts(results: Results) -> dict[str, str]:
         charts["sick-node.svg"] = _draw_hung_disk(runs, results.conditions["seconds"])
     if runs := [run for run in results.runs if run.case.startswith(OFFERED) and run.figures]:
         charts["overload.svg"] = _draw_overload(runs)
-    steps = [step for step in select_steps(CASES, LIBRARIES, DEFAULT_PLAN) if table.ratios(results, step)]
+    steps = [step for step in select_steps(CASES, LIBRARIES, PLAN) if table.ratios(results, step)]
     if any((step.delay_ms, step.case) in PUT_PANELS.values() for step in steps):
         charts["puts.svg"] = _draw_puts(results, steps)
-    if go_steps := [step for step in steps if step.client == GO]:
-        name = "etcd-client-warm.svg" if results.conditions.get("warm") else "etcd-client.svg"
-        charts[name] = _draw_ratios(results, go_steps)
     return charts
 
 
@@ -125,7 +122,9 @@ def _draw_overload(runs: Sequence[Run]) -> str:
     parts += [text(x_axis.to_pixel(load), bottom + 18, f"{load:g}×", "middle") for load in loads]
     x_title = f"offered load, relative to the {case.capacity_per_s:.0f} puts per second that the links carry"
     parts.append(text((left + right) / 2, bottom + 38, x_title, "middle", GREY))
-    for number, (series, (label, colour)) in enumerate(OVERLOAD_LINES.items()):
+    measured_series = {(run.system, run.client) for run in runs}
+    for number, series in enumerate(each for each in OVERLOAD_LINES if each in measured_series):
+        label, colour = OVERLOAD_LINES[series]
         samples: dict[float, list[float]] = defaultdict(list)
         for run in runs:
             if (run.system, run.client) == series:
@@ -167,35 +166,23 @@ def _draw_puts(results: Results, steps: Sequence[Step]) -> str:
     return document(parts, y + 8)
 
 
-def _draw_ratios(results: Results, steps: Sequence[Step]) -> str:
-    left, right, top, row_height = 280, WIDTH - MARGIN - 50, 84, 22
-    ratios = {step: table.ratios(results, step) for step in steps}
-    low, high = min(*RATIO_TICKS, *map(min, ratios.values())), max(*RATIO_TICKS, *map(max, ratios.values()))
-    axis = Axis(low, high, left, right)
-    rows, y = [], top
-    for delay_ms in dict.fromkeys(step.delay_ms for step in steps):
-        y += row_height
-        rows.append(text(MARGIN, y - 6, f"{delay_ms} ms between the nodes" if delay_ms else "Loopback", "start", BOLD))
-        for median, step in sorted(
-            (statistics.median(ratios[each]), each) for each in steps if each.delay_ms == delay_ms
-        ):
-            y += row_height
-            values = ratios[step]
-            colour = COLOURS[DANUBE if median > 1 else ETCD]
-            title = "failover after the leader is killed" if step.case == "next-write" else CASES[step.case].title
-            rows.append(text(MARGIN + 10, y - 6, title, "start"))
-            rows.append(line(axis.to_pixel(min(values)), y - 10, axis.to_pixel(max(values)), y - 10, colour))
-            rows.append(dot(axis.to_pixel(median), y - 10, colour, 4))
-            rows.append(text(WIDTH - MARGIN, y - 6, f"{median:.2f}", "end"))
-    parts = _heading("Speed relative to etcd", "etcd's Go client against both stores. Median and range.")
-    for tick in RATIO_TICKS:
-        x = axis.to_pixel(tick)
-        parts += [line(x, top, x, y + 4, "#888" if tick == 1 else GRID), text(x, y + 20, f"{tick:g}×", "middle")]
-    for system, offset, anchor in ((ETCD, -8, "end"), (DANUBE, 8, "start")):
-        parts.append(
-            text(axis.to_pixel(1) + offset, top - 8, f"{system} is faster", anchor, f" fill='{COLOURS[system]}'")
-        )
-    return document(parts + rows, y + 36)
+def format_comparison_table(results: Results) -> str:
+    """One row for each step that both stores have run: their medians, and the ratio with its range."""
+    libraries = LIBRARIES | {REQ: "REQ"}
+    cells = [["network", "work", "library", ETCD, DANUBE, "ratio", "p99, ms"]]
+    for step in select_steps(CASES, libraries, PLAN):
+        if ratios := table.ratios(results, step):
+            case = CASES[step.case]
+            row = [f"{step.delay_ms} ms" if step.delay_ms else "loopback", case.title, libraries[step.client]]
+            row += _format_medians(results, step, case.figure)
+            row.append(table.format_median_and_range(ratios, "{:.2f}".format))
+            cells.append([*row, "/".join(_format_medians(results, step, "p99_ms"))])
+    return table.markdown_table(cells)
+
+
+def _format_medians(results: Results, step: Step, figure: str) -> list[str]:
+    samples = [table.figures_by_round(results, step, system, figure).values() for system in (ETCD, DANUBE)]
+    return [table.format_number(statistics.median(each)) for each in samples if each]
 
 
 def format_sick_node_table(results: Results) -> str:
@@ -208,8 +195,12 @@ def format_sick_node_table(results: Results) -> str:
     for case, clients in scenarios.items():
         for number, series in enumerate(series for series in SICK_NODE_SERIES if series in clients):
             cells.append(["" if number else f"`{case}`", *series, *_format_worst_figures(clients[series])])
-    conditions = results.conditions
-    return f"Measured on {conditions['date']} at commit {conditions['commit']}.\n\n{table.markdown_table(cells)}"
+    columns = [column for column in zip(*cells, strict=True) if not _is_constant_label(column)]
+    return table.markdown_table(list(zip(*columns, strict=True)))
+
+
+def _is_constant_label(column: Sequence[str]) -> bool:
+    return column[0] in ("store", "client") and len(set(column[1:])) == 1
 
 
 def _format_worst_figures(clients: Sequence[Figures]) -> list[str]:

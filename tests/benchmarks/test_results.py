@@ -15,9 +15,7 @@ from tests.benchmarks.build import ROOT
 from tests.benchmarks.comparison import Step
 from tests.benchmarks.danube_cluster import DanubeCluster
 from tests.benchmarks.results import Results, Run
-from tests.benchmarks.sick_node import overload_report
-from tests.benchmarks.sick_node.availability_report import ALL_SERVE, format_summary
-from tests.benchmarks.sick_node.overload_cases import is_overload_case
+from tests.benchmarks.sick_node.availability_report import ALL_SERVE
 from tests.benchmarks.systems import ORDINARY_DELAY_MS, ORDINARY_FSYNC_MS
 from tests.benchmarks.table import comparison_table
 
@@ -149,15 +147,24 @@ def test_table_rows_match_benchmark_cases():
 
 @pytest.mark.slow
 def test_performance_docs_match_recorded_benchmark_results():
-    results = Results.read(RECORDS / "comparison.json")
     page = (ROOT / "docs/reference/performance.md").read_text()
-    assert table.format_tables(results) in page
-    assert table.format_tables(Results.read(RECORDS / "throughput.json")) in page
-    assert performance_page.format_sick_node_table(Results.read(RECORDS / "sick-node.json")) in page
-    assert format_summary(run for path in RECORDS.glob("combined-*.json") for run in Results.read(path).runs) in page
-    for path in RECORDS.glob("*.json"):
-        runs = [run for run in Results.read(path).runs if is_overload_case(run.case)]
-        assert overload_report.format_tables(runs, is_brief=True) in page
+    (commit,) = {Results.read(path).conditions["commit"] for path in RECORDS.glob("*.json")}
+    assert f"commit {commit}" in page
+    for name in ("throughput.json", "comparison.json"):
+        results = Results.read(RECORDS / name)
+        assert all(run.figures for run in results.runs)
+        assert performance_page.format_comparison_table(results) in page
+    for name in ("sick-node.json", "sick-node-native.json"):
+        assert performance_page.format_sick_node_table(Results.read(RECORDS / name)) in page
+    narrow = {(run.case, run.system): run.figures for run in Results.read(RECORDS / "narrow-links.json").runs}
+    for case, figure in (("stall-1gbit", "recovery_s"), ("catch-up", "catch_up_s")):
+        assert f"| {narrow[case, 'etcd'][figure]:.1f} s | {narrow[case, 'danube-raft'][figure]:.1f} s |" in page
+    combined = Results.read(RECORDS / "combined-faults.json").runs
+    ours, etcd = (
+        statistics.median(run.figures.get(ALL_SERVE, math.inf) for run in combined if run.system == system)
+        for system in ("danube-raft", "etcd")
+    )
+    assert f"The median is {ours:.1f} s, against {etcd:.1f} s" in page
 
 
 @pytest.mark.slow
@@ -173,7 +180,8 @@ def test_committed_charts_match_recorded_benchmark_results():
 @pytest.mark.parametrize("client", ["go", "rust", "python"])
 def test_readme_quotes_recorded_ratios_of_headline_runs(client):
     results = Results.read(RECORDS / "throughput.json")
-    steps = [Step(delay_ms, client, case) for delay_ms, case in ((0, "put-1"), (0, "put-1000"), (60, "put-1"))]
+    columns = (0, "put-1"), (1, "put-1"), (0, "put-1000"), (60, "put-1")
+    steps = [Step(delay_ms, client, case) for delay_ms, case in columns]
     assert {len(table.ratios(results, step)) for step in steps} == {comparison.WARM_ROUNDS}
     cells = [table.format_median_and_range(table.ratios(results, step), "{:.2f}".format) for step in steps]
     (row,) = (line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(f"| {client.title()}:"))
@@ -198,6 +206,6 @@ def test_readme_quotes_recorded_results_of_faults():
 
 
 def test_recorded_long_runs_with_1000_clients_include_snapshots():
-    results = Results.read(RECORDS / "comparison.json")
+    results = Results.read(RECORDS / "sustained.json")
     counts = table.figures_by_round(results, Step(60, "go", "put-1000"), "danube-raft", "snapshots")
     assert min(counts.values()) > 0
