@@ -2,7 +2,7 @@
 //!
 //! The model records which message the topic has at each offset. Every load is also interrupted at each of its steps,
 //! by an I/O error and by a power failure, and must then reach the same result. `SEEDS=FIRST` or `SEEDS=FIRST..END`
-//! selects the seeds.
+//! selects the seeds. Each seed runs twice: with claims that commit before the first append, and with late claims.
 
 mod resume;
 
@@ -34,6 +34,8 @@ struct State {
     cursor: Option<u64>,
     last_export: String,
     steps_left: Option<u64>,
+    /// Replaces the owners during the next write of a cursor, as another broker can.
+    concurrent_owners: Option<Option<Owners>>,
     warnings: String,
 }
 
@@ -146,7 +148,9 @@ impl Host for Memory {
     }
 
     fn set_cursor(&self, _: &str, next_offset: u64) -> Result<()> {
-        self.step()?.cursor = Some(next_offset);
+        let mut state = self.step()?;
+        state.cursor = Some(next_offset);
+        state.owners = state.concurrent_owners.take().unwrap_or(state.owners);
         Ok(())
     }
 
@@ -165,6 +169,9 @@ struct Model {
     checkpoint: Checkpoint,
     next_offset: u64,
     claim: Option<Claim>,
+    has_late_claims: bool,
+    /// The broker that has appended without a committed claim, and its first offset.
+    unclaimed: Option<(usize, u64)>,
     required_offset: Option<u64>,
     last_export: Option<(u64, u64)>,
     /// The offsets and messages that each broker must serve from its files: no more, and no fewer.
@@ -216,15 +223,71 @@ impl Model {
         self.file("wal.ckpt").checkpoint = Some(self.checkpoint.clone());
     }
 
-    fn produce(&mut self) {
-        if let Some(claim) = self.claim.take() {
-            claim.commit(&self.host).unwrap();
+    /// Commits a started claim. On copies of the host, the topic is deleted or moved in the middle of the claim.
+    fn finish_claim(&mut self) {
+        let Some((_, first_offset)) = self.unclaimed else {
+            return;
+        };
+        let (claim, cursor) = (self.claim.unwrap(), self.host.state().cursor);
+        for owners in [
+            None,
+            Some(Owners {
+                writer: None,
+                loader: 0,
+            }),
+        ] {
+            let host = self.host.clone();
+            host.state().concurrent_owners = Some(owners);
+            let is_committed = claim.commit(&host).unwrap();
+            let state = host.state();
+            assert!(state.concurrent_owners.is_some() || (!is_committed && state.owners == owners));
         }
-        assert!(
-            self.host.state().cursor <= Some(self.next_offset),
-            "the cursor skips a message"
-        );
+        assert!(claim.commit(&self.host).unwrap());
+        assert_eq!(self.host.state().cursor, cursor.min(Some(first_offset)));
+        (self.claim, self.unclaimed) = (None, None);
         self.expected[1 - self.broker].clear();
+    }
+
+    fn check_obsolete_claim(&self, claim: Option<Claim>) {
+        let (host, owners) = (self.host.clone(), self.host.state().owners);
+        host.state().cursor = Some(u64::MAX);
+        assert!(!claim.is_some_and(|claim| claim.commit(&host).unwrap()));
+        let state = host.state();
+        assert!(
+            state.owners == owners && state.cursor == Some(u64::MAX),
+            "an obsolete claim writes"
+        );
+    }
+
+    /// Another directory is loaded. The unclaimed messages can still return if the store names no writer.
+    fn abandon_claim(&mut self) {
+        let writer = self.host.state().owners.and_then(|owners| owners.writer);
+        if let Some(((broker, _), _)) = self.unclaimed.take().zip(writer) {
+            self.expected[broker].clear();
+        }
+    }
+
+    fn produce(&mut self) {
+        if let Some(claim) = self.claim {
+            let (_, first_offset) = *self.unclaimed.get_or_insert((self.broker, self.next_offset));
+            assert_eq!(
+                claim.max_cursor, first_offset,
+                "a subscription starts at a wrong offset"
+            );
+            let attempt = self.host.clone();
+            attempt.state().steps_left = self.has_late_claims.then(|| self.random(6));
+            match claim.commit(&attempt) {
+                Ok(_) => self.finish_claim(),
+                Err(_) => self.host = attempt,
+            }
+        }
+        if self.claim.is_none() {
+            assert!(
+                self.host.state().cursor <= Some(self.next_offset),
+                "the cursor skips a message"
+            );
+            self.expected[1 - self.broker].clear();
+        }
         for _ in 0..=self.random(3) {
             self.append_line(&self.checkpoint.active_name.clone(), &self.next_offset.to_string());
             self.expected[self.broker].push((self.next_offset, self.now));
@@ -241,6 +304,7 @@ impl Model {
     }
 
     fn export(&mut self) {
+        self.finish_claim();
         self.rotate();
         if let Some((name, _)) = self.checkpoint.rotated.last().filter(|_| self.has_exports) {
             let text = self.file(name).text.clone();
@@ -276,6 +340,13 @@ impl Model {
 
     fn load(&mut self) {
         let (data, cursor) = (self.host.data(), self.host.state().cursor);
+        let has_moved = self.unclaimed.is_some_and(|(broker, _)| broker != self.broker);
+        let obsolete_claim = self.claim.filter(|_| has_moved);
+        if has_moved {
+            self.abandon_claim();
+        }
+        let first_offset = self.expected[self.broker].first().map(|frame| frame.0);
+        let unclaimed_offset = self.unclaimed.take().and(first_offset);
         for attempt in 0.. {
             let host = self.host.clone();
             host.state().steps_left = Some(attempt / 2);
@@ -292,6 +363,9 @@ impl Model {
             let is_complete = result.is_ok();
             let wal = result.or_else(|_| self.resume_and_check(&host)).unwrap();
             assert_eq!(host.data(), data);
+            if unclaimed_offset.is_some() {
+                assert!(host.state().cursor <= unclaimed_offset, "the cursor skips a message");
+            }
             if is_complete {
                 self.host = host;
                 (self.next_offset, self.claim, self.required_offset) = (wal.next_offset, wal.claim, None);
@@ -302,9 +376,13 @@ impl Model {
             }
         }
         self.save_checkpoint();
+        self.check_obsolete_claim(obsolete_claim);
+        if first_offset.is_some() {
+            self.expected[1 - self.broker].clear();
+        }
         let mut state = self.host.state();
         assert!(
-            state.cursor >= cursor.min(Some(self.next_offset)),
+            state.cursor >= cursor.min(unclaimed_offset.or(Some(self.next_offset))),
             "the cursor is rewound too far"
         );
         state.cursor.get_or_insert(self.next_offset);
@@ -320,6 +398,7 @@ impl Model {
 
     /// Serves the topic on the other broker as the patch of danube-raft 0.8.0 does, which assigns no IDs.
     fn run_old_broker(&mut self) {
+        self.unclaimed = None;
         (self.broker, self.checkpoint, self.claim) = (1 - self.broker, Checkpoint::default(), None);
         self.host.remove_dir(&self.dir());
         self.expected[self.broker].clear();
@@ -356,6 +435,7 @@ impl Model {
     }
 
     fn start_without_files(&mut self) {
+        self.abandon_claim();
         let (expected, cursor) = (
             std::mem::take(&mut self.expected[self.broker]),
             self.host.state().cursor,
@@ -387,8 +467,10 @@ impl Model {
     /// The files remain, as they do on a broker that is down.
     fn delete_topic(&mut self) {
         self.broker = self.random(2) as usize;
+        self.host.state().owners = None;
+        self.check_obsolete_claim(self.claim);
         let mut state = self.host.state();
-        (state.owners, state.cursor, self.last_export, self.expected) = Default::default();
+        (self.unclaimed, state.cursor, self.last_export, self.expected) = Default::default();
         // A directory without an ID looks like an old topic without subscriptions, so its offsets continue. No message
         // is delivered from it, because a new subscription starts at the end.
         if !state.files.contains_key(&self.dir().join("wal.id")) {
@@ -410,9 +492,10 @@ impl Model {
     }
 
     fn restore_metadata(&mut self) {
-        let backup = self.host.state().clone();
+        let (backup, claim) = (self.host.state().clone(), self.claim);
         self.produce();
         let owners = backup.owners.filter(|_| self.random(2) == 0);
+        self.unclaimed = owners.and(claim).map(|claim| (self.broker, claim.max_cursor));
         let mut state = self.host.state();
         (state.owners, state.cursor) = (owners, backup.cursor);
     }
@@ -435,12 +518,13 @@ impl Model {
     }
 }
 
-fn run_seed(seed: u64) {
+fn run_seed(seed: u64, has_late_claims: bool) {
     let mut model = Model {
         random_state: seed,
         // Messages of equal size make two histories look alike.
         now: 100_000,
         has_exports: seed % 2 == 1,
+        has_late_claims,
         ..Model::default()
     };
     match model.random(4) {
@@ -476,6 +560,7 @@ fn random_loads_keep_all_data_and_serve_one_history() {
     let seeds = std::env::var("SEEDS").unwrap_or("0..200".into());
     let bounds: Vec<u64> = seeds.split("..").map(|bound| bound.parse().unwrap()).collect();
     for seed in bounds[0]..bounds.get(1).copied().unwrap_or(bounds[0] + 5000) {
-        assert!(std::panic::catch_unwind(|| run_seed(seed)).is_ok(), "seed {seed} fails");
+        let run = || [false, true].map(|has_late_claims| run_seed(seed, has_late_claims));
+        assert!(std::panic::catch_unwind(run).is_ok(), "seed {seed} fails");
     }
 }

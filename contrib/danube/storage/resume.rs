@@ -5,8 +5,12 @@
 //! All other data moves to `.kept`, next to the topic's directory, which Danube deletes in an unload.
 //!
 //! Offsets cannot identify a history, because a failover reuses them. So each directory has an ID, and the metadata
-//! store names the directory that wrote last. A broker that finds no messages replaces that name only before its first
-//! append. Until then, the other directory can return.
+//! store names the directory that wrote last. A broker that finds no messages replaces that name with a *claim*, which
+//! starts at its first append. Appends continue while the store is unavailable, so until the claim commits:
+//!
+//! - The previous writer can return. Its history then continues, and the unclaimed messages are another history.
+//! - A cursor beyond the first unclaimed offset may be from the previous history, so it counts as that offset.
+//! - Nothing is exported or sealed, because the next broker would take those offsets for the previous writer's.
 //!
 //! This module uses none of Danube's types, so that danube-raft can test it against a model.
 
@@ -52,7 +56,7 @@ pub struct DirEntry {
 pub struct Owners {
     /// The directory that wrote last. It is unknown in metadata from before the IDs.
     pub writer: Option<u64>,
-    /// The directory that was loaded last. It may have written, if the metadata has been restored since.
+    /// The directory that was loaded last. It may have written, if its claim is late or was undone by a restore.
     pub loader: u64,
 }
 
@@ -89,7 +93,7 @@ pub struct ResumedWal {
     pub files: Vec<WalFile>,
     pub next_seq: u64,
     pub next_offset: u64,
-    /// Must be committed before the first append.
+    /// Must be started by the first append, and no earlier.
     pub claim: Option<Claim>,
 }
 
@@ -97,18 +101,30 @@ pub struct ResumedWal {
 #[derive(Clone, Copy, Debug)]
 pub struct Claim {
     id: u64,
-    next_offset: u64,
+    /// No subscription may start beyond this offset until the claim has committed.
+    pub max_cursor: u64,
 }
 
 impl Claim {
-    pub fn commit(self, host: &impl Host) -> Result<()> {
+    /// Returns false if the claim is obsolete, because the topic was deleted or loaded from another directory.
+    pub fn commit(self, host: &impl Host) -> Result<bool> {
+        self.commit_while(host, || {
+            Ok(host.owners()?.is_some_and(|owners| owners.loader == self.id))
+        })
+    }
+
+    /// Checks the condition before every write, because the previous write can have waited for a whole outage.
+    fn commit_while(self, host: &impl Host, is_loader: impl Fn() -> Result<bool>) -> Result<bool> {
         for (subscription, offset) in host.cursors()? {
-            if offset > self.next_offset {
-                host.warn(&format!("rewinding {subscription}, because it is ahead of the WAL"));
-                host.set_cursor(&subscription, self.next_offset)?;
+            if offset > self.max_cursor && is_loader()? {
+                host.warn(&format!("rewinding {subscription}, because it could skip new messages"));
+                host.set_cursor(&subscription, self.max_cursor)?;
             }
         }
-        update_owners(host, Some(self.id), self.id)
+        if !is_loader()? {
+            return Ok(false);
+        }
+        update_owners(host, Some(self.id), self.id).map(|()| true)
     }
 }
 
@@ -137,8 +153,9 @@ pub fn resume(host: &impl Host, topic: &Topic, now: u64) -> Result<ResumedWal> {
     let owners = host.owners()?;
     let writer = owners.and_then(|owners| owners.writer);
     let is_new_topic = owners.is_none() && host.cursors()?.is_empty();
+    let is_loader = owners.is_some_and(|owners| Some(owners.loader) == id);
     let is_owner = match (id, writer) {
-        (Some(id), Some(writer)) => id == writer || owners.is_some_and(|owners| owners.loader == id),
+        (Some(id), Some(writer)) => id == writer || is_loader,
         (Some(_), None) => !is_new_topic,
         // During a rolling upgrade, a broker that assigns no IDs can have written last.
         (None, _) => files.last().map(|file| file.entry.modified_at) >= writer,
@@ -191,9 +208,12 @@ pub fn resume(host: &impl Host, topic: &Topic, now: u64) -> Result<ResumedWal> {
     let local_end = files.last().map(|file| file.offsets.end);
     let exported_end = topic.last_export.map(|(end, _)| end);
     let next_offset = local_end.max(exported_end).max(topic.required_offset).unwrap_or(0);
-    let mut claim = Some(Claim { id, next_offset });
+    let first_unclaimed_file = files.first().filter(|_| is_loader && writer != Some(id));
+    let max_cursor = first_unclaimed_file.map_or(next_offset, |file| file.offsets.start);
+    let mut claim = Some(Claim { id, max_cursor });
     if let Some(claim) = claim.take_if(|_| !files.is_empty() || writer == Some(id)) {
-        claim.commit(host)?;
+        // A read may not yet show the loader that was just written.
+        claim.commit_while(host, || Ok(true))?;
     } else if topic.required_offset.is_none() {
         host.warn(&format!(
             "continuing at offset {next_offset}, because {} has no messages",

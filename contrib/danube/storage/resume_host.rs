@@ -3,14 +3,15 @@
 use std::fs::{self, File};
 use std::io::{Error, Result};
 use std::path::Path;
-use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use danube_core::metadata::MetaOptions;
 use danube_core::storage::PersistentStorageError;
 use serde_json::{json, Value};
 use tokio::runtime::Handle;
-use tokio::sync::OnceCell;
+use tokio::sync::{watch, Semaphore};
+use tokio::time::{sleep, timeout_at, Instant};
 
 use crate::checkpoint::{CheckpointStore, WalCheckpoint};
 use crate::durable_store::{segment_object_path, DurableStore};
@@ -21,6 +22,11 @@ use crate::wal::WalConfig;
 
 /// Covers the first message's producer and broker.
 const EXPORT_HEAD_BYTES: usize = 4096;
+/// Appends wait this long for a claim, counted from the first append.
+const MAX_CLAIM_WAIT: Duration = Duration::from_secs(1);
+const CLAIM_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// During an outage, a claim occupies one of Tokio's 512 blocking threads, which also write the WALs.
+static CLAIM_THREADS: Semaphore = Semaphore::const_new(128);
 
 type StorageResult<T> = std::result::Result<T, PersistentStorageError>;
 
@@ -71,11 +77,13 @@ pub(crate) async fn resume_wal(
     };
     checkpoints.update_wal(&checkpoint).await?;
     config.file_name = Some(format!("wal.{}.log", wal.next_seq));
-    let committed = OnceCell::new();
-    Ok((
-        wal.next_offset,
-        wal.claim.map(|claim| PendingClaim { host, claim, committed }),
-    ))
+    let claim = wal.claim.map(|claim| PendingClaim {
+        host,
+        claim,
+        deadline: OnceLock::new(),
+        outcome: watch::Sender::new(None),
+    });
+    Ok((wal.next_offset, claim))
 }
 
 /// Keeps only the names of the files, because their directory may have moved.
@@ -97,14 +105,34 @@ fn convert_checkpoint(checkpoint: WalCheckpoint) -> Option<Checkpoint> {
 pub(crate) struct PendingClaim {
     host: Broker,
     claim: Claim,
-    committed: OnceCell<()>,
+    /// The time from which appends no longer wait. It is set when the claim starts.
+    deadline: OnceLock<Instant>,
+    /// The result of `Claim::commit`.
+    outcome: watch::Sender<Option<bool>>,
 }
 
 impl PendingClaim {
-    pub(crate) async fn commit_once(&self) -> StorageResult<()> {
-        let claim = self.claim;
-        let commit = || self.host.run(move |host| claim.commit(host));
-        self.committed.get_or_try_init(commit).await.copied()
+    /// Starts the claim once, and waits for it until the deadline.
+    pub(crate) async fn start(&self) {
+        let deadline = *self.deadline.get_or_init(|| {
+            let (host, claim, outcome) = (self.host.clone(), self.claim, self.outcome.clone());
+            tokio::spawn(async move { outcome.send_replace(Some(host.commit_with_retries(claim).await)) });
+            Instant::now() + MAX_CLAIM_WAIT
+        });
+        if Instant::now() < deadline {
+            let _ = timeout_at(deadline, self.wait_if_started()).await;
+        }
+    }
+
+    pub(crate) async fn wait_if_started(&self) {
+        if self.deadline.get().is_some() {
+            let _ = self.outcome.subscribe().wait_for(Option::is_some).await;
+        }
+    }
+
+    /// Must be read before the cursor that it limits, because the claim can commit in between.
+    pub(crate) fn max_cursor(&self) -> Option<u64> {
+        (*self.outcome.borrow() != Some(true)).then_some(self.claim.max_cursor)
     }
 }
 
@@ -124,6 +152,17 @@ impl Broker {
         result
             .unwrap_or_else(|panic| Err(panic.into()))
             .map_err(|error| PersistentStorageError::Io(describe(error)))
+    }
+
+    async fn commit_with_retries(&self, claim: Claim) -> bool {
+        let _permit = CLAIM_THREADS.acquire().await;
+        loop {
+            match self.run(move |host| claim.commit(host)).await {
+                Ok(is_committed) => return is_committed,
+                Err(error) => self.warn(&format!("retrying to record this broker as the writer: {error}")),
+            }
+            sleep(CLAIM_RETRY_DELAY).await;
+        }
     }
 
     fn put(&self, key: &str, value: Value) -> Result<()> {
