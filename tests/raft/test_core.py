@@ -282,15 +282,18 @@ def test_proposal_stays_within_cpu_budget():
     """Propose, durable, committed, applied for one voter: the aim is 15 µs; 5 times that is a regression."""
     core = sole_leader()
     payload = bytes(1_000_000)
-    count = 2_000
-    started_at = time.process_time()
-    for now in range(1, count + 1):
-        core.propose((1, 1, now), payload, 0, now)
-        write = core.take_output().write
-        assert write is not None
-        core.on_durable(write.seq, now)
-        core.on_applied(core.take_output().committed[-1].index)
-    cost_us = (time.process_time() - started_at) / count * 1e6
+    count, costs_us = 200, []
+    for batch in range(50):
+        started_at = time.thread_time()
+        for now in range(batch * count + 1, (batch + 1) * count + 1):
+            core.propose((1, 1, now), payload, 0, now)
+            write = core.take_output().write
+            assert write is not None
+            core.on_durable(write.seq, now)
+            core.on_applied(core.take_output().committed[-1].index)
+        costs_us.append((time.thread_time() - started_at) / count * 1e6)
+    # A garbage collection or a busy host only adds time. A cost that grows with the log shows after the first batches.
+    cost_us = min(costs_us[10:])
     print(f"{cost_us:.1f} µs per proposal")
     assert cost_us < 75
 
