@@ -130,6 +130,16 @@ impl PendingClaim {
         }
     }
 
+    /// Waits for a started claim, and fails if it is obsolete.
+    pub(crate) async fn check(&self) -> StorageResult<()> {
+        self.wait_if_started().await;
+        if *self.outcome.borrow() == Some(false) {
+            let cause = format!("{} was deleted, or has continued elsewhere", self.host.topic_key);
+            return Err(PersistentStorageError::Other(cause));
+        }
+        Ok(())
+    }
+
     /// Must be read before the cursor that it limits, because the claim can commit in between.
     pub(crate) fn max_cursor(&self) -> Option<u64> {
         (*self.outcome.borrow() != Some(true)).then_some(self.claim.max_cursor)
