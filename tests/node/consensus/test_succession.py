@@ -15,6 +15,12 @@ def stall_disk(peers):
     peers.node.receive(KV, local.Propose(1, b"batch"))
 
 
+def end_stall(peers, stall_ms, node_ids=(1, 3)):
+    sent_at = peers.node.handler._state.core.cluster_time(peers.node.now) - stall_ms
+    for node_id in node_ids:
+        peers.node.receive_from_peer(node_id, peer.HeartbeatReply(0, 0, 0, True, time_ms=sent_at))
+
+
 def run_ignoring_transfers(peers, duration_ms):
     """Return the role of node 2 afterward."""
     ends_at = peers.node.now + duration_ms
@@ -151,11 +157,47 @@ def test_short_stalls_of_all_links_add_up_only_if_frequent(write_wait_ms, health
 def test_retransmissions_that_pings_miss_count_if_they_delay_a_quorum(late_ids, count, is_transferred):
     peers, transfers = lead(), []
     for _ in range(count):
-        sent_at = peers.node.handler._state.core.cluster_time(peers.node.now) - 200
-        for node_id in late_ids:
-            peers.node.receive_from_peer(node_id, peer.HeartbeatReply(0, 0, 0, True, time_ms=sent_at))
+        end_stall(peers, 200, late_ids)
         transfers.append(peers.run(400))
     assert any([*transfers, peers.run(2_000)]) == is_transferred
+
+
+@pytest.mark.parametrize(("healthy_ms", "is_transferred"), [(600, True), (2_000, True), (3_000, False)])
+def test_leader_transfers_during_its_second_stall(healthy_ms, is_transferred):
+    peers = lead()
+    end_stall(peers, 200)
+    assert peers.run(healthy_ms) is None
+    peers.round_trip_ms = {}
+    assert bool(peers.run(450)) == is_transferred
+
+
+@pytest.mark.parametrize("stalls_ms", [(200, 200, 200), (1_400,), (1_400, 1_250, 1_100)], ids=str)
+def test_late_heartbeats_of_one_disturbance_do_not_move_the_leader(stalls_ms):
+    peers = lead()
+    for stall_ms in stalls_ms:
+        end_stall(peers, stall_ms)
+        assert peers.run(250) is None
+    assert peers.run(4_000) is None
+
+
+@pytest.mark.parametrize("stalls", [[(1, 1_000), (1, 0)], [(1, 0), (3, 750), (1, 900)]], ids=str)
+def test_short_silence_of_a_link_does_not_repeat_the_stalls_of_another(stalls):
+    peers = lead()
+    for node_id, healthy_ms in stalls:
+        end_stall(peers, 200, [node_id])
+        assert peers.run(healthy_ms) is None
+    peers.round_trip_ms = {1: 0}
+    assert peers.run(450) is None
+
+
+@pytest.mark.parametrize("node_id", [1, 3])
+def test_one_pause_does_not_repeat_the_stall_of_a_follower(node_id):
+    peers = lead()
+    end_stall(peers, 300, [node_id])
+    peers.run(1_500)
+    peers.node.now += 400
+    peers.node.tick()
+    assert peers.run(3_000) is None
 
 
 def lead_five(feature_level):
@@ -188,8 +230,10 @@ def test_leader_chooses_the_fast_successor_that_reaches_the_most_voters(node_1, 
         for node_id, (commit_ms, link_ms) in ((1, node_1), (3, node_3))
     }
     peers = ScriptedVoters(lead_five(features.LATENCY_REPORTS), {1: 400, 3: 400}, reply_fields_by_node=replies)
-    assert peers.run(4_000)
-    assert peers.node.handler._state.core.leadership.transfer_target == 3
+    for _ in range(2):  # by the second attempt, the silent voters count as unreachable
+        assert peers.run(4_000)
+        assert peers.node.handler._state.core.leadership.transfer_target == 3
+        run_ignoring_transfers(peers, 1_200)
 
 
 def test_distant_leader_stays_among_nodes_that_send_no_reports():
@@ -282,8 +326,8 @@ def succeed(backoff_ms):
 def test_backoff_doubles_if_the_transfer_has_not_helped(backoff_ms, next_backoff_ms):
     peers = succeed(backoff_ms)
     peers.round_trip_ms = {1: 300, 3: 300}
-    assert peers.run(backoff_ms + 1_000) is None
-    assert peers.run(2_000)
+    assert peers.run(max(backoff_ms, 1_000)) is None
+    assert peers.run(1_000)
     assert peers.ping().backoff_ms == next_backoff_ms
 
 
@@ -326,8 +370,11 @@ def test_backoff_applies_after_a_failed_transfer():
     peers = lead({1: 300, 3: 300})
     assert peers.run(2_500)
     run_ignoring_transfers(peers, 1_100)
-    assert peers.run(1_600) is None
-    assert peers.run(2_000)
+    assert peers.run(800) is None
+    assert peers.run(400)
+    run_ignoring_transfers(peers, 1_100)
+    assert peers.run(2_800) is None
+    assert peers.run(400)
 
 
 def test_stalled_leader_resends_a_lost_timeout_now():
@@ -424,6 +471,13 @@ def test_separate_episodes_of_overdue_writes_do_not_add_up():
         peers.bytes_per_ms, peers.reply_fields = 500, {"write_wait_ms": 1_500}
         assert peers.run(2_750) is None
     assert peers.run(1_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
+
+
+def test_late_heartbeats_of_one_follower_do_not_move_a_distant_leader():
+    peers = lead({1: 125, 3: 75}, between_ms=50)
+    for _ in range(15):
+        end_stall(peers, 400, [3])
+        assert peers.run(400) is None
 
 
 def test_late_heartbeats_of_one_follower_do_not_move_the_leader():

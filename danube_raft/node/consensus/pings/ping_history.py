@@ -20,6 +20,7 @@ from danube_raft.wire import peer
 RECENT_REPLIES = 3
 MAX_REPLIES = 8
 MAX_PENDING_PINGS = 64
+MAX_STALLS = 8
 MIN_RESPONSE_LIMIT_MS = 2_000
 
 
@@ -41,8 +42,8 @@ class PingHistory:
         self.replied_at = self.disconnected_at = -NEVER
         self.response_ms: deque[int] = deque(maxlen=MAX_REPLIES)
         """Newest first."""
-        self._stall_started_at = self._stall_ended_at = -NEVER
-        """The round trip of the first heartbeat that the last stall of the link has delayed."""
+        self._stalls = deque([(-NEVER, -NEVER)], maxlen=MAX_STALLS)
+        """For each stall of the link, when the first heartbeat that it delayed was sent, and when that returned."""
         self._pending_pings: deque[int] = deque()
         self._pending_padded_pings: deque[int] = deque()
         self._verified_at = -NEVER
@@ -77,12 +78,11 @@ class PingHistory:
             self.reply, self.replied_at = reply, now
 
     def record_late_heartbeat(self, sent_at: int, now: int) -> None:
-        if sent_at >= self._stall_ended_at:
-            self._stall_started_at, self._stall_ended_at = sent_at, now
+        if sent_at >= self._stalls[-1][1]:
+            self._stalls.append((sent_at, now))
 
-    def late_heartbeat_ms(self, since: int) -> int:
-        """The duration of the last stall, or 0 if it started before this time."""
-        return self._stall_ended_at - self._stall_started_at if self._stall_started_at > since else 0
+    def stalls_since(self, since: int) -> list[tuple[int, int]]:
+        return [stall for stall in self._stalls if stall[0] > since]
 
     def times(self, now: int) -> LinkTimes:
         """A peer that persists no entries counts as unreachable."""
