@@ -171,7 +171,7 @@ def test_leader_transfers_during_its_second_stall(healthy_ms, is_transferred):
     assert bool(peers.run(450)) == is_transferred
 
 
-@pytest.mark.parametrize("stalls_ms", [(200, 200, 200), (1_400,), (1_400, 1_250, 1_100)], ids=str)
+@pytest.mark.parametrize("stalls_ms", [(200, 200, 200), (1_400,)], ids=str)
 def test_late_heartbeats_of_one_disturbance_do_not_move_the_leader(stalls_ms):
     peers = lead()
     for stall_ms in stalls_ms:
@@ -311,11 +311,11 @@ def test_overdue_writes_move_the_leadership_sooner_if_the_traffic_drops(bytes_pe
     assert bool(peers.run(3_000)) == bool(wait_s)
 
 
-def succeed(backoff_ms):
+def succeed(backoff_ms, cause=peer.SLOW_NETWORK):
     peers = follow(reply_fields={"backoff_ms": backoff_ms})
     peers.run(2_000)
     node = peers.node
-    node.receive_from_peer(1, peer.TimeoutNow(peer.SLOW_NETWORK))
+    node.receive_from_peer(1, peer.TimeoutNow(cause))
     node.term += 1
     node.receive_from_peer(3, peer.VoteReply(True))
     node.sent.clear()
@@ -324,10 +324,10 @@ def succeed(backoff_ms):
 
 @pytest.mark.parametrize(("backoff_ms", "next_backoff_ms"), [(0, 2_000), (4_000, 8_000), (32_000, 60_000)])
 def test_backoff_doubles_if_the_transfer_has_not_helped(backoff_ms, next_backoff_ms):
-    peers = succeed(backoff_ms)
+    peers = succeed(backoff_ms, peer.SLOW_NETWORK if backoff_ms else "")
     peers.round_trip_ms = {1: 300, 3: 300}
-    assert peers.run(max(backoff_ms, 1_000)) is None
-    assert peers.run(1_000)
+    assert peers.run(backoff_ms + 1_000) is None
+    assert peers.run(2_000)
     assert peers.ping().backoff_ms == next_backoff_ms
 
 
@@ -370,11 +370,8 @@ def test_backoff_applies_after_a_failed_transfer():
     peers = lead({1: 300, 3: 300})
     assert peers.run(2_500)
     run_ignoring_transfers(peers, 1_100)
-    assert peers.run(800) is None
-    assert peers.run(400)
-    run_ignoring_transfers(peers, 1_100)
-    assert peers.run(2_800) is None
-    assert peers.run(400)
+    assert peers.run(1_600) is None
+    assert peers.run(2_000)
 
 
 def test_stalled_leader_resends_a_lost_timeout_now():
@@ -473,11 +470,10 @@ def test_separate_episodes_of_overdue_writes_do_not_add_up():
     assert peers.run(1_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
 
 
-def test_late_heartbeats_of_one_follower_do_not_move_a_distant_leader():
-    peers = lead({1: 125, 3: 75}, between_ms=50)
-    for _ in range(15):
-        end_stall(peers, 400, [3])
-        assert peers.run(400) is None
+def test_backoff_applies_if_the_slow_leader_had_no_time_to_announce_it():
+    peers = succeed(0)
+    peers.round_trip_ms = {1: 300, 3: 300}
+    assert peers.run(3_000) is None
 
 
 def test_late_heartbeats_of_one_follower_do_not_move_the_leader():

@@ -104,6 +104,9 @@ class Succession(Collaborator):
     def _on_timeout_now(self, core: Core, header: peer.Header, message: peer.TimeoutNow, now: int) -> None:  # noqa: ARG002
         if message.cause == peer.OPERATOR_REQUEST:
             self._operator_chosen_term = header.term + 1
+        elif message.cause in (peer.SLOW_NETWORK, peer.SLOW_CPU):
+            # The leader may have left before any of its replies could carry the backoff.
+            self._state.successor_backoff_ms = max(self._state.successor_backoff_ms, MIN_BACKOFF_MS)
 
     def before_output(self, core: Core, now: int) -> None:
         # The core may have changed its role since the last output.
@@ -182,11 +185,9 @@ class Succession(Collaborator):
                 # Only the other end notices if its large packets are lost.
                 inbound_ms = dict(zip(reply.voter_ids, reply.best_ms, strict=False)).get(self._node_id, 0)
                 states[node_id], link_ms[node_id] = reply, max(link_ms[node_id], inbound_ms)
-        # A ping may see only the end of a retransmission. Late heartbeats count too, as far as they delay a quorum.
+        # A ping may see only the end of a retransmission, so repeated stalls of the heartbeats count too.
         leadership.repeated_stall_ms = _repeated_stall_ms(configuration, stalls, self._pinger.urgent_interval_ms, now)
-        late_ms = {each: max(link_ms[each], leadership.repeated_stall_ms[each]) for each in link_ms}
-        quorum_ms = commit_latency_ms(configuration, late_ms, {})
-        link_ms = {each: max(link_ms[each], min(late_ms[each], quorum_ms)) for each in link_ms}
+        link_ms = {each: max(link_ms[each], leadership.repeated_stall_ms[each]) for each in link_ms}
         margin_ms = MIN_GAIN_MS
         if core.term == self._operator_chosen_term:
             if now - leadership.elected_at > config.election_max_ms:

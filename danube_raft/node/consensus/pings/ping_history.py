@@ -15,6 +15,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from danube_raft.config import NEVER, Config
+from danube_raft.node.consensus.leadership.leader_ranking import MIN_GAIN_MS
 from danube_raft.wire import peer
 
 RECENT_REPLIES = 3
@@ -42,7 +43,8 @@ class PingHistory:
         self.replied_at = self.disconnected_at = -NEVER
         self.response_ms: deque[int] = deque(maxlen=MAX_REPLIES)
         """Newest first."""
-        self._stalls = deque([(-NEVER, -NEVER)], maxlen=MAX_STALLS)
+        self._heartbeat_round_trip_ms = 0
+        self._stalls: deque[tuple[int, int]] = deque(maxlen=MAX_STALLS)
         """For each stall of the link, when the first heartbeat that it delayed was sent, and when that returned."""
         self._pending_pings: deque[int] = deque()
         self._pending_padded_pings: deque[int] = deque()
@@ -77,9 +79,11 @@ class PingHistory:
         if self.reply is None or reply.time_ms >= self.reply.time_ms:
             self.reply, self.replied_at = reply, now
 
-    def record_late_heartbeat(self, sent_at: int, now: int) -> None:
-        if sent_at >= self._stalls[-1][1]:
-            self._stalls.append((sent_at, now))
+    def record_heartbeat(self, round_trip_ms: int, now: int) -> None:
+        """A *stall* is a jump of the round-trip time, so a steady delay is only one stall."""
+        if round_trip_ms > self._heartbeat_round_trip_ms + MIN_GAIN_MS:
+            self._stalls.append((now - round_trip_ms, now))
+        self._heartbeat_round_trip_ms = round_trip_ms
 
     def stalls_since(self, since: int) -> list[tuple[int, int]]:
         return [stall for stall in self._stalls if stall[0] > since]

@@ -15,7 +15,7 @@ from statistics import median_high
 from danube_raft.config import NEVER
 from danube_raft.node.consensus.collaborator import Collaborator, ConsensusState
 from danube_raft.node.consensus.faults.spare_voters import SpareVoters
-from danube_raft.node.consensus.leadership.leader_ranking import MIN_GAIN_MS, commit_latency_ms
+from danube_raft.node.consensus.leadership.leader_ranking import commit_latency_ms
 from danube_raft.node.consensus.pings.older_releases import OlderReleases
 from danube_raft.node.consensus.pings.ping_history import PingHistory
 from danube_raft.node.consensus.wait_tracker import WaitTracker
@@ -176,8 +176,8 @@ class Pinger(Collaborator):
         round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms) if reply.time_ms else 0
         if reply.time_ms:
             self._heartbeat_round_trips.observe(round_trip_ms * 1_000_000)
-        if round_trip_ms > MIN_GAIN_MS and header.sender in self._state.pings:
-            self._state.pings[header.sender].record_late_heartbeat(now - round_trip_ms, now)
+            if header.sender in self._state.pings:
+                self._state.pings[header.sender].record_heartbeat(round_trip_ms, now)
         if header.sender in core.configuration.voters:
             self._older_releases.on_heartbeat_reply(core, header.sender, now - round_trip_ms, now)
         elif header.sender in self._state.pings:
