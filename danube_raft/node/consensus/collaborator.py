@@ -103,7 +103,7 @@ class ConsensusState:
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""
         self.housekeeping_due_at = 0
         self.resumed_at, self.pause_ms = -NEVER, 0
-        """When the last pause of this process ended, and by how much it delayed the core's timer."""
+        """When the last pause of this process ended, and by how much it delayed a timer."""
         self.condition = Condition()
         self.is_draining = False
         """As in `local.Faults`."""

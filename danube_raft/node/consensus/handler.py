@@ -256,9 +256,11 @@ class Consensus(Handler):
         if self._forwarding.batches:
             self._forwarding.flush(core, now)
         if (late_ms := now - core.next_tick_at()) >= 0:
-            if late_ms > self._pinger.urgent_interval_ms // 3:
-                state.resumed_at, state.pause_ms = now, late_ms
             core.tick(now)
+        else:
+            late_ms = now - self._pinger.wake_deadline
+        if late_ms > self._pinger.urgent_interval_ms // 3:
+            state.resumed_at, state.pause_ms = now, late_ms
         if now >= state.housekeeping_due_at:
             for before_output in self._before_output_hooks:
                 before_output(core, now)
@@ -281,6 +283,7 @@ class Consensus(Handler):
             self._deferrable_message_count, self._kv_outbox_flush_deadline = 0, NEVER
         for receiver, term, message in peer_messages:
             state.send_with_term(receiver, term, message)
+        self._pinger.wake_deadline = now + self._pinger.max_sleep_ms
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
         self.muted_edge = (
             LOG if core.leadership.is_waiting_for_peers and not self._history_responder.has_pending_requests else ""
@@ -307,7 +310,7 @@ class Consensus(Handler):
     def next_timer(self) -> int:
         core = self._state.core
         core_timer = NEVER if core is None else core.next_tick_at()
-        return min(core_timer, self._housekeeping_deadline, self._kv_outbox_flush_deadline)
+        return min(core_timer, self._housekeeping_deadline, self._kv_outbox_flush_deadline, self._pinger.wake_deadline)
 
     # ---------------------------------------------------------------- log-writer
 

@@ -135,3 +135,14 @@ def test_leader_of_an_older_release_gets_its_echoes_and_reports(release):
     report = peers.list_received(peer.LatencyReport)[-1]
     assert (report.latency_ms, report.peer_ids, report.best_ms) == (50, (1, 3), (300, 50))
     assert peers.list_received(peer.PingReply) == [peer.PingReply(7, peer.PADDING)]
+
+
+def test_follower_reports_its_own_pause_for_an_election_timeout():
+    peers = follow()
+    peers.run(2_000)
+    peers.node.now += 400
+    assert peers.ping().commit_ms >= 200
+    peers.run(500)
+    assert peers.ping().commit_ms >= 200
+    peers.run(600)
+    assert peers.ping().commit_ms < 200

@@ -222,6 +222,8 @@ class Succession(Collaborator):
             updated_at, step_ms = now, min(state.pause_ms + round_ms, limit_ms)
         if ranking.commits_faster(rival_id):
             is_repeated = ranking.is_slower(leadership.repeated_stall_ms[rival_id], ranking.commit_ms(rival_id))
+            # A rival that pauses just as briefly notices that only in its urgent pings.
+            is_repeated &= state.pause_ms > round_ms or now - state.resumed_at > max_step_ms
             step_ms = self._confirmation_ms if is_repeated else QUORUM_SPEED_UP * step_ms
             # A leader that loses packets looks healthy whenever a few pings in a row pass.
             expires_at = max(expires_at, replied_at + self._confirmation_ms)

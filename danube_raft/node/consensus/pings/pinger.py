@@ -54,6 +54,8 @@ class Pinger(Collaborator):
         self._last_round_at = self._fast_until = -NEVER
         self._next_round_at, self._round_deadline = 0, NEVER
         """Between these times, a round waits for another reason to wake the process."""
+        self.max_sleep_ms = self.wake_deadline = NEVER
+        """A follower wakes if a heartbeat is missing, so that it can tell its own pauses from those of the leader."""
         self._is_urgent = False
         self._leading_since = NEVER
         self._unresponsive_ids: set[int] = set()
@@ -118,6 +120,7 @@ class Pinger(Collaborator):
             padding_interval_ms = ELECTION_TIMEOUTS_PER_PADDED_PING * state.config.election_min_ms
         if not (pinged_ids := self._pinged_ids(core)):
             self._round_deadline = NEVER
+        self.max_sleep_ms = state.config.heartbeat_ms + self.urgent_interval_ms // 3 if pinged_ids else NEVER
         for node_id in pinged_ids:
             padding = peer.PADDING if state.pings[node_id].start_ping(due_at, padding_interval_ms) else b""
             ping = peer.Ping(peer.UNKNOWN_TIME, padding, due_at, self._is_urgent)
@@ -149,6 +152,9 @@ class Pinger(Collaborator):
             link_ms = dict(zip(reply.voter_ids, worst_ms, strict=True))
             # The election needs this node's own disk, whichever quorum is the fastest.
             commit_ms = max(core.disk.latency_ms(now), commit_latency_ms(core.configuration, link_ms, disk_ms))
+            # If all nodes are starved, the leader notices that sooner than the pings of this node do.
+            has_paused = now - self._state.resumed_at < self._state.config.election_min_ms
+            commit_ms = max(commit_ms, now - self.wake_deadline, has_paused * self._state.pause_ms)
         return reply._replace(
             commit_ms=commit_ms,
             best_ms=best_ms,
