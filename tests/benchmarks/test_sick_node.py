@@ -49,6 +49,7 @@ def test_figures_cover_only_requests_during_fault():
         "normal_after_s": 4,
         "slow_s": 3,
         "watch_lag_s": 1.5,
+        "put_to_event_s": 2,
         "lost_leases": 1,
         "resent_percent": 50,
         "ops_per_s": 0.8,

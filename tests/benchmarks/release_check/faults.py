@@ -42,6 +42,9 @@ JUDGED_FIGURES = {
 """The recovery time is the total time of slow requests, which one late outlier does not change much."""
 ACCEPTED_LOSSES = {("leader-frozen", REQ, "watch_lag_s"): Tolerance(1, 35)}
 """Since 0.9.0, a REQ watch needs a whole poll to notice a frozen node, which saves most of its idle requests."""
+REPLACED_FIGURES = {("leader-quota:20", REQ, "watch_lag_s"): ("put_to_event_s", "put to event s")}
+"""A REQ watch waits out an election before it leaves a lagging node. The watch lag starts at a put's response, so it
+would grow if puts recovered sooner, although no event arrived later."""
 
 
 class Burst(NamedTuple):
@@ -114,8 +117,9 @@ def _measure_burst(setup: Setup, burst: Burst, log_dir: Path, await_batch: Calla
 def _select_figures(run: Run) -> Iterator[Figure]:
     for key, (name, tolerance) in JUDGED_FIGURES.items():
         if key in run.figures:
-            accepted_loss = ACCEPTED_LOSSES.get((run.case, run.client, key))
-            yield Figure(run.case, run.client, name, run.figures[key], accepted_loss or tolerance)
+            cell = run.case, run.client, key
+            judged_key, label = REPLACED_FIGURES.get(cell, (key, name))
+            yield Figure(run.case, run.client, label, run.figures[judged_key], ACCEPTED_LOSSES.get(cell, tolerance))
 
 
 def _describe(run: Run) -> str:

@@ -41,12 +41,12 @@ def compute_figures(log: ClientLog, start: float, end: float, sent_count: int) -
     puts = [each for each in operations if each.kind == PUT]
     assert puts, "the client started no put during the fault"
     completed = [each for each in log.operations if each.outcome == OK and start <= each.ended_at < end]
-    ack_times = {each.revision: each.ended_at for each in completed if each.kind == PUT}
+    acked_puts = [each for each in completed if each.kind == PUT]
     event_times = {event.revision: event.received_at for event in log.events}
-    write_times = sorted([start, *ack_times.values(), end])
+    write_times = sorted([start, *(put.ended_at for put in acked_puts), end])
     # The program waited in vain for a missing event.
     last_wait_end = end + TIMEOUT_MS / 1000
-    watch_lags = [event_times.get(revision, last_wait_end) - ack_time for revision, ack_time in ack_times.items()]
+    deliveries = [(put, event_times.get(put.revision, last_wait_end)) for put in acked_puts]
     return {
         "p50_ms": _percentile_ms(operations, 50),
         "put_p50_ms": _percentile_ms(puts, 50),
@@ -55,7 +55,8 @@ def compute_figures(log: ClientLog, start: float, end: float, sent_count: int) -
         "write_gap_s": max(later - earlier for earlier, later in itertools.pairwise(write_times)),
         "normal_after_s": _find_recovery_time(operations, end) - start,
         "slow_s": (end - start) * sum(_latency_ms(each) >= MAX_NORMAL_P99_MS for each in operations) / len(operations),
-        "watch_lag_s": max([0.0, *watch_lags]),
+        "watch_lag_s": max([0.0, *(received_at - put.ended_at for put, received_at in deliveries)]),
+        "put_to_event_s": max((received_at - put.started_at for put, received_at in deliveries), default=end - start),
         "lost_leases": log.lost_lease_count,
         "resent_percent": max(0.0, 100 * (sent_count / len(log.operations) - 1)),
         "ops_per_s": len(completed) / (end - start),
