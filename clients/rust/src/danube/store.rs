@@ -28,7 +28,7 @@ const MIRROR_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 ///   cancelled.
 /// - During an outage, the put of a subscription's cursor returns early and completes later, so that message delivery
 ///   continues.
-/// - No write is applied twice. A write that was delayed fails if another client has changed its key in the meantime.
+/// - Retried writes are deduplicated. A delayed write fails if another client has changed its key in the meantime.
 /// - Opening a watch waits for as long as the nodes are down.
 /// - After a gap, a watch yields an error that contains "lagged" and continues with new events.
 /// - A broker's registration is retried for as long as the nodes are down, so an outage does not drain the broker.

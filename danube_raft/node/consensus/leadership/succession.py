@@ -8,7 +8,7 @@ Promise: if a quorum of voters is healthy and connected among itself, writes at 
    The second stall, and repeated pauses of the leader, count without further replies.
 2. If that did not help, the next leader first waits for a backoff, which doubles each time. During an outage, no leader
    waits for long. If its load may be the cause, even the first leader waits, and ten times as long unless its traffic
-   has dropped (`traffic.py`).
+   has dropped. If it sends fast, it stays (`traffic.py`).
 3. If an operator chose the leader, its distance from a quorum does not count, because the operator has accepted it.
 
 A leader whose disk is nearly full leaves too. Safety does not depend on this module, because a transfer is an ordinary
@@ -211,7 +211,7 @@ class Succession(Collaborator):
     def _advance_timer(
         self, leadership: _Leadership, ranking: LeaderRanking, rival_id: int, expires_at: int, now: int
     ) -> None:
-        """A timer runs while replies arrive or this process pauses. A second stall completes it, but one does not."""
+        """A timer runs while replies arrive or this process pauses. Only a second stall can complete it at once."""
         state, round_ms = self._state, self._pinger.urgent_interval_ms
         timer, replied_at = leadership.timers.get(rival_id, _Timer(0, -NEVER, 0)), state.pings[rival_id].replied_at
         updated_at, max_step_ms = max(replied_at, timer.updated_at), MAX_ROUNDS_PER_REPLY * round_ms
