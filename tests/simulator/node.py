@@ -76,7 +76,7 @@ _STARTING_ROLE = local.Role("starting", 0, 0, 0, 0, 0)
 
 
 class RoutedFrame(NamedTuple):
-    """A probe or its reply, with the address that the probe was sent to."""
+    """A query or its reply, with the address that the query was sent to."""
 
     dialed_address: str
     sender: int
@@ -399,7 +399,7 @@ class Node:
                 has_responded = True
                 self._send_to_client(message, send_failure_by_client)
             elif edge == QUERIES:
-                self._send_probe(message)
+                self._send_query(message)
             elif edge == PEERS:
                 (dialed_address, requester_id), reply = message
                 self._send_routed(int(requester_id), dialed_address.decode(), reply)
@@ -497,14 +497,14 @@ class Node:
             self.snapshot_steps.on_peer_send(message)
         return was_accepted
 
-    def _send_probe(self, probe):
-        receiver = self._env.node_id_at(probe.address)
+    def _send_query(self, query):
+        receiver = self._env.node_id_at(query.address)
         if receiver:
-            self.counts["probes_sent"] += 1
-            self._send_routed(receiver, probe.address, peer.pack(probe.header, probe.message))
+            self.counts["queries_sent"] += 1
+            self._send_routed(receiver, query.address, peer.pack(query.header, query.message))
 
     def _send_routed(self, receiver, dialed_address, frame):
-        """Send a probe or its reply. As on a real connection, the route does not depend on the frame's content."""
+        """Send a query or its reply. As on a real connection, the route does not depend on the frame's content."""
         routed_frame = RoutedFrame(dialed_address, self.network_id, frame)
         if receiver == self.network_id:
             self._env.schedule.after(100, self.receive_from_peer, routed_frame)

@@ -134,8 +134,8 @@ CATCH_UP_TIMEOUT_MS = 60_000
 """The time to transfer the largest simulated state in the smallest chunks over the slowest links."""
 MESSAGE_DELAY_ALLOWANCE_MS = 1_000
 """The time that messages, fsyncs and iterations add to the timeouts of an election and a commit."""
-LEASE_PROBE_TTL_MS = 2_500
-LEASE_PROBE_ATTEMPTS = 3
+LEASE_CHECK_TTL_MS = 2_500
+LEASE_CHECK_ATTEMPTS = 3
 """The number of attempts to observe a lease expiry without a leader change."""
 MAX_LOCAL_MESSAGE_LATENCY_MS = 20
 """An upper bound on the latency between two processes of a node."""
@@ -562,12 +562,12 @@ class Simulation:
     def _check_new_lease_expires(self):
         """Require a new lease to expire promptly. Retry after a leader change, because it pauses cluster time."""
         config = self.settings.config
-        ttl_ms = LEASE_PROBE_TTL_MS + LEASE_PROBE_TTL_MS * self.settings.drift_ppm // 1_000_000
+        ttl_ms = LEASE_CHECK_TTL_MS + LEASE_CHECK_TTL_MS * self.settings.drift_ppm // 1_000_000
         client = self._new_client(self.settings.clients + len(self.members))
         limit_ms = ttl_ms + config.expiry_check_ms + MESSAGE_DELAY_ALLOWANCE_MS
-        for attempt in range(LEASE_PROBE_ATTEMPTS):
+        for attempt in range(LEASE_CHECK_ATTEMPTS):
             is_finished = partial(self._has_lease_expired_or_new_term, self._highest_term())
-            client.invoke("put_with_ttl", (f"/ttl/probe/{attempt}", b"", LEASE_PROBE_TTL_MS), None, 5_000)
+            client.invoke("put_with_ttl", (f"/ttl/probe/{attempt}", b"", LEASE_CHECK_TTL_MS), None, 5_000)
             self._wait_for("the response to a lease grant", 6_000, lambda: not client.is_busy)
             self._wait_for("a due lease to expire", limit_ms, is_finished)
             if self._are_all_leases_expired():

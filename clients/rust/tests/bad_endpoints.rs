@@ -163,7 +163,7 @@ async fn write_queued_on_a_frozen_node_is_applied_once() {
     assert!(listing.records.iter().all(|record| record.version == 1));
 }
 
-/// These writes exceed the retry budget of a new client, so only probes can move them.
+/// These writes exceed the retry budget of a new client, so only canaries can move them.
 #[tokio::test(flavor = "multi_thread")]
 async fn bulk_writes_leave_a_frozen_node() {
     let cluster = Cluster::start(3);

@@ -83,8 +83,8 @@ async fn leader_is_elected_soon_after_an_outage() {
     wait_until(WAIT_LIMIT, || !brokers.iter().any(Leadership::is_leader)).await;
     // The first revocations fail during this request.
     let builder = Client::builder(&cluster.endpoints()).key_file("");
-    let probe = builder.timeout(Duration::from_secs(5)).build().unwrap();
-    probe.put("/down", "").await.unwrap_err();
+    let observer = builder.timeout(Duration::from_secs(5)).build().unwrap();
+    observer.put("/down", "").await.unwrap_err();
 
     cluster.nodes[0].restart();
     cluster.client().put("/back", "").await.unwrap();

@@ -166,8 +166,8 @@ async fn lock_lost_in_an_outage_is_revoked_while_its_handle_is_alive() {
     cluster.nodes[0].kill();
     timeout(WAIT_LIMIT, lock.lost()).await.unwrap();
     let builder = Client::builder(&cluster.endpoints()).key_file("");
-    let probe = builder.timeout(ttl / 3).build().unwrap();
-    probe.put("/down", "").await.unwrap_err();
+    let observer = builder.timeout(ttl / 3).build().unwrap();
+    observer.put("/down", "").await.unwrap_err();
 
     cluster.nodes[0].restart();
     store.put("/back", "").await.unwrap();

@@ -380,7 +380,7 @@ def test_down_endpoint_is_skipped_by_other_requests():
     assert attempt.endpoint == "b:2"
 
 
-def test_down_endpoint_is_probed_by_one_request_with_backoff():
+def test_down_endpoint_is_retried_by_one_request_with_backoff():
     endpoints = Endpoints.parse("a:1")
     endpoints.mark_down(0, 0.0)
     now, backoffs = 0.0, []

@@ -65,15 +65,15 @@ def test_timeout_grows_until_an_announced_event_arrives():
     driver = WatchDriver()
 
     def time_out_after_mark(revision):
-        """Returns how long the probe after the mark was unanswered."""
+        """Returns how long the progress request after the mark was unanswered."""
         driver.frame(wire.FRAME_PROGRESS, revision)
-        probe_at = driver.now + PROGRESS_INTERVAL_MS
+        requested_at = driver.now + PROGRESS_INTERVAL_MS
         while not driver.protocol.has_timed_out(driver.now):
             driver.protocol.due_requests(driver.now)
             driver.now = driver.protocol.next_timer_at()
         driver.protocol.on_disconnect(driver.now)
         driver.subscribe()
-        return driver.now - probe_at
+        return driver.now - requested_at
 
     assert [time_out_after_mark(4) for _ in range(3)] == [3_000, 6_000, 12_000]
     driver.events(put_event("/a/0", b"0", 5), last=5)
@@ -200,9 +200,9 @@ def test_unanswered_subscription_times_out():
 
 def test_rejected_progress_request_resubscribes_watch():
     driver = WatchDriver()
-    probe = driver.requests[-1]
-    assert probe[wire.OP] == "watch_progress"
-    driver.frame("no such watch", None, status=errors.InvalidArgument.code, request_id=probe[wire.REQUEST_ID])
+    request = driver.requests[-1]
+    assert request[wire.OP] == "watch_progress"
+    driver.frame("no such watch", None, status=errors.InvalidArgument.code, request_id=request[wire.REQUEST_ID])
     assert not driver.protocol.connected
     assert driver.protocol.error is None
 

@@ -660,7 +660,7 @@ def test_stale_node_info_does_not_cancel_bootstrap_agreement():
     assert send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
 
 
-def take_probe_nonce(node, now):
+def take_query_nonce(node, now):
     """The nonce of the node's current request."""
     node.tick(now)
     ((_, request),) = node.outbox
@@ -668,12 +668,12 @@ def take_probe_nonce(node, now):
     return request.message.nonce
 
 
-def test_reply_to_pre_restart_probe_does_not_cancel_bootstrap_agreement():
+def test_reply_to_pre_restart_query_does_not_cancel_bootstrap_agreement():
     data_dir = MemoryDataDir(10)
     data_dir.save_bootstrap_record(BootstrapRecord(77, 20, VALID_CONFIGURATION, 1))
     rng = random.Random(1)
     earlier_start, later_start = (Bootstrap(CONFIG, data_dir, rng.randrange, lambda: 5) for _ in range(2))
-    old_nonce, new_nonce = take_probe_nonce(earlier_start, 0), take_probe_nonce(later_start, 0)
+    old_nonce, new_nonce = take_query_nonce(earlier_start, 0), take_query_nonce(later_start, 0)
     for nonce, is_released in ((old_nonce, False), (new_nonce, True)):
         info = peer.NodeInfo(20, 66, "h2:1", "h2:2", CONFIG.seed_nodes, False, 20, nonce)
         later_start.receive("seed:h2:1", FromPeer((), peer.Header(0, 20, 10, 0, 0), info), 1)
@@ -694,9 +694,9 @@ def test_node_may_join_other_cluster_after_initialiser_abandons_bootstrap(cluste
     data_dir = MemoryDataDir(10)
     data_dir.save_bootstrap_record(BootstrapRecord(77, 20, VALID_CONFIGURATION, 1))
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
-    deliver_node_info(node, take_probe_nonce(node, 0), 77)
+    deliver_node_info(node, take_query_nonce(node, 0), 77)
     assert not send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
-    deliver_node_info(node, take_probe_nonce(node, 300), cluster_id)
+    deliver_node_info(node, take_query_nonce(node, 300), cluster_id)
     node.outbox.clear()
     if cluster_id:
         assert send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
@@ -712,12 +712,12 @@ def test_node_waits_for_cluster_it_agreed_to_join_and_ignores_others():
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
     for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
         deliver_node_info(
-            node, take_probe_nonce(node, 300 * step), cluster_id, initialised=initialised, node_id=node_id
+            node, take_query_nonce(node, 300 * step), cluster_id, initialised=initialised, node_id=node_id
         )
         assert not node.done
         assert node.wait_reason.startswith("waiting for h2:1 (node 20) to bootstrap the cluster")
         assert not send_prepare_init(node, 20, peer.PrepareInit(78, VALID_CONFIGURATION, 1)).promised
-    deliver_node_info(node, take_probe_nonce(node, 900), 77, initialised=True, node_id=30)
+    deliver_node_info(node, take_query_nonce(node, 900), 77, initialised=True, node_id=30)
     assert node.done
     assert data_dir.read_identity().cluster_id == 77
 
@@ -725,7 +725,7 @@ def test_node_waits_for_cluster_it_agreed_to_join_and_ignores_others():
 def test_initialiser_ignores_prepare_acks_from_other_cluster_or_non_member():
     data_dir = MemoryDataDir(10)
     node = Bootstrap(CONFIG, data_dir, random.Random(1).randrange, lambda: 5)
-    deliver_node_info(node, take_probe_nonce(node, 0), 0)
+    deliver_node_info(node, take_query_nonce(node, 0), 0)
     bootstrap_record = data_dir.read_bootstrap_record()
     ((edge, request),) = node.outbox
     assert (edge, request.header.receiver) == (SEED_EDGE, 20)

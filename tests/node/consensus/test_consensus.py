@@ -69,7 +69,7 @@ def test_leader_appends_duplicate_forwarded_batch_once():
     assert len(node.pop_sent(local.Write)) == 1, "seq restarts in a new boot epoch"
 
 
-def test_leader_appends_probe_only_after_a_lost_batch():
+def test_leader_appends_loss_check_only_after_a_lost_batch():
     node = SteppedConsensus()
     node.win_election()
     for seq, payload in ((1, b"batch"), (2, EMPTY_BATCH), (2, EMPTY_BATCH), (4, EMPTY_BATCH), (4, EMPTY_BATCH)):

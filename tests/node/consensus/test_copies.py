@@ -18,14 +18,14 @@ MOVE_DELAY_MS = Config().election_min_ms + Config().election_max_ms
 
 
 def respond(node, address, node_id, boot, cluster_id=CLUSTER, **fields):
-    """Respond to the pending probes of `address`."""
+    """Respond to the pending queries of `address`."""
     info = peer.NodeInfo(node_id, cluster_id, address, "", (), True, 0, 0)._replace(**fields)
     header = peer.Header(cluster_id, node_id, 2, 1, **boot)
-    for probe in [
-        probe for probe in node.peek(PeerQuery) if probe.address == address and type(probe.message) is peer.GetNodeInfo
+    for query in [
+        query for query in node.peek(PeerQuery) if query.address == address and type(query.message) is peer.GetNodeInfo
     ]:
-        node.sent.remove((QUERIES, probe))
-        node.receive(QUERIES, FromPeer((address.encode(),), header, info._replace(nonce=probe.message.nonce)))
+        node.sent.remove((QUERIES, query))
+        node.receive(QUERIES, FromPeer((address.encode(),), header, info._replace(nonce=query.message.nonce)))
 
 
 def link_address(node):

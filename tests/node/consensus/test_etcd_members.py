@@ -274,7 +274,7 @@ def test_member_follows_its_updated_url_once_it_listens_there():
     node.log.close()
     node.boot()
     node.settle()
-    assert node.consensus._discovery._address == "host8:2380", "the move needs no second probe"
+    assert node.consensus._discovery._address == "host8:2380", "the move needs no second query"
     cluster.advance(6_000)
     assert stored_addresses() == ("host8:2380", (peer_url(8),))
 

@@ -33,18 +33,18 @@ def test_joining_node_finds_leader_at_its_new_address():
     node = SteppedConsensus(4)
     member_1, member_2, member_3, _ = MEMBERS
     members = pack_configuration(Configuration((member_1, member_2, member_3._replace(raft_addr=NEW_ADDRESS))))
-    for probed_address, sender, member in (
+    for queried_address, sender, member in (
         (member_1.raft_addr, 1, member_1),
         (NEW_ADDRESS, 3, member_3._replace(raft_addr=NEW_ADDRESS)),
     ):
         node.advance(QUERY_INTERVAL_MS)
-        assert probed_address in {probe.address for probe in node.pop_sent(PeerQuery)}
+        assert queried_address in {query.address for query in node.pop_sent(PeerQuery)}
         info = peer.NodeInfo(sender, CLUSTER, member.raft_addr, member.client_addr, (), True, 3, 1, members, 20)
         header = peer.Header(CLUSTER, sender, 4, 1, 1)
-        node.receive(QUERIES, FromPeer((probed_address.encode(),), header, info))
+        node.receive(QUERIES, FromPeer((queried_address.encode(),), header, info))
     node.pop_sent(PeerQuery)
     node.advance(JOIN_INTERVAL_MS)
-    joins = {probe.address for probe in node.pop_sent(PeerQuery) if isinstance(probe.message, peer.Join)}
+    joins = {query.address for query in node.pop_sent(PeerQuery) if isinstance(query.message, peer.Join)}
     assert NEW_ADDRESS in joins
 
 
@@ -118,7 +118,7 @@ def test_node_repeats_join_until_membership_is_committed():
     entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, full_configuration)
     node.receive_from_peer(1, peer.AppendEntries(1, 1, 1, 0, (entry,)))
     node.advance_as_leader(2 * JOIN_INTERVAL_MS)
-    joins = [probe for probe in node.pop_sent(PeerQuery) if isinstance(probe.message, peer.Join)]
+    joins = [query for query in node.pop_sent(PeerQuery) if isinstance(query.message, peer.Join)]
     assert {join.header.receiver for join in joins} == {1, 2, 3}
     node.receive_from_peer(1, peer.AppendEntries(2, 2, 2, 0, ()))
     node.sent.clear()

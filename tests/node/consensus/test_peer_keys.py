@@ -149,7 +149,7 @@ def test_raft_port_rejects_unknown_keys_and_access_keys(port, keys, tmp_path):
     assert rejection_count(port.node) == 0
 
 
-def test_cluster_key_without_node_key_permits_only_discovery_probes(port, keys):
+def test_cluster_key_without_node_key_permits_only_discovery_queries(port, keys):
     client = port.connect(derive_secret(keys.cluster.secret, JOINING_NODE_KEY_LABEL))
     port.send(client, 3, NODE_INFO_REQUEST)
     port.pump(lambda: client.poll(0))
@@ -216,8 +216,8 @@ def test_removed_leader_can_still_transfer_leadership(node):
     assert any(isinstance(item.message, peer.RequestVote) for item in node.peek(ToPeer))
 
 
-def deliver_probe_reply(node, node_id, key, address):
-    """Deliver the reply to the leader's probe of this address."""
+def deliver_query_reply(node, node_id, key, address):
+    """Deliver the reply to the leader's query of this address."""
     info = peer.NodeInfo(node_id, CLUSTER, address, "127.0.0.1:99", ("h:1",), False, 1, 1, key=key)
     header = peer.Header(CLUSTER, node_id, 2, 1, 1)
     node.receive(QUERIES, FromPeer((address.encode(),), header, info))
@@ -236,18 +236,18 @@ def test_cluster_key_alone_does_not_permit_join(node, keys):
     """A removed node still has the cluster key."""
     node.win_election()
     assert not try_join(node, keys, "127.0.0.1:98")
-    deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, "127.0.0.1:98")
+    deliver_query_reply(node, 4, KEYED_MEMBERS[3].key, "127.0.0.1:98")
     assert not try_join(node, keys, "127.0.0.1:98")
 
 
-def test_join_is_accepted_only_after_node_answers_probe_at_claimed_address(node, keys):
+def test_join_is_accepted_only_after_node_answers_query_at_claimed_address(node, keys):
     node.win_election()
     address = KEYED_MEMBERS[2].raft_addr
     assert not try_join(node, keys, address)
-    assert address in [probe.address for probe in node.pop_sent(PeerQuery)]
-    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, address)
+    assert address in [query.address for query in node.pop_sent(PeerQuery)]
+    deliver_query_reply(node, 3, KEYED_MEMBERS[2].key, address)
     assert not try_join(node, keys, address), "another node responds at that address"
-    deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
+    deliver_query_reply(node, 4, KEYED_MEMBERS[3].key, address)
     assert try_join(node, keys, address)
 
 
@@ -255,7 +255,7 @@ def test_joining_node_replaces_only_member_at_its_address(node, keys):
     """The joining node claims to replace node 1, which responds, and has the address of node 3, which does not."""
     node.win_election()
     address = KEYED_MEMBERS[2].raft_addr
-    deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
+    deliver_query_reply(node, 4, KEYED_MEMBERS[3].key, address)
     voter_ids = set()
     for _ in range(40):
         try_join(node, keys, address, replaces=(1,))
@@ -263,7 +263,7 @@ def test_joining_node_replaces_only_member_at_its_address(node, keys):
         last_index = node.handler.report(node.now)["last_index"]
         ack = peer.AppendReply(True, last_index, 0, 0, True)
         node.receive(PEERS, FromPeer((b"p",), header, ack, KEYED_MEMBERS[3].key))
-        deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
+        deliver_query_reply(node, 4, KEYED_MEMBERS[3].key, address)
         node.advance_as_leader(100, match=last_index)
         entries = [entry for write in node.pop_sent(local.Write) for entry in write.entries]
         voter_ids.update(
@@ -281,7 +281,7 @@ def test_node_added_by_admin_can_join(node, keys):
     address = "127.0.0.1:98"
     request = local.LeaderRequest(1, ("change_members", "add", address, False, "", False))
     node.receive(KV, request)
-    deliver_probe_reply(node, 4, KEYED_MEMBERS[3].key, address)
+    deliver_query_reply(node, 4, KEYED_MEMBERS[3].key, address)
     node.receive(KV, request)
     assert try_join(node, keys, address)
 
@@ -289,7 +289,7 @@ def test_node_added_by_admin_can_join(node, keys):
 def test_join_from_unlisted_address_is_rejected_without_probing_it(node, keys):
     node.win_election()
     assert not try_join(node, keys, "127.0.0.1:98")
-    assert "127.0.0.1:98" not in [probe.address for probe in node.pop_sent(PeerQuery)]
+    assert "127.0.0.1:98" not in [query.address for query in node.pop_sent(PeerQuery)]
 
 
 def link_address(node, node_id):
@@ -302,11 +302,11 @@ def find_node_3_at(node, address):
     """Node 3 responds at `address`, and not at its configured address."""
     for _ in range(5):
         node.advance(QUERY_INTERVAL_MS)
-        deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, address)
+        deliver_query_reply(node, 3, KEYED_MEMBERS[2].key, address)
     assert link_address(node, 3) == address
 
 
-def test_peer_address_learned_from_probe_is_used_only_while_leaderless(node):
+def test_peer_address_learned_from_query_is_used_only_while_leaderless(node):
     """A removed node that is still listed as a seed could pose as any member."""
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
     find_node_3_at(node, new_address)
@@ -315,7 +315,7 @@ def test_peer_address_learned_from_probe_is_used_only_while_leaderless(node):
     node.receive_from_peer(1, HEARTBEAT)
     node.advance(200)
     assert link_address(node, 3) == configured_address
-    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
+    deliver_query_reply(node, 3, KEYED_MEMBERS[2].key, new_address)
     node.advance(200)
     assert link_address(node, 3) == configured_address
     node.win_election()
@@ -329,7 +329,7 @@ def test_reply_from_configured_address_reverts_unconfirmed_address_change(node):
     configured_address, new_address = KEYED_MEMBERS[2].raft_addr, "127.0.0.1:98"
     find_node_3_at(node, new_address)
     node.receive_from_peer(3, peer.RequestPreVote(2, 1, 1))
-    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
+    deliver_query_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
     node.advance(200)
     assert link_address(node, 3) == configured_address, "the member responds at its configured address"
 
@@ -357,13 +357,13 @@ def test_follower_returns_to_leaders_old_address_if_it_still_responds(node):
         for _ in range(QUERY_INTERVAL_MS // 200):
             node.receive_from_peer(3, HEARTBEAT)
             node.advance(200)
-        assert configured_address in [probe.address for probe in node.pop_sent(PeerQuery)]
-    deliver_probe_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
+        assert configured_address in [query.address for query in node.pop_sent(PeerQuery)]
+    deliver_query_reply(node, 3, KEYED_MEMBERS[2].key, configured_address)
     node.advance(200)
     assert link_address(node, 3) == configured_address
 
 
-def test_configuration_in_probe_reply_is_trusted_only_from_members(node):
+def test_configuration_in_query_reply_is_trusted_only_from_members(node):
     full_configuration = pack_configuration(Configuration(KEYED_MEMBERS))
     for address in ("127.0.0.1:98", KEYED_MEMBERS[0].raft_addr):
         info = peer.NodeInfo(

@@ -167,7 +167,7 @@ def test_count_is_absent_while_a_voter_runs_an_older_release():
     assert cluster.field("spare_voters") == [1] * 3
 
 
-def test_node_that_writes_does_not_probe_its_disk():
+def test_node_that_writes_does_not_check_its_disk():
     cluster = Cluster()
     for _ in range(10):
         assert cluster.put() == 0

@@ -74,7 +74,7 @@ def start_node(tmp_path):
 
 
 def report(node, latest=JOINT_CONFIGURATION, address=MEMBERS[0].raft_addr, **fields):
-    """Deliver a probe reply of node 1, whose log has `latest` at index 10."""
+    """Deliver a query reply of node 1, whose log has `latest` at index 10."""
     info = peer.NodeInfo(1, CLUSTER, MEMBERS[0].raft_addr, "", (), True, 0, 1)
     info = info._replace(latest_configuration=pack_configuration(latest), latest_configuration_index=10)
     info = info._replace(**fields)

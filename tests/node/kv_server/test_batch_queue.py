@@ -1,4 +1,4 @@
-"""Batches in flight: probes, the window, fencing, deadlines, and the outcome that may be reported for each."""
+"""Batches in flight: loss checks, the window, fencing, deadlines, and the outcome that may be reported for each."""
 
 import random
 from collections import Counter, deque
@@ -141,8 +141,8 @@ def test_lost_write_is_not_resent_after_its_deadline():
     add_put(batches, 1, deadline=100)
     add_put(batches, 2)
     batches.tick(0)
-    (probe,) = batches.tick(500)
-    batches.pop_applied(probe.seq, 501)
+    (loss_check,) = batches.tick(500)
+    batches.pop_applied(loss_check.seq, 501)
     assert batches.tick(501) == [Propose(3, payload("put", "/k2", b"v" * 10))]
 
 
@@ -174,12 +174,12 @@ def test_remotely_rejected_proposal_expires_as_uncertain():
     assert batches.failures == [(waiter, Uncertain)]
 
 
-def test_write_expires_as_uncertain_if_only_its_probe_was_rejected():
+def test_write_expires_as_uncertain_if_only_its_loss_check_was_rejected():
     batches = queue_with_leader()
     waiter = add_put(batches, 1, deadline=2_000)
     batches.tick(0)
-    (probe,) = batches.tick(500)
-    batches.on_rejected(probe.seq, False, 501)
+    (loss_check,) = batches.tick(500)
+    batches.on_rejected(loss_check.seq, False, 501)
     batches.tick(2_000)
     assert batches.failures == [(waiter, Uncertain)]
 
@@ -237,9 +237,9 @@ def test_batch_older_than_longest_timeout_is_dropped(is_fenced):
     batches = queue_with_leader()
     batches.add(command("put", "/k", b"v"), INITIAL_WINDOW_BYTES, lambda: None)
     batches.tick(0)
-    (probe,) = batches.tick(MAX_REQUEST_DURATION_MS - 1)
+    (loss_check,) = batches.tick(MAX_REQUEST_DURATION_MS - 1)
     if is_fenced:
-        batches.pop_applied(probe.seq, MAX_REQUEST_DURATION_MS)
+        batches.pop_applied(loss_check.seq, MAX_REQUEST_DURATION_MS)
     batches.leader_changed(2, has_leader=True, now=MAX_REQUEST_DURATION_MS)
     assert batches.tick(MAX_REQUEST_DURATION_MS) == []
     assert (batches.waiting_commands, batches.waiting_bytes, batches.next_tick_at) == (0, 0, NEVER)

@@ -145,7 +145,7 @@ def test_compaction_continues_under_a_new_leader(node):
         node.receive_from_consensus(FOLLOWER._replace(term=term, leader_id=0))
         node.advance(100)
         node.receive_from_consensus(FOLLOWER._replace(term=term, leader_id=term))
-        node.commit_proposals()  # the probe
+        node.commit_proposals()  # the loss check
         node.commit_proposals()
     assert node.replies(1) == [(0, REVISION, 20)]
 

@@ -55,7 +55,7 @@ def test_lost_lease_expiry_proposal_is_retried(tmp_path):
     node.advance(TTL_MS)
     assert take_proposals(node) == {(1, "expire")}
     node.advance(MAX_REQUEST_DURATION_MS - 1)
-    assert not take_proposals(node), "only probes are sent"
+    assert not take_proposals(node), "only loss checks are sent"
     node.advance(1)
     assert take_proposals(node) == {(3, "expire")}
 

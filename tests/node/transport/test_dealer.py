@@ -43,7 +43,7 @@ def open_seed_link(context, address, keys):
     return peers.SeedLink(context, address, Config(), Counter(), keys), [ToPeer(HEADER, REQUEST)]
 
 
-def open_probes(context, address, keys):
+def open_queries(context, address, keys):
     return QuerySocket(context, Config(), Counter(), keys.cluster if keys else ()), [
         PeerQuery(address, HEADER, REQUEST)
     ]
@@ -68,7 +68,7 @@ def await_delivery(stack, context, address, keys, sender, messages):
 
 @pytest.mark.parametrize("hits_all", [False, True], ids=["one connection", "all connections"])
 @pytest.mark.parametrize("key_count", [0, 1, 2])
-@pytest.mark.parametrize("open_sender", [open_links, open_seed_link, open_probes])
+@pytest.mark.parametrize("open_sender", [open_links, open_seed_link, open_queries])
 def test_socket_reconnects_after_protocol_error(stack, open_sender, key_count, hits_all):
     context, address = stack.enter_context(open_context()), f"127.0.0.1:{free_ports(1)[0]}"
     keys = NodeKeys(CLUSTER_KEYS[:key_count], b"n" * 32) if key_count else None

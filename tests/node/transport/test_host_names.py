@@ -58,7 +58,7 @@ def send_until_received(sender, messages, port):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["link", "probe", "seed"])
+@pytest.mark.parametrize("kind", ["link", "query", "seed"])
 @pytest.mark.parametrize("addresses", [[DEAD_HOST, "127.0.0.1"], ["::1", "127.0.0.1"], ["::1"]])
 def test_sender_connects_to_the_resolved_address_that_responds(context, names, listen, kind, addresses):
     if addresses == ["::1"] and not has_ipv6():
@@ -67,7 +67,7 @@ def test_sender_connects_to_the_resolved_address_that_responds(context, names, l
     address, names.addresses["host1"] = f"host1:{port_number}", addresses
     port = listen(f"[::1]:{port_number}" if addresses == ["::1"] else f"127.0.0.1:{port_number}")
     message = ToPeer(HEADER, REQUEST)
-    if kind == "probe":
+    if kind == "query":
         sender = QuerySocket(context, Config(), Counter())
         message = PeerQuery(address, HEADER, REQUEST)
     elif kind == "seed":
@@ -78,7 +78,7 @@ def test_sender_connects_to_the_resolved_address_that_responds(context, names, l
     with closing(sender):
         request = send_until_received(sender, [message], port)
         assert request[1:3] == (HEADER, REQUEST)
-        if kind == "probe":
+        if kind == "query":
             port.send([(request.envelope, peer.pack(HEADER, REQUEST))])
             assert until(sender.receive, "the answer") == (FromPeer((address.encode(),), HEADER, REQUEST),)
 

@@ -29,9 +29,9 @@ def keepalive_states(port):
     states = []
     for connection in psutil.Process().net_connections("tcp4"):
         if connection.raddr and port in (connection.laddr.port, connection.raddr.port):
-            with socket.socket(fileno=os.dup(connection.fd)) as probe:
-                has_keepalive = probe.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-                timeout_ms = probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+            with socket.socket(fileno=os.dup(connection.fd)) as duplicate:
+                has_keepalive = duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+                timeout_ms = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
                 states.append(bool(has_keepalive) and timeout_ms >= SECOND_MS)
     return states
 
@@ -46,10 +46,10 @@ def connect_peer(context, address):
     return links
 
 
-def connect_probe(context, address):
-    probes = QuerySocket(context, Config(), Counter())
-    probes.send([PeerQuery(address, peer.Header(0, 1, 0, 0, 0), peer.GetNodeInfo(1))])
-    return probes
+def connect_query(context, address):
+    queries = QuerySocket(context, Config(), Counter())
+    queries.send([PeerQuery(address, peer.Header(0, 1, 0, 0, 0), peer.GetNodeInfo(1))])
+    return queries
 
 
 def connect_seed(context, address):
@@ -67,7 +67,7 @@ def context():
     [
         (ClientPort, connect_client, 2),
         (PeerPort, connect_peer, 6),
-        (PeerPort, connect_probe, 2),
+        (PeerPort, connect_query, 2),
         (PeerPort, connect_seed, 2),
     ],
 )

@@ -739,9 +739,9 @@ def test_non_zeromq_bytes_leave_port_working(context):
 
 def test_port_listens_on_ipv6_address(context):
     try:
-        with socket.socket(socket.AF_INET6) as probe:
-            probe.bind(("::1", 0))
-            address = f"[::1]:{probe.getsockname()[1]}"
+        with socket.socket(socket.AF_INET6) as listener:
+            listener.bind(("::1", 0))
+            address = f"[::1]:{listener.getsockname()[1]}"
     except OSError:
         pytest.skip(NO_IPV6)
     port = ClientPort(context, Config(client_listen=address), Counter())

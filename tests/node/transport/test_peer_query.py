@@ -69,11 +69,11 @@ def test_raft_port_is_free_after_bootstrap(tmp_path):
             assert link.socket.poll(WAIT_S * 1000, zmq.POLLOUT)
             with pytest.raises(PortInUse), bootstrap_endpoints(config_1):
                 pass
-        with socket.socket() as probe:
+        with socket.socket() as listener:
             # Like any server. A socket that is still listening blocks the bind regardless.
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind((host, int(port)))
-            probe.listen()
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.bind((host, int(port)))
+            listener.listen()
 
 
 def test_invalid_seed_address_raises_and_leaks_nothing(tmp_path):
@@ -139,8 +139,8 @@ def test_existing_member_starts_regardless_of_seed_nodes_setting(tmp_path):
         assert identity.cluster_id == cluster_id
 
 
-def reply_to_probes(endpoints, reply, stop_event):
-    """Reply to every probe that arrives at the Raft port while the test runs."""
+def reply_to_queries(endpoints, reply, stop_event):
+    """Reply to every query that arrives at the Raft port while the test runs."""
     authenticator, port = endpoints[AUTHENTICATOR], endpoints[PEERS]
     while not stop_event.is_set():
         zmq.select([authenticator.socket, port.socket], [], [], 0.02)
@@ -154,42 +154,42 @@ def test_probing_seed_node_succeeds_only_with_its_active_cluster_key(tmp_path, k
     """During a cluster key rotation, a seed may already use the next key."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     next_key = ClusterKey(bytes(32), keys.cluster.admin)
-    probe_keys = (keys.cluster, next_key)[:key_count]
+    query_keys = (keys.cluster, next_key)[:key_count]
     (config_1,) = make_configs(tmp_path, 1)
     info = peer.NodeInfo(1, 7, config_1.raft_listen, "h:1", (), True, 1, 1)
     stop_event = threading.Event()
     with bootstrap_endpoints(config_1, NodeKeys((next_key, keys.cluster), bytes(32))) as endpoints:
-        seed = threading.Thread(target=reply_to_probes, args=(endpoints, info, stop_event))
+        seed = threading.Thread(target=reply_to_queries, args=(endpoints, info, stop_event))
         seed.start()
         try:
-            replies = query_seeds(config_1, probe_keys, 1_000 if key_count == 1 else round(WAIT_S * 1000))
+            replies = query_seeds(config_1, query_keys, 1_000 if key_count == 1 else round(WAIT_S * 1000))
         finally:
             stop_event.set()
             seed.join()
     assert replies == ({config_1.raft_listen: info} if key_count == 2 else {})
 
 
-def test_probes_use_the_last_ip_address_while_the_resolver_hangs(tmp_path, monkeypatch):
+def test_queries_use_the_last_ip_address_while_the_resolver_hangs(tmp_path, monkeypatch):
     (config,) = make_configs(tmp_path, 1)
-    probe = PeerQuery(config.raft_listen.replace("127.0.0.1", "localhost"), HEADER, peer.GetNodeInfo(1))
+    query = PeerQuery(config.raft_listen.replace("127.0.0.1", "localhost"), HEADER, peer.GetNodeInfo(1))
     with (
         bootstrap_endpoints(config) as endpoints,
         zmq.Context() as context,
-        closing(QuerySocket(context, config, Counter())) as probes,
+        closing(QuerySocket(context, config, Counter())) as queries,
     ):
         port = endpoints[PEERS]
-        probes.send([probe])
-        assert probes.socket.poll(WAIT_S * 1000)
-        probes.receive()
+        queries.send([query])
+        assert queries.socket.poll(WAIT_S * 1000)
+        queries.receive()
         assert port.socket.poll(WAIT_S * 1000)
         port.receive()
         monkeypatch.setattr("danube_raft.node.transport.peer_query.resolve_in_background", lambda *_: None)
-        probes.send([probe] * (MAX_QUEUED_QUERIES + 1))
+        queries.send([query] * (MAX_QUEUED_QUERIES + 1))
         assert port.socket.poll(WAIT_S * 1000)
 
 
 @pytest.mark.parametrize("later_ips", [[], ["127.0.0.2"]], ids=["DNS outage", "other result"])
-def test_probe_reaches_the_node_that_the_link_is_connected_to(tmp_path, monkeypatch, later_ips):
+def test_query_reaches_the_node_that_the_link_is_connected_to(tmp_path, monkeypatch, later_ips):
     (config,) = make_configs(tmp_path, 1)
     resolver, address = FakeResolver(monkeypatch), config.raft_listen.replace("127.0.0.1", "member")
     resolver.addresses["member"] = ["127.0.0.1"]
@@ -197,13 +197,13 @@ def test_probe_reaches_the_node_that_the_link_is_connected_to(tmp_path, monkeypa
         bootstrap_endpoints(config) as endpoints,
         open_context() as context,
         closing(PeerLinks(context, Counter())) as links,
-        closing(QuerySocket(context, config, Counter(), (), links.find_connected_ip)) as probes,
+        closing(QuerySocket(context, config, Counter(), (), links.find_connected_ip)) as queries,
     ):
         links.send([SetPeers(((2, address),))])
         assert links.socket.poll(WAIT_S * 1000)
         links.receive()
         assert links._links[2].dealers[peer.CONTROL].socket.poll(WAIT_S * 1000, zmq.POLLOUT)
         resolver.addresses["member"] = later_ips
-        probes.send([PeerQuery(address, HEADER, peer.GetNodeInfo(1))])
-        assert zmq.select([endpoints[PEERS].socket, probes.socket], [], [], WAIT_S)[0] == [endpoints[PEERS].socket]
-        assert links.socket.poll(WAIT_S * 1000), "an idle link must not keep probes at an outdated IP address"
+        queries.send([PeerQuery(address, HEADER, peer.GetNodeInfo(1))])
+        assert zmq.select([endpoints[PEERS].socket, queries.socket], [], [], WAIT_S)[0] == [endpoints[PEERS].socket]
+        assert links.socket.poll(WAIT_S * 1000), "an idle link must not keep queries at an outdated IP address"
