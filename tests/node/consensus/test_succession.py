@@ -499,3 +499,72 @@ def test_outages_of_a_link_add_up_unless_the_rivals_link_to_that_voter_loses_pac
         peers.round_trip_ms, peers.reply_fields_by_node = {1: 0, 3: 0}, {}
         transfers.append(peers.run(2_000))
     assert any(transfers) == is_transferred
+
+
+def test_backoff_outlasts_a_short_recovery():
+    peers = succeed(60_000)
+    peers.run(5_000)
+    peers.round_trip_ms = {1: 300, 3: 300}
+    assert peers.run(4_000) is None
+
+
+def test_backoff_ends_although_the_leader_is_busy():
+    peers = succeed(60_000)
+    peers.reply_fields = {"write_wait_ms": 300}
+    peers.run(10_500)
+    peers.round_trip_ms = {1: 300, 3: 300}
+    assert peers.run(2_500)
+
+
+def test_slow_leader_stays_if_no_follower_has_matched_its_log():
+    peers = lead({1: 300, 3: 300}, lagging_ids=(1, 3), lagging_index=0)
+    assert run_ignoring_transfers(peers, 4_000) == "leader"
+
+
+def test_leader_with_one_slow_link_transfers_without_an_outage():
+    assert lead({1: 400, 3: 0}).run(6_000) == peer.TimeoutNow(peer.UNREACHED_VOTER)
+
+
+def test_old_pause_does_not_confirm_an_interruption():
+    peers = lead()
+    peers.node.now += 400
+    peers.node.tick()
+    assert peers.run(4_000) is None
+    peers.round_trip_ms = {}
+    assert peers.run(1_400) is None
+
+
+def test_short_pauses_do_not_confirm_an_interruption():
+    peers = lead()
+    peers.round_trip_ms = {}
+    for _ in range(6):
+        peers.node.now = peers.node.handler._state.core.next_tick_at() + 60
+        peers.node.tick()
+        assert peers.run(25) is None
+
+
+def test_leader_transfers_at_a_long_pause_after_a_stall():
+    peers = lead()
+    end_stall(peers, 300)
+    assert peers.run(1_000) is None
+    peers.node.now += 400
+    peers.node.tick()
+    assert peers.run(25) == peer.TimeoutNow(peer.SLOW_CPU)
+
+
+def test_one_interruption_that_reaches_the_links_in_turn_does_not_repeat_the_stall_of_a_follower():
+    peers = lead({1: 50, 3: 0})
+    end_stall(peers, 300, [1])
+    assert peers.run(1_500) is None
+    peers.round_trip_ms = {}
+    assert peers.run(600) is None
+
+
+def test_stalled_leader_chooses_the_next_successor_if_the_best_has_become_silent():
+    peers = lead(reply_fields_by_node={3: {"worst_ms": (1, 400, 0)}})
+    stall_disk(peers)
+    peers.lagging_ids = (3,)
+    assert peers.run(700) is None
+    peers.round_trip_ms = {3: 0}
+    assert run_ignoring_transfers(peers, 1_900) == "leader"
+    assert peers.node.handler._state.core.leadership.transfer_target == 3
