@@ -59,7 +59,7 @@ def test_median_recovery_from_faults_of_the_leader_is_within_its_limit(seed):
     assert median_high(times_ms) <= MEDIAN_RECOVERY_LIMIT_MS, sorted(times_ms)
 
 
-@pytest.mark.parametrize("seed", series([3, 16], long=200))
+@pytest.mark.parametrize("seed", series([3, 16, 39], long=200))
 def test_three_of_five_voters_serve_despite_any_faults_of_two(seed):
     _assert_passes("five", seed)
 

@@ -95,9 +95,11 @@ class PromiseSimulation(SteadyScenario):
         self.schedule.run_until(started_at)
         self._start_puts(load.first_put_bytes, load.put_bytes)
         self.schedule.run_until(deadline)
-        settled_term = self._term
+        settled_term, settled_elections = self._term, self.elections
         self._require_service(deadline, ends_at)
-        is_late_transfer = self._term == settled_term + 1 <= first_term + MAX_TERMS_WITH_LATE_TRANSFER
+        # One transfer takes two terms if its target lacks the last entries of a slow leader (`raft/transfer.py`).
+        has_few_terms = self._term <= first_term + MAX_TERMS_WITH_LATE_TRANSFER
+        is_late_transfer = has_few_terms and self.elections <= settled_elections + 1
         self._require(self._term == settled_term or is_late_transfer, "an election after the time for recovery")
         settled_term = self._term
         self._require_best_connected_leader(injector)
