@@ -128,6 +128,19 @@ async def test_requests_arrive_in_order_after_socket_send_queue_fills_up(address
         assert [request[ARGS] for request in await node.start(len(keys))] == keys
 
 
+async def test_requests_for_a_node_that_stops_reading_wait_where_they_can_be_cancelled(address):
+    with AbsentNode(address) as node:
+        node.put("first")
+        await node.start(1)
+        count = 2 * node_socket.SOCKET_QUEUE_FRAMES
+        for _ in range(count):
+            request_id = node.put("large", bytes(500_000))
+            node.link._send_batch(node.link._writes)
+        node.link.cancel(request_id)
+        node.put("last")
+        assert (await node.receive(count))[count - 1][ARGS] == "last"
+
+
 async def test_each_response_releases_one_rejected_request_and_renewals_go_first(address, monkeypatch):
     monkeypatch.setattr(backlog, "RELEASE_INTERVAL_S", 60)
     with AbsentNode(address) as node:
