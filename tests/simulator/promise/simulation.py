@@ -98,8 +98,8 @@ class PromiseSimulation(SteadyScenario):
         settled_term, settled_elections = self._term, self.elections
         self._require_service(deadline, ends_at)
         # One transfer takes two terms if its target lacks the last entries of a slow leader (`raft/transfer.py`).
-        has_few_terms = self._term <= first_term + MAX_TERMS_WITH_LATE_TRANSFER
-        is_late_transfer = has_few_terms and self.elections <= settled_elections + 1
+        is_one_transfer = self._term == settled_term + 1 or self.elections == settled_elections + 1
+        is_late_transfer = is_one_transfer and self._term <= first_term + MAX_TERMS_WITH_LATE_TRANSFER
         self._require(self._term == settled_term or is_late_transfer, "an election after the time for recovery")
         settled_term = self._term
         self._require_best_connected_leader(injector)
