@@ -28,12 +28,7 @@ PYTHON_TESTS = (
     "tests/test_readme.py::test_guide_examples_run_and_print_documented_output",
     "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster",
 )
-TEST_REWRITES = {
-    r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
-    r"from danube_raft.client.core.probing import .*\n": "",
-    r"(from danube_raft.client.core import) probing\n": r"\1 silence as probing\n",
-    r'watch_protocol, "PROBE_': 'watch_protocol, "PROGRESS_',
-}
+TEST_REWRITES = {r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n"}
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
 EXCEPTIONS = {}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
