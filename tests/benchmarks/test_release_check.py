@@ -7,7 +7,12 @@ import subprocess
 import pytest
 
 from tests.benchmarks.release_check import __main__ as release_check
-from tests.benchmarks.release_check.verdict import ROUNDS, Figure, Round, Tolerance, compare
+from tests.benchmarks.release_check.faults import build_round
+from tests.benchmarks.release_check.verdict import ROUNDS, Figure, Round, Task, Tolerance, compare
+from tests.benchmarks.results import Run
+from tests.benchmarks.sick_node.client_log import parse_log
+from tests.benchmarks.sick_node.figures import compute_figures
+from tests.support.compatibility.release import CHECKOUT
 
 TOLERANCE = Tolerance(1.1, 0.5)
 
@@ -34,6 +39,11 @@ def judge(rounds):
         ([(1, 30), (1, 1)], "ok"),
         ([(1, 30), (1, 30), (29, 40)], "ok"),
         ([(1, 1.7)] * ROUNDS, "WORSE: recovery s"),
+        ([(0, 0), (0, 0)], "ok"),
+        ([(0, 0), (0, 3), (0, 0), (0, 0)], "ok"),
+        ([(0, 3), (0, 0), (3, 0)], "ok"),
+        ([(0, 0), (0, 3), (0, 3), (0, 0), (0, 3), (0, 0), (0, 3), (0, 3)], "WORSE: recovery s"),
+        ([(0, 3)] * ROUNDS, "WORSE: recovery s"),
         ([(None, 1), (1, 1)], "ok"),
         ([(1, None), *[(1, 1)] * ROUNDS], "ok, after a failed run"),
         ([(1, None), *[(1, 30)] * ROUNDS], "WORSE: recovery s, after a failed run"),
@@ -51,11 +61,87 @@ def test_repetition_names_only_suspect_clients():
 
     def measure(plan):
         plans.append(plan)
-        old = [Figure("case", client, "lost", 0, Tolerance()) for client in sorted(plan["case"] or ("go", "req"))]
+        clients = sorted(plan["case"].clients or ("go", "req"))
+        old = [Figure("case", client, "lost", 0, Tolerance()) for client in clients]
         return [Round("case", old, [figure._replace(value=figure.client == "req") for figure in old])]
 
     assert [(row.client, row.has_passed) for row in compare(["case"], measure)] == [("go", True), ("req", False)]
-    assert plans == [{"case": set()}] + [{"case": {"req"}}] * (ROUNDS - 1)
+    assert [plan["case"] for plan in plans] == [Task(), Task({"go", "req"}), *[Task({"req"})] * (ROUNDS - 2)]
+
+
+def test_second_round_without_mishap_needs_no_release():
+    tasks = []
+
+    def measure(plan):
+        tasks.append(plan["case"])
+        both = make_round(0, 0)
+        return [both if plan["case"].needs_release else both._replace(release=None)]
+
+    assert [row.has_passed for row in compare(["case"], measure)] == [True]
+    assert [task.needs_release for task in tasks] == [True, False]
+
+
+def test_table_shows_a_mishap_that_the_median_hides():
+    row = judge(make_round(0, value) for value in (0, 3, 0, 0))
+    assert row.figures == "recovery s 0 (up to 3, in 1 of 4)"
+
+
+def count_failed_cases(draw_release, draw_checkout, case_count):
+    def measure(plan):
+        for name, task in plan.items():
+            both = make_round(draw_release(), draw_checkout())._replace(measurement=name)
+            yield both if task.needs_release else both._replace(release=None)
+
+    return sum(not row.has_passed for row in compare(list(map(str, range(case_count))), measure))
+
+
+def draw_mishaps(rng, probability):
+    return lambda: 3 if rng.random() < probability else 0
+
+
+@pytest.mark.parametrize(("probability", "min_caught_count"), [(0.6, 700), (0.8, 920), (1, 1_000)])
+def test_mishap_in_some_rounds_of_only_the_checkout_fails(probability, min_caught_count):
+    assert count_failed_cases(lambda: 0, draw_mishaps(random.Random(0), probability), 1_000) >= min_caught_count
+
+
+@pytest.mark.parametrize("probability", [0.05, 0.2, 0.35, 0.5])
+def test_mishap_that_both_versions_have_passes(probability):
+    draw = draw_mishaps(random.Random(0), probability)
+    assert count_failed_cases(draw, draw, 1_000) <= 15
+
+
+def make_run(case, system, client, put_s=0.005, event_s=0.01, outage_s=0, last_event_at=99):
+    """A client that puts and gets five times per second, during a fault from second 1 to 11."""
+    lines = []
+    for number in range(60):
+        started_at = number / 5
+        served_at = max(started_at, 1 + outage_s) if started_at >= 1 else started_at
+        lines.append(f"put {started_at} {served_at + put_s} ok {number} {number}")
+        lines.append(f"get {started_at} {served_at + 0.002} ok {number} {number}")
+        if started_at <= last_event_at:
+            lines.append(f"event {served_at + event_s} {number} {number}")
+    return Run(case, system, compute_figures(parse_log("\n".join(lines)), 1, 11, 120), 3, client)
+
+
+@pytest.mark.parametrize(
+    ("case", "client", "old", "new", "verdict"),
+    [
+        ("healthy", "sync", {}, {}, "ok"),
+        ("healthy", "sync", {}, {"put_s": 0.19}, "WORSE: median put ms"),
+        ("leader-killed", "rust", {"outage_s": 0.3}, {"outage_s": 0.7}, "WORSE: next write s"),
+        ("leader-frozen", "req", {"event_s": 8.4}, {"last_event_at": 1}, "VIOLATED a guarantee"),
+        ("healthy", "go", {}, {"last_event_at": 11.7}, "VIOLATED a guarantee"),
+        ("forgotten", "rust", {"last_event_at": 1}, {"last_event_at": 1}, "VIOLATED a guarantee"),
+        ("forgotten", "rust", {"last_event_at": 1}, {}, "ok"),
+        ("forgotten", "go", {"last_event_at": 1}, {"last_event_at": 1}, "ok"),
+        ("leader-frozen", "req", {"event_s": 1.4}, {"event_s": 8.4}, "WORSE: put to event s"),
+        ("leader-off", "sync", {"put_s": 3, "event_s": 3}, {"put_s": 1, "event_s": 3}, "ok"),
+    ],
+)
+def test_verdict_on_logs_of_clients(case, client, old, new, verdict):
+    runs = [make_run(case, "release", client, **old), make_run(case, "danube-raft", client, **new)]
+    rows = compare([case], lambda _: [build_round(case, CHECKOUT._replace(version="0.9.0"), runs)])
+    assert [row.verdict for row in rows] == [verdict]
 
 
 def test_case_that_only_the_checkout_finishes_passes():

@@ -1,15 +1,16 @@
-"""The release check's counts and commands measure something, and the counts show an added cost.
+"""The release check's counts, times and commands measure something, and show an added cost.
 
-The counts need an idle machine, so their tests are in the long series.
+The counts and times need an idle machine, so their tests are in the long series.
 """
 
 import os
+import shutil
 import subprocess
 import sys
 
 import pytest
 
-from tests.benchmarks.release_check import commands, costs
+from tests.benchmarks.release_check import commands, costs, steady_load
 from tests.benchmarks.release_check.counters import CallCounter
 from tests.support.compatibility.release import CHECKOUT, ROOT, load_release
 
@@ -30,6 +31,22 @@ class Client(Client):
         return super().call(op, *args, **options)
 """
 
+SLEEP_AND_LEAK_IN_LOG_WRITER = """
+import time
+
+leaked = []
+write_before = LogStore.write
+
+
+def write_slowly(self, *arguments, **options):
+    time.sleep(0.005)
+    leaked.append(b"1" * 50_000)
+    return write_before(self, *arguments, **options)
+
+
+LogStore.write = write_slowly
+"""
+
 
 @pytest.fixture(scope="module", autouse=True)
 def _measure_briefly():
@@ -45,6 +62,8 @@ def _measure_briefly():
         patch.setattr(costs, "NO_CLIENTS_S", 1)
         patch.setattr(commands, "RUNS", 1)
         patch.setattr(commands, "EVENTS", 20)
+        patch.setattr(steady_load, "LATENCY_TURNS", 3)
+        patch.setattr(steady_load, "LOAD_TURNS", 3)
         yield
 
 
@@ -91,6 +110,21 @@ def test_an_added_request_makes_the_counts_of_a_put_worse(checkout_costs, tmp_pa
     puts = [figure for figure in figures if figure.case == "put"]
     worse_names = {each.name for each in puts if each.tolerance.is_exceeded(each.value, checkout_costs[each[:3]])}
     assert worse_names >= {"Python calls in the client", "wake-ups in the client", "messages"}
+
+
+@pytest.mark.nightly
+@pytest.mark.process
+def test_slow_and_leaking_log_writer_makes_the_steady_figures_worse(tmp_path):
+    shutil.copytree(ROOT / "danube_raft", tmp_path / "source" / "danube_raft")
+    with (tmp_path / "source" / "danube_raft" / "storage" / "log_store.py").open("a") as module:
+        module.write(SLEEP_AND_LEAK_IN_LOG_WRITER)
+    changed = CHECKOUT._replace(variables={"PYTHONPATH": str(tmp_path / "source")})
+
+    before, after = steady_load.measure_steady_load([CHECKOUT, changed], tmp_path, ["sync"])
+
+    pairs = zip(before, after, strict=True)
+    worse = {(new.client, new.name) for old, new in pairs if new.tolerance.is_exceeded(new.value, old.value)}
+    assert worse >= {("sync", "median put ms"), ("asyncio", "median put ms"), ("nodes", "growth MiB")}
 
 
 @pytest.mark.process

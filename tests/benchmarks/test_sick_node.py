@@ -1,6 +1,7 @@
 """`scripts/bench sick-node` computes its figures and verdicts correctly, and its faults reach the clients."""
 
 import asyncio
+import itertools
 import select
 import socket
 import subprocess
@@ -43,6 +44,7 @@ def test_figures_cover_only_requests_during_fault():
     assert compute_figures(parse_log(LOG + "event 14 6 9"), 10, 15, sent_count=9) == {
         "p50_ms": 250,
         "put_p50_ms": 500,
+        "get_p50_ms": 125,
         "p99_ms": 5000,
         "failed_percent": 20,
         "write_gap_s": 3.625,
@@ -50,19 +52,23 @@ def test_figures_cover_only_requests_during_fault():
         "slow_s": 3,
         "watch_lag_s": 1.5,
         "put_to_event_s": 2,
+        "missing_events": 0,
         "lost_leases": 1,
         "resent_percent": 50,
         "ops_per_s": 0.8,
     }
 
 
-def test_missing_event_counts_as_watch_lag():
-    assert compute_figures(parse_log(LOG), 10, 15, 6)["watch_lag_s"] > 5
+def test_missing_event_is_counted_and_adds_to_watch_lag():
+    figures = compute_figures(parse_log(LOG), 10, 15, 6)
+    assert figures["missing_events"] == 1
+    assert figures["watch_lag_s"] > 5
 
 
 @pytest.mark.parametrize(("slow_seconds", "expected_s"), [([], 0), ([0, 1, 2, 150], 3), (range(1, 200, 2), 200)])
 def test_recovery_time_ignores_only_rare_slow_requests(slow_seconds, expected_s):
-    lines = (f"put {second} {second + (second in slow_seconds)} ok {second} {second}" for second in range(200))
+    requests = zip(itertools.cycle(["put", "get"]), range(200))
+    lines = (f"{verb} {second} {second + (second in slow_seconds)} ok {second} {second}" for verb, second in requests)
     assert compute_figures(parse_log("\n".join(lines)), 0, 200, 200)["normal_after_s"] == expected_s
 
 

@@ -17,6 +17,7 @@ from danube_raft import AsyncMetadataStore, MetadataStore, State
 from danube_raft.errors import DanubeRaftError, Uncertain
 
 TIMEOUT_MS = TTL_MS = 5_000
+WATCH_WAIT_S = 20
 MAX_THREADS = 1_000
 
 
@@ -80,7 +81,7 @@ class Load:
     def finish(self):
         """Wait for the watch, and exit without releasing the locks, which may take long after a fault."""
         with self._progress:
-            self._progress.wait_for(lambda: self._watched_revision >= self.acknowledged_revision, TIMEOUT_MS / 1000)
+            self._progress.wait_for(lambda: self._watched_revision >= self.acknowledged_revision, WATCH_WAIT_S)
             sys.stdout.flush()
             os._exit(0)
 

@@ -5,15 +5,17 @@ parts:
   sample        a sample of every long series passes
   last-release  the last release's Python and Rust tests pass
   comparison    the following parts, each with the nodes and clients of either version:
-    faults        failed requests, lost leases, recovery time, watch lag and new connections of each client
-    fleets        likewise, for 50 clients with authentication in a leader kill and a rolling restart
+    faults        failed requests, lost leases, latency, recovery time, late events and new connections of each client
+    fleets        the like, for 50 clients with authentication in a leader kill and a rolling restart
+    steady        each client's median latency, and the nodes' CPU time and memory under a steady load
     costs         Python calls, messages and wake-ups per put, get, event and idle client
     commands      the CPU time of commands, and whether a service that a job has started survives a signal
 
 A part can also be one case: a fault of `scripts/bench sick-node`, whose --help describes them, a burst or a fleet.
 
-A measurement that looks worse is repeated. It is worse if the checkout's best of five rounds exceeds the release's
-worst by more than the figure's tolerance.
+A round is bad if the checkout's figure exceeds the release's worst by more than a tolerance. A figure is worse after
+five bad rounds, unless it has passed before. Most figures pass with one good round. A figure that is always 0 in the
+release needs two, and more than twice as many good rounds as bad ones. A missing event fails at once.
 
 The table goes to standard output, with the median figures as "release → checkout", and the failed rows last. The
 progress goes to standard error. The exit code is 1 if a row is worse or a part failed, and 2 after a usage error.
@@ -38,13 +40,14 @@ from tests.benchmarks.build import ROOT, BuildError
 from tests.benchmarks.release_check import faults, fleets
 from tests.benchmarks.release_check.commands import measure_commands
 from tests.benchmarks.release_check.costs import measure_costs
+from tests.benchmarks.release_check.steady_load import measure_steady_load
 from tests.benchmarks.release_check.verdict import Figure, Plan, Round, Row, compare
 from tests.benchmarks.sick_node.batch import RUN_ERRORS
 from tests.benchmarks.sick_node.report import format_markdown
 from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
 
 NIGHTLY_JOBS = ("mutants", "sample", "last-release")
-ALTERNATING = {"costs": measure_costs, "commands": measure_commands}
+ALTERNATING = {"steady": measure_steady_load, "costs": measure_costs, "commands": measure_commands}
 """These need the machine to themselves, so the versions take turns."""
 COMPARISONS = (*faults.CASES, *fleets.CASES, *ALTERNATING)
 GROUPS = {"comparison": COMPARISONS, "faults": tuple(faults.CASES), "fleets": tuple(fleets.CASES)}

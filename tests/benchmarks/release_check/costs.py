@@ -4,36 +4,23 @@ Three nodes run with the default settings, and each client is connected to a fol
 time, so requests are not batched. Timers, such as the heartbeat, add more work to a request the slower the machine is,
 so the work that the nodes do without clients in the same time is subtracted.
 
-A client is started as `PROGRAM ENDPOINTS KEY`. It reads one command per line, and prints `done` after each:
-
-    put     write 256 bytes to KEY
-    get     read KEY, linearizably
-    watch   create another client, which watches the prefix KEY/a/, and prints `event` for each change
-    idle    create another client, which renews a lease of 6 s, and watches KEY/a/ and KEY/b/
+`client_program.py` describes the clients.
 """
 
 from __future__ import annotations
 
-import os
-import select
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
-from tests.benchmarks import build
 from tests.benchmarks.danube_cluster import DanubeCluster
+from tests.benchmarks.release_check.client_program import CLIENTS, PYTHON_CLIENTS, ClientProgram
 from tests.benchmarks.release_check.counters import CallCounter, count_messages, count_wakeups
 from tests.benchmarks.release_check.verdict import Figure, Tolerance
 from tests.support.compatibility.release import Release
-from tests.support.nodes.real_node import WAIT_S
-from tests.support.nodes.server_process import kill_at_exit
 
-PYTHON_CLIENTS = ("sync", "asyncio", "req")
-CLIENTS = (*PYTHON_CLIENTS, "rust", "go")
 WARM_UP_REQUESTS, REQUESTS = 10, 150
 WATCHERS = 8
 IDLE_CLIENTS = 8
@@ -63,49 +50,19 @@ Counts = dict[str, float]
 """By the keys of `NAMES`."""
 
 
-class _Client:
-    """A running client program."""
+class _Client(ClientProgram):
+    """A client program whose work is counted."""
 
-    def __init__(self, name: str, release: Release, endpoints: Sequence[str], directory: Path) -> None:
-        self.name, self.key = name, f"/costs/{directory.name}"
-        self._calls = CallCounter(directory)
-        self._process = subprocess.Popen(
-            [*_build_command(name, release), ",".join(endpoints), self.key],
-            bufsize=0,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env=os.environ | self._calls.instrument(release.variables) | {"PYTHONSAFEPATH": "1"},
-        )
-        self.pid = self._process.pid
-        kill_at_exit(self.pid)
-
-    def run(self, command: str) -> None:
-        self._process.stdin.write(f"{command}\n".encode())
-        self.expect("done")
-
-    def expect(self, word: str) -> None:
-        output = self._process.stdout
-        assert select.select([output], [], [], WAIT_S)[0], f"the {self.name} client was silent for {WAIT_S} s"
-        assert (line := output.readline()) == f"{word}\n".encode(), f"the {self.name} client printed {line}, not {word}"
+    def __init__(self, name: str, cluster: DanubeCluster, release: Release, purpose: str) -> None:
+        label = f"{name}-{purpose}"
+        self._calls = CallCounter(cluster.directory / label)
+        super().__init__(name, cluster, release, f"/costs/{label}", self._calls.instrument(release.variables))
 
     def read_counts(self) -> Counts:
-        assert self._process.poll() is None, f"the {self.name} client has exited"
+        assert self.is_running, f"the {self.name} client has exited"
         calls = {"client_calls": self._calls.read()} if self.name in PYTHON_CLIENTS else {}
         assert all(calls.values()), f"the calls of the {self.name} client are not counted"
         return calls | {"client_wakeups": count_wakeups([self.pid])}
-
-    def close(self) -> None:
-        self._process.kill()
-        self._process.communicate()
-
-
-def _build_command(client: str, release: Release) -> list[str | Path]:
-    if client == "go":
-        return [build.build_go_program("costs")]
-    if client == "rust":
-        return [build.build_rust_load(release, "costs")]
-    argument = build.find_req_example(release) if client == "req" else client
-    return [sys.executable, build.BENCH_DIR / "python" / "costs.py", argument]
 
 
 class _Measurement:
@@ -160,11 +117,7 @@ class _Measurement:
             yield from _list_figures("idle client, per s", name, _divide(rate, IDLE_CLIENTS))
 
     def _start_client(self, name: str, purpose: str) -> _Client:
-        endpoints = self._cluster.etcd_endpoints if name == "go" else self._cluster.native_endpoints
-        follower_first = endpoints[self._leader + 1 :] + endpoints[: self._leader + 1]
-        # The Go client would send its requests to each endpoint in turn.
-        chosen = follower_first[:1] if name == "go" else follower_first
-        return _Client(name, self._release, chosen, self._cluster.directory / f"{name}-{purpose}")
+        return _Client(name, self._cluster, self._release, purpose)
 
     def _read_counts(self) -> Counts:
         counts = {"node_calls": self._calls.read(), "node_wakeups": count_wakeups(self._pids)}

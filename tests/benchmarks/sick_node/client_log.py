@@ -9,7 +9,7 @@ The first endpoint is the sick node. A program has these separate clients, with 
 - A client that sends requests n = 0, 1, 2…: a put of n to KEY if n is even, and otherwise a linearizable get. They
   start at RATE per second whether or not earlier ones have completed or, if WORKERS is not 0, in as many closed loops.
 
-When its standard input closes, a program completes its requests, waits up to 5 s for the watch, and exits. It prints
+When its standard input closes, a program completes its requests, waits up to 20 s for the watch, and exits. It prints
 these lines, with Unix times in seconds:
 
     ready
@@ -26,6 +26,8 @@ from tests.benchmarks.guarantees import GuaranteeViolation
 from tests.support.histories.history import OK, PUT, READ, Operation
 from tests.support.histories.history_checks import AppliedChanges, check_reads, check_real_time, check_writes
 
+WATCH_WAIT_S = 20
+"""After a link is repaired, TCP may wait for as long again as the link was cut before it retransmits."""
 CLIENT, KEY = "load", "key"
 """Placeholders for the history checks. A log has one writer and one key."""
 

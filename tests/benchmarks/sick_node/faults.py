@@ -169,6 +169,11 @@ def stall_all_disks(at: Injection) -> None:
         disk.stall(min(at.magnitude / 1000, at.remaining_s))
 
 
+def kill_leader(at: Injection) -> None:
+    at.cluster.kill(at.leader)
+    at.cluster.disruption_count += 1
+
+
 def kill_leader_on_slow_disks(at: Injection) -> None:
     slow_all_disks(at)
     at.wait(KILL_DELAY_S)

@@ -76,6 +76,7 @@ KINDS = {
         duration_factor=2,
     ),
     "forgotten": Kind("a NAT forgets the clients' connections; new ones work", faults.forget_connections, SURVIVAL),
+    "leader-killed": Kind("its kernel closes the connections", faults.kill_leader, SURVIVAL, is_at_leader=True),
     "leader-frozen": Kind("stopped, while its kernel keeps responding", faults.freeze, SURVIVAL, is_at_leader=True),
     "leader-quota": Kind("a CPU quota of N millicores", faults.limit_cpu, SURVIVAL, (20,), is_at_leader=True),
     "all-quota": Kind("each node has a CPU quota of N millicores", faults.limit_all_cpus, SURVIVAL, (100,)),

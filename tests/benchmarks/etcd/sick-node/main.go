@@ -24,6 +24,7 @@ import (
 
 const (
 	timeout      = 5 * time.Second
+	watchWait    = 20 * time.Second
 	ttlSeconds   = 5
 	pollInterval = 50 * time.Millisecond
 )
@@ -108,6 +109,7 @@ func send(client *clientv3.Client, number int64) {
 			return
 		}
 		record("get", startedAt, timestamp(), "ok", string(response.Kvs[0].Value), response.Kvs[0].ModRevision)
+		acknowledge(response.Kvs[0].ModRevision)
 		return
 	}
 	response, err := client.Put(ctx, key, strconv.FormatInt(number, 10))
@@ -116,9 +118,13 @@ func send(client *clientv3.Client, number int64) {
 		return
 	}
 	record("put", startedAt, timestamp(), "ok", number, response.Header.Revision)
+	acknowledge(response.Header.Revision)
+}
+
+func acknowledge(revision int64) {
 	mutex.Lock()
 	defer mutex.Unlock()
-	acknowledgedRevision = max(acknowledgedRevision, response.Header.Revision)
+	acknowledgedRevision = max(acknowledgedRevision, revision)
 }
 
 func sendUntilEndOfInput(client *clientv3.Client, rate float64, workerCount int) {
@@ -147,7 +153,7 @@ func sendUntilEndOfInput(client *clientv3.Client, rate float64, workerCount int)
 }
 
 func awaitWatch() {
-	deadline := time.Now().Add(timeout)
+	deadline := time.Now().Add(watchWait)
 	for watchedRevision.Load() < acknowledgedRevision && time.Now().Before(deadline) {
 		time.Sleep(pollInterval)
 	}

@@ -14,6 +14,7 @@ use tokio::time::{sleep_until, timeout, Instant};
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+const WATCH_WAIT: Duration = Duration::from_secs(20);
 const TTL: Duration = Duration::from_secs(5);
 
 /// The client that sends the requests, and the state that its tasks share.
@@ -149,7 +150,7 @@ async fn main() -> Result<()> {
     let last_revision = load.acknowledged_revision.load(Ordering::Relaxed);
     // The log shows a watch that still lags. The channel closes only if the watch has failed.
     if let Ok(result) = timeout(
-        TIMEOUT,
+        WATCH_WAIT,
         watched_revision.wait_for(|revision| *revision >= last_revision),
     )
     .await
