@@ -226,6 +226,7 @@ class AsyncLease(AsyncManagedResource):
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._stop_callbacks_on_error(exc_type)
         cancel_scope, self._cancel_scope = self._cancel_scope, None
         assert cancel_scope is not None, "__aenter__ must have set the cancel scope"
         try:

@@ -23,6 +23,7 @@ from typing import Any, Self
 from danube_raft.client.aio.requests import AsyncStoreBase
 from danube_raft.client.aio.subscriber import Subscriber
 from danube_raft.client.core.call import RETRYABLE_ERRORS
+from danube_raft.client.core.callback_gate import CallbackGate
 from danube_raft.client.state import Listener, State
 from danube_raft.errors import (
     ClusterIdMismatch,
@@ -47,6 +48,7 @@ class AsyncManagedResource(ABC):
         self._store = store
         self._is_claimed = False
         """Whether a call of `open` is in progress, or has started the background task."""
+        self._callback_gate = CallbackGate()
         self._listeners: list[Subscriber[State]] = []
         self._notified_state = State.CONNECTED
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -63,7 +65,7 @@ class AsyncManagedResource(ABC):
         If the object is open and not `CONNECTED`, the listener is also called with the current state. It may be
         `async def`. It must not block, because that delays all background work, including lease renewals.
         """
-        subscriber = Subscriber(listener, self._busy_subscribers)
+        subscriber = Subscriber(listener, self._busy_subscribers, self._callback_gates)
         if self._loop is None:
             self._listeners.append(subscriber)
             return
@@ -87,6 +89,7 @@ class AsyncManagedResource(ABC):
 
     async def _abort(self) -> None:
         """Close the object for a caller that was interrupted."""
+        self._callback_gate.close()
         await self.aclose()
 
     async def __aenter__(self) -> Self:
@@ -95,7 +98,13 @@ class AsyncManagedResource(ABC):
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await (self._abort() if isinstance(error, asyncio.CancelledError) else self.aclose())
+        self._stop_callbacks_on_error(exc_type)
+        await self.aclose()
+
+    def _stop_callbacks_on_error(self, exc_type: type[BaseException] | None) -> None:
+        """Call this first when a block exits. Any thread may call it."""
+        if exc_type is not None:
+            self._callback_gate.close()
 
     async def _open_once(self, start: Callable[[], Awaitable[None]], description: str) -> Self:
         """Run `start` for the first caller. If it fails before it has set `_loop`, the object can be opened again."""
@@ -120,6 +129,10 @@ class AsyncManagedResource(ABC):
     @property
     def _busy_subscribers(self) -> set[Subscriber[Any]]:
         return self._store._pool.busy_subscribers  # noqa: SLF001 -- internal to the client
+
+    @property
+    def _callback_gates(self) -> tuple[CallbackGate, ...]:
+        return (self._callback_gate, self._store._callback_gate)  # noqa: SLF001 -- internal to the client
 
     def _can_close(self) -> bool:
         """Whether this process can close it. Raises Rejected in another event loop."""

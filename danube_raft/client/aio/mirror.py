@@ -258,7 +258,9 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None)
         AsyncConnection.__init__(self, store)
         MirrorMapping.__init__(self, self.contents)
-        self._on_change = None if on_change is None else Subscriber(on_change, self._busy_subscribers)
+        self._on_change: Subscriber[list[Event]] | None = None
+        if on_change is not None:
+            self._on_change = Subscriber(on_change, self._busy_subscribers, self._callback_gates, is_cancellable=True)
         self._is_awaited_by_callback = False
 
     async def aclose(self) -> None:
@@ -273,11 +275,6 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
             if on_change is not None:
                 on_change.close()
             await super().aclose()
-
-    async def _abort(self) -> None:
-        if self._on_change is not None:
-            self._on_change.cancel_on_close()
-        await self.aclose()
 
     async def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
         """Wait until the mirror has reached `revision`, for example to read your own write.
@@ -313,18 +310,18 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
 
     async def _apply_events(self, events: Sequence[Event], revision: int) -> None:
         if self._on_change is not None:
-            if len(self._on_change.coroutines) < MAX_PENDING_COROUTINES // 2:
+            if len(self._on_change.calls) < MAX_PENDING_COROUTINES // 2:
                 self._is_lagging = False
             elif events:
                 await self._wait_for_capacity(self._on_change)
         self._notify_on_change(await self._contents.apply((event.record for event in events), revision))
 
     async def _wait_for_capacity(self, on_change: Subscriber[list[Event]]) -> None:
-        while len(on_change.coroutines) >= MAX_PENDING_COROUTINES and on_change.close_deadline is None:
+        while len(on_change.calls) >= MAX_PENDING_COROUTINES and on_change.close_deadline is None:
             self._is_lagging = True
             self._notify_listeners(self.state)
             is_awaited = any(not waiter.done() for waiter in self._revision_waiters)
-            if is_awaited and self._is_awaited_by_callback and len(on_change.coroutines) < MAX_READ_AHEAD_CALLS:
+            if is_awaited and self._is_awaited_by_callback and len(on_change.calls) < MAX_READ_AHEAD_CALLS:
                 return
             # The first call has no task of its own.
             call = on_change.task or asyncio.Future[None]()

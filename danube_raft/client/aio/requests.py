@@ -18,6 +18,7 @@ from danube_raft.client.aio.pool import AsyncPool
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core import cluster, operation
 from danube_raft.client.core.call import MAX_TIMEOUT_MS, TIMEOUT_MS, Call
+from danube_raft.client.core.callback_gate import CallbackGate
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Connect, now_ms
@@ -66,6 +67,7 @@ class AsyncStoreBase:
         self._consistency = consistency
         self._codec: Codec = RAW if raw else codec
         self._pool = AsyncPool(Keyring(key, key_file))
+        self._callback_gate = CallbackGate()
         self._cluster_discovered_at = -math.inf
         """When the last cluster discovery finished, with or without a result."""
         self._cluster_conflict_message: str | None = None
@@ -81,7 +83,14 @@ class AsyncStoreBase:
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self.aclose()
+        if exc_type is not None:
+            self._callback_gate.close()
+        try:
+            await self.aclose()
+        except BaseException:
+            # An interrupt or a cancellation has ended the wait for the callbacks.
+            self._callback_gate.close()
+            raise
 
     async def _call(
         self,

@@ -5,6 +5,11 @@ earlier coroutines of that callback. While it waits, lease renewals and other ca
 
 Closing an object or its client waits for the unfinished calls, for at most CLOSE_TIMEOUT_MS per callback. A callback
 that closes something waits neither for itself nor for a callback that is closing something too.
+
+Once an exception has left the block of the object or of its client, no call starts (`core/callback_gate.py`), because
+the application may be exiting or may have lost its lock. Closing then cancels a running `on_change`, and does not wait
+for a running listener. Only the call that reports LOST is still made and waited for: the exception is often the result
+of that loss, and the application may rely on the listener to stop its work.
 """
 
 from __future__ import annotations
@@ -17,11 +22,13 @@ from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from danube_raft.client.aio.channel import resolve_future
 from danube_raft.client.core.callback import CoroutineCatcher, call_soon, get_callback_timer
+from danube_raft.client.core.callback_gate import CallbackGate
+from danube_raft.client.state import State
 
 T = TypeVar("T")
 
@@ -35,15 +42,30 @@ _running_tasks: set[asyncio.Task[None]] = set()
 _open_times_by_loop: WeakKeyDictionary[object, WeakKeyDictionary[Subscriber[Any], float]] = WeakKeyDictionary()
 
 
+class _AsyncCall(NamedTuple):
+    value: object
+    coroutine: Coroutine[Any, Any, Any]
+
+
 class Subscriber(Generic[T]):
     """Delivers values to one callback, in order. Call its methods in the event loop."""
 
-    def __init__(self, callback: Callable[[T], object], busy_subscribers: set[Subscriber[Any]]) -> None:
+    def __init__(
+        self,
+        callback: Callable[[T], object],
+        busy_subscribers: set[Subscriber[Any]],
+        gates: Collection[CallbackGate],
+        *,
+        is_cancellable: bool = False,
+    ) -> None:
         self._callback = callback
         self._busy_subscribers = busy_subscribers
         """The client's subscribers that have unfinished coroutines."""
+        self._gates = gates
+        self._is_cancellable = is_cancellable
+        """Whether closing after an exception cancels the running call. It does for `on_change`, not for listeners."""
         self._is_async = inspect.iscoroutinefunction(callback)
-        self.coroutines: deque[Coroutine[Any, Any, Any]] = deque()
+        self.calls: deque[_AsyncCall] = deque()
         """The unfinished calls. `task` runs the first."""
         self.task: asyncio.Task[None] | None = None
         self.is_closer = False
@@ -54,7 +76,8 @@ class Subscriber(Generic[T]):
     async def call(self, value: T) -> None:
         """Deliver the first value, wait for the callback, and raise its exception."""
         coroutines: list[Coroutine[Any, Any, Any]] = []
-        await get_callback_timer().run_and_wait(CoroutineCatcher(self._callback, coroutines.append), value)
+        catcher = CoroutineCatcher(self._callback, self._can_start, coroutines.append)
+        await get_callback_timer().run_and_wait(catcher, value)
         if coroutines:
             self._is_async = self._is_in_first_call = True
             try:
@@ -69,18 +92,25 @@ class Subscriber(Generic[T]):
 
         def enqueue(coroutine: Coroutine[Any, Any, Any]) -> None:
             # Under gevent, this runs in another thread.
-            loop.call_soon_threadsafe(self._enqueue, coroutine)
+            loop.call_soon_threadsafe(self._enqueue, _AsyncCall(value, coroutine))
+
+        def can_start(value: T) -> bool:
+            if self._can_start(value):
+                return True
+            # No coroutine will follow, whose end would remove this subscriber from the busy ones.
+            loop.call_soon_threadsafe(self._start_if_idle)
+            return False
 
         if self._is_async:
             self._busy_subscribers.add(self)
-        call_soon(CoroutineCatcher(self._callback, enqueue), value)
+        call_soon(CoroutineCatcher(self._callback, can_start, enqueue), value)
 
     def close(self) -> None:
         """Start no further coroutine, and cancel the running coroutine unless it is the caller."""
         self._is_discarding = True
         if self.task is not None and (
             get_calling_subscriber() is not self
-            or inspect.getcoroutinestate(self.coroutines[0]) == inspect.CORO_CREATED
+            or inspect.getcoroutinestate(self.calls[0].coroutine) == inspect.CORO_CREATED
         ):
             self.task.cancel()
 
@@ -93,45 +123,68 @@ class Subscriber(Generic[T]):
     def start_close(self, deadline: float) -> None:
         """Set `close_deadline`, unless an earlier close has set it."""
         self.close_deadline = self.close_deadline or deadline
-        if self._should_cancel_on_close:
+        if self._should_cancel_on_close or (self._is_cancellable and self._has_closed_gate()):
             self.cancel_on_close()
 
     async def finish(self) -> None:
         """Wait for the unfinished calls until `close_deadline`."""
         assert self.close_deadline is not None
         while self.task is not None and (timeout_s := self.close_deadline - self.task.get_loop().time()) > 0:
+            if not self._should_wait_on_close():
+                return
             if not (await asyncio.wait([self.task], timeout=timeout_s))[0]:
                 logging.getLogger("asyncio").warning(
                     "callback %r did not finish within %d ms of the close", self._callback, CLOSE_TIMEOUT_MS
                 )
                 return
 
-    def _enqueue(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+    def _has_closed_gate(self) -> bool:
+        return any(gate.is_closed for gate in self._gates)
+
+    def _can_start(self, value: object) -> bool:
+        return value is State.LOST or not self._has_closed_gate()
+
+    def _should_wait_on_close(self) -> bool:
+        if self._is_cancellable:
+            # Even a cancelled call must end before a lock around its mirror is released.
+            return True
+        return any(self._can_start(call.value) for call in self.calls)
+
+    def _enqueue(self, call: _AsyncCall) -> None:
         self._busy_subscribers.add(self)
-        self.coroutines.append(coroutine)
+        self.calls.append(call)
+        self._start_if_idle()
+
+    def _start_if_idle(self) -> None:
         if self.task is None and not self._is_in_first_call:
             self._start_next()
 
     def _start_next(self) -> None:
-        while self._is_discarding and self.coroutines:
-            self.coroutines.pop().close()
-        if self.coroutines:
+        while self._is_discarding and self.calls:
+            self.calls.pop().coroutine.close()
+        if self.calls:
             context = copy_context()
             context.run(_caller.set, ref(self))
-            self.task = asyncio.create_task(self.coroutines[0], name="danube-raft-callback", context=context)
+            self.task = asyncio.create_task(self._run(self.calls[0]), name="danube-raft-callback", context=context)
             _running_tasks.add(self.task)
             self.task.add_done_callback(self._on_task_done)
         else:
             self._busy_subscribers.discard(self)
 
+    async def _run(self, call: _AsyncCall) -> None:
+        # A gate may close between the creation of this task and its first step.
+        if self._can_start(call.value):
+            await call.coroutine
+
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         _running_tasks.discard(task)
         self.task = None
-        del self.coroutines[0]
+        # Python warns about a coroutine that has neither started nor been closed.
+        self.calls.popleft().coroutine.close()
         if task.cancelled():
             # A loop that shuts down cancels its tasks once, and would leave a new task unfinished.
-            while task.cancelling() and self.coroutines:
-                self.coroutines.pop().close()
+            while task.cancelling() and self.calls:
+                self.calls.pop().coroutine.close()
         elif (error := task.exception()) is not None:
             task.get_loop().call_exception_handler(
                 {"message": f"Exception in callback {self._callback!r}", "exception": error}

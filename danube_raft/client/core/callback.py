@@ -36,14 +36,19 @@ class _Invocation(NamedTuple):
 
 
 class CoroutineCatcher:
-    """Calls a callback, and passes on the coroutine that it returns, if any."""
+    """Calls a callback if `can_start` still allows it, and passes on the coroutine that it returns, if any."""
 
-    def __init__(self, callback: Callable[[Any], object], on_coroutine: Callable[[Any], object]) -> None:
+    def __init__(
+        self, callback: Callable[[Any], object], can_start: Callable[[Any], bool], on_coroutine: Callable[[Any], object]
+    ) -> None:
         self.callback = callback
+        self._can_start = can_start
         self._on_coroutine = on_coroutine
 
     def __call__(self, argument: object) -> None:
         """Call the callback."""
+        if not self._can_start(argument):
+            return
         if isinstance(result := self.callback(argument), CoroutineType):
             self._on_coroutine(result)
 

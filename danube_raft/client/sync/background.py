@@ -163,6 +163,7 @@ class BackgroundThread:
             store._endpoints.addresses, store._timeout_ms, store._consistency, store._codec, key_file=""
         )
         self._endpoints = async_store._endpoints = store._endpoints
+        async_store._callback_gate = store._callback_gate
         self._pool = async_store._pool
         self._pool.channel.keyring = pool.keyring
         self._pool.session = ClientSession(revisions=pool.session.revisions)

@@ -79,6 +79,7 @@ class Lease(ManagedResource):
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._async_resource._stop_callbacks_on_error(exc_type)  # noqa: SLF001 -- internal to the client
         try:
             if should_report_loss(exc_type) and self._background_thread.is_usable:
                 self.check()

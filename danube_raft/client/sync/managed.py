@@ -108,8 +108,7 @@ class ManagedResource:
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if isinstance(error, KeyboardInterrupt):
-            self._schedule_close()
+        self._async_resource._stop_callbacks_on_error(exc_type)  # noqa: SLF001 -- internal to the client
         self.close()
 
     def _cancel_finalizer(self) -> None:
@@ -139,7 +138,7 @@ class _OpenAttempt:
         """Close the object after an interrupt, unless it belongs to another caller, which may be holding the lock."""
         self._is_abandoned = True
         if self._is_owner or not self._resource._is_claimed:  # noqa: SLF001 -- internal to the client
-            await self._resource.aclose()
+            await self._resource._abort()  # noqa: SLF001 -- internal to the client
 
 
 def finish_callback(store: StoreBase, result: object) -> None:

@@ -15,6 +15,7 @@ from typing import Any, Self, TypeVar
 
 from danube_raft.client.core import cluster, operation
 from danube_raft.client.core.call import MAX_TIMEOUT_MS, TIMEOUT_MS, Call
+from danube_raft.client.core.callback_gate import CallbackGate
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Connect, now_ms
@@ -66,6 +67,7 @@ class StoreBase:
         self._consistency = consistency
         self._codec: Codec = RAW if raw else codec
         self._pool = Pool(Keyring(key, key_file))
+        self._callback_gate = CallbackGate()
         self._cluster_discovered_at = -math.inf
         """When the last cluster discovery finished, with or without a result."""
         self._cluster_conflict_message: str | None = None
@@ -81,7 +83,14 @@ class StoreBase:
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self.close()
+        if exc_type is not None:
+            self._callback_gate.close()
+        try:
+            self.close()
+        except BaseException:
+            # An interrupt or a cancellation has ended the wait for the callbacks.
+            self._callback_gate.close()
+            raise
 
     def _call(
         self,
