@@ -29,6 +29,9 @@ class State(Enum):
 Listener: TypeAlias = Callable[[State], object]
 """A callback that receives each new state. Until its first call, it may assume CONNECTED."""
 
+HOW_TO_OPEN = "enter it with `with` or `async with`, or call its `open` method and wait for the result"
+"""The remedy in every error about an object that is not open."""
+
 
 def should_report_loss(exc_type: type[BaseException] | None) -> bool:
     """Whether a block that exits with this exception type (or None) should raise LeaseNotFound for a lost lease.

@@ -51,7 +51,7 @@ from danube_raft.client.core.operation import (
     lock_list,
 )
 from danube_raft.client.core.pacing import LAST_TURN_MS
-from danube_raft.client.state import State, should_report_loss
+from danube_raft.client.state import HOW_TO_OPEN, State, should_report_loss
 from danube_raft.client.transaction import Condition, Key
 from danube_raft.errors import (
     DanubeRaftError,
@@ -138,11 +138,17 @@ class AsyncLease(AsyncManagedResource):
 
     @property
     def id(self) -> int:
-        """The lease ID. Methods that take a lease ID also accept the lease object."""
+        """The lease ID. Methods that take a lease ID also accept the lease object.
+
+        Raises:
+            LeaseNotFound: The lease has not been opened.
+        """
+        # In a request, the ID 0 means "no lease", so the key would be permanent.
+        self._check_granted()
         return self._id
 
     def __index__(self) -> int:
-        return self._id
+        return self.id
 
     @property
     def state(self) -> State:
@@ -172,6 +178,7 @@ class AsyncLease(AsyncManagedResource):
 
     def check(self) -> None:
         """Raise `LeaseNotFound` if the lease or lock is lost or not held."""
+        self._check_granted()
         if self.state is State.LOST:
             raise LeaseNotFound(
                 f"lost {self._name}: {self._loss_reason or self._explain_missed_renewals()}"
@@ -238,6 +245,15 @@ class AsyncLease(AsyncManagedResource):
                 self.check()
         finally:
             await self.aclose()
+
+    def _check_granted(self) -> None:
+        if not self._id:
+            raise self._build_not_open_error()
+
+    def _build_not_open_error(self) -> LeaseNotFound:
+        if self._closed:
+            return LeaseNotFound(f"{self._name} was closed before it was held: create a new object, and {HOW_TO_OPEN}")
+        return LeaseNotFound(f"{self._name} is not held yet: {HOW_TO_OPEN}")
 
     # ---------------------------------------------------------------- renewal
 
@@ -455,17 +471,35 @@ class AsyncLock(AsyncLease):
 
     def check(self) -> None:
         """Raise `LeaseNotFound` if the lease or lock is lost or not held."""
-        super().check()
         self._check_held()
+        super().check()
 
     @property
     def token(self) -> int:
-        """The fencing token, which increases with each new holder. It is 0 until the lock is acquired."""
+        """The fencing token, which increases with each new holder. It is 0 while `open` waits, or if the wait fails.
+
+        Raises:
+            LeaseNotFound: The lock has not been opened.
+        """
+        if not self._is_claimed:
+            self._check_held()
         return self._token
 
     @property
     def key(self) -> str:
-        """The key that exists while the lock is held. Deleting it releases the lock."""
+        """The key that exists while the lock is held. Deleting it releases the lock.
+
+        Raises:
+            LeaseNotFound: The lock has not been opened, or its wait has failed.
+        """
+        self._check_granted()
+        if self._closed:
+            # With the token 0, a condition on the missing key would pass for a fence.
+            self._check_held()
+        return self._key
+
+    @property
+    def _key(self) -> str:
         return f"{self._name}/{self._id}"
 
     @property
@@ -517,7 +551,7 @@ class AsyncLock(AsyncLease):
 
     def _check_held(self) -> None:
         if not self._token:
-            raise LeaseNotFound(f"{self._name} is not held yet")
+            raise self._build_not_open_error()
 
     def _notify_listeners(self, state: State) -> None:
         # Listeners are notified only after the lock is acquired.
@@ -550,7 +584,7 @@ class AsyncLock(AsyncLease):
         except DanubeRaftError:
             return ""
         holder = next((held_lock.holder for held_lock in locks if held_lock.name == self._name), None)
-        if holder is None or holder.key == self.key:
+        if holder is None or holder.key == self._key:
             return ""
         if not is_ordinary_record(holder.key, holder.lease):
             return f": it is held by the key {holder.key}"

@@ -252,6 +252,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
     Reads are served from memory, without a request. The mirror applies each revision atomically and never goes back in
     time. While it cannot follow the cluster, it is `SUSPENDED` and serves its last revision. If it fails permanently,
     for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
+    Before it is open, every read raises `Rejected`.
     """
 
     def __init__(self, store: AsyncStoreBase, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
@@ -285,13 +286,25 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         self._contents.raise_if_failed()
         if self._contents.revision < revision:
             self._is_awaited_by_callback |= get_calling_subscriber() is not None
-            await self._wait_for_revision(revision, timeout_ms)
+            try:
+                await self._wait_for_revision(revision, timeout_ms)
+            except Timeout as error:
+                # This is not checked before the wait, because another task may be about to open the mirror.
+                if not self._contents.is_loaded:
+                    raise Timeout(f"{error.message}, because {self._contents.describe_not_open()}") from None
+                raise
 
     async def _open_first_watch(self) -> AsyncWatch:
         if self._on_change is not None:
             get_mirror_open_times()[self._on_change] = now_ms()
         # A mirror is unusable without its first listing, so `open` raises the error.
-        return await self._open_watch()
+        try:
+            return await self._open_watch()
+        except BaseException:
+            # The first call of `on_change` may have failed after the listing, which no task will keep up to date.
+            if self._watch_task is None:
+                self._contents.unload()
+            raise
 
     async def _open_watch(self) -> AsyncWatch:
         contents = self._contents

@@ -15,7 +15,8 @@ them:
   other work in that loop.
 
 When a mirror fails or is closed, it drops its contents and every read raises the cause, because stale records would be
-mistaken for current ones. This also applies in a forked process, where no task updates the contents.
+mistaken for current ones. This also applies in a forked process, where no task updates the contents. Reads also
+raise before the first listing, because the prefix would seem to be empty.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from sortedcontainers import SortedList
 from danube_raft.client.core.link import FORKED_MESSAGE, ITEMS_PER_YIELD, yield_control
 from danube_raft.client.record import DELETE, PUT, Event, Record
 from danube_raft.client.runtime.claim_lock import ClaimLock
+from danube_raft.client.state import HOW_TO_OPEN
 from danube_raft.errors import DanubeRaftError, Rejected, RequestTooLarge
 from danube_raft.wire.byte_key import has_prefix, to_key
 from danube_raft.wire.permissions import children_prefix
@@ -65,6 +67,8 @@ class MirrorContents:
         self.revision = 0
         self.size_bytes = 0
         """Approximate memory usage of the records."""
+        self.is_loaded = False
+        """Whether the first listing has been applied."""
         self.error: DanubeRaftError | None = None
         """The error that stopped the mirror."""
         _LIVE_CONTENTS_REFS.add(ref(self, _LIVE_CONTENTS_REFS.discard))
@@ -124,6 +128,7 @@ class MirrorContents:
                 self.records.update(changes)
                 self.count += len(added_keys) - len(deleted_keys)
                 self.size_bytes, self.revision = new_size_bytes, revision
+                self.is_loaded = True
 
         async for key_batch in _iter_batches(added_keys):
             await self._run_locked(partial(self._add_keys, key_batch))
@@ -146,6 +151,16 @@ class MirrorContents:
             self.records.pop(key, None)
             self.keys.discard(key)
 
+    def unload(self) -> None:
+        """Return to the state before the first listing."""
+        self.is_loaded = False
+        # A reader may still be using the old containers. It checks `is_loaded` afterwards.
+        self.records = {}
+        self.keys = SortedList()
+        self.count = 0
+        self.revision = 0
+        self.size_bytes = 0
+
     def fail(self, error: DanubeRaftError) -> None:
         """Drop the contents. Every later read raises this error."""
         self.error = self.error or error
@@ -164,6 +179,16 @@ class MirrorContents:
         """Raise the error that stopped the mirror, if any."""
         if self.error is not None:
             raise type(self.error)(self.error.message, self.error.details) from self.error.__cause__
+
+    def raise_if_unreadable(self) -> None:
+        """Raise the error that stopped the mirror, or Rejected if the mirror is not open yet."""
+        self.raise_if_failed()
+        if not self.is_loaded:
+            raise Rejected(self.describe_not_open())
+
+    def describe_not_open(self) -> str:
+        """Return the error message for a mirror that has no listing yet."""
+        return f"the mirror of {self.prefix!r} is not open: {HOW_TO_OPEN}"
 
 
 async def _iter_batches(keys: list[str]) -> AsyncIterator[list[str]]:
@@ -204,15 +229,19 @@ class MirrorMapping(Mapping[str, Record]):
         self._contents = contents
 
     def __getitem__(self, key: str | bytes) -> Record:
+        # Another thread may apply the first listing between a failed lookup and the check that follows it.
+        if not self._contents.is_loaded:
+            self._contents.raise_if_unreadable()
         record = self._contents.records.get(to_key(key) if isinstance(key, bytes) else key)
         if record is None:
-            self._contents.raise_if_failed()
+            self._contents.raise_if_unreadable()
             raise KeyError(key)
         return record
 
     def __len__(self) -> int:
+        self._contents.raise_if_unreadable()
         count = self._contents.lock.run(lambda: self._contents.count)
-        self._contents.raise_if_failed()
+        self._contents.raise_if_unreadable()
         return count
 
     def __iter__(self) -> Iterator[str]:
@@ -232,14 +261,14 @@ class MirrorMapping(Mapping[str, Record]):
         contents = self._contents
 
         def copy_keys_and_records() -> tuple[list[str], Mapping[Any, Record | None]]:
-            contents.raise_if_failed()
+            contents.raise_if_unreadable()
             if has_prefix(contents.prefix, prefix):
                 return list(contents.keys), contents.records.copy()
             keys = list(takewhile(lambda key: has_prefix(key, prefix), contents.keys.irange(prefix)))
             return keys, dict(zip(keys, map(contents.records.get, keys), strict=True))
 
         sorted_keys, records = contents.lock.run(copy_keys_and_records)
-        contents.raise_if_failed()
+        contents.raise_if_unreadable()
         # Finish a large copy outside the lock, because the lock blocks updates.
         return {key: record for key in sorted_keys if (record := records.get(key)) is not None}
 

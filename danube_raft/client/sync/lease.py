@@ -38,7 +38,11 @@ class Lease(ManagedResource):
 
     @property
     def id(self) -> int:
-        """The lease ID. Methods that take a lease ID also accept the lease object."""
+        """The lease ID. Methods that take a lease ID also accept the lease object.
+
+        Raises:
+            LeaseNotFound: The lease has not been opened.
+        """
         return self._async_resource.id
 
     def __index__(self) -> int:
@@ -110,12 +114,20 @@ class Lock(Lease):
 
     @property
     def token(self) -> int:
-        """The fencing token, which increases with each new holder. It is 0 until the lock is acquired."""
+        """The fencing token, which increases with each new holder. It is 0 while `open` waits, or if the wait fails.
+
+        Raises:
+            LeaseNotFound: The lock has not been opened.
+        """
         return self._async_resource.token
 
     @property
     def key(self) -> str:
-        """The key that exists while the lock is held. Deleting it releases the lock."""
+        """The key that exists while the lock is held. Deleting it releases the lock.
+
+        Raises:
+            LeaseNotFound: The lock has not been opened, or its wait has failed.
+        """
         return self._async_resource.key
 
     @property
