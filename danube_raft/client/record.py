@@ -13,8 +13,9 @@ from enum import Enum
 from operator import index
 from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar
 
+from danube_raft.client.state import HOW_TO_OPEN
 from danube_raft.client.value import JSON, Codec
-from danube_raft.errors import InvalidArgument
+from danube_raft.errors import InvalidArgument, LeaseNotFound
 from danube_raft.wire import client as wire
 from danube_raft.wire.byte_key import key_from_msgpack_value
 from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
@@ -277,10 +278,27 @@ def sort_lock_queue(name: str, records: Sequence[Record]) -> list[Record]:
     return sorted(waiters, key=lambda record: (record.create_revision, record.key))
 
 
+class UnopenedLeaseId(int):
+    """The ID of a lease that is not open. It equals 0, so that an application can test or log it.
+
+    In a request, 0 means "no lease" and would make a key permanent. `lease_id` therefore rejects this type.
+    """
+
+    __slots__ = ()
+
+
 def lease_id(lease: SupportsIndex) -> int:
-    """Return the ID of a lease object, or the argument itself if it is an ID."""
+    """Return the ID of a lease object, or the argument itself if it is an ID.
+
+    Raises:
+        LeaseNotFound: The lease is not open.
+    """
+    if type(lease) is int:
+        return lease
+    if isinstance(lease, UnopenedLeaseId):
+        raise LeaseNotFound(f"the ID was read from a lease that is not held yet: {HOW_TO_OPEN}")
     try:
-        return lease if type(lease) is int else index(lease)
+        return index(lease)
     except TypeError:
         raise InvalidArgument(f"expected a lease or a lease ID, not {type(lease).__name__}") from None
 

@@ -37,7 +37,7 @@ from typing import (
     overload,
 )
 
-from danube_raft.client.record import PutResult, Record, decode_record, lease_id
+from danube_raft.client.record import PutResult, Record, UnopenedLeaseId, decode_record, lease_id
 from danube_raft.client.value import Codec
 from danube_raft.errors import InvalidArgument, Uncertain
 from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
@@ -214,7 +214,13 @@ class Field:
         self._end = end
 
     def _build_condition(self, relation: str, expected: Any) -> Condition:
-        operand = UnencodedValue(expected) if self._name == "value" else index(expected)
+        operand: UnencodedValue | int
+        if self._name == "value":
+            operand = UnencodedValue(expected)
+        elif isinstance(expected, UnopenedLeaseId):
+            operand = lease_id(expected)  # This raises an error, instead of matching the keys without a lease.
+        else:
+            operand = index(expected)
         return Condition(self._name, self._key, operand, relation, self._end)
 
     def __eq__(self, expected: object) -> Condition:  # type: ignore[override]  # as in other query builders

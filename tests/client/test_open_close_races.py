@@ -64,11 +64,7 @@ class Model:
 def check_node_is_clean(observer, models, interrupt_count):
     until(lambda: not observer.keys("/held/"), "the release of all locks")
     until(lambda: not observer.status()["watchers"], "the end of all watches")
-    known_ids = set()
-    for model in models:
-        # Only a lease or lock that was granted has an ID.
-        with suppress(AttributeError, errors.LeaseNotFound):
-            known_ids.add(model.resource.id)
+    known_ids = {getattr(model.resource, "id", 0) for model in models}
     until(lambda: not known_ids & {lease.lease for lease in observer.lease_list()}, "the revocation of all leases")
     leftovers = observer.lease_list()
     assert len(leftovers) <= interrupt_count

@@ -33,8 +33,8 @@ NEED_NO_OPENING = {"MetadataStore", "Watch", "LeadershipHandle", "Election"}
 LIFECYCLE_MEMBERS = {"open", "close", "aclose"}
 
 CONNECTION_MEMBERS = {"state": State.LOST, "add_listener": None}
-LEASE_MEMBERS = {**CONNECTION_MEMBERS, "ttl_ms": TTL_MS, "left_ms": 0, "id": RAISES, "check": RAISES}
-LOCK_MEMBERS = {**LEASE_MEMBERS, "token": RAISES, "key": RAISES, "fence": RAISES}
+LEASE_MEMBERS = {**CONNECTION_MEMBERS, "ttl_ms": TTL_MS, "left_ms": 0, "id": 0, "check": RAISES}
+LOCK_MEMBERS = {**LEASE_MEMBERS, "token": 0, "key": RAISES, "fence": RAISES}
 MIRROR_MEMBERS = {
     **CONNECTION_MEMBERS,
     "revision": 0,
@@ -94,8 +94,8 @@ async def use_member(handle, name):
     return list(result) if name == "keys" else result
 
 
-async def check_unopened(handle, kind, **changed_members):
-    for name, expected in (MEMBERS[kind] | changed_members).items():
+async def check_unopened(handle, kind):
+    for name, expected in MEMBERS[kind].items():
         if expected is RAISES:
             with raises_how_to_open():
                 await use_member(handle, name)
@@ -159,8 +159,7 @@ async def test_opening_or_failed_handle_gives_no_wrong_result(open_client, node,
         handle = HANDLES[kind](store)
         opening = asyncio.create_task(call(handle.open))
         assert await call(has_started.wait, LIMIT_S)
-        changed_members = {"token": 0} if "token" in MEMBERS[kind] else {}
-        await check_unopened(handle, kind, **changed_members)
+        await check_unopened(handle, kind)
 
         may_fail.set()
         with pytest.raises(errors.NoConnection):
@@ -170,7 +169,7 @@ async def test_opening_or_failed_handle_gives_no_wrong_result(open_client, node,
 
 async def test_unopened_lease_is_rejected_wherever_it_is_passed(open_client, danube_node):
     async with open_client(danube_node.endpoint) as store:
-        for lease in store.lease(), store.lock("/lock"):
+        for lease in store.lease().id, store.lock("/lock").id, store.lease(), store.lock("/lock"):
             for name, build_arguments in STORE_CALLS_WITH_LEASE.items():
                 args, kwargs = build_arguments(lease)
                 with raises_how_to_open(errors.LeaseNotFound):
@@ -192,7 +191,7 @@ async def test_lock_whose_wait_failed_yields_no_fence(open_client, danube_node, 
         with danube_store.lock("/lock"), pytest.raises(errors.Timeout):
             await call(lock.open)
         assert (lock.token, lock.state) == (0, State.LOST)
-        for name in "key", "fence", "check":
+        for name in "fence", "check":
             with raises_how_to_open(errors.LeaseNotFound):
                 await use_member(lock, name)
         with pytest.raises(errors.LeaseNotFound):

@@ -51,6 +51,7 @@ from danube_raft.client.core.operation import (
     lock_list,
 )
 from danube_raft.client.core.pacing import LAST_TURN_MS
+from danube_raft.client.record import UnopenedLeaseId
 from danube_raft.client.state import HOW_TO_OPEN, State, should_report_loss
 from danube_raft.client.transaction import Condition, Key
 from danube_raft.errors import (
@@ -140,15 +141,14 @@ class AsyncLease(AsyncManagedResource):
     def id(self) -> int:
         """The lease ID. Methods that take a lease ID also accept the lease object.
 
-        Raises:
-            LeaseNotFound: The lease has not been opened.
+        Until the lease is open, the ID equals 0, and those methods reject it with `LeaseNotFound`.
         """
+        return self._id or UnopenedLeaseId()
+
+    def __index__(self) -> int:
         # In a request, the ID 0 means "no lease", so the key would be permanent.
         self._check_granted()
         return self._id
-
-    def __index__(self) -> int:
-        return self.id
 
     @property
     def state(self) -> State:
@@ -476,13 +476,7 @@ class AsyncLock(AsyncLease):
 
     @property
     def token(self) -> int:
-        """The fencing token, which increases with each new holder. It is 0 while `open` waits, or if the wait fails.
-
-        Raises:
-            LeaseNotFound: The lock has not been opened.
-        """
-        if not self._is_claimed:
-            self._check_held()
+        """The fencing token, which increases with each new holder. It is 0 until the lock is acquired."""
         return self._token
 
     @property
@@ -490,12 +484,9 @@ class AsyncLock(AsyncLease):
         """The key that exists while the lock is held. Deleting it releases the lock.
 
         Raises:
-            LeaseNotFound: The lock has not been opened, or its wait has failed.
+            LeaseNotFound: The lock has not been opened.
         """
         self._check_granted()
-        if self._closed:
-            # With the token 0, a condition on the missing key would pass for a fence.
-            self._check_held()
         return self._key
 
     @property

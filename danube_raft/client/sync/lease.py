@@ -40,13 +40,12 @@ class Lease(ManagedResource):
     def id(self) -> int:
         """The lease ID. Methods that take a lease ID also accept the lease object.
 
-        Raises:
-            LeaseNotFound: The lease has not been opened.
+        Until the lease is open, the ID equals 0, and those methods reject it with `LeaseNotFound`.
         """
         return self._async_resource.id
 
     def __index__(self) -> int:
-        return self._async_resource.id
+        return self._async_resource.__index__()
 
     @property
     def ttl_ms(self) -> int:
@@ -114,11 +113,7 @@ class Lock(Lease):
 
     @property
     def token(self) -> int:
-        """The fencing token, which increases with each new holder. It is 0 while `open` waits, or if the wait fails.
-
-        Raises:
-            LeaseNotFound: The lock has not been opened.
-        """
+        """The fencing token, which increases with each new holder. It is 0 until the lock is acquired."""
         return self._async_resource.token
 
     @property
@@ -126,7 +121,7 @@ class Lock(Lease):
         """The key that exists while the lock is held. Deleting it releases the lock.
 
         Raises:
-            LeaseNotFound: The lock has not been opened, or its wait has failed.
+            LeaseNotFound: The lock has not been opened.
         """
         return self._async_resource.key
 

@@ -28,13 +28,7 @@ PYTHON_TESTS = (
     "tests/test_readme.py::test_guide_examples_run_and_print_documented_output",
     "tests/test_readme.py::test_tutorial_commands_start_and_use_a_cluster",
 )
-TEST_REWRITES = {
-    r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n",
-    # This cleanup reads the ID of leases that were never opened. It was 0, with which a put made its key permanent.
-    r'getattr\(model.resource, "id", 0\)': (
-        'getattr(getattr(model.resource, "_async_resource", model.resource), "_id", 0)'
-    ),
-}
+TEST_REWRITES = {r"assert (.*) == (PUBLIC_NAMES|STORE_METHODS)\n": r"assert set(\1) >= set(\2)\n"}
 """Patterns and replacements for the release's tests, which forbid new public names, and may use internal modules."""
 EXCEPTIONS = {}
 """By (release, "python" or "rust"): the tests that do not run, each with its reason. A name is a prefix of test names,
