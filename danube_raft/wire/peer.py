@@ -367,7 +367,7 @@ class PrepareInitReply(NamedTuple):
 class Invite(NamedTuple):
     """A leader invites a new node to join the cluster with this packed configuration. The reply is PrepareInitReply.
 
-    `kind` is the kind of member that the node will become.
+    `kind` is the kind of member that the node will become. Only the receiver named in the header accepts it.
     """
 
     cluster_id: int

@@ -175,14 +175,17 @@ class Bootstrap(Handler):
         """Process an invitation from the leader of a running cluster. The node joins after a seed's next reply."""
         wall_ms, is_learner = self._wall_clock_ms(), message.kind == LEARNER
         record = BootstrapRecord(message.cluster_id, header.sender, message.configuration, wall_ms, is_learner)
-        reason = self._validate_invitation(record) or ""
+        reason = self._validate_invitation(header.receiver, record) or ""
         if not reason and self._record is None:
             self._persist_bootstrap_record(record)
             log.info("invited to cluster %d by node %d", message.cluster_id, header.sender)
         return peer.PrepareInitReply(not reason, reason, message.cluster_id)
 
-    def _validate_invitation(self, record: BootstrapRecord) -> str | None:
+    def _validate_invitation(self, invited_id: int, record: BootstrapRecord) -> str | None:
         """Return why this node cannot accept an invitation to a running cluster, or None if it can."""
+        if invited_id != self._node_id:
+            # The invited node had this address earlier, and the invitation has waited in the leader's queue since.
+            return f"the invitation is for node {invited_id}, not for node {self._node_id}"
         agreed_record = self._record
         if agreed_record is not None and agreed_record.cluster_id != record.cluster_id:
             return f"node {self._node_id} has already agreed to join cluster {agreed_record.cluster_id}"

@@ -637,6 +637,19 @@ def test_node_accepts_repeated_prepare_init_but_rejects_conflicting_one():
     ).promised
 
 
+@pytest.mark.parametrize(("receiver", "is_accepted"), [(10, True), (11, False)])
+def test_node_accepts_only_an_invitation_with_its_own_id(receiver, is_accepted):
+    """Another ID is that of a node which had this address earlier."""
+    data_dir = MemoryDataDir(10)
+    node = start_bootstrap(data_dir)
+    invitation = peer.Invite(77, pack_configuration(Configuration((OTHER_MEMBER,))), VOTER)
+    node.receive(PEERS, FromPeer((b"x",), peer.Header(77, 20, receiver, 0, 1), invitation), 1)
+    ((_, (_, frame)),) = node.outbox
+    _, reply = peer.unpack(frame)
+    assert reply.promised == is_accepted
+    assert (data_dir.read_bootstrap_record() is not None) == is_accepted
+
+
 def test_stale_node_info_does_not_cancel_bootstrap_agreement():
     """The initialiser may have been bound to another cluster at that time, and to this one since."""
     node = Bootstrap(CONFIG, MemoryDataDir(10), random.Random(1).randrange, lambda: 5)
