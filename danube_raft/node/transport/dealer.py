@@ -87,11 +87,15 @@ class Dealer:
     @property
     def is_abandoned(self) -> bool:
         """Whether libzmq stopped reconnecting at least `MAX_RECONNECT_MS` ago."""
-        return (
-            self._unretried_count > 0
-            and time.monotonic() >= self._unretried_since + MAX_RECONNECT_MS / 1000
-            and not self.can_send
-        )
+        if not self._unretried_count:
+            return False
+        if time.monotonic() < self._unretried_since + MAX_RECONNECT_MS / 1000:
+            return False
+        if self._unretried_count >= len(self._endpoints):
+            # `can_send` proves nothing: after an error that precedes the return of `connect`, libzmq keeps the queue.
+            return True
+        # During a cluster key rotation, the other connection may work.
+        return not self.can_send
 
     def record_event(self, frame: bytes) -> bool:
         """Process the first frame of an event. Returns whether it reports a retry."""

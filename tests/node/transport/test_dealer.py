@@ -1,9 +1,11 @@
 """Every outgoing socket reconnects after a protocol error, and a connection that is only full stays open."""
 
+import sys
 from collections import Counter
 from contextlib import ExitStack, closing
 
 import pytest
+import zmq
 
 from danube_raft.config import Config
 from danube_raft.node.handler import PeerQuery, SetPeers, ToPeer
@@ -77,6 +79,27 @@ def test_socket_reconnects_after_protocol_error(stack, open_sender, key_count, h
     sender.send(messages)
     serve_http_errors(address, len(messages) * max(key_count, 1) if hits_all else 1)
     await_delivery(stack, context, address, keys, sender, messages)
+
+
+@pytest.mark.parametrize(("key_count", "is_abandoned"), [(0, True), (1, True), (2, False)])
+def test_open_queue_counts_only_if_another_connection_may_work(stack, monkeypatch, key_count, is_abandoned):
+    """libzmq keeps the queue of an abandoned connection only after a race, so this test supplies the event itself."""
+    context, address = stack.enter_context(open_context()), f"127.0.0.1:{free_ports(1)[0]}"
+    keys = NodeKeys(CLUSTER_KEYS[:key_count], b"n" * 32) if key_count else None
+    authenticator = stack.enter_context(closing(Authenticator(context, Counter(), lambda _: True)))
+    stack.enter_context(closing(peers.PeerPort(context, Config(raft_listen=address), Counter(), keys)))
+    event_socket = stack.enter_context(context.socket(zmq.ROUTER))
+    sender = stack.enter_context(closing(dealer.Dealer(event_socket, 0, keys, None)))
+    sender.connect_to(address)
+
+    def has_connected():
+        authenticator.receive()
+        return sender.can_send
+
+    until(has_connected, "the connection")
+    monkeypatch.setattr(dealer, "MAX_RECONNECT_MS", 0)
+    sender.record_event(zmq.EVENT_DISCONNECTED.to_bytes(2, sys.byteorder))
+    assert sender.is_abandoned == is_abandoned
 
 
 def test_full_connection_loses_no_accepted_message(stack):
