@@ -74,6 +74,20 @@ class Port(Protocol):
         """This process was paused for `pause_ms`, and the loop has read nothing since."""
 
 
+@runtime_checkable
+class SocketGroup(Protocol):
+    """An endpoint that opens and closes sockets while the loop runs."""
+
+    poll_items: list[tuple[zmq.Socket[bytes], zmq.PollEvent]]
+    """The `zmq_poll` argument for all of its sockets. The endpoint updates this list in place."""
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable whenever the descriptor of one of its sockets is."""
+
+    def advance_time(self, interval_ms: int) -> None:
+        """Called with each progress report. A pause of the process counts as one interval, however long it is."""
+
+
 def drain(endpoint: Endpoint, max_frames: int = 1_000) -> Iterator[Any]:
     """Yield the pending messages from at most `max_frames` frames."""
     for _ in range(max_frames):
@@ -125,9 +139,13 @@ class Loop:
         self._can_exit = False
         self._has_send_failures = False
         self._descriptors = {edge: int(endpoint.socket.getsockopt(zmq.FD)) for edge, endpoint in endpoints.items()}
-        self._edge_by_descriptor = {descriptor: edge for edge, descriptor in self._descriptors.items()}
         self._sockets = {edge: [(endpoint.socket, zmq.POLLIN)] for edge, endpoint in endpoints.items()}
         """The `zmq_poll` argument for each edge."""
+        self._socket_groups = {edge: each for edge, each in endpoints.items() if isinstance(each, SocketGroup)}
+        for edge, socket_group in self._socket_groups.items():
+            self._descriptors[edge] = socket_group.fileno()
+            self._sockets[edge] = socket_group.poll_items
+        self._edge_by_descriptor = {descriptor: edge for edge, descriptor in self._descriptors.items()}
         self._muted_edge = ""
         """The edge that does not wake this process now."""
         self._edges_to_recheck = set(self._sockets)
@@ -281,6 +299,8 @@ class Loop:
             for edge, endpoint in self._keep_alive_edges.items():
                 self._edges_to_recheck.add(edge)
                 endpoint.send_keep_alive()
+            for socket_group in self._socket_groups.values():
+                socket_group.advance_time(self._progress_interval_ms)
         self._has_send_failures = False
         if self._handler.outbox:
             self._flush(now)
