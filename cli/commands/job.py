@@ -8,6 +8,10 @@ An owner that stops a job stays in the job's `with` block until no process remai
 (`job_guard.py`) kills the job at once, while the lease is still valid. If the guard dies, the owner kills the job.
 
 A command that exits without being stopped may leave processes behind, because scripts start daemons under a lock.
+
+A signal reaches the processes that it would reach without the owner, once each: the command if it was sent to the
+owner, and the command's process group if it was sent to the owner's group. It bypasses the other processes, because
+their parents may forward it. After the command has exited, a bypassed process gets SIGTERM once it is an orphan.
 """
 
 from __future__ import annotations
@@ -33,7 +37,6 @@ from danube_raft.node.system.prctl import adopting_orphans
 from ..output import warn
 from .job_guard import POLL_INTERVAL_S, POLL_TIME, REPORT, UPDATE, fork_guard
 from .job_tree import (
-    RELAYED_SIGNALS,
     STOP_SIGNALS,
     find_daemon_sessions,
     find_job,
@@ -73,12 +76,18 @@ class Job:
         self._stopped_pids: set[int] = set()
         """The processes that were stopped beyond the forwarding of a signal to a running command."""
         self._signaled_processes: set[psutil.Process] = set()
+        self._bypassed_processes: set[psutil.Process] = set()
+        """The processes that ran when the latest signal arrived, and to which it was not sent."""
         self._daemon_sessions: set[int] = set()
         self._poll_time = mmap(-1, POLL_TIME.size)
         self.guard_socket, owner_socket = socket.socketpair()
         with owner_socket, ExitStack() as stack:
             stack.enter_context(self.guard_socket)
             self._witness_pid, witness_fd = _start_witness(stack)
+            self._witness_pid_by_signal: dict[int, int] = dict.fromkeys(STOP_SIGNALS, self._witness_pid)
+            self._witness_stack_by_signal: dict[int, ExitStack] = {
+                number: stack.enter_context(ExitStack()) for number in STOP_SIGNALS
+            }
             # A shell that ran `exec danube-raft` may have left children.
             self._older_children = set(list_children(os.getpid()))
             self._update_guard()
@@ -118,7 +127,37 @@ class Job:
     def forward_signals(self, stack: ExitStack) -> None:
         """Forward `STOP_SIGNALS` to the job until the stack closes."""
         for number in omit_ignored(STOP_SIGNALS):
-            stack.callback(signal.signal, number, signal.signal(number, self._forward_signal))
+            stack.callback(signal.signal, number, signal.signal(number, self.forward_signal))
+
+    def forward_signal(self, signal_number: int, _frame: object = None) -> None:
+        """Forward a signal that the owner has received."""
+        self.stop_signal = signal_number
+        is_group_signal = self._detect_group_signal(signal_number)
+        self._retain_processes()
+
+        bypassed_processes = set()
+        for pid in self._list_processes():
+            with suppress(OSError, psutil.Error):
+                has_received_signal = is_group_signal and os.getpgid(pid) == os.getpgrp()
+                if not has_received_signal and pid != self._launcher_pid:
+                    bypassed_processes.add(psutil.Process(pid))
+        self._bypassed_processes = bypassed_processes
+
+        if is_group_signal:
+            # A command such as `timeout` moves to a group of its own.
+            groups = self._list_command_groups() - {os.getpgrp()}
+            self._send_signal(signal_number, lambda pid: os.getpgid(pid) in groups)
+        elif self._launcher_pid:
+            # The whole job of `watch` must exit now, and a shell defers its traps while it waits for a command.
+            self._send_signal(signal_number)
+        else:
+            self._send_signal(signal_number, lambda pid: pid == self._command_pid)
+
+    def forward_early_signal(self) -> None:
+        """Call this after a command's start. A signal that has arrived by then may have preceded the command."""
+        if self.stop_signal:
+            self._retain_processes()
+            self._send_signal(self.stop_signal, lambda pid: psutil.Process(pid) not in self._signaled_processes)
 
     def read_exit_code(self, timeout_s: float = 0) -> int | None:
         """Return the command's exit code as `Popen` would, or None. It arrives on `guard_socket`."""
@@ -157,11 +196,6 @@ class Job:
             self._daemon_sessions = (sessions | (self._daemon_sessions - known_sessions)) - self._sessions
             self._update_guard()
 
-    def signal_new_processes(self) -> None:
-        """Forward the stop signal to the processes that have not received it."""
-        self._retain_processes()
-        self._send_signal(self.stop_signal, lambda pid: psutil.Process(pid) not in self._signaled_processes)
-
     def has_orphans(self) -> bool:
         """Whether the guard has adopted a process beside the launcher."""
         return list_children(self._guard.pid) != [self._launcher_pid]
@@ -180,7 +214,8 @@ class Job:
         """Like `stop`, after a signal. Processes that may be handling that signal are not interrupted by another."""
         if self.stop_signal and self._kill_at == math.inf:
             self._kill_at = time.monotonic() + grace_period_s
-            self._send_signal(signal.SIGTERM, self._is_ignoring_signal)
+            abandoned_pids = self._list_abandoned_processes()
+            self._send_signal(signal.SIGTERM, lambda pid: pid in abandoned_pids or self._is_ignoring_signal(pid))
 
     def continue_stopping(self) -> bool:
         """Kill the job if its grace period has passed. Returns whether it is stopping and still has processes."""
@@ -188,6 +223,8 @@ class Job:
             return False
         if time.monotonic() >= self._kill_at:
             self._send_signal(signal.SIGKILL)
+        elif abandoned_pids := self._list_abandoned_processes():
+            self._send_signal(signal.SIGTERM, lambda pid: pid in abandoned_pids)
         # The guard's report must have arrived, because a dying guard has no children either.
         return self.read_exit_code() is None or bool(self._list_processes())
 
@@ -203,11 +240,38 @@ class Job:
         with suppress(OSError):
             self.guard_socket.send(UPDATE.pack(kill_at, witness_pid, len(sessions)) + sessions, socket.MSG_DONTWAIT)
 
-    def _forward_signal(self, signal_number: int, _frame: object) -> None:
-        self.stop_signal = signal_number
-        self._retain_processes()
-        is_ctrl_c = signal_number == signal.SIGINT and _is_in_foreground()
-        self._send_signal(signal_number, lambda pid: not is_ctrl_c or os.getpgid(pid) != os.getpgrp())
+    def _detect_group_signal(self, signal_number: int) -> bool:
+        """Return whether the signal was sent to the owner's whole process group. Call it once for each signal."""
+        is_witnessed = has_signal(self._witness_pid_by_signal[signal_number], b"ShdPnd", [signal_number])
+        if is_witnessed is None:
+            # Without a witness, as on macOS, only Ctrl-C can be recognized.
+            return signal_number == signal.SIGINT and _is_in_foreground()
+        if is_witnessed:
+            # The signal stays pending in this witness, so its repetition needs another witness.
+            stack = self._witness_stack_by_signal[signal_number]
+            stack.close()
+            self._witness_pid_by_signal[signal_number], _ = _start_witness(stack)
+        return is_witnessed
+
+    def _list_command_groups(self) -> set[int]:
+        """Return the process group of the command, or of the launcher's shell, unless it has exited."""
+        groups = set()
+        for pid in list_children(self._launcher_pid) if self._launcher_pid else [self._command_pid]:
+            with suppress(OSError):
+                groups.add(os.getpgid(pid))
+        return groups
+
+    def _list_abandoned_processes(self) -> list[int]:
+        """Return the orphans that the signal has bypassed, and their descendants. No parent can forward it to them."""
+        if not self._bypassed_processes:
+            return []
+        job_pids = self._list_processes()
+        orphan_pids = []
+        for process in list(self._bypassed_processes):
+            with suppress(psutil.Error):
+                if _is_running(process) and process.ppid() not in job_pids:
+                    orphan_pids.append(process.pid)
+        return find_job(orphan_pids, self._daemon_sessions)
 
     def _retain_processes(self) -> None:
         """Keep the current processes in the job, even if a signal orphans them or they call `setsid` later."""
@@ -223,7 +287,9 @@ class Job:
         for pid in self._list_processes():
             with suppress(OSError, psutil.Error):
                 if is_target(pid) and (pid != self._launcher_pid or signal_number == signal.SIGKILL):
-                    self._signaled_processes.add(psutil.Process(pid))
+                    process = psutil.Process(pid)
+                    self._signaled_processes.add(process)
+                    self._bypassed_processes.discard(process)
                     pids.append(pid)
         send_signal(pids, signal_number)
         if signal_number != self.stop_signal or self.exit_code is not None:
@@ -234,20 +300,21 @@ class Job:
         return self.stop_signal != signal.SIGTERM if is_ignored is None else is_ignored
 
     def _list_processes(self) -> list[int]:
-        """Return the result of `find_job`. Signaled processes count too, because only Linux can adopt orphans."""
+        """Return the result of `find_job`. Known processes count too, because only Linux can adopt orphans."""
         roots = list_children(self._guard.pid) if self._guard.poll() is None else []
         if self._guard.poll():
             # The owner has adopted the job.
             children = psutil.Process().children()
             roots = [child.pid for child in children if child.pid not in self._older_children and _is_running(child)]
-        roots += [process.pid for process in list(self._signaled_processes) if _is_running(process)]
+        known_processes = [*self._signaled_processes, *self._bypassed_processes]
+        roots += [process.pid for process in known_processes if _is_running(process)]
         return find_job(roots, self._daemon_sessions)
 
 
 @contextmanager
-def blocking_stop_signals(signal_numbers: Sequence[int] = STOP_SIGNALS) -> Iterator[set[int]]:
-    """Defer the signals. Yields the previous signal mask."""
-    signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, omit_ignored(signal_numbers))
+def blocking_stop_signals() -> Iterator[set[int]]:
+    """Defer `STOP_SIGNALS`. Yields the previous signal mask."""
+    signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, omit_ignored(STOP_SIGNALS))
     try:
         yield signal_mask
     finally:
@@ -256,7 +323,7 @@ def blocking_stop_signals(signal_numbers: Sequence[int] = STOP_SIGNALS) -> Itera
 
 def _start_witness(stack: ExitStack) -> tuple[int, int]:
     """Return the process ID of a witness (`job_tree.py`), and the pipe that keeps it alive. Both are -1 on failure."""
-    with suppress(OSError), blocking_stop_signals(RELAYED_SIGNALS):
+    with suppress(OSError), blocking_stop_signals():
         witness = stack.enter_context(Popen(["/bin/cat"], stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL))
         stack.callback(witness.kill)
         assert witness.stdin is not None

@@ -29,7 +29,6 @@ from mmap import mmap
 from danube_raft.node.system import prctl
 
 from .job_tree import (
-    RELAYED_SIGNALS,
     STOP_SIGNALS,
     find_daemon_sessions,
     find_job,
@@ -104,6 +103,7 @@ def _detach(owner_pid: int, kept_fds: set[int]) -> None:
     """Give up the session, name, signal handlers and files of the owner."""
 
     def relay_signal(signal_number: int, _frame: object) -> None:
+        # A command that runs `kill $PPID` addresses the owner.
         if os.getppid() == owner_pid:
             with suppress(ProcessLookupError):
                 os.kill(owner_pid, signal_number)
@@ -111,7 +111,7 @@ def _detach(owner_pid: int, kept_fds: set[int]) -> None:
     os.setsid()
     _set_name("dr-job-guard")
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-    for signal_number in RELAYED_SIGNALS:
+    for signal_number in STOP_SIGNALS:
         signal.signal(signal_number, relay_signal)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     close_files(lambda fd: fd in kept_fds)

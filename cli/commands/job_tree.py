@@ -22,9 +22,8 @@ from pathlib import Path
 
 import psutil
 
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-RELAYED_SIGNALS = (*STOP_SIGNALS, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-"""A command that runs `kill $PPID` addresses the owner."""
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+"""The signals that the owner forwards. Each stops a command that does not handle it."""
 DETACH_S = 0.2
 """A process of at most this age may have been on its way to become a daemon when a poll missed it."""
 _HAS_CHILDREN_FILES = Path("/proc/thread-self/children").exists()
@@ -76,7 +75,7 @@ def is_undisturbed(pid: int, is_launcher: bool = False) -> bool:
     """Whether a process runs and has no pending signal that could stop it. A launcher stands for its shell."""
     if is_launcher:
         return any(map(is_undisturbed, list_children(pid)))
-    return has_signal(pid, b"ShdPnd", (*RELAYED_SIGNALS, signal.SIGKILL)) is False
+    return has_signal(pid, b"ShdPnd", (*STOP_SIGNALS, signal.SIGKILL)) is False
 
 
 def has_signal(pid: int, mask_name: bytes, signal_numbers: Iterable[int]) -> bool | None:

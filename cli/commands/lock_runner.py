@@ -70,8 +70,8 @@ class _CommandRunner:
             task.cancel()
         elif not self._job.stop_signal and self._job.exit_code is None:
             # Another thread has received the signal before the job's handler was installed.
-            self._job.stop_signal = signal_number
-            self._job.signal_new_processes()
+            self._job.forward_signal(signal_number)
+            self._job.forward_early_signal()
 
     async def run(self, command: Sequence[str], lock: AsyncLock) -> int:
         """Run the job to completion. Losing the lock cancels this coroutine, which stops the job."""
@@ -82,6 +82,7 @@ class _CommandRunner:
                 job = self._job = Job(command, env, signal_mask, deadline=time.monotonic() + lock.left_ms / 1_000)
                 job.forward_signals(stack)
                 stack.enter_context(job)
+            job.forward_early_signal()
             extender = asyncio.create_task(_extend_deadline(job, lock))
             try:
                 exit_code = await _await_exit_code(job)

@@ -23,7 +23,7 @@ from functools import partial
 from ..output import warn
 from .job import DAEMONIZE_S, SENDER_DIED, STOP_GRACE_S, Job, blocking_stop_signals, read_report
 from .job_guard import POLL_INTERVAL_S, REPORT, close_files
-from .job_tree import RELAYED_SIGNALS, omit_ignored
+from .job_tree import STOP_SIGNALS, omit_ignored
 
 DAEMON_POLL_INTERVAL_S = 0.1
 CANNOT_EXECUTE = 126
@@ -45,9 +45,7 @@ class ShellRunner(ExitStack):
                 job.forward_signals(handlers)
                 self._request_shell(command, variables, stdin)
                 self._read_report(job, None)  # the shell now runs, so it cannot miss a forwarded signal
-                # Another thread may have received a signal, whose handler then ran before the shell existed.
-                if job.stop_signal:
-                    job.signal_new_processes()
+            job.forward_early_signal()
             while (exit_code := self._read_report(job, DAEMON_POLL_INTERVAL_S)) is None:
                 job.release_daemons()
                 job.stop_if_signaled(STOP_GRACE_S)
@@ -114,7 +112,7 @@ def _launch_shells(owner: socket.socket) -> None:
         if has_shell:
             owner.sendall(REPORT.pack(SIGNAL_REPORT + signal_number))
 
-    for signal_number in omit_ignored(RELAYED_SIGNALS):
+    for signal_number in omit_ignored(STOP_SIGNALS):
         signal.signal(signal_number, relay_signal)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     inherited_fds = close_files(lambda fd: fd == owner.fileno() or os.get_inheritable(fd)) - {owner.fileno(), 0}

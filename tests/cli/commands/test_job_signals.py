@@ -1,0 +1,187 @@
+"""Each process of a job receives the same signals with and without its owner."""
+
+import os
+import select
+import shlex
+import signal
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack, contextmanager, suppress
+
+import psutil
+import pytest
+
+from danube_raft import MetadataStore
+from danube_raft_cli.commands.job_tree import STOP_SIGNALS, has_signal
+from tests.support.nodes.real_node import is_running, until
+
+pytestmark = pytest.mark.slow
+TIMEOUT_S = 20
+CLI = [sys.executable, "-m", "danube_raft_cli"]
+RECORDER = """if True:
+    import os, signal, sys
+    from contextlib import suppress
+
+    def record(name, forward_to=None):
+        os.write(1, f"{name} {os.getpid()}\\n".encode())
+        while True:
+            number = signal.sigwait(NUMBERS)
+            if forward_to and number != signal.SIGRTMIN:
+                os.kill(forward_to, number)
+            os.write(1, f"{name} {signal.Signals(number).name}\\n".encode())
+
+    def start_worker(name, detach):
+        if pid := os.fork():
+            return pid
+        detach()
+        record(name)
+
+    NUMBERS = signal.valid_signals() - {signal.SIGCONT, signal.SIGCHLD}
+    signal.pthread_sigmask(signal.SIG_BLOCK, NUMBERS)
+    if "own-group" in sys.argv:
+        with suppress(PermissionError):
+            os.setpgrp()
+    start_worker("same-group", os.getpid)
+    start_worker("other-group", os.setpgrp)
+    start_worker("other-session", os.setsid)
+    record("command", forward_to=start_worker("supervised", os.setsid))
+"""
+"""A command and its workers print each signal that they receive. The command forwards it to `supervised`."""
+PROCESS_COUNT = 5
+KEY_BY_SIGNAL = {signal.SIGINT: b"\x03", signal.SIGQUIT: b"\x1c"}
+MARKER = signal.SIGUSR2
+"""Once the command has received this signal through the owner, the owner has handled the earlier signal."""
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
+
+
+class RecordedJob:
+    """A running `RECORDER`. `leader` is its owner, or its command if it has none."""
+
+    def __init__(self, leader, terminal, stack):
+        self.leader = leader
+        self._terminal = terminal
+        self._lines = Counter()
+        self.processes = {}
+        for _ in range(PROCESS_COUNT):
+            name, pid = self._read_line().split()
+            self.processes[name] = psutil.Process(int(pid))
+            stack.callback(kill, self.processes[name])
+        self._has_owner = leader.pid != self.processes["command"].pid
+        if self._has_owner:
+            await_forwarding(leader)
+
+    def send(self, route, number):
+        """Send a signal, and wait until the command has received it."""
+        # A suspended owner cannot send a duplicate so early that the kernel merges it with the original.
+        is_in_owners_group = self._has_owner and os.getpgid(self.processes["command"].pid) == self.leader.pid
+        if is_in_owners_group and route != "process":
+            self.leader.send_signal(signal.SIGSTOP)
+        if route == "terminal":
+            os.write(self._terminal, KEY_BY_SIGNAL[number])
+        elif route == "group":
+            os.killpg(self.leader.pid, number)
+        else:
+            os.kill(self.leader.pid, number)
+        self.await_line(f"command {number.name}")
+        self.leader.send_signal(signal.SIGCONT)
+
+    def collect(self):
+        """Count the signals since the last call. Linux delivers a real-time signal after all others."""
+        for name, process in self.processes.items():
+            process.send_signal(signal.SIGRTMIN)
+            self.await_line(f"{name} SIGRTMIN")
+        lines = self._lines
+        self._lines = Counter()
+        return {line: count for line, count in lines.items() if "SIGRTMIN" not in line}
+
+    def await_line(self, line):
+        while line not in self._lines:
+            self._lines[self._read_line()] += 1
+
+    def _read_line(self):
+        assert select.select([self.leader.stdout], [], [], TIMEOUT_S)[0], f"no signal arrived after {self._lines}"
+        line = self.leader.stdout.readline()
+        assert line, "the job has exited"
+        return line.decode().strip()
+
+
+def kill(process):
+    with suppress(psutil.NoSuchProcess):
+        process.kill()
+
+
+def await_forwarding(owner):
+    """Wait until the owner has finished the start, during which it forwards each signal to all processes."""
+
+    def is_idle():
+        is_deferring = has_signal(owner.pid, b"SigBlk", STOP_SIGNALS)
+        return not is_deferring and psutil.Process(owner.pid).status() == psutil.STATUS_SLEEPING
+
+    until(is_idle, "the owner to finish the start")
+
+
+@contextmanager
+def recorded_job(arguments, has_terminal):
+    with ExitStack() as stack:
+        terminal, device = os.openpty()
+        stack.callback(os.close, terminal)
+        stack.callback(os.close, device)
+        setsid = ["setsid", "--ctty"] if has_terminal else ["setsid"]
+        leader = stack.enter_context(
+            subprocess.Popen([*setsid, *arguments], stdin=device, stdout=subprocess.PIPE, bufsize=0)
+        )
+        stack.callback(leader.kill)
+        yield RecordedJob(leader, terminal, stack)
+
+
+@pytest.mark.parametrize("group", ["owners-group", "own-group"])
+@pytest.mark.parametrize("has_terminal", [True, False], ids=["terminal", "no-terminal"])
+def test_job_receives_the_same_signals_as_without_lock(run_live, tmp_path, has_terminal, group):
+    # Each route comes twice, because an earlier signal must not affect a later one.
+    steps = [(route, number) for route in ("process", "group", "group", "process") for number in SIGNALS]
+    if has_terminal:
+        steps += [("terminal", number) for number in KEY_BY_SIGNAL] * 2
+    command = [sys.executable, "-c", RECORDER, group]
+    with (
+        recorded_job(command, has_terminal) as plain_job,
+        recorded_job([*CLI, "lock", str(tmp_path), "--", *command], has_terminal) as locked_job,
+    ):
+        for route, number in steps:
+            for job in (plain_job, locked_job):
+                job.send(route, number)
+                job.send("process", MARKER)
+            assert locked_job.collect() == plain_job.collect(), (route, number)
+
+        locked_job.leader.kill()
+        until(lambda: not any(map(is_running, locked_job.processes.values())), "the job to exit")
+
+
+@pytest.mark.parametrize(("route", "number"), [("terminal", signal.SIGINT), ("group", signal.SIGTERM)])
+def test_job_receives_the_same_group_signal_as_without_watch(run_live, live_node, tmp_path, route, number):
+    with MetadataStore(live_node.endpoint) as store:
+        store.put(str(tmp_path), 1)
+    command = [sys.executable, "-c", RECORDER]
+    watch = [*CLI, "watch", str(tmp_path), "--initial", "--exec", f"exec {shlex.join(command)}"]
+    with recorded_job(command, True) as plain_job, recorded_job(watch, True) as watched_job:
+        plain_job.send(route, number)
+        watched_job.send(route, number)
+        await_forwarding(watched_job.leader)
+        assert watched_job.collect() == plain_job.collect()
+
+
+def test_worker_gets_sigterm_only_once_no_parent_can_forward(run_live, tmp_path):
+    script = f"{shlex.join([sys.executable, '-c', RECORDER])} & wait"
+    with recorded_job([*CLI, "lock", str(tmp_path), "--", "sh", "-c", script], False) as job:
+        shell = job.processes["command"].parent()
+        job.send("group", signal.SIGHUP)
+        until(lambda: not is_running(shell), "the shell to exit")
+        await_forwarding(job.leader)
+        assert job.collect() == {"command SIGHUP": 1, "same-group SIGHUP": 1, "supervised SIGHUP": 1}
+
+        job.processes.pop("command").kill()
+        bypassed_names = ("other-group", "other-session", "supervised")
+        for name in bypassed_names:
+            job.await_line(f"{name} SIGTERM")
+        assert job.collect() == {f"{name} SIGTERM": 1 for name in bypassed_names}
+        assert run_live("lock", str(tmp_path), "--who").code == 0
