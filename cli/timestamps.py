@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 
 import typer
 
@@ -16,6 +16,18 @@ _ISO_PATTERN = re.compile(
 """The time and its zone. ISO 8601 alone would also accept some revision numbers as dates."""
 _DATE_OUTPUT_PATTERN = re.compile(r"[A-Z][a-z]{2},? (.+?) (\d\d:\d\d:\d\d)( [AP]M|) (\S+)( \d{4}|)")
 """The output of `date` in English locales. The year either follows the day and month, or comes last."""
+_MINUTE_FRACTION_PATTERN = re.compile(r"[Tt ]\d\d:\d\d[.,]0*[1-9]")
+_SHORT_FOURTH_FIELD_PATTERN = re.compile(r":\d\d:\d\d:(?!0+$)\d\d?$")
+_OFFSET_PATTERN = re.compile(
+    r"(?P<sign>[+-])(?P<hours>[01]\d|2[0-3])"
+    r"(?:(?P<colon>:?)(?P<minutes>[0-5]\d)(?:(?P=colon)(?P<seconds>[0-5]\d(?:\.\d+)?))?)?"
+    r"(?:[.:]0+)?"
+)
+"""A UTC offset. Only seconds may have a fraction other than 0, because +05.30 can mean +05:30 or 5.3 hours."""
+
+
+class _MalformedFieldError(ValueError):
+    """A part of a time has no evident meaning. The message names the part and the remedy."""
 
 
 def format_time(time_ms: int) -> str:
@@ -29,6 +41,8 @@ def parse_time_ms(option_name: str, text: str) -> int:
         return int(text)
     try:
         times_ms = {(candidate.astimezone(UTC) - _EPOCH) // _MILLISECOND for candidate in _list_candidates(text)}
+    except _MalformedFieldError as error:
+        raise typer.BadParameter(f"{option_name} {text!r}: {error}") from None
     except (ValueError, OverflowError, OSError):
         times_ms = {0}
     if len(times_ms) != 1:
@@ -55,9 +69,10 @@ def _list_candidates(text: str) -> list[datetime]:
         text = f"{datetime.strptime(f'{day}{year} {clock}{half_day}', layout)} {zone}"  # noqa: DTZ007 - the zone follows
     if not (match := _ISO_PATTERN.fullmatch(text)):
         raise ValueError(text)
-    naive_time, zone = datetime.fromisoformat(match[1]), re.sub(r"(?i)^(Z|UTC|GMT)$", "+00", match[2])
+    naive_time = _parse_naive_time(match[1])
+    zone = re.sub(r"(?i)^(Z|UTC|GMT)$", "+00", match[2])
     if zone.startswith(("+", "-")):
-        return [datetime.fromisoformat(f"{naive_time}{zone}")]
+        return [naive_time.replace(tzinfo=_parse_offset(zone))]
     folds = [naive_time.replace(fold=fold) for fold in (0, 1)]
     if "/" in zone:
         with suppress(ZoneInfoNotFoundError):
@@ -70,3 +85,28 @@ def _list_candidates(text: str) -> list[datetime]:
     seasons = [datetime(naive_time.year, month, 1, tzinfo=each) for each in zones for month in (1, 7)]
     times = [fold.replace(tzinfo=season.tzinfo) for season in seasons if season.tzname() == zone for fold in folds]
     return times[:1] if len({time.utcoffset() for time in times}) == 1 and times[0].tzname() == zone else []
+
+
+def _parse_naive_time(text: str) -> datetime:
+    """Parse a date and time without a zone. `fromisoformat` alone takes any extra digits for a fraction of a second."""
+    if _MINUTE_FRACTION_PATTERN.search(text):
+        raise _MalformedFieldError("the minutes have a fraction; write the seconds after a colon, such as 09:30:15")
+    if _SHORT_FOURTH_FIELD_PATTERN.search(text):
+        raise _MalformedFieldError("the time has four fields; write a fraction after a dot, such as 09:30:15.5")
+    # Python 3.14 rejects these two forms: 09:30.00, and 09:30:15:250 with a colon before the milliseconds.
+    text = re.sub(r"([Tt ]\d\d:\d\d)[.,]0+$", r"\1", text)
+    text = re.sub(r"(:\d\d:\d\d):", r"\1.", text)
+    return datetime.fromisoformat(text)
+
+
+def _parse_offset(text: str) -> timezone:
+    """Parse a UTC offset. `fromisoformat` would misread fractions, and accept 60 minutes or more."""
+    match = _OFFSET_PATTERN.fullmatch(text)
+    if match is None:
+        raise _MalformedFieldError(
+            f"the UTC offset {text} is invalid; write hours up to 23 and minutes up to 59, such as +05:30 or -0800"
+        )
+    offset = timedelta(
+        hours=int(match["hours"]), minutes=int(match["minutes"] or 0), seconds=float(match["seconds"] or 0)
+    )
+    return timezone(-offset if match["sign"] == "-" else offset)
