@@ -144,6 +144,14 @@ def respond_error(exchange: Exchange, http_status: int, status: Status, text: st
     respond_json(exchange, http_status, {"error": text, "code": int(status), "message": text})
 
 
+def _require_unicode(message: dict[str, Any]) -> None:
+    """Raise ParseError if any name or value has a lone surrogate, as etcd does. protobuf would raise SystemError."""
+    try:
+        json.dumps(message, ensure_ascii=False).encode()
+    except UnicodeEncodeError:
+        raise json_format.ParseError("the request contains invalid UTF-8 or an unpaired surrogate") from None
+
+
 def _normalize_base64(descriptor: Any, message: dict[str, Any]) -> None:
     """Remove the line breaks from all bytes fields, and raise ParseError if one is not base64.
 
@@ -204,7 +212,8 @@ class JsonCall:
         body, self._body = self._body, bytearray()
         self.exchange.set_partial_bytes(0)
         try:
-            text = body.decode().strip() or default_text
+            # Invalid UTF-8 becomes lone surrogates, so that it fails only the message that contains it.
+            text = body.decode(errors="surrogateescape").strip() or default_text
             while offset < len(text) and not (self.exchange.is_finished or self.exchange.is_working):
                 value, offset = decoder.raw_decode(text, offset)
                 offset = _WHITESPACE_PATTERN.match(text, offset).end()  # type: ignore[union-attr]
@@ -214,12 +223,13 @@ class JsonCall:
                     error_text = describe_oversized_message(size_bytes, self._max_protobuf_bytes)
                     self.finish(status=Status.RESOURCE_EXHAUSTED, text=error_text)
                 self.on_message(message)
-        except (ValueError, TypeError, RecursionError, json_format.ParseError) as error:
+        except (ValueError, TypeError, OverflowError, RecursionError, json_format.ParseError) as error:
             self.finish(status=Status.INVALID_ARGUMENT, text=str(error))
 
     def _parse_message(self, value: Any) -> Any:
         if not isinstance(value, dict):
             raise json_format.ParseError("the request must be a JSON object")
+        _require_unicode(value)
         _normalize_base64(self._method.request.DESCRIPTOR, value)
         return json_format.ParseDict(value, self._method.request(), ignore_unknown_fields=True)
 

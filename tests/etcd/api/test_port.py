@@ -8,12 +8,12 @@ import sys
 
 import pytest
 
-from danube_raft.etcd.api import front, messages
+from danube_raft.etcd.api import front, gateway, messages
 from danube_raft.etcd.grpc.frames import ErrorCode
 from danube_raft.kv.gc_tuning import gc_paused
 from danube_raft.wire.watch_operations import WatchPollOp
 from tests.etcd.api.fake_link import FakeLink, FakeNodeCall, call_with_watches, record, reply
-from tests.etcd.api.gateway import post_json
+from tests.etcd.api.gateway import fetch, post_json
 from tests.support.etcd.http2_client import REQUEST, Client
 from tests.support.nodes.real_node import until
 
@@ -69,6 +69,19 @@ def test_non_base64_key_is_rejected(address):
         response = connection.getresponse()
         assert (response.status, json.load(response)["message"]) == (400, "key must be base64")
         connection.close()
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("text", [rb"\ud800", b"\xff"])
+def test_invalid_unicode_is_rejected_in_any_name_or_value(address, text):
+    for path, grpc_path in gateway.GRPC_METHOD_BY_PATH.items():
+        field_names = [field.name.encode() for field in messages.METHODS[grpc_path].request.DESCRIPTOR.fields]
+        bodies = [b'{"%b": 1}' % text, *(b'{"%b": "%b"}' % (name, text) for name in field_names)]
+        for body in bodies:
+            status, response = fetch(address, path, "POST", body)
+            # A stream has sent its status before it reads the request.
+            assert status == 400 or json.loads(response)["error"]["http_code"] == 400, (path, body)
+            assert "invalid UTF-8 or an unpaired surrogate" in response, (path, body)
 
 
 @pytest.mark.process

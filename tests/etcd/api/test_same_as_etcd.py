@@ -16,7 +16,7 @@ from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
 
 from tests.etcd.api import differences
 from tests.etcd.api.calls import call
-from tests.etcd.api.gateway import post_json, reported_leader
+from tests.etcd.api.gateway import fetch, post_json, reported_leader
 from tests.etcd.api.websocket_client import WebSocket
 from tests.support.etcd.hosts import (
     real_etcd,
@@ -305,6 +305,28 @@ def test_etcdctl_output_matches_etcd(cluster, etcd, tmp_path):
         if output != expected:
             explained_prefixes |= reasons
     assert explained_prefixes == set(differences.COMMANDS)
+
+
+def test_invalid_unicode_gets_the_same_status_as_in_etcd(live_addresses):
+    rng = random.Random(0)
+    valid_parts = (b"a", "é😀".encode(), rb"\u00e9", rb"\ud83d\ude00", rb"\\", b"ud800")
+    invalid_parts = (rb"\ud800", rb"\uDC00", b"\xff", b"\xc3", b"\xed\xa0\x80")
+    requests = (
+        ("kv/range", b'{"key": "YQ==", "%b": 1}'),
+        ("kv/range", b'{"key": "YQ==", "unknown": "%b"}'),
+        ("kv/range", b'{"key": "YQ==", "unknown": [{"%b": 1}]}'),
+        ("kv/range", b'{"key": "YQ==", "sort_order": "%b"}'),
+        ("kv/range", b'{"key": "YQ==", "limit": "%b"}'),
+        ("kv/range", b'{"key": "YQ=="} {"%b": 1}'),
+        ("kv/txn", b'{"success": [{"request_range": {"key": "YQ==", "%b": 1}}]}'),
+        ("auth/role/get", b'{"role": "%b"}'),
+    )
+    for _ in range(200):
+        path, template = rng.choice(requests)
+        body = template % b"".join(rng.choices(valid_parts * 2 + invalid_parts, k=rng.randint(1, 3)))
+        ours, theirs = (fetch(address, f"/v3/{path}", "POST", body) for address in live_addresses)
+        assert ours[0] == theirs[0], body
+        assert json.loads(ours[1]).get("code") == json.loads(theirs[1]).get("code"), body
 
 
 def run_websocket_script(address):

@@ -104,9 +104,10 @@ async def test_lost_connection_cancels_the_watches():
     assert connection.link.one_way_requests == [("watch_cancel", 1)]
 
 
-async def test_invalid_json_fails_the_call():
+@pytest.mark.parametrize("text", ["{", r'{"\ud800": 1}', r'{"create_request": {"filters": [1e999]}}'])
+async def test_invalid_json_fails_the_call(text):
     connection = open_watch()
-    connection.send(TextMessage("{"))
+    connection.send(TextMessage(text))
     error, _ = connection.take_events()
     assert (json.loads(error.data)["error"]["code"], connection.is_closed) == (3, True)
 
