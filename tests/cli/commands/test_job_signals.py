@@ -49,7 +49,7 @@ RECORDER = """if True:
 """
 """A command and its workers print each signal that they receive. The command forwards it to `supervised`."""
 PROCESS_COUNT = 5
-KEY_BY_SIGNAL = {signal.SIGINT: b"\x03", signal.SIGQUIT: b"\x1c"}
+KEY_BY_SIGNAL = {signal.SIGINT: b"\x03", signal.SIGQUIT: b"\x1c", signal.SIGTSTP: b"\x1a"}
 MARKER = signal.SIGUSR2
 """Once the command has received this signal through the owner, the owner has handled the earlier signal."""
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
@@ -141,7 +141,9 @@ def test_job_receives_the_same_signals_as_without_lock(run_live, tmp_path, has_t
     # Each route comes twice, because an earlier signal must not affect a later one.
     steps = [(route, number) for route in ("process", "group", "group", "process") for number in SIGNALS]
     if has_terminal:
-        steps += [("terminal", number) for number in KEY_BY_SIGNAL] * 2
+        steps += [("terminal", number) for number in (signal.SIGINT, signal.SIGQUIT)] * 2
+    if has_terminal and group == "owners-group":
+        steps.append(("terminal", signal.SIGTSTP))
     command = [sys.executable, "-c", RECORDER, group]
     with (
         recorded_job(command, has_terminal) as plain_job,
