@@ -9,8 +9,8 @@ An owner that stops a job stays in the job's `with` block until no process remai
 
 A command that exits without being stopped may leave processes behind, because scripts start daemons under a lock.
 
-A signal reaches the processes that it would reach without the owner, once each: the command if it was sent to the
-owner, and the command's process group if it was sent to the owner's group. It bypasses the other processes, because
+Under a lock, a signal reaches the processes that it would reach without the owner, once each: the command if it was
+sent to the owner, and the command's process group if it was sent to the owner's group. It bypasses the others, because
 their parents may forward it. After the command has exited, a bypassed process gets SIGTERM once it is an orphan.
 """
 
@@ -143,15 +143,7 @@ class Job:
                     bypassed_processes.add(psutil.Process(pid))
         self._bypassed_processes = bypassed_processes
 
-        if is_group_signal:
-            # A command such as `timeout` moves to a group of its own.
-            groups = self._list_command_groups() - {os.getpgrp()}
-            self._send_signal(signal_number, lambda pid: os.getpgid(pid) in groups)
-        elif self._launcher_pid:
-            # The whole job of `watch` must exit now, and a shell defers its traps while it waits for a command.
-            self._send_signal(signal_number)
-        else:
-            self._send_signal(signal_number, lambda pid: pid == self._command_pid)
+        self._send_signal(signal_number, partial(self._should_forward_to, is_group_signal=is_group_signal))
 
     def forward_early_signal(self) -> None:
         """Call this after a command's start. A signal that has arrived by then may have preceded the command."""
@@ -253,13 +245,16 @@ class Job:
             self._witness_pid_by_signal[signal_number], _ = _start_witness(stack)
         return is_witnessed
 
-    def _list_command_groups(self) -> set[int]:
-        """Return the process group of the command, or of the launcher's shell, unless it has exited."""
-        groups = set()
-        for pid in list_children(self._launcher_pid) if self._launcher_pid else [self._command_pid]:
-            with suppress(OSError):
-                groups.add(os.getpgid(pid))
-        return groups
+    def _should_forward_to(self, pid: int, *, is_group_signal: bool) -> bool:
+        if is_group_signal and os.getpgid(pid) == os.getpgrp():
+            return False  # it has received the signal already
+        if self._launcher_pid:
+            # A signal ends `watch`, so it must also reach a process that the shell waits for, such as `timeout`.
+            return not is_group_signal or os.getsid(pid) == os.getsid(0)
+        if is_group_signal:
+            # A command such as `timeout` moves to a group of its own.
+            return os.getpgid(pid) == self._command_pid
+        return pid == self._command_pid
 
     def _list_abandoned_processes(self) -> list[int]:
         """Return the orphans that the signal has bypassed, and their descendants. No parent can forward it to them."""

@@ -160,7 +160,7 @@ def test_job_receives_the_same_signals_as_without_lock(run_live, tmp_path, has_t
 
 
 @pytest.mark.parametrize(("route", "number"), [("terminal", signal.SIGINT), ("group", signal.SIGTERM)])
-def test_job_receives_the_same_group_signal_as_without_watch(run_live, live_node, tmp_path, route, number):
+def test_group_signal_reaches_the_session_of_watch_once(run_live, live_node, tmp_path, route, number):
     with MetadataStore(live_node.endpoint) as store:
         store.put(str(tmp_path), 1)
     command = [sys.executable, "-c", RECORDER]
@@ -168,8 +168,8 @@ def test_job_receives_the_same_group_signal_as_without_watch(run_live, live_node
     with recorded_job(command, True) as plain_job, recorded_job(watch, True) as watched_job:
         plain_job.send(route, number)
         watched_job.send(route, number)
-        await_forwarding(watched_job.leader)
-        assert watched_job.collect() == plain_job.collect()
+        watched_job.await_line(f"other-group {number.name}")
+        assert watched_job.collect() == plain_job.collect() | {f"other-group {number.name}": 1}
 
 
 def test_worker_gets_sigterm_only_once_no_parent_can_forward(run_live, tmp_path):
