@@ -51,7 +51,7 @@ RECORDER = """if True:
 PROCESS_COUNT = 5
 KEY_BY_SIGNAL = {signal.SIGINT: b"\x03", signal.SIGQUIT: b"\x1c", signal.SIGTSTP: b"\x1a"}
 MARKER = signal.SIGUSR2
-"""Once the command has received this signal through the owner, the owner has handled the earlier signal."""
+"""Once the command has received this signal through the owner, the owner has received the earlier signal."""
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 
 
@@ -69,10 +69,10 @@ class RecordedJob:
             stack.callback(kill, self.processes[name])
         self._has_owner = leader.pid != self.processes["command"].pid
         if self._has_owner:
-            await_forwarding(leader)
+            await_idle(leader)
 
     def send(self, route, number):
-        """Send a signal, and wait until the command has received it."""
+        """Send a signal, and wait until its addressees have received it."""
         # A suspended owner cannot send a duplicate so early that the kernel merges it with the original.
         is_in_owners_group = self._has_owner and os.getpgid(self.processes["command"].pid) == self.leader.pid
         if is_in_owners_group and route != "process":
@@ -84,6 +84,8 @@ class RecordedJob:
         else:
             os.kill(self.leader.pid, number)
         self.await_line(f"command {number.name}")
+        if route != "process":
+            self.await_line(f"same-group {number.name}")
         self.leader.send_signal(signal.SIGCONT)
 
     def collect(self):
@@ -111,14 +113,14 @@ def kill(process):
         process.kill()
 
 
-def await_forwarding(owner):
-    """Wait until the owner has finished the start, during which it forwards each signal to all processes."""
+def await_idle(owner):
+    """Wait until the owner is neither starting the job nor handling a signal."""
 
     def is_idle():
         is_deferring = has_signal(owner.pid, b"SigBlk", STOP_SIGNALS)
         return not is_deferring and psutil.Process(owner.pid).status() == psutil.STATUS_SLEEPING
 
-    until(is_idle, "the owner to finish the start")
+    until(is_idle, "the owner to be idle")
 
 
 @contextmanager
@@ -153,6 +155,7 @@ def test_job_receives_the_same_signals_as_without_lock(run_live, tmp_path, has_t
             for job in (plain_job, locked_job):
                 job.send(route, number)
                 job.send("process", MARKER)
+            await_idle(locked_job.leader)
             assert locked_job.collect() == plain_job.collect(), (route, number)
 
         locked_job.leader.kill()
@@ -178,7 +181,7 @@ def test_worker_gets_sigterm_only_once_no_parent_can_forward(run_live, tmp_path)
         shell = job.processes["command"].parent()
         job.send("group", signal.SIGHUP)
         until(lambda: not is_running(shell), "the shell to exit")
-        await_forwarding(job.leader)
+        await_idle(job.leader)
         assert job.collect() == {"command SIGHUP": 1, "same-group SIGHUP": 1, "supervised SIGHUP": 1}
 
         job.processes.pop("command").kill()
