@@ -31,6 +31,8 @@ AsyncItems: TypeAlias = Iterable[T] | AsyncIterable[T]
 
 EARLY_FLUSH_QUEUE_LENGTH = 128
 """This many queued requests are sent before the event-loop iteration ends, so that the node can start on them."""
+POLL_INTERVAL_MS = 50
+"""While calls are timed, the links are polled at least this often, unless the application blocks the event loop."""
 
 
 async def run_in_thread(function: Callable[..., T], *args: Any) -> T:
@@ -64,6 +66,8 @@ class _LinkPoller:
         on_lost: Callable[[Link], None],
     ) -> None:
         self.link = link
+        self.is_drained = True
+        """Whether the last poll has read all replies that had arrived."""
         self._loop = loop
         self._multiplexer = multiplexer
         self._on_polled = on_polled
@@ -102,7 +106,8 @@ class _LinkPoller:
         link, multiplexer = self.link, self._multiplexer
         is_lost = link.is_lost
         multiplexer.flush(link)
-        if multiplexer.receive(link) and is_lost:
+        self.is_drained = multiplexer.receive(link)
+        if self.is_drained and is_lost:
             # Everything that had arrived was received.
             self._on_lost(link)
         elif link.is_ready(zmq.POLLIN | zmq.POLLOUT if multiplexer.has_unsent(link.endpoint) else zmq.POLLIN):
@@ -119,6 +124,10 @@ class AsyncChannel:
         """The event loop of the client, or None before its first use."""
         self.multiplexer = Multiplexer(self._ensure_link)
         self.context = open_context()
+        self.timed_call_count = 0
+        """The calls in flight whose latency is measured. See `record_arrival`."""
+        self._drained_at = now_ms()
+        """When the timer last read all replies on all links. A reply that is read later has also arrived later."""
         self._link_pollers: dict[str, _LinkPoller] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_at = math.inf
@@ -136,6 +145,15 @@ class AsyncChannel:
         elif len(pending_call.queue) == EARLY_FLUSH_QUEUE_LENGTH:
             self._link_pollers[pending_call.endpoint].flush()
 
+    def record_arrival(self, completion: asyncio.Future[float], _pending_call: PendingCall) -> None:
+        """Complete a call's future with the latest time at which a timed call's reply counts as having arrived.
+
+        A reply waits in its socket while the application blocks the event loop. It may have arrived at any time since
+        the links were drained, so only the time until the next poll was due counts against the node.
+        """
+        if not completion.done():
+            completion.set_result(self._drained_at + POLL_INTERVAL_MS)
+
     def _ensure_link(self, endpoint: str, min_active_at: float) -> bool:
         poller = old_poller = self._link_pollers.get(endpoint)
         if poller is None or poller.link.active_at < min_active_at:
@@ -151,6 +169,8 @@ class AsyncChannel:
     def set_timer(self) -> None:
         """Set the store's only timer, unless it already fires early enough."""
         wake_at = self.multiplexer.wake_at
+        if self.timed_call_count:
+            wake_at = min(wake_at, now_ms() + POLL_INTERVAL_MS)
         if wake_at < self._timer_due_at:
             assert self.loop is not None
             if self._timer is not None:
@@ -162,6 +182,8 @@ class AsyncChannel:
         now = now_ms()
         for poller in list(self._link_pollers.values()):
             poller.poll()
+        if all(poller.is_drained for poller in self._link_pollers.values()):
+            self._drained_at = now
         self.multiplexer.expire(now)
         if self._timer is not None:
             self._timer.cancel()

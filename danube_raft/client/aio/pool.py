@@ -162,7 +162,7 @@ class AsyncPool:
         cluster_id: int = 0,
     ) -> Call:
         """Send a request, and return its completed call. Raises the error of a failed request."""
-        started_at = admitted_at = now_ms()
+        started_at = now_ms()
         loop = self.check_usable()
         is_write = needs_deduplication_serial(op)
         if is_write:
@@ -170,13 +170,11 @@ class AsyncPool:
             permit_count = min(1 + extra_count, MAX_PERMITS_PER_WRITE) if extra_count else 1
         else:
             window, permit_count = self._permits_by_op.get(op, self._other_request_permits), 1
-        if not window.try_acquire(permit_count):
-            if not await window.acquire_in_time(timeout_ms, permit_count):
-                raise Overloaded(
-                    f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight"
-                )
-            admitted_at = now_ms()
+        if not window.try_acquire(permit_count) and not await window.acquire_in_time(timeout_ms, permit_count):
+            raise Overloaded(f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight")
         load, freed_serial_count = window.load, 0
+        # A long poll or a wait for a lock says nothing about the node's latency.
+        is_timed = (load >= LIGHT_LOAD or window.limit < window.max_limit) and not single_attempt and op != "lock"
         try:
             if is_write:
                 if not self.serial_permits.try_acquire() and not await self.serial_permits.acquire(
@@ -199,15 +197,21 @@ class AsyncPool:
                 cluster_id,
                 is_client_idle,
             )
-            completion: asyncio.Future[None] = loop.create_future()
-            pending_call = PendingCall(call, partial(resolve_future, completion))
+            completion: asyncio.Future[float] = loop.create_future()
+            pending_call = PendingCall(call, partial(self.channel.record_arrival, completion))
             self._in_flight_count += 1
+            if is_timed:
+                self.channel.timed_call_count += 1
             try:
                 self.channel.start(pending_call)
-                await completion
-                if (load >= LIGHT_LOAD or window.limit < window.max_limit) and not single_attempt:
-                    window.adapt(load, admitted_at, now_ms(), timeout_ms, pending_call.error is not None)
+                latest_arrival_at = await completion
+                if is_timed and (sent_at := call.first_sent_at) is not None:
+                    now = now_ms()
+                    arrived_at = now if now < latest_arrival_at else latest_arrival_at  # `min` is slower
+                    window.adapt(load, sent_at, arrived_at, timeout_ms, pending_call.error is not None)
             finally:
+                if is_timed:
+                    self.channel.timed_call_count -= 1
                 self.channel.multiplexer.cancel(pending_call)
                 freed_serial_count = call.close()
                 self._decrement_in_flight()

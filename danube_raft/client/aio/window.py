@@ -5,6 +5,9 @@ overload therefore waits in the client. As in a node's `proposal_window.py`, eac
 
     permits in use when it was sent × target latency / its latency
 
+The latency is the node's: from the first attempt to the arrival of the reply. It excludes the wait for a busy event
+loop (`channel.py`), which would otherwise narrow the window and fail requests at an idle node.
+
 Fewer requests would not shorten the *base latency*: the lowest latency, or a pause between responses, as during an
 fsync. Unless requests fail, the target is therefore at least twice that. The window starts fully open, because a burst
 on slow disks has no time for a slow start.
@@ -53,10 +56,11 @@ class Window(AsyncPermits):
             return False
         return has_permits
 
-    def adapt(self, load: int, sent_at: float, now: float, timeout_ms: int, has_failed: bool = False) -> None:
-        """Adapt to a request that has just ended, and that had brought the permits in use to `load`."""
-        self._latency_ms = latency_ms = now - sent_at
-        pause_ms, self._ended_at = now - self._ended_at, now
+    def adapt(self, load: int, sent_at: float, ended_at: float, timeout_ms: int, has_failed: bool = False) -> None:
+        """Adapt to a request that has ended, and that had brought the permits in use to `load`."""
+        # The end is an estimate, which can precede the start.
+        self._latency_ms = latency_ms = ended_at - sent_at if ended_at > sent_at else 0
+        pause_ms, self._ended_at = ended_at - self._ended_at, ended_at
         if not pause_ms <= self._base_latency_ms <= latency_ms:
             self._base_latency_ms = min(latency_ms, max(self._base_latency_ms, pause_ms))
         if latency_ms <= MIN_TARGET_LATENCY_MS and self.limit == self.max_limit:

@@ -182,6 +182,7 @@ class Call:
         "canary_at",
         "canary_reads",
         "cluster_id",
+        "first_sent_at",
         "hedge_at",
         "is_movable",
         "is_renewal",
@@ -216,6 +217,8 @@ class Call:
         """The node that replied."""
         self.cluster_id = cluster_id
         """The cluster that the request is for, or 0 if it is not known yet."""
+        self.first_sent_at: float | None = None
+        """When the first attempt was sent, or None if no attempt was."""
         self.wait_until = now
         self.hedge_at = self.canary_at = math.inf
         """When to call `start_hedge` and `next_canaries`."""
@@ -408,6 +411,8 @@ class Call:
 
     def on_sent(self, now: float, link: Link | None = None) -> None:
         """Record that the last `Attempt` was sent."""
+        if self.first_sent_at is None:
+            self.first_sent_at = now
         self._link = link
         self._endpoint_by_request_id[self._current_request_id] = self._endpoint_index
         timeout_ms: float = self._attempt_timeout_ms
