@@ -1,15 +1,16 @@
-"""Slowness does not make the stores or the REQ example repeat their large messages."""
+"""Slowness does not make the stores or the REQ example repeat their large messages, and a failure does."""
 
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
-from danube_raft.client.core import link, silence
+from danube_raft.client.core import call, link, silence
+from danube_raft.errors import DanubeRaftError
 from danube_raft.wire import client as wire
 from examples import req_client
 from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, TIMEOUT_S
-from tests.support.faults.proxy import Proxy
+from tests.support.faults.proxy import FROM_TARGET, TO_TARGET, Proxy
 from tests.support.nodes.real_node import until
 
 LARGE_VALUE = "v" * 200_000
@@ -52,6 +53,22 @@ def test_write_on_a_dead_connection_is_retried_on_a_new_one(node, open_store, mo
     with open_store([node.endpoint], TIMEOUT_MS) as store:
         assert store.put("/a", LARGE_VALUE).version == 1
     assert (len(node.requests_for("put")), len(node.connections)) == (2, 2)
+
+
+@pytest.mark.parametrize("direction", [TO_TARGET, FROM_TARGET])
+def test_short_writes_succeed_again_after_a_proxy_stalls(node, open_store, monkeypatch, direction):
+    monkeypatch.setattr(call, "RESPONSE_WAIT_MIN_MS", 0)
+    monkeypatch.setattr(call, "RESPONSE_MARGIN_MS", 200)
+
+    def try_put():
+        with suppress(DanubeRaftError):
+            return store.put("/a", 1)
+
+    with Proxy(node.endpoint) as proxy, open_store([proxy.endpoint], 100) as store:
+        store._endpoints.add_members = lambda _addresses: None
+        until(try_put, "the first write")
+        proxy.stall_connections(direction)
+        until(try_put, "a write on a new connection", TIMEOUT_S)
 
 
 def test_large_write_leaves_silent_node(node, other_node, open_store):

@@ -155,6 +155,7 @@ class SimulatedLink(link.Link):
         self._descriptor = loop.new_descriptor()
         self._wake_reader = partial(loop.notify_readable, self._descriptor)
         self.active_at = link.now_ms()
+        self.response_due_at = math.inf
         address = endpoint.removeprefix(link.BYPASS_LINK_PREFIX)
         self._connection = connections.open(client_host, address, self._wake_reader)
         self._failed_keepalive_count = 0
@@ -181,8 +182,8 @@ class SimulatedLink(link.Link):
     def is_lost(self):
         return self._connection.lost or self._failed_keepalive_count > MAX_KEEPALIVE_FAILED_PROBES
 
-    def is_dead(self, _now):
-        return not self._is_open or self.is_lost or self._connection.is_cut
+    def is_dead(self, now):
+        return not self._is_open or self.is_lost or self._connection.is_cut or self.is_mute(now)
 
     def prepare_diagnosis(self):
         """Do nothing, because simulated connections never reject an access key."""

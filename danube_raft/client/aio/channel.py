@@ -156,7 +156,7 @@ class AsyncChannel:
 
     def _ensure_link(self, endpoint: str, min_active_at: float) -> bool:
         poller = old_poller = self._link_pollers.get(endpoint)
-        if poller is None or poller.link.active_at < min_active_at:
+        if poller is None or poller.link.needs_replacement(min_active_at):
             assert self.loop is not None
             poller = self._link_pollers[endpoint] = _LinkPoller(
                 self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._on_link_lost

@@ -7,9 +7,9 @@ so they behave identically.
 
 - If a connection is refused or lost, the request fails over to the next endpoint immediately. Retries continue until
   the deadline.
-- After 1 s without a response, the request fails over if its connection is dead (`tcp_state.py`), if the budget covers
-  that (`retry_budget.py`), or if its node has failed (`silence.py`). Each such retry waits longer. Otherwise the
-  request stays. At `canary_at`, the caller sends `next_canaries`.
+- After 1 s without a response, the request fails over if its connection is dead (`tcp_state.py`) or mute (`link.py`),
+  if the budget covers that (`retry_budget.py`), or if its node has failed (`silence.py`). Each such retry waits longer.
+  Otherwise the request stays. At `canary_at`, the caller sends `next_canaries`.
 - A slow first attempt is hedged (`hedging.py`). At `hedge_at`, the caller calls `start_hedge`, and `on_hedge_sent` if
   it sends the hedge before the next attempt. A hedge may complete the call, but its failure causes no retry or error.
 - All attempts of a write carry the same serial, so the nodes deduplicate them. While an attempt is unsettled, the
@@ -70,6 +70,12 @@ MAX_SILENCE_MS = 3_000
 RENEWAL_OPS = ("lease_keep_alive", "lease_confirm")
 DEADLINE_SAFETY_MARGIN_MS = 50
 """The node must respond this long before the deadline, so that the client can learn that a write was not applied."""
+RESPONSE_WAIT_MIN_MS = 1_000
+"""A shorter timeout says nothing about a connection."""
+RESPONSE_MARGIN_MS = 1_000
+"""A busy or distant node may report a timeout this much too late."""
+UPLOAD_BYTES_PER_MS_MIN = 1
+"""The narrowest link on which a request with a long timeout is uploaded without interruption."""
 BACKOFF_MIN_MS = 10
 MAX_BACKOFF_MS = 500
 """Bounds of the exponential backoff, with jitter, after a retryable rejection."""
@@ -324,6 +330,28 @@ class Call:
     def is_unanswered(self) -> bool:
         """Whether two attempts have timed out without any response, as behind a proxy that drops them."""
         return not self._has_reply and self._timeout_count >= 2
+
+    @property
+    def is_lock(self) -> bool:
+        """Whether the node may hold the request for a long time, while it responds to later requests."""
+        return self._op == "lock"
+
+    def response_due_at(self, now: float) -> float:
+        """Return by when a working connection has delivered the response to anything that this call sends now."""
+        wait_ms = max(self._deadline - now, RESPONSE_WAIT_MIN_MS)
+        if wait_ms > limits.MAX_REQUEST_DURATION_MS:
+            wait_ms = min(wait_ms, self._estimate_max_response_ms(now))
+        pacing = self._endpoints.pacing
+        if pacing.announced_slack_ms:
+            wait_ms += pacing.slack_ms(now)
+        return now + wait_ms + RESPONSE_MARGIN_MS
+
+    def _estimate_max_response_ms(self, now: float) -> float:
+        """How long a response may take, however long the call's timeout is."""
+        upload_ms = self._cost_bytes / UPLOAD_BYTES_PER_MS_MIN
+        # The size of the response is unknown, so each new connection gets more time for it than the last.
+        download_ms = now - self._started_at
+        return upload_ms + limits.MAX_REQUEST_DURATION_MS + download_ms
 
     def is_stuck_write(self, now: float) -> bool:
         """Whether this is a write whose node has completed no write for a long time."""

@@ -5,6 +5,10 @@ reconnects: its owner closes it and opens a new link, so no request waits for a 
 Sending fails without a connection (`IMMEDIATE`), and queued messages are dropped with the connection, so no message is
 delivered minutes late.
 
+A proxy may acknowledge what it no longer delivers, which neither ZeroMQ nor the kernel notices. But a running node
+responds to every request by its timeout, if only with an error. A link is *mute* if nothing at all has arrived by then
+(`Call.response_due_at`), and its owner replaces it at its next use.
+
 Threads and tasks share the watch implementation, which is a generator of `Steps`. It sends and receives without
 blocking, and yields a `Wait` when it is idle. A thread waits with a poller (`sync/watch.py`), and a task with the event
 loop (`aio/watch.py`). A wait may return early, so the generator rechecks its state. It may be abandoned at any yield,
@@ -234,7 +238,9 @@ class Link:
         """The name under which the owner keeps the link. It may have a prefix."""
         self._target = endpoint = endpoint.removeprefix(BYPASS_LINK_PREFIX)
         self.active_at = now_ms()
-        """When the link was opened or, as its owner records, last received a response."""
+        """When the link was opened, or last received a response."""
+        self.response_due_at = math.inf
+        """When the link becomes mute, unless anything arrives before."""
         self._descriptor: int | None = None
         self._is_dead, self._tcp_state_expires_at = False, 0.0
         self._keyring = keyring
@@ -316,9 +322,28 @@ class Link:
                 self._address = ""
         return not self._address or (self._descriptor is not None and bool(_read_poll_flags(self.monitor) & _POLLIN))
 
+    def expect_response(self, due_at: float) -> None:
+        """Record that a request was sent, whose response is due at that time."""
+        self.response_due_at = min(self.response_due_at, due_at)
+
+    def record_response(self, now: float) -> None:
+        """Record that a message has arrived. Any message will do, even a late one."""
+        self.active_at = now
+        self.response_due_at = math.inf
+
+    def is_mute(self, now: float) -> bool:
+        """Whether a response is overdue, and nothing has arrived since its request."""
+        # An idle or busy owner may not have read the response yet.
+        return now >= self.response_due_at and not self.is_ready(zmq.POLLIN)
+
+    def needs_replacement(self, min_active_at: float) -> bool:
+        """Whether the next attempt needs a new link instead of this one (see `Attempt`)."""
+        is_awaiting_response = self.response_due_at < math.inf
+        return self.active_at < min_active_at or (is_awaiting_response and self.is_mute(now_ms()))
+
     def is_dead(self, now: float) -> bool:
-        """Whether the connection is closed, lost or unacknowledged. Late requests share one query."""
-        if self.socket.closed or self.is_lost:
+        """Whether the connection is closed, lost, mute or unacknowledged. Late requests share one query."""
+        if self.socket.closed or self.is_lost or self.is_mute(now):
             return True
         if self._descriptor is not None and now >= self._tcp_state_expires_at:
             self._is_dead = run_shielded(is_connection_dead, self._descriptor)

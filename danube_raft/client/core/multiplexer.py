@@ -106,7 +106,7 @@ class Multiplexer:
         self._is_write_stuck = False
         """Whether a write has missed its deadline at a node that completes none, since the last write started."""
         self._min_link_active_at = -math.inf
-        self._unsent_canary_by_link: dict[str, bytes] = {}
+        self._unsent_canary_by_link: dict[str, tuple[Call, bytes]] = {}
 
     def start(self, pending: PendingCall, now: float) -> None:
         """Queue the first attempt of a call."""
@@ -149,7 +149,9 @@ class Multiplexer:
     def flush(self, link: Link) -> None:
         """Send what is queued for a link, as far as the link accepts it."""
         if link.endpoint in self._unsent_canary_by_link and link.is_connected:
-            link.send(self._unsent_canary_by_link.pop(link.endpoint))
+            call, body = self._unsent_canary_by_link.pop(link.endpoint)
+            link.send(body)
+            self._expect_response(link, call, now_ms())
         queue = self.queues.get(link.endpoint)
         sent_numbers = self._write_order.sent_number_by_endpoint
         while queue and link.is_connected:
@@ -170,6 +172,8 @@ class Multiplexer:
                 return
             sent_numbers[link.endpoint] = sent_number
             now = now_ms()
+            # The node responds to no request of a frame before it has received the last.
+            self._expect_response(link, next(reversed(frame)).call, now)
             for pending in frame:
                 del queue[pending]
                 call = pending.call
@@ -179,6 +183,20 @@ class Multiplexer:
                     call.on_hedge_sent(now)
                 pending.queue = pending.hedge_queue = None
                 self._schedule_timer(pending, call.wake_at)
+
+    def _expect_response(self, link: Link, call: Call, now: float) -> None:
+        """Record that a call has sent something on a link."""
+        due_at = call.response_due_at(now)
+        if due_at >= link.response_due_at:
+            return
+        # On a narrow link, the response waits behind the large request or response of an older call.
+        for older in self.pending_calls.values():
+            if older.call is call:
+                break
+            if not older.call.is_lock:
+                due_at = max(due_at, older.call.response_due_at(now))
+                break
+        link.expect_response(due_at)
 
     def _send_predecessors(self, link: Link, pending: PendingCall) -> bool:
         """Hedge the earlier writes that a write would overtake on this link. Returns False if the link is full."""
@@ -203,7 +221,7 @@ class Multiplexer:
             body = link.receive()
             if body is None:
                 return True
-            link.active_at = now_ms()
+            link.record_response(now_ms())
             try:
                 self._deliver_replies(body, link.active_at)
             except codec.Malformed:
@@ -325,16 +343,20 @@ class Multiplexer:
                     bypass = attempt._replace(endpoint=bypass_name, min_active_at=bypass_active_at)
                     return self._enqueue(pending, bypass, now, may_bypass=False)
             pending.failed_links = tuple(name for name in pending.failed_links if name != bypass_name)
+        self._prepare_link(link_name, min_active_at, now)
+        self._register_request(pending, attempt.request_id)
+        queue = self.queues.setdefault(link_name, {})
+        queue[pending] = attempt.body
+        return queue, link_name
+
+    def _prepare_link(self, link_name: str, min_active_at: float, now: float) -> None:
+        """Open or replace a link if necessary. Raises Rejected."""
         if self._ensure_link(link_name, min_active_at):
             self._write_order.sent_number_by_endpoint.pop(link_name, None)
             for other in self.pending_calls.values():
                 if other.endpoint == link_name and other.queue is None:
                     other.call.on_link_replaced(now)
                     self._schedule_timer(other, other.call.wake_at)
-        self._register_request(pending, attempt.request_id)
-        queue = self.queues.setdefault(link_name, {})
-        queue[pending] = attempt.body
-        return queue, link_name
 
     def _has_backlog(self) -> bool:
         write_bytes = self._write_order.count_other_bytes(0)
@@ -343,8 +365,8 @@ class Multiplexer:
     def _queue_canaries(self, pending: PendingCall, now: float) -> None:
         for link_name, body in pending.call.next_canaries(now).items():
             with suppress(Rejected):  # the process cannot open another socket
-                self._ensure_link(link_name, -math.inf)
-                self._unsent_canary_by_link[link_name] = body
+                self._prepare_link(link_name, -math.inf, now)
+                self._unsent_canary_by_link[link_name] = pending.call, body
         for request_id in pending.call.canary_reads:
             if request_id not in self._calls_by_request_id:
                 self._register_request(pending, request_id)
@@ -385,7 +407,7 @@ class Multiplexer:
             pending.hedge_queue = None
 
     def _complete_call(self, pending: PendingCall, error: DanubeRaftError | None) -> None:
-        # A proxy may acknowledge what it no longer delivers. Unless other calls explain their silence, the links that
+        # A lease may expire before its links count as mute. Unless other calls explain their silence, the links that
         # have delivered nothing during this call are replaced at their next use.
         started_at = pending.call.unanswered_since
         if started_at is not None and not self._has_backlog() and next(iter(self.pending_calls), 0) == pending.call_id:

@@ -104,7 +104,7 @@ class Channel:
 
     def ensure_link(self, endpoint: str, min_active_at: float = -math.inf) -> bool:
         """Open a link to an endpoint, unless there is one (see `Attempt`). Returns whether it did."""
-        if is_missing := endpoint not in self._links or self._links[endpoint].active_at < min_active_at:
+        if is_missing := endpoint not in self._links or self._links[endpoint].needs_replacement(min_active_at):
             self._open_link(endpoint)
         return is_missing
 
@@ -144,7 +144,10 @@ class Channel:
                 except Rejected as error:
                     raise call.classify_local_error(error) from None
                 if is_sent:
-                    call.on_sent(now_ms(), self._links[attempt.endpoint])
+                    now = now_ms()
+                    link = self._links[attempt.endpoint]
+                    link.expect_response(call.response_due_at(now))
+                    call.on_sent(now, link)
                 else:
                     self._on_unreachable(attempt.endpoint, call)
             elif now_ms() >= call.hedge_at and (hedge := call.start_hedge(now_ms())) is not None:
@@ -160,6 +163,7 @@ class Channel:
             return
         while call.result is None and now_ms() < call.wait_until and (link := self._links.get(hedge.endpoint)):
             if link.is_connected and link.send(hedge.body):
+                link.expect_response(call.response_due_at(now_ms()))
                 call.on_hedge_sent(now_ms())
                 return
             self._poll_replies(call, hedge.endpoint)
@@ -167,7 +171,7 @@ class Channel:
     def _send(self, attempt: Attempt) -> bool:
         """Send a request. Returns False if the connection is refused, or not established in time."""
         link = self._links.get(attempt.endpoint)
-        is_usable = link is not None and link.active_at >= attempt.min_active_at
+        is_usable = link is not None and not link.needs_replacement(attempt.min_active_at)
         if link is not None and is_usable and link.send(attempt.body):
             return True
         if link is None or not is_usable or link.is_lost:
@@ -213,7 +217,10 @@ class Channel:
                     self._unsent_canary_by_link[link_name] = body
         for link_name, body in list(self._unsent_canary_by_link.items()):
             link = self._links.get(link_name)
-            if link is None or (link.is_connected and link.send(body)):
+            if link is None:
+                del self._unsent_canary_by_link[link_name]
+            elif link.is_connected and link.send(body):
+                link.expect_response(call.response_due_at(now_ms()))
                 del self._unsent_canary_by_link[link_name]
 
     def _poll_replies(self, call: Call, hedge_endpoint: str = "") -> None:
@@ -244,7 +251,8 @@ class Channel:
 
     def _receive(self, link: Link, call: Call, is_readable: bool) -> None:
         while call.result is None and (body := link.receive(is_readable)) is not None:
-            is_readable, link.active_at = False, now_ms()
+            is_readable = False
+            link.record_response(now_ms())
             try:
                 for reply in unpack_replies(body):
                     call.receive(reply, link.active_at)

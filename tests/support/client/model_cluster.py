@@ -10,7 +10,7 @@ from functools import partial
 from danube_raft.client.core import multiplexer
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.client.core.link import BYPASS_LINK_PREFIX
+from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
@@ -21,13 +21,19 @@ CLUSTER_ID = 9
 CANARY_ARGS = list(codec.unpack(wire.pack_operation(EMPTY_RANGE_READ, 1))[wire.ARGS :])
 
 
-class ModelLink:
-    def __init__(self, world, endpoint):
-        self.world, self.endpoint, self.is_connected, self.inbox = world, endpoint, True, deque()
-        self.active_at, self.is_forgotten = world.now, False
+class ModelLink(Link):
+    is_connected = True
 
-    def is_dead(self, _now):
-        return self.is_forgotten
+    def __init__(self, world, endpoint):
+        self.world, self.endpoint, self.inbox = world, endpoint, deque()
+        self.active_at, self.is_forgotten = world.now, False
+        self.response_due_at = math.inf
+
+    def is_ready(self, _poll_flags):
+        return bool(self.inbox)
+
+    def is_dead(self, now):
+        return self.is_forgotten or self.is_mute(now)
 
     def send(self, body):
         for fields in codec.unpack_stream(body):
@@ -60,8 +66,9 @@ class World:
         return self.endpoints.hedging.hedge_count
 
     def _ensure_link(self, name, min_active_at):
-        if is_replaced := self.links[name].active_at < min_active_at:
-            self.links[name].is_forgotten = True
+        link = self.links[name]
+        if is_replaced := link.active_at < min_active_at or link.is_mute(self.now):
+            link.is_forgotten = True
             self.links[name] = ModelLink(self, name)
             self.replaced_links.append(name)
         return is_replaced

@@ -8,12 +8,15 @@ the source "". A fault applies to both existing and new connections:
     black_hole   connections stay open but nothing passes; queued data is delivered when the link heals, as in TCP
     delay        every byte is delayed by the given time, in order
 
+Only `stall_connections` spares new connections.
+
 `direction` is TO_TARGET, FROM_TARGET or both. The proxy never inspects the data. It runs its own event loop in one
 thread. Every public method is thread-safe, and returns once the fault is in effect.
 """
 
 import asyncio
 import contextlib
+import itertools
 import math
 import socket
 import threading
@@ -72,6 +75,8 @@ class Proxy:
         self._target = target
         self._resolve_source = resolve_source or (lambda _port: "")
         self._links = {}
+        self._stalled_flows = set()
+        """Pairs of a connection and a direction."""
         self._default_fault = (False, dict.fromkeys(BOTH, (False, 0.0)))
         self._socket = socket.create_server(("127.0.0.1", port))
         self.endpoint = f"127.0.0.1:{self._socket.getsockname()[1]}"
@@ -93,6 +98,10 @@ class Proxy:
     def delay(self, seconds, source=None, direction=BOTH):
         """Delay all data by `seconds`."""
         self._call(self._apply(source, False, _as_directions(direction), False, seconds))
+
+    def stall_connections(self, direction=BOTH):
+        """Keep acknowledging the data of the current connections, but never forward it. New connections work."""
+        self._call(self._stall(_as_directions(direction)))
 
     def heal(self, source=None):
         self._call(self._apply(source, False, BOTH, False, 0.0))
@@ -159,6 +168,10 @@ class Proxy:
         if connections_to_close:
             await asyncio.wait(connections_to_close)
 
+    async def _stall(self, directions):
+        for link in self._links.values():
+            self._stalled_flows.update(itertools.product(link.connections, directions))
+
     def _link(self, source):
         if source not in self._links:
             link = self._links[source] = Link()
@@ -196,17 +209,18 @@ class Proxy:
             target_reader, target_writer = await asyncio.open_connection(host, int(port))
         except OSError:
             return
+        connection = asyncio.current_task()
         try:
             async with asyncio.TaskGroup() as pumps:
-                pumps.create_task(self._pump(reader, target_writer, link, TO_TARGET))
-                pumps.create_task(self._pump(target_reader, writer, link, FROM_TARGET))
+                pumps.create_task(self._pump(reader, target_writer, link, connection, TO_TARGET))
+                pumps.create_task(self._pump(target_reader, writer, link, connection, FROM_TARGET))
         except* OSError:
             # One side has disconnected. Closing the other side propagates that.
             pass
         finally:
             target_writer.transport.abort()
 
-    async def _pump(self, reader, writer, link, flow):
+    async def _pump(self, reader, writer, link, connection, flow):
         """Forward one direction of a connection until it closes, which also closes the other direction."""
         queue = asyncio.Queue(MAX_QUEUE_CHUNKS)
 
@@ -216,6 +230,8 @@ class Proxy:
                 await link.gates[flow].wait_until_open(arrived_at)
                 if not data:
                     raise ConnectionResetError
+                if (connection, flow) in self._stalled_flows:
+                    continue
                 link.forwarded_bytes[flow] += len(data)
                 writer.write(data)
                 await writer.drain()
