@@ -3,6 +3,10 @@
 //! One task owns the connection for its whole lifetime and never reconnects. When the connection fails, all pending
 //! requests are notified, and the next user of the endpoint opens a new connection. No request is left waiting for a
 //! response that was lost.
+//!
+//! A proxy may acknowledge what it no longer delivers, which the kernel does not notice. But a running node responds to
+//! every request by its timeout, if only with an error. A connection is *mute* if nothing at all has arrived by then,
+//! and the client stops using it. The Python client has the same rule, in `link.py`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
@@ -56,6 +60,14 @@ pub(crate) enum ExpectedResponses {
     Stream,
 }
 
+/// When a working connection has delivered the response to a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ResponseDeadline {
+    pub due_at: Instant,
+    /// Whether the node may hold the request for a long time, while it responds to later requests.
+    pub is_lock: bool,
+}
+
 /// Resolves the race between sending a message and withdrawing it. Only the first call of `claim` returns true.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SendToken(Arc<AtomicBool>);
@@ -71,6 +83,8 @@ pub(crate) struct Message {
     pub id: u64,
     pub body: Vec<u8>,
     pub expected_responses: ExpectedResponses,
+    /// `None` for the messages of a watch, which has its own timeout.
+    pub response_deadline: Option<ResponseDeadline>,
     pub send_token: SendToken,
     pub notifier: Sender<Notification>,
 }
@@ -81,6 +95,7 @@ impl Message {
             id,
             body,
             expected_responses,
+            response_deadline: None,
             send_token: SendToken::default(),
             notifier,
         }
@@ -152,8 +167,28 @@ struct Progress {
     /// The socket's file descriptor, once the handshake has completed.
     descriptor: OnceLock<i32>,
     received_at: Mutex<Option<Instant>>,
+    /// When the connection becomes mute, unless anything arrives before.
+    response_due_at: Mutex<Option<Instant>>,
     /// Each watch on the connection holds a clone.
     watch_slot: Arc<()>,
+}
+
+impl Progress {
+    /// Records that a request is being sent, whose response is due at that time.
+    fn expect_response(&self, due_at: Instant, pending_requests: &PendingRequests) {
+        let mut response_due_at = lock_mutex(&self.response_due_at);
+        if response_due_at.is_some_and(|earlier_due_at| earlier_due_at <= due_at) {
+            return;
+        }
+        // On a narrow link, the response waits behind the large request or response of an older call.
+        let due_at = due_at.max(pending_requests.find_oldest_due_at().unwrap_or(due_at));
+        *response_due_at = Some(due_at.min(response_due_at.unwrap_or(due_at)));
+    }
+
+    fn record_response(&self) {
+        *lock_mutex(&self.received_at) = Some(Instant::now());
+        *lock_mutex(&self.response_due_at) = None;
+    }
 }
 
 impl Connection {
@@ -203,6 +238,11 @@ impl Connection {
         lock_mutex(&self.progress.received_at).unwrap_or(self.opened_at)
     }
 
+    /// Whether a response is overdue, and nothing has arrived since its request.
+    pub fn is_mute(&self, now: Instant) -> bool {
+        lock_mutex(&self.progress.response_due_at).is_some_and(|due_at| now >= due_at)
+    }
+
     /// Only the I/O thread may call this, because the connection's task could otherwise close the descriptor.
     pub fn is_dead(&self) -> bool {
         let descriptor = self.progress.descriptor.get().filter(|_| !self.is_closed());
@@ -233,10 +273,16 @@ async fn run_connection(
     let failure = match connect(&endpoint, &keyring, &handshake_timeout, progress).await {
         Ok((writer, reader)) => {
             progress.descriptor.get_or_init(|| writer.descriptor());
+            let sending = send_all(
+                writer,
+                batching,
+                &mut messages,
+                &mut deferred_message,
+                &pending_requests,
+                progress,
+            );
             tokio::select! {
-                failure = send_all(writer, batching, &mut messages, &mut deferred_message, &pending_requests) => {
-                    failure
-                }
+                failure = sending => failure,
                 failure = receive_all(reader, &pending_requests, progress) => failure,
             }
         }
@@ -246,8 +292,8 @@ async fn run_connection(
     messages.close();
     // The IDs grow in sending order, which the retries should keep.
     let lost_requests: BTreeMap<_, _> = lock_mutex(&pending_requests).requests.drain().collect();
-    for (id, (notifier, _)) in lost_requests {
-        notifier.send(Notification::Lost(id, failure.clone()));
+    for (id, request) in lost_requests {
+        request.notifier.send(Notification::Lost(id, failure.clone()));
     }
     let report_loss = |message: Message| {
         message.notifier.send(Notification::Lost(message.id, failure.clone()));
@@ -320,10 +366,17 @@ fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
+#[derive(Debug)]
+struct PendingRequest {
+    notifier: Sender<Notification>,
+    expected_responses: ExpectedResponses,
+    response_deadline: Option<ResponseDeadline>,
+}
+
 /// The requests that are waiting for responses, by request ID.
 #[derive(Debug, Default)]
 struct PendingRequests {
-    requests: HashMap<u64, (Sender<Notification>, ExpectedResponses)>,
+    requests: HashMap<u64, PendingRequest>,
     /// The table size at which abandoned requests are removed.
     sweep_threshold: usize,
 }
@@ -334,20 +387,33 @@ impl PendingRequests {
             return;
         }
         if self.requests.len() >= self.sweep_threshold {
-            self.requests.retain(|_, (notifier, _)| !notifier.is_closed());
+            self.requests.retain(|_, request| !request.notifier.is_closed());
             self.sweep_threshold = 2 * self.requests.len() + MAX_FRAME_REQUESTS;
         }
-        self.requests
-            .insert(message.id, (message.notifier.clone(), message.expected_responses));
+        let request = PendingRequest {
+            notifier: message.notifier.clone(),
+            expected_responses: message.expected_responses,
+            response_deadline: message.response_deadline,
+        };
+        self.requests.insert(message.id, request);
+    }
+
+    /// Returns when the response of the oldest call is due that still waits for one, except for locks.
+    fn find_oldest_due_at(&self) -> Option<Instant> {
+        let due_times_by_id = self.requests.iter().filter_map(|(id, request)| {
+            let deadline = request.response_deadline?;
+            (!deadline.is_lock && !request.notifier.is_closed()).then_some((id, deadline.due_at))
+        });
+        due_times_by_id.min().map(|(_, due_at)| due_at)
     }
 
     fn deliver(&mut self, response: Response) {
         let id = response.id;
-        let Some((notifier, expected_responses)) = self.requests.get(&id) else {
+        let Some(request) = self.requests.get(&id) else {
             return;
         };
-        let is_last_response = *expected_responses == ExpectedResponses::One || response.result.is_err();
-        if !notifier.send(Notification::Response(response)) || is_last_response {
+        let is_last_response = request.expected_responses == ExpectedResponses::One || response.result.is_err();
+        if !request.notifier.send(Notification::Response(response)) || is_last_response {
             self.requests.remove(&id);
         }
     }
@@ -360,6 +426,7 @@ async fn send_all(
     messages: &mut UnboundedReceiver<Message>,
     deferred_message: &mut Option<Message>,
     pending_requests: &Mutex<PendingRequests>,
+    progress: &Progress,
 ) -> Failure {
     loop {
         let mut next_message = match deferred_message.take() {
@@ -371,6 +438,8 @@ async fn send_all(
         }
         batching.wait_for_batch(|| messages.len()).await;
         let mut frame = Vec::new();
+        // The node responds to no request of a frame before it has received the last.
+        let mut last_deadline = None;
         let (mut message_count, now) = (0, Instant::now());
         while let Some(mut message) = next_message.take() {
             if message_count == MAX_FRAME_REQUESTS
@@ -380,6 +449,7 @@ async fn send_all(
                 break;
             }
             if message.send_token.claim() {
+                last_deadline = message.response_deadline.or(last_deadline);
                 message_count += 1;
                 lock_mutex(pending_requests).add(&message);
                 // Report this before writing, so that it precedes the response on the same channel.
@@ -389,6 +459,9 @@ async fn send_all(
                 frame.append(&mut message.body);
             }
             next_message = messages.try_recv().ok();
+        }
+        if let Some(deadline) = last_deadline {
+            progress.expect_response(deadline.due_at, &lock_mutex(pending_requests));
         }
         if message_count > 0 {
             if let Err(error) = writer.send(&frame).await {
@@ -405,7 +478,7 @@ async fn receive_all(mut reader: Reader, pending_requests: &Mutex<PendingRequest
             Ok(frame) => frame,
             Err(failure) => return failure,
         };
-        *lock_mutex(&progress.received_at) = Some(Instant::now());
+        progress.record_response();
         let mut undecoded_bytes = &*frame;
         while !undecoded_bytes.is_empty() {
             match Response::decode(&mut undecoded_bytes) {

@@ -178,6 +178,22 @@ impl Dispatcher {
         }
     }
 
+    /// Stops using the mute connections. They stay open for their requests and watches.
+    ///
+    /// Must not be called between the admission of a write and its first attempt, which would then overtake the writes
+    /// on the old connection.
+    fn retire_mute_connections(&self, now: Instant) {
+        for (endpoint, connections) in lock_mutex(&self.connections).iter_mut() {
+            for (lane, _) in connections.iter().filter(|(_, connection)| connection.is_mute(now)) {
+                let endpoint_index = self.endpoints.names().iter().position(|name| name == endpoint);
+                if let (Lane::Main, Some(endpoint_index)) = (lane, endpoint_index) {
+                    self.write_order.reset_endpoint(endpoint_index);
+                }
+            }
+            connections.retain(|(_, connection)| !connection.is_mute(now));
+        }
+    }
+
     fn select_lane(&self, request: &Request, may_bypass: bool) -> Lane {
         if may_bypass && request.is_for_lease() && (self.write_window.has_backlog() || self.read_window.has_backlog()) {
             Lane::Bypass
@@ -379,6 +395,7 @@ impl Dispatcher {
         let (endpoints, connect_timeout) = target.unwrap_or((&self.endpoints, CONNECT_TIMEOUT));
         let (started_at, start_uptime) = (Instant::now(), state::uptime());
         let deadline = started_at + request.timeout;
+        self.retire_mute_connections(started_at);
         let admission = async {
             match &queue_position {
                 Some(position) => position.admit(self.acquire_permits(request), endpoints).await,
@@ -428,7 +445,7 @@ impl Dispatcher {
                     }
                 }
                 if let Some(connection) = connection.as_ref().filter(|_| call.is_late(now)) {
-                    call.is_connection_dead = connection.is_dead();
+                    call.is_connection_dead = connection.is_mute(now) || connection.is_dead();
                 }
                 if let Some(attempt) = call.next_attempt(now)? {
                     if let Some(alive_since) = attempt.alive_since {
@@ -514,7 +531,8 @@ impl Dispatcher {
 /// Puts an attempt into the send queue of a connection, which reports on it to `inbox`.
 fn enqueue_attempt(mut attempt: Attempt, connection: &Connection, inbox: &Inbox<Notification>) -> QueuedAttempt {
     let body = std::mem::take(&mut attempt.body);
-    let message = Message::new(attempt.id, body, ExpectedResponses::One, inbox.sender());
+    let mut message = Message::new(attempt.id, body, ExpectedResponses::One, inbox.sender());
+    message.response_deadline = Some(attempt.response_deadline);
     let (id, send_token) = (message.id, message.send_token.clone());
     if !connection.send(message) {
         inbox
@@ -940,6 +958,98 @@ mod tests {
             new_link
         };
         tokio::join!(renew(&dispatcher), serve);
+    }
+
+    fn skip_discovery(dispatcher: &Dispatcher) {
+        dispatcher.endpoints.should_discover_members(Instant::now());
+    }
+
+    /// Starts a put, which the node reads without responding, and returns its request ID.
+    async fn ignore_put(dispatcher: &Arc<Dispatcher>, node: &mut FakeNode, timeout: Duration) -> u64 {
+        let (client, mut request) = (dispatcher.clone(), put(dispatcher));
+        request.timeout = timeout;
+        skip_discovery(dispatcher);
+        tokio::spawn(async move { client.execute(request).await });
+        node.expect_request("put").await.id
+    }
+
+    /// Whether the client would send its next request on the connection that the node has accepted.
+    fn is_connection_kept(dispatcher: &Dispatcher, node: &FakeNode) -> bool {
+        dispatcher.retire_mute_connections(Instant::now());
+        dispatcher.is_connected(&node.endpoint)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_after_an_overdue_response_uses_a_new_connection() {
+        let _clock_guard = hold_clock();
+        for (timeout_ms, due_ms) in [(5, 2_000), (500, 2_000), (1_900, 2_900), (5_000, 6_000)] {
+            let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
+            ignore_put(&dispatcher, &mut node, Duration::from_millis(timeout_ms)).await;
+            advance(Duration::from_millis(due_ms - 1)).await;
+            assert!(is_connection_kept(&dispatcher, &node));
+            advance(Duration::from_millis(1)).await;
+            let _mute_link = node.connection.take();
+            skip_discovery(&dispatcher);
+            let (result, ()) = tokio::join!(dispatcher.execute(put(&dispatcher)), node.serve("put", Vec::new()));
+            result.unwrap();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_with_a_long_timeout_leaves_a_mute_connection() {
+        let _clock_guard = hold_clock();
+        let (dispatcher, mut node) = start_node(MAX_REQUEST_TIMEOUT).await;
+        let serve = async {
+            node.expect_request("put").await;
+            let _mute_link = node.connection.take();
+            advance(Duration::from_secs(62)).await;
+            node.serve("put", Vec::new()).await;
+        };
+        tokio::join!(dispatcher.execute(put(&dispatcher)), serve).0.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_response_keeps_the_connection() {
+        let _clock_guard = hold_clock();
+        let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
+        let id = ignore_put(&dispatcher, &mut node, Duration::from_millis(100)).await;
+        advance(Duration::from_millis(1_500)).await;
+        node.respond(id, Vec::new()).await;
+        node.drain(&dispatcher).await;
+        advance(Duration::from_secs(3)).await;
+        assert!(is_connection_kept(&dispatcher, &node));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn older_call_keeps_the_connection_unless_it_waits_for_a_lock() {
+        let _clock_guard = hold_clock();
+        for op in ["get", "lock"] {
+            let (dispatcher, mut node) = start_node(Duration::from_secs(20)).await;
+            let client = dispatcher.clone();
+            let request = client.request(op, vec!["/k".into(), 1.into(), 20_000.into()]);
+            tokio::spawn(async move { client.execute(request).await });
+            node.expect_request(op).await;
+            ignore_put(&dispatcher, &mut node, Duration::from_millis(100)).await;
+            advance(Duration::from_secs(3)).await;
+            assert_eq!(is_connection_kept(&dispatcher, &node), op == "get");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_on_a_new_connection_does_not_overtake_one_on_the_mute_connection() {
+        let _clock_guard = hold_clock();
+        let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
+        dispatcher.session.observe_revision(CLUSTER_ID, 4);
+        ignore_put(&dispatcher, &mut node, Duration::from_millis(100)).await;
+        advance(Duration::from_millis(1_900)).await;
+        ignore_put(&dispatcher, &mut node, WAIT_LIMIT).await;
+        advance(Duration::from_millis(100)).await;
+        let _mute_link = node.connection.take();
+        skip_discovery(&dispatcher);
+        let client = dispatcher.clone();
+        tokio::spawn(async move { client.execute(client.request("delete", vec!["/k".into()])).await });
+        assert_eq!(with_timeout(node.next()).await.op, "put");
+        assert_eq!(with_timeout(node.next()).await.op, "delete");
     }
 
     #[tokio::test]

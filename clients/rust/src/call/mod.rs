@@ -5,10 +5,10 @@
 //! `wait_until`. The Python client follows the same rules:
 //!
 //! - A request fails over immediately if the connection is refused or lost.
-//! - After at most 1 s without a response, it fails over if its connection is dead (see `tcp_state`), if its node has
-//!   failed (see `silence`), or if the budget covers that (see `retry_budget`). Otherwise it keeps waiting. Each such
-//!   retry waits longer. If the call `is_late`, the caller first updates `is_connection_dead`. The caller sends what
-//!   `next_canaries` returns at `canary_at`.
+//! - After at most 1 s without a response, it fails over if its connection is dead (see `tcp_state`) or mute (see
+//!   `connection`), if its node has failed (see `silence`), or if the budget covers that (see `retry_budget`).
+//!   Otherwise it keeps waiting. Each such retry waits longer. If the call `is_late`, the caller first updates
+//!   `is_connection_dead`. The caller sends what `next_canaries` returns at `canary_at`.
 //! - A slow first attempt is hedged (see `hedging`). The caller sends what `next_hedge` returns at `hedge_at`.
 //!   A hedge may complete the request, but its failure causes no retry and no error. It counts as sent until the caller
 //!   reports `on_hedge_withdrawn`, because the rejection of the first attempt can overtake the report of the send.
@@ -28,6 +28,7 @@ use rmpv::Value;
 use tokio::time::Instant;
 
 use crate::attempt::{milliseconds, Attempt};
+use crate::connection::ResponseDeadline;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, ErrorResponse, Reason, Result, CLUSTER_ID_MISMATCH, FUTURE_REVISION, STALE_SERIAL};
 use crate::error::{OVERLOADED, REQUEST_TOO_LARGE, TOO_MANY_OPERATIONS};
@@ -67,6 +68,12 @@ const MAX_UPLOAD_BACKOFF: Duration = Duration::from_millis(500);
 pub(crate) const MAX_AUTH_FAILURES: u32 = 3;
 /// A node works on a request for at most this long.
 const MAX_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// A shorter timeout says nothing about a connection.
+const RESPONSE_WAIT_MIN: Duration = Duration::from_secs(1);
+/// A busy or distant node may report a timeout this much too late.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
+/// The narrowest link on which a request with a long timeout is uploaded without interruption.
+const UPLOAD_BYTES_PER_MS_MIN: usize = 1;
 /// A write is not retried later than this after its first attempt, because the nodes may no longer deduplicate it.
 const WRITE_RETRY_WINDOW: Duration = Duration::from_secs(180);
 /// A node that is still deleting a very large prefix reports its progress after this time. The deadline is extended as
@@ -223,7 +230,7 @@ pub(crate) struct Call<'a> {
     has_refused_hedge: bool,
     /// Whether the write fails over as soon as no write is ahead of it.
     is_awaiting_turn: bool,
-    /// Whether the kernel reports the late attempt's connection as dead.
+    /// Whether the late attempt's connection is dead or mute.
     pub is_connection_dead: bool,
     /// The canaries that may get a response, by request ID.
     canaries: HashMap<u64, Trial>,
@@ -355,7 +362,7 @@ impl<'a> Call<'a> {
             replacement_index = endpoints.with_silence(|silence| {
                 silence.find_replacement(route, silence.is_silent(route, busy_gap, now), duration, now)
             });
-            // A proxy may acknowledge what it no longer delivers, and not every kernel reports a dead connection.
+            // A lease may expire before its connection counts as mute, and not every kernel reports a dead connection.
             let is_unanswered = self.timed_retry_count > 0 && is_silent && !self.has_response;
             let is_dead = self.is_connection_dead || (self.request.is_for_lease() && is_unanswered);
             if is_dead {
@@ -430,8 +437,27 @@ impl<'a> Call<'a> {
             body,
             connect_deadline: self.deadline.min(now + self.connect_timeout + self.grace),
             send_deadline: self.deadline.min(now + self.attempt_timeout),
+            response_deadline: self.response_deadline(now),
             alive_since: self.alive_since,
         }))
+    }
+
+    /// Returns by when a working connection has delivered the response to anything that this call sends now.
+    fn response_deadline(&self, now: Instant) -> ResponseDeadline {
+        let remaining_time = self.deadline.saturating_duration_since(now);
+        let wait = remaining_time.min(self.estimate_max_response_time(now));
+        ResponseDeadline {
+            due_at: now + wait.max(RESPONSE_WAIT_MIN) + RESPONSE_MARGIN + self.endpoints.slack(),
+            is_lock: self.request.op == "lock",
+        }
+    }
+
+    /// How long a response may take, however long the call's timeout is.
+    fn estimate_max_response_time(&self, now: Instant) -> Duration {
+        let upload_time = Duration::from_millis((self.cost_bytes() / UPLOAD_BYTES_PER_MS_MIN) as u64);
+        // The size of the response is unknown, so each new connection gets more time for it than the last.
+        let download_time = now - self.started_at;
+        upload_time + MAX_SERVER_TIMEOUT + download_time
     }
 
     /// Whether the current attempt was sent, and has had no response in time.
@@ -500,7 +526,7 @@ impl<'a> Call<'a> {
                     sent_at: now,
                 };
                 self.canaries.insert(id, trial);
-                let read = Attempt::new(id, name.clone(), body, now + timeout);
+                let read = Attempt::new(id, name.clone(), body, now + timeout, self.response_deadline(now));
                 reads.push((read, index == suspect_index));
             }
         }
@@ -578,7 +604,8 @@ impl<'a> Call<'a> {
             endpoint_index,
             started_at: now,
         });
-        Ok(Some(Attempt::new(id, endpoint, body, send_deadline)))
+        let response_deadline = self.response_deadline(now);
+        Ok(Some(Attempt::new(id, endpoint, body, send_deadline, response_deadline)))
     }
 
     /// Reserves a hedge if the attempt is slow, and returns the endpoint whose hedge may be sent now.

@@ -665,9 +665,21 @@ impl WatchTask {
                     if is_awaiting_events {
                         self.transfer_timeout = MAX_TRANSFER_TIMEOUT.min(2 * timeout);
                     }
+                    self.retire_silent_connections(node_watch, unanswered_since.unwrap_or(progress_requested_at));
                     return DisconnectReason::Lost;
                 }
             }
+        }
+    }
+
+    /// Makes the watch resume on a new connection, if its own has delivered nothing since a request.
+    fn retire_silent_connections(&self, node_watch: &NodeWatch, requested_at: Instant) {
+        if node_watch.connection.alive_at() >= requested_at {
+            return;
+        }
+        // A proxy that has stopped delivering this connection has probably stopped delivering the others too.
+        for (index, endpoint) in self.dispatcher.endpoints.names().iter().enumerate() {
+            self.dispatcher.retire_connections(endpoint, index, requested_at);
         }
     }
 

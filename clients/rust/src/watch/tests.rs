@@ -643,6 +643,21 @@ async fn watch_stays_while_no_other_node_completes_its_check_first() {
     assert_eq!(other_node.drain(&dispatcher).await, [""; 0]);
 }
 
+/// The nodes acknowledge the requests but never respond, like a proxy that has lost its other connections.
+#[tokio::test(start_paused = true)]
+async fn watch_whose_connection_delivers_nothing_resumes_on_a_new_one() {
+    let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
+    other_node.drain(&dispatcher).await;
+    let _watches = start_watches(&dispatcher, &mut node, 1).await;
+    let _silent_link = other_node.connection.take();
+    advance(PROGRESS_REQUEST_INTERVAL + Duration::from_millis(10)).await;
+    node.expect_request("watch_progress").await;
+    advance(PROGRESS_TIMEOUT + Duration::from_millis(10)).await;
+    node.expect_request("watch_cancel").await;
+    advance(RECONNECT_BACKOFF_MIN + Duration::from_millis(10)).await;
+    assert_eq!(other_node.expect_request("watch").await.arguments[1], 5.into());
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn check_on_a_dead_connection_is_hedged_on_a_new_connection() {
