@@ -26,11 +26,6 @@ def test_writes_progress_during_slowness_of_drawn_magnitude(fault, seed):
     SlownessSimulation(seed, fault=fault).run()
 
 
-@pytest.mark.parametrize(("fault", "seed"), [("distant_nodes", 31), ("slowness_follows_leader", 25)])
-def test_steady_delay_causes_no_hasty_transfer(fault, seed):
-    SlownessSimulation(seed, fault=fault).run()
-
-
 def test_check_detects_a_mark_on_the_path_of_writes(monkeypatch):
     monkeypatch.setattr(MarkKeeper, "before_write", lambda keeper, _writes: keeper._mark_file.finish_write())
     with pytest.raises(Violation, match="too little progress during slow_disks"):

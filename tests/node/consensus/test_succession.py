@@ -15,12 +15,6 @@ def stall_disk(peers):
     peers.node.receive(KV, local.Propose(1, b"batch"))
 
 
-def end_stall(peers, stall_ms, node_ids=(1, 3)):
-    sent_at = peers.node.handler._state.core.cluster_time(peers.node.now) - stall_ms
-    for node_id in node_ids:
-        peers.node.receive_from_peer(node_id, peer.HeartbeatReply(0, 0, 0, True, time_ms=sent_at))
-
-
 def run_ignoring_transfers(peers, duration_ms):
     """Return the role of node 2 afterward."""
     ends_at = peers.node.now + duration_ms
@@ -151,53 +145,14 @@ def test_short_stalls_of_all_links_add_up_only_if_frequent(write_wait_ms, health
     assert any(transfers) == is_transferred
 
 
-@pytest.mark.parametrize(
-    ("late_ids", "count", "is_transferred"), [((1, 3), 6, True), ((1, 3), 1, False), ((3,), 20, False)]
-)
-def test_retransmissions_that_pings_miss_count_if_they_delay_a_quorum(late_ids, count, is_transferred):
-    peers, transfers = lead(), []
-    for _ in range(count):
-        end_stall(peers, 200, late_ids)
-        transfers.append(peers.run(400))
-    assert any([*transfers, peers.run(2_000)]) == is_transferred
-
-
-@pytest.mark.parametrize(("healthy_ms", "is_transferred"), [(600, True), (2_000, True), (3_000, False)])
-def test_leader_transfers_during_its_second_stall(healthy_ms, is_transferred):
+def test_leader_stays_after_retransmissions_that_delay_no_ping():
+    """Only a leader sends heartbeats. If all links lose packets, its rivals would notice fewer of the same losses."""
     peers = lead()
-    end_stall(peers, 200)
-    assert peers.run(healthy_ms) is None
-    peers.round_trip_ms = {}
-    assert bool(peers.run(450)) == is_transferred
-
-
-@pytest.mark.parametrize("stalls_ms", [(200, 200, 200), (1_400,)], ids=str)
-def test_late_heartbeats_of_one_disturbance_do_not_move_the_leader(stalls_ms):
-    peers = lead()
-    for stall_ms in stalls_ms:
-        end_stall(peers, stall_ms)
-        assert peers.run(250) is None
-    assert peers.run(4_000) is None
-
-
-@pytest.mark.parametrize("stalls", [[(1, 1_000), (1, 0)], [(1, 0), (3, 750), (1, 900)]], ids=str)
-def test_short_silence_of_a_link_does_not_repeat_the_stalls_of_another(stalls):
-    peers = lead()
-    for node_id, healthy_ms in stalls:
-        end_stall(peers, 200, [node_id])
-        assert peers.run(healthy_ms) is None
-    peers.round_trip_ms = {1: 0}
-    assert peers.run(450) is None
-
-
-@pytest.mark.parametrize("node_id", [1, 3])
-def test_one_pause_does_not_repeat_the_stall_of_a_follower(node_id):
-    peers = lead()
-    end_stall(peers, 300, [node_id])
-    peers.run(1_500)
-    peers.node.now += 400
-    peers.node.tick()
-    assert peers.run(3_000) is None
+    for _ in range(4):
+        sent_at = peers.node.handler._state.core.cluster_time(peers.node.now) - 200
+        for node_id in (1, 3):
+            peers.node.receive_from_peer(node_id, peer.HeartbeatReply(0, 0, 0, True, time_ms=sent_at))
+        assert peers.run(1_000) is None
 
 
 def lead_five(feature_level):
@@ -324,7 +279,7 @@ def succeed(backoff_ms, cause=peer.SLOW_NETWORK):
 
 @pytest.mark.parametrize(("backoff_ms", "next_backoff_ms"), [(0, 2_000), (4_000, 8_000), (32_000, 60_000)])
 def test_backoff_doubles_if_the_transfer_has_not_helped(backoff_ms, next_backoff_ms):
-    peers = succeed(backoff_ms, peer.SLOW_NETWORK if backoff_ms else "")
+    peers = succeed(backoff_ms)
     peers.round_trip_ms = {1: 300, 3: 300}
     assert peers.run(backoff_ms + 1_000) is None
     assert peers.run(2_000)
@@ -470,18 +425,10 @@ def test_separate_episodes_of_overdue_writes_do_not_add_up():
     assert peers.run(1_000) == peer.TimeoutNow(peer.SLOW_NETWORK)
 
 
-def test_backoff_applies_if_the_slow_leader_had_no_time_to_announce_it():
-    peers = succeed(0)
+def test_backoff_applies_if_a_starved_leader_had_no_time_to_announce_it():
+    peers = succeed(0, peer.SLOW_CPU)
     peers.round_trip_ms = {1: 300, 3: 300}
     assert peers.run(3_000) is None
-
-
-def test_late_heartbeats_of_one_follower_do_not_move_the_leader():
-    peers = lead()
-    for _ in range(30):
-        sent_at = peers.node.handler._state.core.cluster_time(peers.node.now) - 200
-        peers.node.receive_from_peer(3, peer.HeartbeatReply(0, 0, 0, True, time_ms=sent_at))
-        assert peers.run(200) is None
 
 
 @pytest.mark.parametrize(
@@ -541,23 +488,6 @@ def test_short_pauses_do_not_confirm_an_interruption():
         peers.node.now = peers.node.handler._state.core.next_tick_at() + 60
         peers.node.tick()
         assert peers.run(25) is None
-
-
-def test_leader_transfers_at_a_long_pause_after_a_stall():
-    peers = lead()
-    end_stall(peers, 300)
-    assert peers.run(1_000) is None
-    peers.node.now += 400
-    peers.node.tick()
-    assert peers.run(25) == peer.TimeoutNow(peer.SLOW_CPU)
-
-
-def test_one_interruption_that_reaches_the_links_in_turn_does_not_repeat_the_stall_of_a_follower():
-    peers = lead({1: 50, 3: 0})
-    end_stall(peers, 300, [1])
-    assert peers.run(1_500) is None
-    peers.round_trip_ms = {}
-    assert peers.run(600) is None
 
 
 def test_stalled_leader_chooses_the_next_successor_if_the_best_has_become_silent():

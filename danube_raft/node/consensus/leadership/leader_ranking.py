@@ -96,7 +96,7 @@ class LeaderRanking:
 
     def commits_faster(self, rival_id: int) -> bool:
         """Whether a voter outranks the leader in the first way."""
-        return self.is_slower(self.leader_commit_ms, self.commit_ms(rival_id))
+        return self._is_slower(self.leader_commit_ms, self.commit_ms(rival_id))
 
     def serves_more_voters(self, rival_id: int) -> bool:
         """Whether a voter outranks the leader in the second way.
@@ -105,15 +105,15 @@ class LeaderRanking:
         leadership, although one of its links is often better than another by chance.
         """
         commit_ms, link_ms = max(self.leader_commit_ms, self.commit_ms(rival_id)), self._link_ms.get(rival_id, {})
-        if self.is_slower(commit_ms, self.leader_commit_ms) or not self._states[rival_id].worst_ms:
+        if self._is_slower(commit_ms, self.leader_commit_ms) or not self._states[rival_id].worst_ms:
             return False
         gains = {}
         for voter in link_ms.keys() & self._configuration.voters:
             leaders_ms = max(self.leader_commit_ms, self.leader_link_ms.get(voter, 0))
             rivals_ms = max(commit_ms, link_ms[voter])
             is_useful = link_ms[voter] < MAX_USEFUL_LINK_MS and (rival_id, voter) not in self._unsteady_links
-            is_better = is_useful and self.is_slower(leaders_ms, rivals_ms)
-            gains[voter] = is_better - self.is_slower(rivals_ms, leaders_ms)
+            is_better = is_useful and self._is_slower(leaders_ms, rivals_ms)
+            gains[voter] = is_better - self._is_slower(rivals_ms, leaders_ms)
         healthy_gain = sum([gain for voter, gain in gains.items() if gain and self._is_in_healthy_quorum(voter)])
         # A rival that would gain itself is too hard to reach for a transfer.
         return (healthy_gain, sum(gains.values())) > (0, 0) and not gains.get(rival_id)
@@ -129,7 +129,7 @@ class LeaderRanking:
     def count_served_voters(self, rival_id: int) -> int:
         """Count the voters that a rival reaches about as fast as it commits."""
         commit_ms = self.commit_ms(rival_id)
-        return sum([not self.is_slower(each, commit_ms) for each in self._link_ms.get(rival_id, {}).values()])
+        return sum([not self._is_slower(each, commit_ms) for each in self._link_ms.get(rival_id, {}).values()])
 
     def _is_in_healthy_quorum(self, voter: int) -> bool:
         voters = self._configuration.voters
@@ -140,8 +140,8 @@ class LeaderRanking:
 
     def _is_healthy_link(self, end: int, other_end: int) -> bool:
         link_ms = self._link_ms.get(end, {}).get(other_end)
-        return link_ms is not None and not self.is_slower(link_ms, self.leader_commit_ms)
+        return link_ms is not None and not self._is_slower(link_ms, self.leader_commit_ms)
 
-    def is_slower(self, latency_ms: int, other_latency_ms: int) -> bool:
+    def _is_slower(self, latency_ms: int, other_latency_ms: int) -> bool:
         """Whether the first latency exceeds the second by more than geography or noise can explain."""
         return latency_ms > MIN_LATENCY_RATIO * other_latency_ms + self._margin_ms

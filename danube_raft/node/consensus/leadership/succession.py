@@ -4,8 +4,8 @@ Promise: if a quorum of voters is healthy and connected among itself, writes at 
 
 1. If a voter that has caught up outranks the leader (`leader_ranking.py`), and its replies keep showing that, the
    leadership moves to it. That takes three seconds, because TCP restores the links of a follower at different times.
-   If commits would be faster, one second suffices, as do two stalls within three seconds.
-   The second stall, and repeated pauses of the leader, count without further replies.
+   If commits would be faster, one second suffices, as do a few short stalls less than three seconds apart.
+   Repeated pauses of the leader count without further replies.
 2. If that did not help, the next leader first waits for a backoff, which doubles each time. During an outage, no leader
    waits for long. If its load may be the cause, even the first leader waits, and ten times as long unless its traffic
    has dropped. If it sends fast, it stays (`traffic.py`).
@@ -32,13 +32,10 @@ from danube_raft.node.consensus.wait_tracker import WaitTracker
 from danube_raft.node.handler import PEER_SENT_BYTES
 from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
-from danube_raft.wire.entry import Configuration
 
 CONFIRMATION_ROUNDS = 20
 MAX_ROUNDS_PER_REPLY = 3
 QUORUM_SPEED_UP = 3
-REPEATED_STALL_ROUNDS = 5
-"""Stalls within this time are a single disturbance. A stall stays recent for just as long."""
 MEMORY_MS = 10_000
 """Outages within this time add up, so that a flapping link counts too. A leader that serves this long has helped."""
 MIN_BACKOFF_MS = 2_000
@@ -72,7 +69,6 @@ class _Leadership:
         self.missing_entries: defaultdict[int, WaitTracker] = defaultdict(WaitTracker)
         """By peer: the committed entries that it has not persisted."""
         self.distance_ms = MAX_ACCEPTED_DISTANCE_MS
-        self.repeated_stall_ms: dict[int, int] = {}
 
 
 class Succession(Collaborator):
@@ -104,8 +100,8 @@ class Succession(Collaborator):
     def _on_timeout_now(self, core: Core, header: peer.Header, message: peer.TimeoutNow, now: int) -> None:  # noqa: ARG002
         if message.cause == peer.OPERATOR_REQUEST:
             self._operator_chosen_term = header.term + 1
-        elif message.cause in (peer.SLOW_NETWORK, peer.SLOW_CPU):
-            # The leader may have left before any of its replies could carry the backoff.
+        elif message.cause == peer.SLOW_CPU:
+            # A starved leader may have left before any of its replies could carry the backoff.
             self._state.successor_backoff_ms = max(self._state.successor_backoff_ms, MIN_BACKOFF_MS)
 
     def before_output(self, core: Core, now: int) -> None:
@@ -165,7 +161,7 @@ class Succession(Collaborator):
     def _rank(self, core: Core, leadership: _Leadership, now: int) -> LeaderRanking | None:
         """Rank the voters by what no load explains, or else by the age of the writes too. None if nothing is slow."""
         config, configuration = self._state.config, core.configuration
-        states, link_ms, stalls, lagging_ids = {}, {}, {}, []
+        states, link_ms, lagging_ids = {}, {}, []
         for node_id in sorted(self._state.pings.keys() & {*configuration.voters, *configuration.outgoing}):
             history, entries = self._state.pings[node_id], leadership.missing_entries[node_id]
             progress = core.leadership.peers[node_id]
@@ -176,18 +172,12 @@ class Succession(Collaborator):
             # A missing heartbeat reply shows the start of a fault before the next ping does.
             silent_ms = min(now - progress.replied_at - config.heartbeat_ms, config.election_min_ms)
             link_ms[node_id] = max(history.times(now).recent_ms, silent_ms)
-            stalls[node_id] = history.stalls_since(now - self._confirmation_ms)
-            if silent_ms > MIN_GAIN_MS:
-                stalls[node_id].append((now - silent_ms, now))
             # After a pause, the newer replies of a rival may still be unread.
             has_paused = self._state.resumed_at == now
             if (reply := history.reply) and now - history.replied_at < config.election_max_ms * (1 + has_paused):
                 # Only the other end notices if its large packets are lost.
                 inbound_ms = dict(zip(reply.voter_ids, reply.best_ms, strict=False)).get(self._node_id, 0)
                 states[node_id], link_ms[node_id] = reply, max(link_ms[node_id], inbound_ms)
-        # A ping may see only the end of a retransmission, so repeated stalls of the heartbeats count too.
-        leadership.repeated_stall_ms = _repeated_stall_ms(configuration, stalls, self._pinger.urgent_interval_ms, now)
-        link_ms = {each: max(link_ms[each], leadership.repeated_stall_ms[each]) for each in link_ms}
         margin_ms = MIN_GAIN_MS
         if core.term == self._operator_chosen_term:
             if now - leadership.elected_at > config.election_max_ms:
@@ -211,7 +201,7 @@ class Succession(Collaborator):
     def _advance_timer(
         self, leadership: _Leadership, ranking: LeaderRanking, rival_id: int, expires_at: int, now: int
     ) -> None:
-        """A timer runs while replies arrive or this process pauses. Only a second stall can complete it at once."""
+        """A timer runs only while replies arrive or this process pauses. A single stall does not complete it."""
         state, round_ms = self._state, self._pinger.urgent_interval_ms
         timer, replied_at = leadership.timers.get(rival_id, _Timer(0, -NEVER, 0)), state.pings[rival_id].replied_at
         updated_at, max_step_ms = max(replied_at, timer.updated_at), MAX_ROUNDS_PER_REPLY * round_ms
@@ -221,10 +211,7 @@ class Succession(Collaborator):
             limit_ms = now - timer.updated_at if rival_id in leadership.timers else max_step_ms
             updated_at, step_ms = now, min(state.pause_ms + round_ms, limit_ms)
         if ranking.commits_faster(rival_id):
-            is_repeated = ranking.is_slower(leadership.repeated_stall_ms[rival_id], ranking.commit_ms(rival_id))
-            # A rival that pauses just as briefly notices that only in its urgent pings.
-            is_repeated &= state.pause_ms > round_ms or now - state.resumed_at > max_step_ms
-            step_ms = self._confirmation_ms if is_repeated else QUORUM_SPEED_UP * step_ms
+            step_ms *= QUORUM_SPEED_UP
             # A leader that loses packets looks healthy whenever a few pings in a row pass.
             expires_at = max(expires_at, replied_at + self._confirmation_ms)
         leadership.timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, updated_at, max(timer.expires_at, expires_at))
@@ -267,24 +254,6 @@ class Succession(Collaborator):
                 successor,
                 ranking.commit_ms(successor_id),
             )
-
-
-def _repeated_stall_ms(
-    configuration: Configuration, stalls: dict[int, list[tuple[int, int]]], round_ms: int, now: int
-) -> dict[int, int]:
-    """By peer: the delay that both the last stall of its link and an earlier stall have reached.
-
-    The last stall counts only if it is recent, and if every quorum has a link that stalled before it. One pause of the
-    leader therefore does not repeat the stall of a follower.
-    """
-    repeated_ms, span_ms = dict.fromkeys(stalls, 0), REPEATED_STALL_ROUNDS * round_ms
-    ages_ms = {node_id: now - each[0][0] for node_id, each in stalls.items() if each}
-    for node_id in ages_ms:
-        *earlier, (started_at, ended_at) = stalls[node_id]
-        if now - ended_at <= span_ms and now - started_at + round_ms < commit_latency_ms(configuration, ages_ms, {}):
-            earlier_ms = [end - start for start, end in earlier if ended_at - start > span_ms]
-            repeated_ms[node_id] = min(ended_at - started_at, max(earlier_ms, default=0))
-    return repeated_ms
 
 
 def _log_stall_ms(core: Core, now: int) -> int:

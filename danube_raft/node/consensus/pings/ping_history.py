@@ -15,13 +15,11 @@ from itertools import islice
 from typing import NamedTuple
 
 from danube_raft.config import NEVER, Config
-from danube_raft.node.consensus.leadership.leader_ranking import MIN_GAIN_MS
 from danube_raft.wire import peer
 
 RECENT_REPLIES = 3
 MAX_REPLIES = 8
 MAX_PENDING_PINGS = 64
-MAX_STALLS = 8
 MIN_RESPONSE_LIMIT_MS = 2_000
 
 
@@ -43,9 +41,6 @@ class PingHistory:
         self.replied_at = self.disconnected_at = -NEVER
         self.response_ms: deque[int] = deque(maxlen=MAX_REPLIES)
         """Newest first."""
-        self._heartbeat_round_trip_ms = 0
-        self._stalls: deque[tuple[int, int]] = deque(maxlen=MAX_STALLS)
-        """For each stall of the link, when the first heartbeat that it delayed was sent, and when that returned."""
         self._pending_pings: deque[int] = deque()
         self._pending_padded_pings: deque[int] = deque()
         self._verified_at = -NEVER
@@ -78,15 +73,6 @@ class PingHistory:
             self.response_ms.appendleft(now - due_at)
         if self.reply is None or reply.time_ms >= self.reply.time_ms:
             self.reply, self.replied_at = reply, now
-
-    def record_heartbeat(self, round_trip_ms: int, now: int) -> None:
-        """A *stall* is a jump of the round-trip time, so a steady delay is only one stall."""
-        if round_trip_ms > self._heartbeat_round_trip_ms + MIN_GAIN_MS:
-            self._stalls.append((now - round_trip_ms, now))
-        self._heartbeat_round_trip_ms = round_trip_ms
-
-    def stalls_since(self, since: int) -> list[tuple[int, int]]:
-        return [stall for stall in self._stalls if stall[0] > since]
 
     def times(self, now: int) -> LinkTimes:
         """A peer that persists no entries counts as unreachable."""

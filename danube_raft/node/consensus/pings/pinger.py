@@ -182,8 +182,6 @@ class Pinger(Collaborator):
         round_trip_ms = max(0, core.cluster_time(now) - reply.time_ms) if reply.time_ms else 0
         if reply.time_ms:
             self._heartbeat_round_trips.observe(round_trip_ms * 1_000_000)
-            if header.sender in self._state.pings:
-                self._state.pings[header.sender].record_heartbeat(round_trip_ms, now)
         if header.sender in core.configuration.voters:
             self._older_releases.on_heartbeat_reply(core, header.sender, now - round_trip_ms, now)
         elif header.sender in self._state.pings:
