@@ -74,7 +74,7 @@ def test_healthy_nodes_serve_whatever_the_load_and_the_earlier_faults(seed):
     _assert_passes("sequences", seed)
 
 
-@pytest.mark.parametrize("seed", series([9, 26, 206, 638, 1808], long=90))
+@pytest.mark.parametrize("seed", series([9, 14, 26, 206, 638, 1808], long=90))
 def test_leader_stays_if_no_other_voter_would_do_better(seed):
     _assert_passes("stalemate", seed)
 

@@ -1,6 +1,7 @@
 """Lasting faults under which no other voter would be a better leader.
 
-The leader must stay, and the puts must take no longer than the faults themselves explain.
+The leader must stay, and the puts must take no longer than the faults themselves explain. Only random packet loss
+excuses a few elections, because it can single out the leader's links for a second.
 """
 
 import random
@@ -15,6 +16,7 @@ from tests.simulator.promise.faults import (
     FULL_DISK,
     HUNG_DISK,
     LATE,
+    LOSSY,
     OUT,
     PAUSED,
     SLOW_DISK,
@@ -22,13 +24,18 @@ from tests.simulator.promise.faults import (
     Fault,
     FaultInjector,
 )
-from tests.simulator.promise.simulation import PromiseSimulation
+from tests.simulator.promise.simulation import RECOVERY_LIMIT_MS, PromiseSimulation
 from tests.simulator.schedule import MS
 from tests.simulator.steady_scenario import NORMAL_WRITE_MS
 
 OBSERVATION_MS = 35_000
 ONE_WAY_TRIPS_PER_PUT = 4
 """A follower forwards the put, receives the entry, acknowledges it, and learns that it is committed."""
+LOSS_RANGE_PERCENT = (1, 8)
+"""At a higher loss, the retransmissions of the heartbeats outlast election timeouts."""
+LOSS_OBSERVATION_MS = 180_000
+MAX_NEW_TERMS_UNDER_LOSS = 4
+LOSS_SEED_INTERVAL = 7
 
 
 class Stalemate(NamedTuple):
@@ -36,6 +43,8 @@ class Stalemate(NamedTuple):
     extra_put_ms: int
     put_bytes: int = USUAL_PUT_BYTES
     unserved_positions: tuple[int, ...] = ()
+    observation_ms: int = OBSERVATION_MS
+    max_new_terms: int = 0
 
 
 def _slow_disks(rng, positions):
@@ -66,6 +75,14 @@ def _small_mtu_and_small_puts(_rng, positions):
     return Stalemate(faults, 0, SMALL_PUT_BYTES)
 
 
+def _lossy_paths(rng, positions):
+    percent = draw_logarithmically(rng, *LOSS_RANGE_PERCENT)
+    faults = [Fault(LOSSY, position, percent, OUT, peer) for position, peer in permutations(positions, 2)]
+    return Stalemate(
+        faults, RECOVERY_LIMIT_MS, observation_ms=LOSS_OBSERVATION_MS, max_new_terms=MAX_NEW_TERMS_UNDER_LOSS
+    )
+
+
 def _ring():
     """Each of five voters is cut from its two neighbors."""
     pairs = [pair for pair in permutations(range(5), 2) if (pair[0] - pair[1]) % 5 in (1, 4)]
@@ -75,6 +92,11 @@ def _ring():
 def choose_stalemate(seed):
     """Return the number of voters, and the stalemate. Often, only a bare quorum is left."""
     rng = random.Random(f"{seed}/promise/stalemate")
+    if seed % LOSS_SEED_INTERVAL == 0:
+        # All voters work, because CheckQuorum removes a leader whose bare quorum waits for a retransmission.
+        voter_count = rng.choice((3, 5))
+        return voter_count, _lossy_paths(rng, range(voter_count))
+
     kinds = (_slow_disks, _late_paths, _starved_nodes, _small_mtu_and_small_puts, _slow_one_disk, None)
     kind = kinds[seed % len(kinds)]
     if kind is None:
@@ -101,8 +123,9 @@ class StalemateSimulation(PromiseSimulation):
         self._healthy_voters = [node for node in nodes if nodes.index(node) not in stalemate.unserved_positions]
         self._start_puts(stalemate.put_bytes, stalemate.put_bytes)
         self._run_for(self._rng.randrange(200 * MS, 1_000 * MS))
-        term, ends_at = self._term, self.schedule.now + OBSERVATION_MS * MS
+        term, ends_at = self._term, self.schedule.now + stalemate.observation_ms * MS
         self._inject(FaultInjector(self.schedule, self._rng, self._network, nodes, 2 * ends_at), stalemate.faults, ())
         self.schedule.run_until(ends_at)
-        self._require(self._term == term, f"an election without a better leader: {self._term - term} new terms")
+        new_terms = self._term - term
+        self._require(new_terms <= stalemate.max_new_terms, f"elections without a better leader: {new_terms} new terms")
         self._require_puts(0, NORMAL_WRITE_MS + stalemate.extra_put_ms, "a put is slower than the faults explain")
