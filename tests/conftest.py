@@ -28,8 +28,9 @@ pytest_plugins = [
 
 # Children inherit ignored signals. Under nohup, no node would exit on SIGHUP.
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
-# A shell starts a background job with SIGINT ignored.
+# A shell starts a background job with SIGINT and SIGQUIT ignored.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
 # A developer may have an access key in ~/.config/danube-raft, but most tests run without authentication.
 os.environ.pop("DANUBE_RAFT_KEY", None)

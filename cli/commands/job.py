@@ -10,8 +10,10 @@ An owner that stops a job stays in the job's `with` block until no process remai
 A command that exits without being stopped may leave processes behind, because scripts start daemons under a lock.
 
 Under a lock, a signal reaches the processes that it would reach without the owner, once each: the command if it was
-sent to the owner, and the command's process group if it was sent to the owner's group. It bypasses the others, because
-their parents may forward it. After the command has exited, a bypassed process gets SIGTERM once it is an orphan.
+sent to the owner, and the command's process group if it was sent to the owner's group. A request to stop, other than
+Ctrl-C, also reaches the rest of the command's session, because a shell runs its trap only after its foreground child
+has exited. The signal bypasses all other processes, whose parents may forward it. After the command has exited, a
+bypassed process gets SIGTERM once it is an orphan.
 """
 
 from __future__ import annotations
@@ -143,7 +145,8 @@ class Job:
                     bypassed_processes.add(psutil.Process(pid))
         self._bypassed_processes = bypassed_processes
 
-        self._send_signal(signal_number, partial(self._should_forward_to, is_group_signal=is_group_signal))
+        is_target = partial(self._should_forward, signal_number, is_group_signal=is_group_signal)
+        self._send_signal(signal_number, is_target)
 
     def forward_early_signal(self) -> None:
         """Call this after a command's start. A signal that has arrived by then may have preceded the command."""
@@ -245,12 +248,15 @@ class Job:
             self._witness_pid_by_signal[signal_number], _ = _start_witness(stack)
         return is_witnessed
 
-    def _should_forward_to(self, pid: int, *, is_group_signal: bool) -> bool:
+    def _should_forward(self, signal_number: int, pid: int, *, is_group_signal: bool) -> bool:
         if is_group_signal and os.getpgid(pid) == os.getpgrp():
             return False  # it has received the signal already
         if self._launcher_pid:
             # A signal ends `watch`, so it must also reach a process that the shell waits for, such as `timeout`.
             return not is_group_signal or os.getsid(pid) == os.getsid(0)
+        if _is_for_whole_session(signal_number, is_group_signal=is_group_signal):
+            # The command may have started a session of its own.
+            return os.getsid(pid) in (os.getsid(0), self._command_pid)
         if is_group_signal:
             # A command such as `timeout` moves to a group of its own.
             return os.getpgid(pid) == self._command_pid
@@ -314,6 +320,13 @@ def blocking_stop_signals() -> Iterator[set[int]]:
         yield signal_mask
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
+
+
+def _is_for_whole_session(signal_number: int, *, is_group_signal: bool) -> bool:
+    """Whether a signal is a request to stop, other than Ctrl-C. Scripts rely on it to stop their foreground child."""
+    if signal_number == signal.SIGINT:
+        return not is_group_signal
+    return signal_number in (signal.SIGTERM, signal.SIGHUP)
 
 
 def _start_witness(stack: ExitStack) -> tuple[int, int]:

@@ -1,4 +1,7 @@
-"""Each process of a job receives the same signals with and without its owner."""
+"""Each process of a job receives the same signals with and without its owner.
+
+The exception is a request to stop other than Ctrl-C, which reaches the command's whole session, as in every release.
+"""
 
 import os
 import select
@@ -8,6 +11,7 @@ import subprocess
 import sys
 from collections import Counter
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 
 import psutil
 import pytest
@@ -155,8 +159,13 @@ def test_job_receives_the_same_signals_as_without_lock(run_live, tmp_path, has_t
             for job in (plain_job, locked_job):
                 job.send(route, number)
                 job.send("process", MARKER)
+            expected_lines = plain_job.collect()
+            if number in (signal.SIGTERM, signal.SIGHUP) or (route, number) == ("process", signal.SIGINT):
+                for name in "same-group", "other-group":
+                    expected_lines[f"{name} {number.name}"] = 1
+                    locked_job.await_line(f"{name} {number.name}")
             await_idle(locked_job.leader)
-            assert locked_job.collect() == plain_job.collect(), (route, number)
+            assert locked_job.collect() == expected_lines, (route, number)
 
         locked_job.leader.kill()
         until(lambda: not any(map(is_running, locked_job.processes.values())), "the job to exit")
@@ -175,14 +184,34 @@ def test_group_signal_reaches_the_session_of_watch_once(run_live, live_node, tmp
         assert watched_job.collect() == plain_job.collect() | {f"other-group {number.name}": 1}
 
 
+@pytest.mark.parametrize("child", ["sleep 600", "timeout 600 sleep 600"])
+@pytest.mark.parametrize("kill_lock", [os.kill, os.killpg])
+def test_sigterm_stops_the_foreground_child_of_a_script_with_a_trap(run_live, tmp_path, kill_lock, child):
+    script = f"trap 'exit 7' TERM; {child}; :"
+    with subprocess.Popen([*CLI, "lock", str(tmp_path), "--", "sh", "-c", script], start_new_session=True) as owner:
+        try:
+            list_job = partial(psutil.Process(owner.pid).children, recursive=True)
+            until(lambda: any(map(is_sleep, list_job())), "the child to start")
+            kill_lock(owner.pid, signal.SIGTERM)
+            assert owner.wait(TIMEOUT_S) == 7
+        finally:
+            owner.kill()
+
+
+def is_sleep(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.name() == "sleep"
+    return False
+
+
 def test_worker_gets_sigterm_only_once_no_parent_can_forward(run_live, tmp_path):
     script = f"{shlex.join([sys.executable, '-c', RECORDER])} & wait"
     with recorded_job([*CLI, "lock", str(tmp_path), "--", "sh", "-c", script], False) as job:
         shell = job.processes["command"].parent()
-        job.send("group", signal.SIGHUP)
+        job.send("group", signal.SIGUSR1)
         until(lambda: not is_running(shell), "the shell to exit")
         await_idle(job.leader)
-        assert job.collect() == {"command SIGHUP": 1, "same-group SIGHUP": 1, "supervised SIGHUP": 1}
+        assert job.collect() == {"command SIGUSR1": 1, "same-group SIGUSR1": 1, "supervised SIGUSR1": 1}
 
         job.processes.pop("command").kill()
         bypassed_names = ("other-group", "other-session", "supervised")
