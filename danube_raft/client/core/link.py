@@ -324,7 +324,8 @@ class Link:
 
     def expect_response(self, due_at: float) -> None:
         """Record that a request was sent, whose response is due at that time."""
-        self.response_due_at = min(self.response_due_at, due_at)
+        if due_at < self.response_due_at:  # noqa: PLR1730 -- `min` is slower, and every request comes here
+            self.response_due_at = due_at
 
     def record_response(self, now: float) -> None:
         """Record that a message has arrived. Any message will do, even a late one."""

@@ -95,6 +95,8 @@ class Multiplexer:
     def __init__(self, ensure_link: Callable[[str, float], bool]) -> None:
         self.pending_calls: dict[int, PendingCall] = {}
         """By number, in starting order. The simulator needs a deterministic order."""
+        self._prompt_calls: dict[int, Call] = {}
+        """Likewise, but without the calls that wait for a lock, of which thousands can stay in flight."""
         self.queues: dict[str, dict[PendingCall, bytes]] = {}
         """By endpoint: the requests that wait to be sent."""
         self._ensure_link = ensure_link
@@ -113,6 +115,8 @@ class Multiplexer:
         pending.call_id = self._last_call_id = self._last_call_id + 1
         self.pending_calls[pending.call_id] = pending
         call, write_order = pending.call, self._write_order
+        if not call.is_lock:
+            self._prompt_calls[pending.call_id] = call
         if call.is_write and (previous := write_order.newest) is not None and previous.call.endpoint != call.endpoint:
             # Overlapping writes would otherwise stay forever at a node that completes canaries but no writes.
             may_borrow = self._is_write_stuck and call.retry_budget.read_balance(now) > 0
@@ -131,6 +135,7 @@ class Multiplexer:
     def cancel(self, pending: PendingCall) -> None:
         """Forget a call, unless it has completed. A queued request is not sent, and a late reply is dropped."""
         if self.pending_calls.pop(pending.call_id, None) is not None:
+            self._prompt_calls.pop(pending.call_id, None)
             self._dequeue(pending)
             if pending.write_number:
                 self._write_order.remove(pending.write_number)
@@ -190,12 +195,9 @@ class Multiplexer:
         if due_at >= link.response_due_at:
             return
         # On a narrow link, the response waits behind the large request or response of an older call.
-        for older in self.pending_calls.values():
-            if older.call is call:
-                break
-            if not older.call.is_lock:
-                due_at = max(due_at, older.call.response_due_at(now))
-                break
+        oldest_call = next(iter(self._prompt_calls.values()), call)
+        if oldest_call is not call:
+            due_at = max(due_at, oldest_call.response_due_at(now))
         link.expect_response(due_at)
 
     def _send_predecessors(self, link: Link, pending: PendingCall) -> bool:
