@@ -144,7 +144,7 @@ def respond_error(exchange: Exchange, http_status: int, status: Status, text: st
     respond_json(exchange, http_status, {"error": text, "code": int(status), "message": text})
 
 
-def _require_unicode(message: dict[str, Any]) -> None:
+def _require_unicode(message: Any) -> None:
     """Raise ParseError if any name or value has a lone surrogate, as etcd does. protobuf would raise SystemError."""
     try:
         json.dumps(message, ensure_ascii=False).encode()
@@ -214,9 +214,12 @@ class JsonCall:
         try:
             # Invalid UTF-8 becomes lone surrogates, so that it fails only the message that contains it.
             text = body.decode(errors="surrogateescape").strip() or default_text
+            may_have_surrogate = not text.isascii() or "\\u" in text
             while offset < len(text) and not (self.exchange.is_finished or self.exchange.is_working):
                 value, offset = decoder.raw_decode(text, offset)
                 offset = _WHITESPACE_PATTERN.match(text, offset).end()  # type: ignore[union-attr]
+                if may_have_surrogate:
+                    _require_unicode(value)
                 message = self._parse_message(value)
                 size_bytes = self.exchange.message_bytes = message.ByteSize()
                 if size_bytes > self._max_protobuf_bytes:
@@ -229,7 +232,6 @@ class JsonCall:
     def _parse_message(self, value: Any) -> Any:
         if not isinstance(value, dict):
             raise json_format.ParseError("the request must be a JSON object")
-        _require_unicode(value)
         _normalize_base64(self._method.request.DESCRIPTOR, value)
         return json_format.ParseDict(value, self._method.request(), ignore_unknown_fields=True)
 
