@@ -9,6 +9,7 @@ either five bad rounds, which makes it worse, or enough good ones.
   is that a loss smaller than a figure's spread goes unnoticed.
 - A figure that has always been 0 in the release counts mishaps, such as lost leases. A regression may cause those only
   in some rounds, so one good round proves little. The figure needs two, and more than twice as many as it has bad ones.
+  That catches a mishap of 60 % of the rounds three times in four. A false alarm has a chance of under 1 in 100.
 """
 
 from __future__ import annotations

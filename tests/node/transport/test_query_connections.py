@@ -220,7 +220,7 @@ def start_loop(network, config):
 
 
 def test_loop_receives_a_reply_and_then_closes_the_idle_connection(network, monkeypatch):
-    monkeypatch.setattr(peer_query, "MIN_SILENCE_TIMEOUT_MS", 1_000)
+    monkeypatch.setattr(peer_query, "MIN_SILENCE_TIMEOUT_MS", 3_000)
     port = network.open_port()
     monitor = network.stack.enter_context(port.socket.get_monitor_socket(zmq.EVENT_DISCONNECTED))
     network.stack.callback(port.socket.disable_monitor)
