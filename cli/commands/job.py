@@ -12,8 +12,8 @@ A command that exits without being stopped may leave processes behind, because s
 Under a lock, a signal reaches the processes that it would reach without the owner, once each: the command if it was
 sent to the owner, and the command's process group if it was sent to the owner's group. A request to stop, other than
 Ctrl-C, also reaches the rest of the command's session, because a shell runs its trap only after its foreground child
-has exited. The signal bypasses all other processes, whose parents may forward it. After the command has exited, a
-bypassed process gets SIGTERM once it is an orphan.
+has exited. The signal bypasses all other processes, whose parents may forward it. If a bypassed process still runs
+after a third of the grace period, it gets the signal too.
 """
 
 from __future__ import annotations
@@ -80,6 +80,7 @@ class Job:
         self._signaled_processes: set[psutil.Process] = set()
         self._bypassed_processes: set[psutil.Process] = set()
         """The processes that ran when the latest signal arrived, and to which it was not sent."""
+        self._signal_bypassed_at = math.inf
         self._daemon_sessions: set[int] = set()
         self._poll_time = mmap(-1, POLL_TIME.size)
         self.guard_socket, owner_socket = socket.socketpair()
@@ -209,8 +210,9 @@ class Job:
         """Like `stop`, after a signal. Processes that may be handling that signal are not interrupted by another."""
         if self.stop_signal and self._kill_at == math.inf:
             self._kill_at = time.monotonic() + grace_period_s
-            abandoned_pids = self._list_abandoned_processes()
-            self._send_signal(signal.SIGTERM, lambda pid: pid in abandoned_pids or self._is_ignoring_signal(pid))
+            # The parent of a bypassed process may have forwarded the signal, and a second one would abort its cleanup.
+            self._signal_bypassed_at = time.monotonic() + grace_period_s / 3
+            self._send_signal(signal.SIGTERM, self._is_ignoring_signal)
 
     def continue_stopping(self) -> bool:
         """Kill the job if its grace period has passed. Returns whether it is stopping and still has processes."""
@@ -218,8 +220,9 @@ class Job:
             return False
         if time.monotonic() >= self._kill_at:
             self._send_signal(signal.SIGKILL)
-        elif abandoned_pids := self._list_abandoned_processes():
-            self._send_signal(signal.SIGTERM, lambda pid: pid in abandoned_pids)
+        elif time.monotonic() >= self._signal_bypassed_at:
+            self._signal_bypassed_at = math.inf
+            self._send_signal(self.stop_signal, lambda pid: psutil.Process(pid) in self._bypassed_processes)
         # The guard's report must have arrived, because a dying guard has no children either.
         return self.read_exit_code() is None or bool(self._list_processes())
 
@@ -261,18 +264,6 @@ class Job:
             # A command such as `timeout` moves to a group of its own.
             return os.getpgid(pid) == self._command_pid
         return pid == self._command_pid
-
-    def _list_abandoned_processes(self) -> list[int]:
-        """Return the orphans that the signal has bypassed, and their descendants. No parent can forward it to them."""
-        if not self._bypassed_processes:
-            return []
-        job_pids = self._list_processes()
-        orphan_pids = []
-        for process in list(self._bypassed_processes):
-            with suppress(psutil.Error):
-                if _is_running(process) and process.ppid() not in job_pids:
-                    orphan_pids.append(process.pid)
-        return find_job(orphan_pids, self._daemon_sessions)
 
     def _retain_processes(self) -> None:
         """Keep the current processes in the job, even if a signal orphans them or they call `setsid` later."""

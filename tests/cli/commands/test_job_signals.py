@@ -9,6 +9,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from collections import Counter
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -17,6 +18,7 @@ import psutil
 import pytest
 
 from danube_raft import MetadataStore
+from danube_raft_cli.commands.job import STOP_GRACE_S
 from danube_raft_cli.commands.job_tree import STOP_SIGNALS, has_signal
 from tests.support.nodes.real_node import is_running, until
 
@@ -204,18 +206,16 @@ def is_sleep(process):
     return False
 
 
-def test_worker_gets_sigterm_only_once_no_parent_can_forward(run_live, tmp_path):
+def test_bypassed_workers_get_the_signal_late_if_they_outlive_the_command(run_live, tmp_path):
     script = f"{shlex.join([sys.executable, '-c', RECORDER])} & wait"
     with recorded_job([*CLI, "lock", str(tmp_path), "--", "sh", "-c", script], False) as job:
-        shell = job.processes["command"].parent()
-        job.send("group", signal.SIGUSR1)
-        until(lambda: not is_running(shell), "the shell to exit")
-        await_idle(job.leader)
-        assert job.collect() == {"command SIGUSR1": 1, "same-group SIGUSR1": 1, "supervised SIGUSR1": 1}
+        sent_at = time.monotonic()
+        job.send("group", signal.SIGHUP)
+        job.await_line("other-session SIGHUP")
+        assert time.monotonic() - sent_at >= STOP_GRACE_S / 3
 
-        job.processes.pop("command").kill()
-        bypassed_names = ("other-group", "other-session", "supervised")
-        for name in bypassed_names:
-            job.await_line(f"{name} SIGTERM")
-        assert job.collect() == {f"{name} SIGTERM": 1 for name in bypassed_names}
+        lines = job.collect()
+        # The owner cannot know that the command has forwarded the signal to this worker.
+        assert lines.pop("supervised SIGHUP") <= 2
+        assert lines == {f"{name} SIGHUP": 1 for name in job.processes if name != "supervised"}
         assert run_live("lock", str(tmp_path), "--who").code == 0
