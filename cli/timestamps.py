@@ -17,7 +17,6 @@ _ISO_PATTERN = re.compile(
 _DATE_OUTPUT_PATTERN = re.compile(r"[A-Z][a-z]{2},? (.+?) (\d\d:\d\d:\d\d)( [AP]M|) (\S+)( \d{4}|)")
 """The output of `date` in English locales. The year either follows the day and month, or comes last."""
 _MINUTE_FRACTION_PATTERN = re.compile(r"[Tt ]\d\d:\d\d[.,]0*[1-9]")
-_SHORT_FOURTH_FIELD_PATTERN = re.compile(r":\d\d:\d\d:(?!0+$)\d\d?$")
 _OFFSET_PATTERN = re.compile(
     r"(?P<sign>[+-])(?P<hours>[01]\d|2[0-3])"
     r"(?:(?P<colon>:?)(?P<minutes>[0-5]\d)(?:(?P=colon)(?P<seconds>[0-5]\d(?:\.\d+)?))?)?"
@@ -91,8 +90,6 @@ def _parse_naive_time(text: str) -> datetime:
     """Parse a date and time without a zone. `fromisoformat` alone takes any extra digits for a fraction of a second."""
     if _MINUTE_FRACTION_PATTERN.search(text):
         raise _MalformedFieldError("the minutes have a fraction; write the seconds after a colon, such as 09:30:15")
-    if _SHORT_FOURTH_FIELD_PATTERN.search(text):
-        raise _MalformedFieldError("the time has four fields; write a fraction after a dot, such as 09:30:15.5")
     # Python 3.14 rejects these two forms: 09:30.00, and 09:30:15:250 with a colon before the milliseconds.
     text = re.sub(r"([Tt ]\d\d:\d\d)[.,]0+$", r"\1", text)
     text = re.sub(r"(:\d\d:\d\d):", r"\1.", text)

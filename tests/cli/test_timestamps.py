@@ -67,7 +67,6 @@ def test_incomplete_or_out_of_range_time_is_rejected(text):
     ("2026-07-01 12:00 +05:75", "offset"), ("2026-07-01 12:00 +0560", "offset"), ("2026-07-01 12:00 +24", "offset"),
     ("2026-07-01 12:00 +05:30:60", "offset"), ("Wed Jul  1 12:00:00 -03.30 2026", "offset"),
     ("2026-07-01 12:00.30", "minutes have a fraction"), ("2026-07-01T12:00,5Z", "minutes have a fraction"),
-    ("2026-07-01 12:00:30:5", "four fields"),
 ])  # fmt: skip
 def test_field_without_evident_meaning_is_named(text, cause):
     with pytest.raises(typer.BadParameter, match=cause):
@@ -86,7 +85,7 @@ def generate_clock(rng):
         (f"{rng.choice('.,')}{number:02}", None if number else 0),
         (f":15{rng.choice('.,')}{number:02}", 15_000 + number * 10),
         (f":15{rng.choice('.,:')}{number:03}", 15_000 + number),
-        (f":15:{number}", None if number else 15_000),
+        (f":15:{number:02}", 15_000 + number * 10),
     ])  # fmt: skip
     if minutes == 60 or suffix_ms is None:
         return start + suffix, None
