@@ -1,6 +1,7 @@
 """The window tells a busy application from a busy node. The real store and event loop run in virtual time."""
 
 import asyncio
+import math
 import random
 import selectors
 from collections import deque
@@ -39,6 +40,11 @@ class ModelLink:
     """A connection to a node that serves one queue at a fixed rate, even while the application blocks its loop."""
 
     is_connected, is_lost = True, False
+    response_due_at = math.inf
+    expect_response = link.Link.expect_response
+    record_response = link.Link.record_response
+    is_mute = link.Link.is_mute
+    needs_replacement = link.Link.needs_replacement
 
     def __init__(self, endpoint, service_ms, on_readable):
         self.endpoint = endpoint
