@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar
 
 from danube_raft.client.state import HOW_TO_OPEN
 from danube_raft.client.value import JSON, Codec
-from danube_raft.errors import InvalidArgument, LeaseNotFound
+from danube_raft.errors import InvalidArgument
 from danube_raft.wire import client as wire
 from danube_raft.wire.byte_key import key_from_msgpack_value
 from danube_raft.wire.codec import WireArray, as_named_tuple, new_tuple
@@ -291,12 +291,12 @@ def lease_id(lease: SupportsIndex) -> int:
     """Return the ID of a lease object, or the argument itself if it is an ID.
 
     Raises:
-        LeaseNotFound: The lease is not open.
+        InvalidArgument: The lease is not open.
     """
     if type(lease) is int:
         return lease
     if isinstance(lease, UnopenedLeaseId):
-        raise LeaseNotFound(f"the ID was read from a lease that is not held yet: {HOW_TO_OPEN}")
+        raise InvalidArgument(f"the ID was read from a lease that is not held yet: {HOW_TO_OPEN}")
     try:
         return index(lease)
     except TypeError:

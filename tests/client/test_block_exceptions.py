@@ -15,7 +15,8 @@ from tests.support.nodes.real_node import run_command
 from tests.support.suite.seeds import series
 
 LIMIT_S = 30
-EXCEPTIONS = [ValueError, errors.LeaseNotFound, SystemExit, KeyboardInterrupt, asyncio.CancelledError, GeneratorExit]
+ORDINARY_EXCEPTIONS = [ValueError, GeneratorExit]
+EXCEPTIONS = [*ORDINARY_EXCEPTIONS, errors.LeaseNotFound, SystemExit, KeyboardInterrupt, asyncio.CancelledError]
 OBJECTS = {
     "connection": lambda store: store.connection(),
     "mirror": lambda store: store.mirror("/m"),
@@ -51,7 +52,7 @@ def open_store(request, danube_node, monkeypatch, caplog):
             try:
                 yield store
             finally:
-                await leave_block(store, ValueError)
+                await leave_block(store, SystemExit)
         assert "callback" not in caplog.text
 
     return open_store
@@ -103,9 +104,18 @@ async def test_exception_drops_backlog_of_its_block_only(open_store, seed):
         for mirror, callback, call_count, exc_type in blocks:
             if exc_type is None:
                 callback.is_released.set()
-            await leave_block(mirror, exc_type)
+            leaving = asyncio.create_task(leave_block(mirror, exc_type))
+            if exc_type in ORDINARY_EXCEPTIONS:
+                while not has_closed_gate(mirror):
+                    await call(int)
+                callback.is_released.set()
+            await leaving
+
             assert callback.has_ended.is_set()
-            expected_counts = (call_count, call_count) if exc_type is None else (1, 0)
+            if exc_type is None:
+                expected_counts = (call_count, call_count)
+            else:
+                expected_counts = (1, 1) if exc_type in ORDINARY_EXCEPTIONS else (1, 0)
             assert (len(callback.started), len(callback.finished)) == expected_counts, exc_type
 
 
@@ -188,7 +198,7 @@ async def test_loss_is_reported_despite_exception(open_store, block):
                 await call(mirror.wait, await call(store.revision))
             leaving = asyncio.create_task(leave_block(mirror, errors.RequestTooLarge))
         else:
-            leaving = asyncio.create_task(leave_block(store, ValueError))
+            leaving = asyncio.create_task(leave_block(store, SystemExit))
         while mirror.state is not State.LOST or not has_closed_gate(mirror):
             await call(int)
         listener.is_released.set()

@@ -159,7 +159,11 @@ async def test_opening_or_failed_handle_gives_no_wrong_result(open_client, node,
         handle = HANDLES[kind](store)
         opening = asyncio.create_task(call(handle.open))
         assert await call(has_started.wait, LIMIT_S)
-        await check_unopened(handle, kind)
+        if kind == "Mirror":
+            # An application may poll a mirror that another task opens.
+            assert (dict(handle), handle.state) == ({}, State.LOST)
+        else:
+            await check_unopened(handle, kind)
 
         may_fail.set()
         with pytest.raises(errors.NoConnection):
@@ -172,10 +176,10 @@ async def test_unopened_lease_is_rejected_wherever_it_is_passed(open_client, dan
         for lease in store.lease().id, store.lock("/lock").id, store.lease(), store.lock("/lock"):
             for name, build_arguments in STORE_CALLS_WITH_LEASE.items():
                 args, kwargs = build_arguments(lease)
-                with raises_how_to_open(errors.LeaseNotFound):
+                with raises_how_to_open(errors.InvalidArgument):
                     await call(getattr(store, name), *args, **kwargs)
             for build_part in TRANSACTION_PARTS_WITH_LEASE:
-                with raises_how_to_open(errors.LeaseNotFound):
+                with raises_how_to_open(errors.InvalidArgument):
                     build_part(lease)
         assert await call(store.keys, "/") == []
 

@@ -141,13 +141,14 @@ class AsyncLease(AsyncManagedResource):
     def id(self) -> int:
         """The lease ID. Methods that take a lease ID also accept the lease object.
 
-        Until the lease is open, the ID equals 0, and those methods reject it with `LeaseNotFound`.
+        Until the lease is open, the ID equals 0, and those methods reject it with `InvalidArgument`.
         """
         return self._id or UnopenedLeaseId()
 
     def __index__(self) -> int:
         # In a request, the ID 0 means "no lease", so the key would be permanent.
-        self._check_granted()
+        if not self._id:
+            raise InvalidArgument(self._describe_not_open())
         return self._id
 
     @property
@@ -248,12 +249,12 @@ class AsyncLease(AsyncManagedResource):
 
     def _check_granted(self) -> None:
         if not self._id:
-            raise self._build_not_open_error()
+            raise LeaseNotFound(self._describe_not_open())
 
-    def _build_not_open_error(self) -> LeaseNotFound:
+    def _describe_not_open(self) -> str:
         if self._closed:
-            return LeaseNotFound(f"{self._name} was closed before it was held: create a new object, and {HOW_TO_OPEN}")
-        return LeaseNotFound(f"{self._name} is not held yet: {HOW_TO_OPEN}")
+            return f"{self._name} was closed before it was held: create a new object, and {HOW_TO_OPEN}"
+        return f"{self._name} is not held yet: {HOW_TO_OPEN}"
 
     # ---------------------------------------------------------------- renewal
 
@@ -542,7 +543,7 @@ class AsyncLock(AsyncLease):
 
     def _check_held(self) -> None:
         if not self._token:
-            raise self._build_not_open_error()
+            raise LeaseNotFound(self._describe_not_open())
 
     def _notify_listeners(self, state: State) -> None:
         # Listeners are notified only after the lock is acquired.

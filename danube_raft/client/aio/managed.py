@@ -89,7 +89,7 @@ class AsyncManagedResource(ABC):
 
     async def _abort(self) -> None:
         """Close the object for a caller that was interrupted."""
-        self._callback_gate.close()
+        self._callback_gate.close(asyncio.CancelledError)
         await self.aclose()
 
     async def __aenter__(self) -> Self:
@@ -104,7 +104,7 @@ class AsyncManagedResource(ABC):
     def _stop_callbacks_on_error(self, exc_type: type[BaseException] | None) -> None:
         """Call this first when a block exits. Any thread may call it."""
         if exc_type is not None:
-            self._callback_gate.close()
+            self._callback_gate.close(exc_type)
 
     async def _open_once(self, start: Callable[[], Awaitable[None]], description: str) -> Self:
         """Run `start` for the first caller. If it fails before it has set `_loop`, the object can be opened again."""

@@ -252,7 +252,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
     Reads are served from memory, without a request. The mirror applies each revision atomically and never goes back in
     time. While it cannot follow the cluster, it is `SUSPENDED` and serves its last revision. If it fails permanently,
     for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
-    Before it is open, every read raises `Rejected`.
+    Until it is opened, every read raises `Rejected`.
     """
 
     def __init__(self, store: AsyncStoreBase, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
@@ -290,13 +290,14 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
                 await self._wait_for_revision(revision, timeout_ms)
             except Timeout as error:
                 # This is not checked before the wait, because another task may be about to open the mirror.
-                if not self._contents.is_loaded:
+                if not self._contents.is_opened:
                     raise Timeout(f"{error.message}, because {self._contents.describe_not_open()}") from None
                 raise
 
     async def _open_first_watch(self) -> AsyncWatch:
         if self._on_change is not None:
             get_mirror_open_times()[self._on_change] = now_ms()
+        self._contents.is_opened = True
         # A mirror is unusable without its first listing, so `open` raises the error.
         try:
             return await self._open_watch()

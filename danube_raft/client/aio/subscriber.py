@@ -6,10 +6,10 @@ earlier coroutines of that callback. While it waits, lease renewals and other ca
 Closing an object or its client waits for the unfinished calls, for at most CLOSE_TIMEOUT_MS per callback. A callback
 that closes something waits neither for itself nor for a callback that is closing something too.
 
-Once an exception has left the block of the object or of its client, no call starts (`core/callback_gate.py`), because
-the application may be exiting or may have lost its lock. Closing then cancels a running `on_change`, and does not wait
-for a running listener. Only the call that reports LOST is still made and waited for: the exception is often the result
-of that loss, and the application may rely on the listener to stop its work.
+Once an exception has left the block of the object or of its client, no call starts (`core/callback_gate.py`). If the
+application is exiting or has lost its lock, closing also cancels a running `on_change`, and does not wait for a running
+listener. Only the call that reports LOST is still made and waited for: the exception is often the result of that loss,
+and the application may rely on the listener to stop its work.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Subscriber(Generic[T]):
         """The client's subscribers that have unfinished coroutines."""
         self._gates = gates
         self._is_cancellable = is_cancellable
-        """Whether closing after an exception cancels the running call. It does for `on_change`, not for listeners."""
+        """Whether an urgent close cancels the running call. It does for `on_change`, not for listeners."""
         self._is_async = inspect.iscoroutinefunction(callback)
         self.calls: deque[_AsyncCall] = deque()
         """The unfinished calls. `task` runs the first."""
@@ -123,7 +123,7 @@ class Subscriber(Generic[T]):
     def start_close(self, deadline: float) -> None:
         """Set `close_deadline`, unless an earlier close has set it."""
         self.close_deadline = self.close_deadline or deadline
-        if self._should_cancel_on_close or (self._is_cancellable and self._has_closed_gate()):
+        if self._should_cancel_on_close or (self._is_cancellable and self._is_close_urgent()):
             self.cancel_on_close()
 
     async def finish(self) -> None:
@@ -138,6 +138,9 @@ class Subscriber(Generic[T]):
                 )
                 return
 
+    def _is_close_urgent(self) -> bool:
+        return any(gate.is_urgent for gate in self._gates)
+
     def _has_closed_gate(self) -> bool:
         return any(gate.is_closed for gate in self._gates)
 
@@ -147,6 +150,8 @@ class Subscriber(Generic[T]):
     def _should_wait_on_close(self) -> bool:
         if self._is_cancellable:
             # Even a cancelled call must end before a lock around its mirror is released.
+            return True
+        if not self._is_close_urgent():
             return True
         return any(self._can_start(call.value) for call in self.calls)
 

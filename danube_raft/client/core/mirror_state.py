@@ -16,7 +16,8 @@ them:
 
 When a mirror fails or is closed, it drops its contents and every read raises the cause, because stale records would be
 mistaken for current ones. This also applies in a forked process, where no task updates the contents. Reads also
-raise before the first listing, because the prefix would seem to be empty.
+raise until the mirror is opened, because the prefix would seem to be empty forever. While it opens, it is empty, and
+another thread or task may poll it.
 """
 
 from __future__ import annotations
@@ -67,8 +68,8 @@ class MirrorContents:
         self.revision = 0
         self.size_bytes = 0
         """Approximate memory usage of the records."""
-        self.is_loaded = False
-        """Whether the first listing has been applied."""
+        self.is_opened = False
+        """Whether `open` is in progress, or has succeeded."""
         self.error: DanubeRaftError | None = None
         """The error that stopped the mirror."""
         _LIVE_CONTENTS_REFS.add(ref(self, _LIVE_CONTENTS_REFS.discard))
@@ -128,7 +129,6 @@ class MirrorContents:
                 self.records.update(changes)
                 self.count += len(added_keys) - len(deleted_keys)
                 self.size_bytes, self.revision = new_size_bytes, revision
-                self.is_loaded = True
 
         async for key_batch in _iter_batches(added_keys):
             await self._run_locked(partial(self._add_keys, key_batch))
@@ -152,9 +152,9 @@ class MirrorContents:
             self.keys.discard(key)
 
     def unload(self) -> None:
-        """Return to the state before the first listing."""
-        self.is_loaded = False
-        # A reader may still be using the old containers. It checks `is_loaded` afterwards.
+        """Return to the state before `open`."""
+        self.is_opened = False
+        # A reader may still be using the old containers. It checks `is_opened` afterwards.
         self.records = {}
         self.keys = SortedList()
         self.count = 0
@@ -181,13 +181,13 @@ class MirrorContents:
             raise type(self.error)(self.error.message, self.error.details) from self.error.__cause__
 
     def raise_if_unreadable(self) -> None:
-        """Raise the error that stopped the mirror, or Rejected if the mirror is not open yet."""
+        """Raise the error that stopped the mirror, or Rejected if the mirror has not been opened."""
         self.raise_if_failed()
-        if not self.is_loaded:
+        if not self.is_opened:
             raise Rejected(self.describe_not_open())
 
     def describe_not_open(self) -> str:
-        """Return the error message for a mirror that has no listing yet."""
+        """Return the error message for a mirror that has not been opened."""
         return f"the mirror of {self.prefix!r} is not open: {HOW_TO_OPEN}"
 
 
@@ -229,9 +229,6 @@ class MirrorMapping(Mapping[str, Record]):
         self._contents = contents
 
     def __getitem__(self, key: str | bytes) -> Record:
-        # Another thread may apply the first listing between a failed lookup and the check that follows it.
-        if not self._contents.is_loaded:
-            self._contents.raise_if_unreadable()
         record = self._contents.records.get(to_key(key) if isinstance(key, bytes) else key)
         if record is None:
             self._contents.raise_if_unreadable()
@@ -239,7 +236,6 @@ class MirrorMapping(Mapping[str, Record]):
         return record
 
     def __len__(self) -> int:
-        self._contents.raise_if_unreadable()
         count = self._contents.lock.run(lambda: self._contents.count)
         self._contents.raise_if_unreadable()
         return count

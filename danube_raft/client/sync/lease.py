@@ -40,7 +40,7 @@ class Lease(ManagedResource):
     def id(self) -> int:
         """The lease ID. Methods that take a lease ID also accept the lease object.
 
-        Until the lease is open, the ID equals 0, and those methods reject it with `LeaseNotFound`.
+        Until the lease is open, the ID equals 0, and those methods reject it with `InvalidArgument`.
         """
         return self._async_resource.id
 

@@ -84,12 +84,12 @@ class StoreBase:
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if exc_type is not None:
-            self._callback_gate.close()
+            self._callback_gate.close(exc_type)
         try:
             self.close()
-        except BaseException:
+        except BaseException as interruption:
             # An interrupt or a cancellation has ended the wait for the callbacks.
-            self._callback_gate.close()
+            self._callback_gate.close(type(interruption))
             raise
 
     def _call(
