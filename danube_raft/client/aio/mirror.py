@@ -256,7 +256,7 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
     """
 
     def __init__(self, store: AsyncStoreBase, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
-        self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None)
+        self.contents = MirrorContents(prefix, max_bytes, builds_events=on_change is not None, is_opened=False)
         AsyncConnection.__init__(self, store)
         MirrorMapping.__init__(self, self.contents)
         self._on_change: Subscriber[list[Event]] | None = None

@@ -53,7 +53,7 @@ from danube_raft.wire.permissions import children_prefix
 class MirrorContents:
     """The records below a prefix, as of `revision`."""
 
-    def __init__(self, prefix: str | bytes, max_bytes: int, builds_events: bool = True) -> None:
+    def __init__(self, prefix: str | bytes, max_bytes: int, builds_events: bool = True, is_opened: bool = True) -> None:
         self.prefix = prefix
         self.max_bytes = max_bytes
         self.builds_events = builds_events
@@ -68,7 +68,7 @@ class MirrorContents:
         self.revision = 0
         self.size_bytes = 0
         """Approximate memory usage of the records."""
-        self.is_opened = False
+        self.is_opened = is_opened
         """Whether `open` is in progress, or has succeeded."""
         self.error: DanubeRaftError | None = None
         """The error that stopped the mirror."""
