@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 import pytest
 
 from danube_raft.client.core import call, link, silence
-from danube_raft.errors import DanubeRaftError
+from danube_raft.errors import DanubeRaftError, Timeout, Uncertain
 from danube_raft.wire import client as wire
 from examples import req_client
 from tests.support.client.fake_node import DISCONNECT, DROP, HOLD, TIMEOUT_S
@@ -69,6 +69,28 @@ def test_short_writes_succeed_again_after_a_proxy_stalls(node, open_store, monke
         until(try_put, "the first write")
         proxy.stall_connections(direction)
         until(try_put, "a write on a new connection", TIMEOUT_S)
+
+
+def test_short_requests_keep_timing_out_at_a_frozen_node(node, open_store, monkeypatch):
+    """A black hole looks like a frozen node: the kernel accepts connections, but no handshake completes."""
+    monkeypatch.setattr(call, "RESPONSE_WAIT_MIN_MS", 0)
+    monkeypatch.setattr(call, "RESPONSE_MARGIN_MS", 0)
+
+    def try_get():
+        with suppress(DanubeRaftError):
+            return store.get("/a") is None
+
+    with Proxy(node.endpoint) as proxy, open_store([proxy.endpoint], 100) as store:
+        store._endpoints.add_members = lambda _addresses: None
+        until(try_get, "the first read")
+        proxy.black_hole()
+        for _ in range(3):
+            with pytest.raises(Timeout):
+                store.get("/a")
+            with pytest.raises(Uncertain):
+                store.put("/b", 1)
+        proxy.heal()
+        until(try_get, "a read after the freeze")
 
 
 def test_large_write_leaves_silent_node(node, other_node, open_store):

@@ -156,6 +156,8 @@ class SimulatedLink(link.Link):
         self._wake_reader = partial(loop.notify_readable, self._descriptor)
         self.active_at = link.now_ms()
         self.response_due_at = math.inf
+        self._probe = None
+        self._open_probe = partial(SimulatedLink, connections, client_host, loop, endpoint)
         address = endpoint.removeprefix(link.BYPASS_LINK_PREFIX)
         self._connection = connections.open(client_host, address, self._wake_reader)
         self._failed_keepalive_count = 0
@@ -202,5 +204,6 @@ class SimulatedLink(link.Link):
         return self._connection.inbox.popleft() if self._connection.inbox else None
 
     def close(self, _linger_ms=0):
+        self._close_probe()
         self._is_open = False
         self._connection.close()

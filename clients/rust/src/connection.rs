@@ -5,8 +5,10 @@
 //! response that was lost.
 //!
 //! A proxy may acknowledge what it no longer delivers, which the kernel does not notice. But a running node responds to
-//! every request by its timeout, if only with an error. A connection is *mute* if nothing at all has arrived by then,
-//! and the client stops using it. The Python client has the same rule, in `link.py`.
+//! every request by its timeout, if only with an error. A connection is *overdue* if nothing at all has arrived by
+//! then, and the client opens a replacement. Once that has completed its handshake, the first connection is *mute*, and
+//! the client stops using it. A frozen node completes no handshake, so requests to it time out as usual. The Python
+//! client has the same rule, in `link.py`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
@@ -38,6 +40,8 @@ const HANDSHAKE_BACKOFF_MIN: Duration = Duration::from_millis(250);
 const MAX_HANDSHAKE_BACKOFF: Duration = Duration::from_secs(20);
 /// Errors name a DNS lookup that has been running for this long. A lookup has no timeout, and outlives its request.
 const SLOW_LOOKUP_DURATION: Duration = Duration::from_millis(100);
+/// The minimum time between the replacements of one connection, if the endpoint refuses them.
+const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection is considered lost when the peer has been unreachable for this long.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -167,8 +171,10 @@ struct Progress {
     /// The socket's file descriptor, once the handshake has completed.
     descriptor: OnceLock<i32>,
     received_at: Mutex<Option<Instant>>,
-    /// When the connection becomes mute, unless anything arrives before.
+    /// When the connection becomes overdue, unless anything arrives before.
     response_due_at: Mutex<Option<Instant>>,
+    /// Opened while the connection is overdue.
+    replacement: Mutex<Option<Connection>>,
     /// Each watch on the connection holds a clone.
     watch_slot: Arc<()>,
 }
@@ -188,6 +194,7 @@ impl Progress {
     fn record_response(&self) {
         *lock_mutex(&self.received_at) = Some(Instant::now());
         *lock_mutex(&self.response_due_at) = None;
+        *lock_mutex(&self.replacement) = None;
     }
 }
 
@@ -239,8 +246,25 @@ impl Connection {
     }
 
     /// Whether a response is overdue, and nothing has arrived since its request.
-    pub fn is_mute(&self, now: Instant) -> bool {
+    pub fn is_overdue(&self, now: Instant) -> bool {
         lock_mutex(&self.progress.response_due_at).is_some_and(|due_at| now >= due_at)
+    }
+
+    pub fn mark_overdue(&self, now: Instant) {
+        *lock_mutex(&self.progress.response_due_at) = Some(now);
+    }
+
+    /// Whether the connection is overdue, although its replacement has completed a handshake.
+    pub fn is_mute(&self, now: Instant) -> bool {
+        let replacement = lock_mutex(&self.progress.replacement);
+        self.is_overdue(now) && replacement.as_ref().is_some_and(Connection::is_connected)
+    }
+
+    /// Returns the replacement of an overdue connection. Calls `open` if there is none, or if it has failed.
+    pub fn ensure_replacement(&self, now: Instant, open: impl FnOnce() -> Connection) -> Connection {
+        let mut replacement = lock_mutex(&self.progress.replacement);
+        replacement.take_if(|old| old.is_closed() && now >= old.opened_at + REPLACEMENT_INTERVAL);
+        replacement.get_or_insert_with(open).clone()
     }
 
     /// Only the I/O thread may call this, because the connection's task could otherwise close the descriptor.

@@ -149,19 +149,23 @@ impl Dispatcher {
         if let Some((_, connection)) = connections.iter().find(is_usable) {
             return connection.clone();
         }
+        let connection = self.open_connection(endpoint);
+        connections.push((lane, connection.clone()));
+        connection
+    }
+
+    fn open_connection(&self, endpoint: &Arc<str>) -> Connection {
         let handshake_timeout = lock_mutex(&self.handshake_timeouts)
             .entry(endpoint.clone())
             .or_default()
             .with_slack(self.endpoints.slack());
-        let connection = Connection::open(
+        Connection::open(
             endpoint.clone(),
             self.keyring.clone(),
             handshake_timeout,
             self.batching.clone(),
             self.io_thread.clone(),
-        );
-        connections.push((lane, connection.clone()));
-        connection
+        )
     }
 
     /// Stops using the connections to an endpoint that may be dead. They stay open for their requests and watches.
@@ -178,20 +182,40 @@ impl Dispatcher {
         }
     }
 
-    /// Stops using the mute connections. They stay open for their requests and watches.
+    /// Opens a replacement for each overdue connection, and stops using the mute ones. They stay open for their
+    /// requests and watches.
     ///
     /// Must not be called between the admission of a write and its first attempt, which would then overtake the writes
     /// on the old connection.
-    fn retire_mute_connections(&self, now: Instant) {
+    pub fn replace_mute_connections(&self, now: Instant) {
         for (endpoint, connections) in lock_mutex(&self.connections).iter_mut() {
-            for (lane, _) in connections.iter().filter(|(_, connection)| connection.is_mute(now)) {
+            for (lane, connection) in connections {
+                if !connection.is_overdue(now) || connection.is_closed() {
+                    continue;
+                }
+                let replacement = connection.ensure_replacement(now, || self.open_connection(endpoint));
+                if !replacement.is_connected() {
+                    continue;
+                }
+
+                *connection = replacement;
                 let endpoint_index = self.endpoints.names().iter().position(|name| name == endpoint);
-                if let (Lane::Main, Some(endpoint_index)) = (lane, endpoint_index) {
+                if let (Lane::Main, Some(endpoint_index)) = (*lane, endpoint_index) {
                     self.write_order.reset_endpoint(endpoint_index);
                 }
             }
-            connections.retain(|(_, connection)| !connection.is_mute(now));
         }
+    }
+
+    /// Makes the connections overdue that have delivered nothing since a time, and opens their replacements.
+    pub fn suspect_connections(&self, alive_since: Instant) {
+        let now = Instant::now();
+        for (_, connection) in lock_mutex(&self.connections).values().flatten() {
+            if connection.is_connected() && connection.alive_at() < alive_since {
+                connection.mark_overdue(now);
+            }
+        }
+        self.replace_mute_connections(now);
     }
 
     fn select_lane(&self, request: &Request, may_bypass: bool) -> Lane {
@@ -395,7 +419,7 @@ impl Dispatcher {
         let (endpoints, connect_timeout) = target.unwrap_or((&self.endpoints, CONNECT_TIMEOUT));
         let (started_at, start_uptime) = (Instant::now(), state::uptime());
         let deadline = started_at + request.timeout;
-        self.retire_mute_connections(started_at);
+        self.replace_mute_connections(started_at);
         let admission = async {
             match &queue_position {
                 Some(position) => position.admit(self.acquire_permits(request), endpoints).await,
@@ -446,6 +470,9 @@ impl Dispatcher {
                 }
                 if let Some(connection) = connection.as_ref().filter(|_| call.is_late(now)) {
                     call.is_connection_dead = connection.is_mute(now) || connection.is_dead();
+                    if connection.is_overdue(now) {
+                        self.replace_mute_connections(now);
+                    }
                 }
                 if let Some(attempt) = call.next_attempt(now)? {
                     if let Some(alive_since) = attempt.alive_since {
@@ -973,10 +1000,10 @@ mod tests {
         node.expect_request("put").await.id
     }
 
-    /// Whether the client would send its next request on the connection that the node has accepted.
-    fn is_connection_kept(dispatcher: &Dispatcher, node: &FakeNode) -> bool {
-        dispatcher.retire_mute_connections(Instant::now());
-        dispatcher.is_connected(&node.endpoint)
+    /// Whether the client has no reason to replace the connection that the node has accepted.
+    fn is_connection_trusted(dispatcher: &Dispatcher, node: &FakeNode) -> bool {
+        let connection = dispatcher.connection(&node.endpoint.as_str().into());
+        !connection.is_overdue(Instant::now())
     }
 
     #[tokio::test(start_paused = true)]
@@ -986,13 +1013,29 @@ mod tests {
             let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
             ignore_put(&dispatcher, &mut node, Duration::from_millis(timeout_ms)).await;
             advance(Duration::from_millis(due_ms - 1)).await;
-            assert!(is_connection_kept(&dispatcher, &node));
+            assert!(is_connection_trusted(&dispatcher, &node));
             advance(Duration::from_millis(1)).await;
-            let _mute_link = node.connection.take();
+            let _mute_link = node.accept_replacement(&dispatcher).await;
             skip_discovery(&dispatcher);
             let (result, ()) = tokio::join!(dispatcher.execute(put(&dispatcher)), node.serve("put", Vec::new()));
             result.unwrap();
         }
+    }
+
+    /// The listener completes no handshake, like a frozen node.
+    #[tokio::test(start_paused = true)]
+    async fn frozen_node_keeps_its_connection() {
+        let _clock_guard = hold_clock();
+        let (dispatcher, mut node) = start_node(WAIT_LIMIT).await;
+        for _ in 0..10 {
+            ignore_put(&dispatcher, &mut node, Duration::from_millis(500)).await;
+            advance(Duration::from_secs(1)).await;
+        }
+        assert!(!is_connection_trusted(&dispatcher, &node));
+
+        // A response shows that the replacement is not needed.
+        node.drain(&dispatcher).await;
+        assert!(is_connection_trusted(&dispatcher, &node));
     }
 
     #[tokio::test(start_paused = true)]
@@ -1001,8 +1044,9 @@ mod tests {
         let (dispatcher, mut node) = start_node(MAX_REQUEST_TIMEOUT).await;
         let serve = async {
             node.expect_request("put").await;
-            let _mute_link = node.connection.take();
             advance(Duration::from_secs(62)).await;
+            let _mute_link = node.accept_replacement(&dispatcher).await;
+            advance(Duration::from_secs(1)).await;
             node.serve("put", Vec::new()).await;
         };
         tokio::join!(dispatcher.execute(put(&dispatcher)), serve).0.unwrap();
@@ -1017,7 +1061,7 @@ mod tests {
         node.respond(id, Vec::new()).await;
         node.drain(&dispatcher).await;
         advance(Duration::from_secs(3)).await;
-        assert!(is_connection_kept(&dispatcher, &node));
+        assert!(is_connection_trusted(&dispatcher, &node));
     }
 
     #[tokio::test(start_paused = true)]
@@ -1031,7 +1075,7 @@ mod tests {
             node.expect_request(op).await;
             ignore_put(&dispatcher, &mut node, Duration::from_millis(100)).await;
             advance(Duration::from_secs(3)).await;
-            assert_eq!(is_connection_kept(&dispatcher, &node), op == "get");
+            assert_eq!(is_connection_trusted(&dispatcher, &node), op == "get");
         }
     }
 
@@ -1044,7 +1088,7 @@ mod tests {
         advance(Duration::from_millis(1_900)).await;
         ignore_put(&dispatcher, &mut node, WAIT_LIMIT).await;
         advance(Duration::from_millis(100)).await;
-        let _mute_link = node.connection.take();
+        let _mute_link = node.accept_replacement(&dispatcher).await;
         skip_discovery(&dispatcher);
         let client = dispatcher.clone();
         tokio::spawn(async move { client.execute(client.request("delete", vec!["/k".into()])).await });

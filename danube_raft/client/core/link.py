@@ -6,8 +6,10 @@ Sending fails without a connection (`IMMEDIATE`), and queued messages are droppe
 delivered minutes late.
 
 A proxy may acknowledge what it no longer delivers, which neither ZeroMQ nor the kernel notices. But a running node
-responds to every request by its timeout, if only with an error. A link is *mute* if nothing at all has arrived by then
-(`Call.response_due_at`), and its owner replaces it at its next use.
+responds to every request by its timeout, if only with an error. If nothing at all has arrived by then
+(`Call.response_due_at`), the link opens a *probe*, which is a second connection that carries no request. The link is
+*mute* once the endpoint has accepted or refused the probe, and its owner replaces it at its next use. A frozen node does
+neither, so it keeps its link, and requests to it time out as usual.
 
 Threads and tasks share the watch implementation, which is a generator of `Steps`. It sends and receives without
 blocking, and yields a `Wait` when it is idle. A thread waits with a poller (`sync/watch.py`), and a task with the event
@@ -56,6 +58,8 @@ DEAD_PEER_TIMEOUT_MS = 4_000
 TCP_CONNECT_TIMEOUT_MS = 2_000
 """If a host does not respond within this time, the connection counts as refused, and a new link retries. The operating
 system would keep trying for minutes, at increasing intervals."""
+HANDSHAKE_TIMEOUT_MS = 30_000
+"""ZeroMQ gives up a handshake after this time."""
 MAX_RECONNECT_INTERVAL_MS = 2**31 - 1
 """The longest reconnect interval that ZeroMQ supports: 24 days."""
 BYPASS_LINK_PREFIX = "bypass/"
@@ -240,7 +244,9 @@ class Link:
         self.active_at = now_ms()
         """When the link was opened, or last received a response."""
         self.response_due_at = math.inf
-        """When the link becomes mute, unless anything arrives before."""
+        """When a response is overdue, unless anything arrives before."""
+        self._probe: Link | None = None
+        self._context = context
         self._descriptor: int | None = None
         self._is_dead, self._tcp_state_expires_at = False, 0.0
         self._keyring = keyring
@@ -331,11 +337,34 @@ class Link:
         """Record that a message has arrived. Any message will do, even a late one."""
         self.active_at = now
         self.response_due_at = math.inf
+        if self._probe is not None:
+            self._close_probe()
 
     def is_mute(self, now: float) -> bool:
-        """Whether a response is overdue, and nothing has arrived since its request."""
+        """Whether a response is overdue, although the endpoint is not frozen. May open a probe to find that out."""
         # An idle or busy owner may not have read the response yet.
-        return now >= self.response_due_at and not self.is_ready(zmq.POLLIN)
+        if now < self.response_due_at or self.is_ready(zmq.POLLIN):
+            return False
+
+        probe = self._probe
+        if probe is None:
+            with suppress(Rejected):  # the process cannot open another socket
+                self._probe = self._open_probe()
+            return False
+        if probe.is_lost and now >= probe.active_at + HANDSHAKE_TIMEOUT_MS:
+            # The endpoint may have left the handshake unanswered, which is no refusal.
+            self._close_probe()
+            return False
+        return probe.is_lost or probe.is_connected
+
+    def _open_probe(self) -> Link:
+        return Link(self._context, self.endpoint, self._keyring, self._open_link_registry)
+
+    def _close_probe(self) -> None:
+        probe = self._probe
+        self._probe = None
+        if probe is not None:
+            probe.close()
 
     def needs_replacement(self, min_active_at: float) -> bool:
         """Whether the next attempt needs a new link instead of this one (see `Attempt`)."""
@@ -409,6 +438,7 @@ class Link:
 
     def close(self, linger_ms: int = 0) -> None:
         """Close both sockets. ZeroMQ continues to send the last messages for `linger_ms`. Idempotent."""
+        self._close_probe()
         if not self.socket.closed:
             with suppress(zmq.ContextTerminated):  # the termination waits for this call
                 self.socket.disable_monitor()

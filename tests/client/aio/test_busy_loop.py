@@ -41,6 +41,7 @@ class ModelLink:
 
     is_connected, is_lost = True, False
     response_due_at = math.inf
+    _probe = None
     expect_response = link.Link.expect_response
     record_response = link.Link.record_response
     is_mute = link.Link.is_mute

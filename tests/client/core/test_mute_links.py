@@ -57,6 +57,28 @@ def test_calls_succeed_soon_after_all_links_stall(world, seed):
     assert all(world.replaced_links.count(address) <= 1 for address in ADDRESSES)
 
 
+@pytest.mark.parametrize("seed", series(10, long=1_000))
+def test_frozen_node_keeps_its_link(world, seed):
+    rng = random.Random(seed)
+    draw_load(world, rng, 1_999)
+    world.endpoints.addresses = (A,)
+    world.frozen_until = math.inf
+    world.latency_ms = lambda _: math.inf
+    world.run()
+    assert A not in world.replaced_links
+    assert 1 <= len(world.probes) <= 4
+
+
+def test_response_closes_the_probe(world):
+    world.endpoints.addresses = (A,)
+    world.frozen_until = math.inf
+    world.latency_ms = lambda _: 4_000
+    for start_ms in range(0, 4_000, 500):
+        world.after(start_ms, world.start, *GET, 500)
+    world.run()
+    assert [probe.is_closed for probe in world.probes] == [True]
+
+
 def report_timeouts_late(world, lateness_ms):
     def report_timeout(name, request):
         world.reply(request[wire.TIMEOUT_MS] + lateness_ms, name, request, errors.Timeout.code, "", None)
@@ -118,15 +140,16 @@ def test_lock_wait_neither_makes_a_link_mute_nor_keeps_it(world, has_puts):
     world.endpoints.addresses = (A,)
     world.latency_ms = lambda _: 1 if world.replaced_links else 30_000
     world.start("lock", ("/l", 1, 30_000))
-    for start_ms in (100, 2_100) if has_puts else ():
+    for start_ms in (100, 2_100, 2_200) if has_puts else ():
         world.after(start_ms, world.start, *PUT, 100)
     world.run()
-    assert world.latency_by_start[0] == (2_101 if has_puts else 30_000)
+    assert world.latency_by_start[0] == (2_201 if has_puts else 30_000)
 
 
 def test_unread_response_keeps_the_link(world):
     link = world.links[A]
     link.expect_response(2_000)
+    assert not link.is_mute(2_000), "this only opens the probe"
     assert link.is_mute(2_000)
     link.inbox.append(b"")
     assert not link.is_mute(2_000)

@@ -10,7 +10,7 @@ from functools import partial
 from danube_raft.client.core import multiplexer
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link
+from danube_raft.client.core.link import BYPASS_LINK_PREFIX, HANDSHAKE_TIMEOUT_MS, Link
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
@@ -21,13 +21,40 @@ CLUSTER_ID = 9
 CANARY_ARGS = list(codec.unpack(wire.pack_operation(EMPTY_RANGE_READ, 1))[wire.ARGS :])
 
 
+class ModelProbe:
+    """A connection whose handshake waits until the nodes are no longer frozen."""
+
+    def __init__(self, world):
+        self.world = world
+        self.active_at = world.now
+        self.is_closed = False
+
+    @property
+    def is_connected(self):
+        return self.world.now >= self.world.frozen_until and not self.is_lost
+
+    @property
+    def is_lost(self):
+        expires_at = self.active_at + HANDSHAKE_TIMEOUT_MS
+        return expires_at <= min(self.world.now, self.world.frozen_until)
+
+    def close(self):
+        self.is_closed = True
+
+
 class ModelLink(Link):
     is_connected = True
+    is_lost = False
 
     def __init__(self, world, endpoint):
         self.world, self.endpoint, self.inbox = world, endpoint, deque()
         self.active_at, self.is_forgotten = world.now, False
         self.response_due_at = math.inf
+        self._probe = None
+
+    def _open_probe(self):
+        self.world.probes.append(ModelProbe(self.world))
+        return self.world.probes[-1]
 
     def is_ready(self, _poll_flags):
         return bool(self.inbox)
@@ -58,6 +85,8 @@ class World:
         self.links = {name: ModelLink(self, name) for name in link_names}
         self.multiplexer = multiplexer.Multiplexer(self._ensure_link)
         self.replaced_links, self.canary_links = [], []
+        self.probes = []
+        self.frozen_until = 0
         self.sent_to, self.calls, self.latency_by_start = [], [], {}
         self._events, self._order = [], itertools.count()
 

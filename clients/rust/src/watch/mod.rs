@@ -545,6 +545,7 @@ impl WatchTask {
     /// Runs the watch on one node until it fails or lags there.
     async fn run_on_node(&mut self, endpoint: &Arc<str>, arrival: Option<FasterNode>) -> DisconnectReason {
         let mut inbox = Inbox::new();
+        self.dispatcher.replace_mute_connections(Instant::now());
         let connection = self.dispatcher.connection(endpoint);
         let (check_state, faster_node) = check::subscribe(&self.dispatcher, endpoint, arrival);
         let mut node_watch = NodeWatch {
@@ -665,7 +666,7 @@ impl WatchTask {
                     if is_awaiting_events {
                         self.transfer_timeout = MAX_TRANSFER_TIMEOUT.min(2 * timeout);
                     }
-                    self.retire_silent_connections(node_watch, unanswered_since.unwrap_or(progress_requested_at));
+                    self.suspect_silent_connections(node_watch, unanswered_since.unwrap_or(progress_requested_at));
                     return DisconnectReason::Lost;
                 }
             }
@@ -673,14 +674,12 @@ impl WatchTask {
     }
 
     /// Makes the watch resume on a new connection, if its own has delivered nothing since a request.
-    fn retire_silent_connections(&self, node_watch: &NodeWatch, requested_at: Instant) {
+    fn suspect_silent_connections(&self, node_watch: &NodeWatch, requested_at: Instant) {
         if node_watch.connection.alive_at() >= requested_at {
             return;
         }
         // A proxy that has stopped delivering this connection has probably stopped delivering the others too.
-        for (index, endpoint) in self.dispatcher.endpoints.names().iter().enumerate() {
-            self.dispatcher.retire_connections(endpoint, index, requested_at);
-        }
+        self.dispatcher.suspect_connections(requested_at);
     }
 
     fn next_progress_request_at(&self, node_watch: &NodeWatch, requested_at: Instant) -> Instant {

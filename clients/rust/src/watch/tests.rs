@@ -82,6 +82,17 @@ impl FakeNode {
         self.received.pop_front().unwrap()
     }
 
+    /// Completes the handshake that replaces an overdue connection, and returns the old connection.
+    pub async fn accept_replacement(&mut self, dispatcher: &Dispatcher) -> Option<(Writer, Reader)> {
+        let connection = dispatcher.connection(&self.endpoint.as_str().into());
+        dispatcher.replace_mute_connections(Instant::now());
+        let replacement = with_timeout(accept(&self.listener)).await;
+        while !connection.is_mute(Instant::now()) {
+            tokio::task::yield_now().await;
+        }
+        self.connection.replace(replacement)
+    }
+
     /// Responds to the next request for this operation.
     pub async fn serve(&mut self, op: &str, result: Vec<Value>) {
         let id = self.expect_request(op).await.id;
@@ -649,11 +660,11 @@ async fn watch_whose_connection_delivers_nothing_resumes_on_a_new_one() {
     let (dispatcher, mut node, mut other_node) = start_two_nodes().await;
     other_node.drain(&dispatcher).await;
     let _watches = start_watches(&dispatcher, &mut node, 1).await;
-    let _silent_link = other_node.connection.take();
     advance(PROGRESS_REQUEST_INTERVAL + Duration::from_millis(10)).await;
     node.expect_request("watch_progress").await;
     advance(PROGRESS_TIMEOUT + Duration::from_millis(10)).await;
     node.expect_request("watch_cancel").await;
+    let _silent_link = other_node.accept_replacement(&dispatcher).await;
     advance(RECONNECT_BACKOFF_MIN + Duration::from_millis(10)).await;
     assert_eq!(other_node.expect_request("watch").await.arguments[1], 5.into());
 }
