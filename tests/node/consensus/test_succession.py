@@ -49,7 +49,7 @@ def test_leader_transfers_after_repeated_pauses_but_not_after_one(pause_ms):
     assert peer.TimeoutNow(peer.SLOW_CPU) in transfers
 
 
-@pytest.mark.parametrize("pauses_ms", [(400, 400, 400), (450, 700), (600, 450, 700)], ids=str)
+@pytest.mark.parametrize("pauses_ms", [(400, 400, 400), (450, 700), (600, 450, 700), (400, 1_450)], ids=str)
 @pytest.mark.parametrize(("between_ms", "transfer"), [(1, peer.TimeoutNow(peer.SLOW_CPU)), (500, None)])
 def test_starved_leader_decides_without_further_replies(pauses_ms, between_ms, transfer):
     peers = lead(between_ms=between_ms)
@@ -479,6 +479,17 @@ def test_old_pause_does_not_confirm_an_interruption():
     assert peers.run(4_000) is None
     peers.round_trip_ms = {}
     assert peers.run(1_400) is None
+
+
+@pytest.mark.parametrize(("outranked_ms", "transfer"), [(25, None), (400, peer.TimeoutNow(peer.SLOW_CPU))])
+def test_leader_transfers_at_a_second_pause_once_its_rivals_could_notice_theirs(outranked_ms, transfer):
+    peers = lead()
+    peers.round_trip_ms = {}
+    for running_ms in (outranked_ms, 25):
+        peers.node.now = peers.node.handler._state.core.next_tick_at() + 200
+        peers.node.tick()
+        result = peers.run(running_ms)
+    assert result == transfer
 
 
 def test_short_pauses_do_not_confirm_an_interruption():

@@ -5,7 +5,7 @@ Promise: if a quorum of voters is healthy and connected among itself, writes at 
 1. If a voter that has caught up outranks the leader (`leader_ranking.py`), and its replies keep showing that, the
    leadership moves to it. That takes three seconds, because TCP restores the links of a follower at different times.
    If commits would be faster, one second suffices, as do a few short stalls less than three seconds apart.
-   Repeated pauses of the leader count without further replies.
+   A leader whose own pauses recur does not wait for further replies.
 2. If that did not help, the next leader first waits for a backoff, which doubles each time. During an outage, no leader
    waits for long. If its load may be the cause, even the first leader waits, and ten times as long unless its traffic
    has dropped. If it sends fast, it stays (`traffic.py`).
@@ -36,6 +36,8 @@ from danube_raft.wire import local, peer
 CONFIRMATION_ROUNDS = 20
 MAX_ROUNDS_PER_REPLY = 3
 QUORUM_SPEED_UP = 3
+DISTURBANCE_ROUNDS = 4
+"""Pauses within this time are a single disturbance. A rival that pauses too needs this long to notice that."""
 MEMORY_MS = 10_000
 """Outages within this time add up, so that a flapping link counts too. A leader that serves this long has helped."""
 MIN_BACKOFF_MS = 2_000
@@ -201,20 +203,28 @@ class Succession(Collaborator):
     def _advance_timer(
         self, leadership: _Leadership, ranking: LeaderRanking, rival_id: int, expires_at: int, now: int
     ) -> None:
-        """A timer runs only while replies arrive or this process pauses. A single stall does not complete it."""
+        """A timer runs only while replies arrive, so a single stall does not complete it."""
         state, round_ms = self._state, self._pinger.urgent_interval_ms
         timer, replied_at = leadership.timers.get(rival_id, _Timer(0, -NEVER, 0)), state.pings[rival_id].replied_at
         updated_at, max_step_ms = max(replied_at, timer.updated_at), MAX_ROUNDS_PER_REPLY * round_ms
         step_ms = min(updated_at - timer.updated_at, max_step_ms) if rival_id in leadership.timers else 0
-        if state.resumed_at == now and state.pause_ms > round_ms:
-            # A starved leader reads the replies seconds late. Each pause after the first counts in full.
-            limit_ms = now - timer.updated_at if rival_id in leadership.timers else max_step_ms
-            updated_at, step_ms = now, min(state.pause_ms + round_ms, limit_ms)
         if ranking.commits_faster(rival_id):
             step_ms *= QUORUM_SPEED_UP
+            if self._is_starved(leadership, now):
+                step_ms = self._confirmation_ms
             # A leader that loses packets looks healthy whenever a few pings in a row pass.
             expires_at = max(expires_at, replied_at + self._confirmation_ms)
         leadership.timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, updated_at, max(timer.expires_at, expires_at))
+
+    def _is_starved(self, leadership: _Leadership, now: int) -> bool:
+        """Whether this process has just had a long pause, a while after it was first outranked.
+
+        A starved leader reads the replies to its pings seconds late, so it cannot wait for them.
+        """
+        round_ms = self._pinger.urgent_interval_ms
+        has_paused = self._state.resumed_at == now and self._state.pause_ms > round_ms
+        is_new_disturbance = now - leadership.outranked_since >= DISTURBANCE_ROUNDS * round_ms
+        return has_paused and is_new_disturbance
 
     def _transfer(self, core: Core, ranking: LeaderRanking, now: int) -> None:
         link_ms, match_indexes = ranking.leader_link_ms, core.leadership.match_indexes
