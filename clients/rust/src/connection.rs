@@ -8,7 +8,7 @@
 //! every request by its timeout, if only with an error. A connection is *overdue* if nothing at all has arrived by
 //! then, and the client opens a replacement. Once that has completed its handshake, the first connection is *mute*, and
 //! the client stops using it. A frozen node completes no handshake, so requests to it time out as usual. The Python
-//! client has the same rule, in `link.py`.
+//! client's rule is in `link.py`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
@@ -240,7 +240,7 @@ impl Connection {
         is_resolving && self.opened_at.elapsed() >= SLOW_LOOKUP_DURATION
     }
 
-    /// When the connection last received a frame, or else when it was opened.
+    /// When the connection last received a frame or replaced another, or else when it was opened.
     pub fn alive_at(&self) -> Instant {
         lock_mutex(&self.progress.received_at).unwrap_or(self.opened_at)
     }
@@ -248,6 +248,10 @@ impl Connection {
     /// Whether a response is overdue, and nothing has arrived since its request.
     pub fn is_overdue(&self, now: Instant) -> bool {
         lock_mutex(&self.progress.response_due_at).is_some_and(|due_at| now >= due_at)
+    }
+
+    pub fn mark_alive(&self, now: Instant) {
+        *lock_mutex(&self.progress.received_at) = Some(now);
     }
 
     pub fn mark_overdue(&self, now: Instant) {

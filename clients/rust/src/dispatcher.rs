@@ -56,6 +56,9 @@ type Permits<'a> = (
     Option<InFlightWrite<'a>>,
 );
 
+/// By endpoint.
+type HandshakeTimeouts = Mutex<HashMap<Arc<str>, HandshakeTimeout>>;
+
 type ConnectionPool = HashMap<Arc<str>, Vec<(Lane, Connection)>>;
 
 /// The traffic of a connection.
@@ -77,7 +80,9 @@ pub(crate) struct Dispatcher {
     keyring: Arc<Keyring>,
     batching: Arc<Batching>,
     connections: Mutex<ConnectionPool>,
-    handshake_timeouts: Mutex<HashMap<Arc<str>, HandshakeTimeout>>,
+    handshake_timeouts: HandshakeTimeouts,
+    /// A frozen node drops the waiting replacements when it wakes, which must not delay the next regular connection.
+    replacement_handshake_timeouts: HandshakeTimeouts,
     /// Held during cluster discovery. Contains the time and the result of the last attempt.
     last_discovery: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
     write_order: WriteOrder,
@@ -109,6 +114,7 @@ impl Dispatcher {
             batching: Arc::default(),
             connections: Mutex::default(),
             handshake_timeouts: Mutex::default(),
+            replacement_handshake_timeouts: Mutex::default(),
             last_discovery: tokio::sync::Mutex::default(),
             write_order: WriteOrder::default(),
             write_window: Window::new(timeout),
@@ -136,6 +142,17 @@ impl Dispatcher {
         self.select_connection(endpoint, Lane::Main)
     }
 
+    /// Like `connection`, but a watch can wait for a handshake, so it need not try an overdue connection first.
+    pub fn connection_for_watch(&self, endpoint: &Arc<str>) -> Connection {
+        let now = Instant::now();
+        self.replace_mute_connections(now);
+        let connection = self.connection(endpoint);
+        if connection.is_overdue(now) {
+            return self.ensure_replacement(endpoint, &connection, now);
+        }
+        connection
+    }
+
     fn select_connection(&self, endpoint: &Arc<str>, lane: Lane) -> Connection {
         let mut pool = lock_mutex(&self.connections);
         pool.retain(|_, connections| {
@@ -149,13 +166,18 @@ impl Dispatcher {
         if let Some((_, connection)) = connections.iter().find(is_usable) {
             return connection.clone();
         }
-        let connection = self.open_connection(endpoint);
+        let connection = self.open_connection(endpoint, &self.handshake_timeouts);
         connections.push((lane, connection.clone()));
         connection
     }
 
-    fn open_connection(&self, endpoint: &Arc<str>) -> Connection {
-        let handshake_timeout = lock_mutex(&self.handshake_timeouts)
+    fn ensure_replacement(&self, endpoint: &Arc<str>, overdue_connection: &Connection, now: Instant) -> Connection {
+        let open = || self.open_connection(endpoint, &self.replacement_handshake_timeouts);
+        overdue_connection.ensure_replacement(now, open)
+    }
+
+    fn open_connection(&self, endpoint: &Arc<str>, handshake_timeouts: &HandshakeTimeouts) -> Connection {
+        let handshake_timeout = lock_mutex(handshake_timeouts)
             .entry(endpoint.clone())
             .or_default()
             .with_slack(self.endpoints.slack());
@@ -193,11 +215,13 @@ impl Dispatcher {
                 if !connection.is_overdue(now) || connection.is_closed() {
                     continue;
                 }
-                let replacement = connection.ensure_replacement(now, || self.open_connection(endpoint));
+                let replacement = self.ensure_replacement(endpoint, connection, now);
                 if !replacement.is_connected() {
                     continue;
                 }
 
+                // Otherwise a retry would retire it too, because it is older than the attempt that has timed out.
+                replacement.mark_alive(now);
                 *connection = replacement;
                 let endpoint_index = self.endpoints.names().iter().position(|name| name == endpoint);
                 if let (Lane::Main, Some(endpoint_index)) = (*lane, endpoint_index) {

@@ -545,8 +545,7 @@ impl WatchTask {
     /// Runs the watch on one node until it fails or lags there.
     async fn run_on_node(&mut self, endpoint: &Arc<str>, arrival: Option<FasterNode>) -> DisconnectReason {
         let mut inbox = Inbox::new();
-        self.dispatcher.replace_mute_connections(Instant::now());
-        let connection = self.dispatcher.connection(endpoint);
+        let connection = self.dispatcher.connection_for_watch(endpoint);
         let (check_state, faster_node) = check::subscribe(&self.dispatcher, endpoint, arrival);
         let mut node_watch = NodeWatch {
             _watch_slot: connection.count_watch(),

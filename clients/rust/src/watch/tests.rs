@@ -664,7 +664,7 @@ async fn watch_whose_connection_delivers_nothing_resumes_on_a_new_one() {
     node.expect_request("watch_progress").await;
     advance(PROGRESS_TIMEOUT + Duration::from_millis(10)).await;
     node.expect_request("watch_cancel").await;
-    let _silent_link = other_node.accept_replacement(&dispatcher).await;
+    let _silent_link = other_node.connection.take();
     advance(RECONNECT_BACKOFF_MIN + Duration::from_millis(10)).await;
     assert_eq!(other_node.expect_request("watch").await.arguments[1], 5.into());
 }
