@@ -93,6 +93,13 @@ def test_short_requests_keep_timing_out_at_a_frozen_node(node, open_store, monke
         until(try_get, "a read after the freeze")
 
 
+def test_probe_leaves_the_last_descriptors_to_the_application(node, monkeypatch):
+    monkeypatch.setattr(link.os, "sysconf", lambda _name: 4)
+    with link.open_context() as context, closing(link._Probe(0)) as probe:
+        probe.open(context, f"tcp://{node.endpoint}", None)
+        assert probe._socket.closed
+
+
 def test_large_write_leaves_silent_node(node, other_node, open_store):
     node.script += [DROP] * 1_000
     with open_store([node.endpoint, other_node.endpoint], TIMEOUT_MS) as store:

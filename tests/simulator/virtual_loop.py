@@ -157,7 +157,8 @@ class SimulatedLink(link.Link):
         self.active_at = link.now_ms()
         self.response_due_at = math.inf
         self._probe = None
-        self._open_probe = partial(SimulatedLink, connections, client_host, loop, endpoint)
+        self.opened_at = self.active_at
+        self._open_second_link = partial(SimulatedLink, connections, client_host, loop, endpoint)
         address = endpoint.removeprefix(link.BYPASS_LINK_PREFIX)
         self._connection = connections.open(client_host, address, self._wake_reader)
         self._failed_keepalive_count = 0
@@ -165,6 +166,9 @@ class SimulatedLink(link.Link):
         self._is_open = True
         self._schedule = connections.schedule
         self._send_keepalive_probe()
+
+    def _open_probe(self, _now):
+        self._probe = self._open_second_link()
 
     def _send_keepalive_probe(self):
         """Simulate TCP keep-alive, which closes a connection that stays partitioned."""

@@ -8,8 +8,8 @@ delivered minutes late.
 A proxy may acknowledge what it no longer delivers, which neither ZeroMQ nor the kernel notices. But a running node
 responds to every request by its timeout, if only with an error. If nothing at all has arrived by then
 (`Call.response_due_at`), the link opens a *probe*, which is a second connection that carries no request. The link is
-*mute* once the endpoint has accepted or refused the probe, and its owner replaces it at its next use. A frozen node does
-neither, so it keeps its link, and requests to it time out as usual.
+*mute* once the probe has completed its handshake, and its owner replaces it at its next use. A frozen node completes no
+handshake, so it keeps its link, and requests to it time out as usual.
 
 Threads and tasks share the watch implementation, which is a generator of `Steps`. It sends and receives without
 blocking, and yields a `Wait` when it is idle. A thread waits with a poller (`sync/watch.py`), and a task with the event
@@ -58,8 +58,10 @@ DEAD_PEER_TIMEOUT_MS = 4_000
 TCP_CONNECT_TIMEOUT_MS = 2_000
 """If a host does not respond within this time, the connection counts as refused, and a new link retries. The operating
 system would keep trying for minutes, at increasing intervals."""
-HANDSHAKE_TIMEOUT_MS = 30_000
-"""ZeroMQ gives up a handshake after this time."""
+PROBE_TIMEOUT_MS = 10_000
+"""After this time, a probe is opened again, because it may have been refused, or stalled by the same proxy."""
+PROBE_MAX_DESCRIPTOR_SHARE = 0.75
+"""A probe is optional, so it leaves the last file descriptors to the application."""
 MAX_RECONNECT_INTERVAL_MS = 2**31 - 1
 """The longest reconnect interval that ZeroMQ supports: 24 days."""
 BYPASS_LINK_PREFIX = "bypass/"
@@ -229,6 +231,40 @@ def _find_ipc_url(endpoint: str) -> str | None:
         return None
 
 
+class _Probe:
+    """A connection that only shows whether an address completes a handshake."""
+
+    def __init__(self, now: float) -> None:
+        self.opened_at = now
+        self._socket = _Socket()
+
+    def open(self, context: zmq.Context[Any], url: str, curve_key: CurveKey | None) -> None:
+        """Start to connect, unless descriptors are scarce. Raises Overloaded if the process cannot open a socket."""
+        _configure_dealer(self._socket, context, curve_key)
+        if _are_descriptors_scarce(self._socket):
+            self.close()
+            return
+
+        self._socket.setsockopt(zmq.RECONNECT_IVL, MAX_RECONNECT_INTERVAL_MS)
+        self._socket.ipv6 = url.startswith("tcp://[")
+        self._socket.connect(url)
+
+    @property
+    def is_connected(self) -> bool:
+        return not self._socket.closed and bool(_read_poll_flags(self._socket) & _POLLOUT)
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+def _are_descriptors_scarce(new_socket: _Socket) -> bool:
+    """A new descriptor has the lowest free number, which shows how many are in use."""
+    if not hasattr(os, "sysconf"):
+        return False  # Windows has no such limit
+    max_count = os.sysconf("SC_OPEN_MAX")
+    return 0 < PROBE_MAX_DESCRIPTOR_SHARE * max_count < int(new_socket.getsockopt(zmq.FD))
+
+
 class Link:
     """One connection, from the first attempt until it is closed. A host name is first resolved to an address.
 
@@ -245,7 +281,9 @@ class Link:
         """When the link was opened, or last received a response."""
         self.response_due_at = math.inf
         """When a response is overdue, unless anything arrives before."""
-        self._probe: Link | None = None
+        self._probe: _Probe | None = None
+        self._url = ""
+        """ZeroMQ's address of the endpoint, once it is known."""
         self._context = context
         self._descriptor: int | None = None
         self._is_dead, self._tcp_state_expires_at = False, 0.0
@@ -299,6 +337,7 @@ class Link:
         if url is None:
             self._address = ""
             return
+        self._url = url
         try:
             self.socket.connect(url)
         except zmq.ZMQError as error:
@@ -347,24 +386,23 @@ class Link:
             return False
 
         probe = self._probe
-        if probe is None:
-            with suppress(Rejected):  # the process cannot open another socket
-                self._probe = self._open_probe()
-            return False
-        if probe.is_lost and now >= probe.active_at + HANDSHAKE_TIMEOUT_MS:
-            # The endpoint may have left the handshake unanswered, which is no refusal.
+        if probe is not None and probe.is_connected:
+            return True
+        if probe is None or now >= probe.opened_at + PROBE_TIMEOUT_MS:
             self._close_probe()
-            return False
-        return probe.is_lost or probe.is_connected
+            self._open_probe(now)
+        return False
 
-    def _open_probe(self) -> Link:
-        return Link(self._context, self.endpoint, self._keyring, self._open_link_registry)
+    def _open_probe(self, now: float) -> None:
+        # The link records the probe first, so that it can close it after an interrupt.
+        self._probe = _Probe(now)
+        with suppress(Rejected):  # the process cannot open another socket
+            self._probe.open(self._context, self._url, self._keyring.key_for_endpoint(self._target))
 
     def _close_probe(self) -> None:
-        probe = self._probe
-        self._probe = None
-        if probe is not None:
-            probe.close()
+        if self._probe is not None:
+            self._probe.close()
+            self._probe = None
 
     def needs_replacement(self, min_active_at: float) -> bool:
         """Whether the next attempt needs a new link instead of this one (see `Attempt`)."""

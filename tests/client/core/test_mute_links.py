@@ -66,7 +66,7 @@ def test_frozen_node_keeps_its_link(world, seed):
     world.latency_ms = lambda _: math.inf
     world.run()
     assert A not in world.replaced_links
-    assert 1 <= len(world.probes) <= 4
+    assert 1 <= len(world.probes) <= 8
 
 
 def test_response_closes_the_probe(world):

@@ -10,7 +10,7 @@ from functools import partial
 from danube_raft.client.core import multiplexer
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.endpoints import Endpoints
-from danube_raft.client.core.link import BYPASS_LINK_PREFIX, HANDSHAKE_TIMEOUT_MS, Link
+from danube_raft.client.core.link import BYPASS_LINK_PREFIX, Link
 from danube_raft.client.core.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
@@ -26,17 +26,12 @@ class ModelProbe:
 
     def __init__(self, world):
         self.world = world
-        self.active_at = world.now
+        self.opened_at = world.now
         self.is_closed = False
 
     @property
     def is_connected(self):
-        return self.world.now >= self.world.frozen_until and not self.is_lost
-
-    @property
-    def is_lost(self):
-        expires_at = self.active_at + HANDSHAKE_TIMEOUT_MS
-        return expires_at <= min(self.world.now, self.world.frozen_until)
+        return self.world.now >= self.world.frozen_until
 
     def close(self):
         self.is_closed = True
@@ -44,7 +39,6 @@ class ModelProbe:
 
 class ModelLink(Link):
     is_connected = True
-    is_lost = False
 
     def __init__(self, world, endpoint):
         self.world, self.endpoint, self.inbox = world, endpoint, deque()
@@ -52,9 +46,9 @@ class ModelLink(Link):
         self.response_due_at = math.inf
         self._probe = None
 
-    def _open_probe(self):
-        self.world.probes.append(ModelProbe(self.world))
-        return self.world.probes[-1]
+    def _open_probe(self, _now):
+        self._probe = ModelProbe(self.world)
+        self.world.probes.append(self._probe)
 
     def is_ready(self, _poll_flags):
         return bool(self.inbox)
