@@ -102,11 +102,20 @@ class ConsensusState:
         self.kv_outbox: list[local.Message] = []
         """Messages for the kv-server that keep their order with committed entries, and wait until it has a state."""
         self.housekeeping_due_at = 0
+        self.previously_resumed_at = -NEVER
+        """The end of the pause before the last."""
         self.resumed_at, self.pause_ms = -NEVER, 0
         """When the last pause of this process ended, and by how much it delayed a timer."""
         self.condition = Condition()
         self.is_draining = False
         """As in `local.Faults`."""
+
+    def record_pause(self, pause_ms: int, now: int) -> None:
+        """Record that this process has woken up too late."""
+        if now > self.resumed_at:
+            self.previously_resumed_at = self.resumed_at
+        self.resumed_at = now
+        self.pause_ms = pause_ms
 
     @property
     def faults(self) -> local.Faults:

@@ -260,7 +260,7 @@ class Consensus(Handler):
         else:
             late_ms = now - self._pinger.wake_deadline
         if late_ms > self._pinger.urgent_interval_ms // 3:
-            state.resumed_at, state.pause_ms = now, late_ms
+            state.record_pause(late_ms, now)
         if now >= state.housekeeping_due_at:
             for before_output in self._before_output_hooks:
                 before_output(core, now)

@@ -492,6 +492,19 @@ def test_leader_transfers_at_a_second_pause_once_its_rivals_could_notice_theirs(
     assert result == transfer
 
 
+def test_leader_stays_after_one_stall_of_a_link_and_one_pause():
+    peers = lead()
+    peers.run(3_000)
+    round_trip_ms = peers.round_trip_ms
+    peers.round_trip_ms = {1: 0}
+    assert peers.run(300) is None
+    peers.round_trip_ms = round_trip_ms
+    assert peers.run(1_500) is None
+    peers.node.now += 300
+    peers.node.tick()
+    assert peers.run(25) is None
+
+
 def test_short_pauses_do_not_confirm_an_interruption():
     peers = lead()
     peers.round_trip_ms = {}

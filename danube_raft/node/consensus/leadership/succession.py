@@ -217,14 +217,15 @@ class Succession(Collaborator):
         leadership.timers[rival_id] = _Timer(timer.elapsed_ms + step_ms, updated_at, max(timer.expires_at, expires_at))
 
     def _is_starved(self, leadership: _Leadership, now: int) -> bool:
-        """Whether this process has just had a long pause, a while after it was first outranked.
+        """Whether this process keeps pausing, and has just had a long pause a while after it was first outranked.
 
         A starved leader reads the replies to its pings seconds late, so it cannot wait for them.
         """
         round_ms = self._pinger.urgent_interval_ms
         has_paused = self._state.resumed_at == now and self._state.pause_ms > round_ms
+        has_paused_before = now - self._state.previously_resumed_at <= self._confirmation_ms
         is_new_disturbance = now - leadership.outranked_since >= DISTURBANCE_ROUNDS * round_ms
-        return has_paused and is_new_disturbance
+        return has_paused and has_paused_before and is_new_disturbance
 
     def _transfer(self, core: Core, ranking: LeaderRanking, now: int) -> None:
         link_ms, match_indexes = ranking.leader_link_ms, core.leadership.match_indexes
