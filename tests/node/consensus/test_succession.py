@@ -49,7 +49,7 @@ def test_leader_transfers_after_repeated_pauses_but_not_after_one(pause_ms):
     assert peer.TimeoutNow(peer.SLOW_CPU) in transfers
 
 
-@pytest.mark.parametrize("pauses_ms", [(400, 400, 400), (450, 700), (600, 450, 700), (400, 1_450)], ids=str)
+@pytest.mark.parametrize("pauses_ms", [(400, 400, 400), (450, 800), (600, 450, 700), (400, 1_450)], ids=str)
 @pytest.mark.parametrize(("between_ms", "transfer"), [(1, peer.TimeoutNow(peer.SLOW_CPU)), (500, None)])
 def test_starved_leader_decides_without_further_replies(pauses_ms, between_ms, transfer):
     peers = lead(between_ms=between_ms)
@@ -474,14 +474,15 @@ def test_leader_with_one_slow_link_transfers_without_an_outage():
 
 def test_old_pause_does_not_confirm_an_interruption():
     peers = lead()
-    peers.node.now += 400
-    peers.node.tick()
-    assert peers.run(4_000) is None
+    for pause_ms in (60, 101):
+        peers.node.now = peers.node.handler._state.core.next_tick_at() + pause_ms
+        peers.node.tick()
+        assert peers.run(500) is None
     peers.round_trip_ms = {}
     assert peers.run(1_400) is None
 
 
-@pytest.mark.parametrize(("outranked_ms", "transfer"), [(25, None), (400, peer.TimeoutNow(peer.SLOW_CPU))])
+@pytest.mark.parametrize(("outranked_ms", "transfer"), [(25, None), (550, peer.TimeoutNow(peer.SLOW_CPU))])
 def test_leader_transfers_at_a_second_pause_once_its_rivals_could_notice_theirs(outranked_ms, transfer):
     peers = lead()
     peers.round_trip_ms = {}

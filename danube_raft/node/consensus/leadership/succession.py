@@ -36,7 +36,7 @@ from danube_raft.wire import local, peer
 CONFIRMATION_ROUNDS = 20
 MAX_ROUNDS_PER_REPLY = 3
 QUORUM_SPEED_UP = 3
-DISTURBANCE_ROUNDS = 4
+DISTURBANCE_ROUNDS = 5
 """Pauses within this time are a single disturbance. A rival that pauses too needs this long to notice that."""
 MEMORY_MS = 10_000
 """Outages within this time add up, so that a flapping link counts too. A leader that serves this long has helped."""
@@ -222,7 +222,7 @@ class Succession(Collaborator):
         A starved leader reads the replies to its pings seconds late, so it cannot wait for them.
         """
         round_ms = self._pinger.urgent_interval_ms
-        has_paused = self._state.resumed_at == now and self._state.pause_ms > round_ms
+        has_paused = self._state.resumed_at == now and self._state.pause_ms > MIN_GAIN_MS
         has_paused_before = now - self._state.previously_resumed_at <= self._confirmation_ms
         is_new_disturbance = now - leadership.outranked_since >= DISTURBANCE_ROUNDS * round_ms
         return has_paused and has_paused_before and is_new_disturbance
