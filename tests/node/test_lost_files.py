@@ -22,7 +22,7 @@ from danube_raft.storage.store_files import StoreFiles
 from danube_raft.wire.client import STALE
 from danube_raft.wire.local import FILE_CHECK_INTERVAL_MS
 from tests.support.etcd.hosts import hash_files
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_node import CLUSTER_ID, SteppedNode
 from tests.support.suite.seeds import series
 
@@ -85,7 +85,7 @@ class SingleNode(RealFiles, SteppedNode):
     pass
 
 
-class MemberNode(RealFiles, ClusterNode):
+class MemberNode(RealFiles, MemoryNode):
     pass
 
 

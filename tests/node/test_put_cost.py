@@ -16,7 +16,7 @@ from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.node.transport.loop import Loop
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_BATCH, Entry
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.suite.line_counter import count_executed_lines
 from tests.support.suite.paused_collector import paused_collector
 
@@ -32,7 +32,7 @@ MAX_LINES_PER_APPEND = 98
 TOTALS = Counter()
 
 
-class CountingNode(ClusterNode):
+class CountingNode(MemoryNode):
     """Counts the iterations in which a process had work to do, and the calls to product functions in them."""
 
     @paused_collector()

@@ -8,7 +8,7 @@ from danube_raft.config import Config
 from danube_raft.errors import Overloaded, StaleSerial
 from danube_raft.node.handler import LOG
 from danube_raft.wire.limits import SESSION_SERIAL_WINDOW
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.suite.seeds import series
 
 VALUE = bytes(20_000)
@@ -16,7 +16,7 @@ VALUE = bytes(20_000)
 
 @pytest.fixture
 def cluster():
-    cluster = SteppedCluster([ClusterNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
     cluster.await_leader()
     cluster.advance(1_000)
     return cluster

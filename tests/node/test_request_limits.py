@@ -16,7 +16,7 @@ from danube_raft.wire.client import REPLY_RESULT, REPLY_STATUS
 from danube_raft.wire.limits import DEFAULT_MAX_REQUEST_BYTES, DEFAULT_MAX_TXN_STEPS, MAX_COMMAND_BYTES
 from danube_raft.wire.local import SpaceStatus
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_kv import ENVELOPE
 from tests.support.stepped.stepped_node import SteppedNode
 
@@ -39,7 +39,7 @@ def serving_node(config, node_type=SteppedNode):
 
 
 def start_cluster(*configs):
-    cluster = SteppedCluster([ClusterNode(number, config, 1_000) for number, config in enumerate(configs, 1)], 1_000)
+    cluster = SteppedCluster([MemoryNode(number, config, 1_000) for number, config in enumerate(configs, 1)], 1_000)
     cluster.await_leader()
     cluster.advance(3_000)
     return cluster
@@ -58,7 +58,7 @@ def test_all_attempts_of_a_write_agree_despite_unequal_limits(write, error):
             if not is_concurrent:
                 cluster.advance(100)
         cluster.advance(100)
-        (first,), (second,) = map(ClusterNode.pop_replies, nodes, request_ids)
+        (first,), (second,) = map(MemoryNode.pop_replies, nodes, request_ids)
         assert (first[REPLY_STATUS], first[REPLY_RESULT:]) == (second[REPLY_STATUS], second[REPLY_RESULT:])
         assert default.machine.revision == raised.machine.revision == revision + (first[REPLY_STATUS] == 0)
         statuses.append(first[REPLY_STATUS])

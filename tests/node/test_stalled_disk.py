@@ -13,7 +13,7 @@ from danube_raft.raft import follower
 from danube_raft.wire import local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_STATUS, STALE
 from danube_raft.wire.term_starts import pack_term_starts
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.suite.seeds import series
 
 LARGE_VALUE = bytes(1_000)
@@ -21,7 +21,7 @@ LARGE_VALUE = bytes(1_000)
 
 def start_cluster(**settings):
     """Return the cluster, its leader, and a follower whose disk has stalled."""
-    cluster = SteppedCluster([ClusterNode(n, Config(**settings), 1_000) for n in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(n, Config(**settings), 1_000) for n in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     cluster.advance(1_000)
     stalled = cluster.nodes[leader.node_id % 3 + 1]

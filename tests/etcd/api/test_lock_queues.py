@@ -21,7 +21,7 @@ from danube_raft.wire.records import KEY
 from danube_raft.wire.transactions import PutStep, TxnOp
 from tests.etcd.api.stepped_link import SteppedLink
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_kv import put
 from tests.support.stepped.stepped_node import ENVELOPE, SteppedNode
 from tests.support.suite.line_counter import count_executed_lines
@@ -49,7 +49,7 @@ class Contenders:
     """Clients of one lock, each with a lease, spread over three nodes."""
 
     def __init__(self, method, lease_count):
-        self.cluster = SteppedCluster([ClusterNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
+        self.cluster = SteppedCluster([MemoryNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
         self.leader = self.cluster.await_leader()
         self.cluster.advance(1_000)
         self.links = [SteppedLink(node) for node in self.cluster.running_nodes()]

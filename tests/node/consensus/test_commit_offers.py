@@ -5,7 +5,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.kv import limits
 from danube_raft.wire import peer
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 
 
 class ClusterWithLostAcks(SteppedCluster):
@@ -19,7 +19,7 @@ class ClusterWithLostAcks(SteppedCluster):
 @pytest.mark.parametrize("level", [3, 4])
 def test_offers_start_at_feature_level_4(monkeypatch, level):
     monkeypatch.setattr(limits, "FEATURE_LEVEL", level)
-    cluster = ClusterWithLostAcks([ClusterNode(number, Config(), 1_000) for number in (1, 2, 3)], 1_000)
+    cluster = ClusterWithLostAcks([MemoryNode(number, Config(), 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     cluster.advance(3_000)
     assert leader.kv.replica.machine.feature_level == level

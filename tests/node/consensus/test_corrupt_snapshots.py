@@ -11,7 +11,7 @@ from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
 from tests.simulator.memory_files import MemoryDirectory, MemorySnapshots
 from tests.support.kv.kv_snapshots import encode_snapshot
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_consensus import (
     BOOTSTRAP_RECORD,
     SMALL_LIMITS,
@@ -311,7 +311,7 @@ def corrupt_snapshots(node, corruption):
 @pytest.mark.slow
 @pytest.mark.parametrize("corruption", ["flip", "cut"])
 def test_follower_catches_up_despite_corrupt_leader_snapshots(corruption, caplog):
-    cluster = SteppedCluster([ClusterNode(number, SMALL_SNAPSHOTS, 1_000) for number in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(number, SMALL_SNAPSHOTS, 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     lagging_node = next(node for number, node in sorted(cluster.nodes.items()) if node is not leader)
     cluster.partitioned.add(lagging_node.node_id)

@@ -21,7 +21,7 @@ from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
 from tests.simulator.memory_files import MemoryDirectory, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import MemoryLog
-from tests.support.stepped.stepped_cluster import ClusterNode
+from tests.support.stepped.stepped_cluster import MemoryNode
 from tests.support.stepped.stepped_consensus import BOOTSTRAP_RECORD, SteppedConsensus
 from tests.support.stepped.stepped_node import SteppedNode
 
@@ -326,7 +326,7 @@ def test_read_only_node_serves_reads_and_rejects_writes():
 
 
 def test_full_disk_without_a_leader_is_not_called_nearly_full():
-    node = ClusterNode(2, Config(), 1_000)
+    node = MemoryNode(2, Config(), 1_000)
     node.read_only = True
     node.power_loss()
     assert [fault.code for fault in node.kv.replica.condition.faults] == ["read_only"]

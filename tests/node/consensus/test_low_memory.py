@@ -18,7 +18,7 @@ from danube_raft.wire.limits import BACKUP_LEASE_ID
 from danube_raft.wire.records import VALUE
 from danube_raft.wire.transactions import DeleteRangeStep
 from danube_raft.wire.watch_operations import WatchOp
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.suite.seeds import series
 
 CAPACITY_BYTES = 2 * MIB
@@ -29,7 +29,7 @@ MAX_STORE_BYTES = CAPACITY_BYTES + 3 * (VALUE_BYTES + 1_024)
 """The capacity, and one write per node."""
 
 
-class LimitedNode(ClusterNode):
+class LimitedNode(MemoryNode):
     """A node whose host has the memory limit `limit`."""
 
     limit = LARGE_LIMIT

@@ -15,7 +15,7 @@ from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import NodeKeys, public_key
 from danube_raft.wire.entry import Configuration, MemberChangeRecord, pack_configuration
 from tests.support.credentials.cluster_keys import ClusterKeys
-from tests.support.stepped.stepped_cluster import BOOTSTRAP_RECORD, CONFIG_WITH_SEEDS, ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import BOOTSTRAP_RECORD, CONFIG_WITH_SEEDS, MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_consensus import CLUSTER, MEMBERS, SteppedConsensus, recovered
 from tests.support.stepped.stepped_node import SteppedNode
 
@@ -37,7 +37,7 @@ def step_until(cluster, condition):
 
 def test_new_voter_with_longest_log_is_elected():
     """The informed follower needs the newcomer's vote, and the lagging follower needs the informed follower's."""
-    cluster = SteppedCluster([ClusterNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     cluster.advance(500)
     informed, lagging = (node for node in cluster.running_nodes() if node is not leader)

@@ -11,7 +11,7 @@ from danube_raft.kv.users import UserCredential
 from danube_raft.node.handler import INTERNAL_IDENTITY_PREFIX, Credentials, pack_caller
 from danube_raft.wire import codec, features, local
 from tests.support.stepped.authenticated_kv import ADMIN, AuthenticatedKv
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.suite.seeds import series
 
 
@@ -101,7 +101,7 @@ def test_senders_stay_with_their_writes_when_a_lost_batch_shrinks(node):
 def test_cluster_matches_model_across_failovers_and_snapshots(seed):
     rng, rows = random.Random(seed), {}
     config = replace(Config(), snapshot_log_bytes=1_000, snapshot_tail_entries=1, snapshot_backoff_max_ms=100)
-    cluster = SteppedCluster([ClusterNode(number, config, 1_000) for number in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(number, config, 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     cluster.advance(3_000)
     for round_number in range(1, 4):

@@ -16,7 +16,7 @@ from danube_raft.wire.client import pack_request
 from danube_raft.wire.commands import NAME
 from tests.support.kv.payloads import unpack_commands
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_kv import batch
 from tests.support.stepped.stepped_node import CLUSTER_ID, ENVELOPE, SteppedNode
 
@@ -104,7 +104,7 @@ def test_late_duplicate_of_chunked_delete_deletes_nothing(node, monkeypatch, max
 def test_late_duplicate_at_lagging_node_deletes_no_new_key(monkeypatch, pause_ms, max_expired_sessions):
     monkeypatch.setattr(limits, "MAX_EXPIRED_SESSIONS", max_expired_sessions)
     monkeypatch.setattr(limits, "SESSION_IDLE_TIMEOUT_MS", 4_000)
-    cluster = SteppedCluster([ClusterNode(node_id, CONFIG, 1_000) for node_id in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(node_id, CONFIG, 1_000) for node_id in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     cluster.advance(5_000)
     paused_node = next(node for node in cluster.nodes.values() if node is not leader)
@@ -254,7 +254,7 @@ def test_timed_out_delete_reports_deleted_key_count(node):
 @pytest.fixture
 def cluster():
     """Three nodes with a leader, and many keys."""
-    cluster = SteppedCluster([ClusterNode(number, CONFIG, 1_000) for number in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(number, CONFIG, 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     for number in range(KEY_COUNT):
         assert cluster.call(leader, "put", f"/many/{number:03}", b"")[0] == 0

@@ -19,7 +19,7 @@ from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.commands import NAME
 from tests.support.kv.payloads import payload, unpack_commands
 from tests.support.stepped.authenticated_kv import AuthenticatedKv
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_kv import FOLLOWER, NO_AUTOMATIC_SNAPSHOTS, SteppedKv, batch, members
 
 ANONYMOUS_CLIENT = (b"etcd", pack_caller(Credentials(True).pack()), b"")
@@ -81,7 +81,7 @@ def follower_raised_from_level_2(directory, level):
 @pytest.mark.parametrize("digest_ms", [0, Config().digest_ms])
 def test_new_cluster_is_not_ready_below_latest_level(digest_ms):
     config = replace(Config(), digest_ms=digest_ms)
-    cluster = SteppedCluster([ClusterNode(number, config, 1_000) for number in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(number, config, 1_000) for number in (1, 2, 3)], 1_000)
     while not all(node.kv.ready for node in cluster.running_nodes()):
         assert cluster.now < 10_000
         cluster.now += not cluster.step()

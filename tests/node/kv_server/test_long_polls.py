@@ -12,7 +12,7 @@ from danube_raft.wire import local
 from danube_raft.wire.client import LINEARIZABLE, REPLY_RESULT, REPLY_STATUS, STALE, pack_request
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 from examples.req_client import CURRENT
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_node import SteppedNode
 from tests.support.suite.seeds import series
 
@@ -20,7 +20,7 @@ POLL_MS = 30_000
 
 
 def start_cluster():
-    cluster = SteppedCluster([ClusterNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
     cluster.advance(1_000)
     return cluster, leader, cluster.nodes[leader.node_id % 3 + 1]

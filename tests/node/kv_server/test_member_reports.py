@@ -5,12 +5,12 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import Timeout
 from danube_raft.wire.client import STATUS_OK
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 
 
 @pytest.fixture
 def cluster():
-    cluster = SteppedCluster([ClusterNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(node_id, Config(), 1_000) for node_id in (1, 2, 3)], 1_000)
     cluster.await_leader()
     return cluster
 

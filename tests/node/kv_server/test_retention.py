@@ -10,7 +10,7 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.kv import history
 from danube_raft.node.kv_server.cleanup import retention
 from danube_raft.node.kv_server.cleanup.retention import MAX_SAMPLES, check_interval_ms, effective_max_events
-from tests.support.stepped.stepped_cluster import ClusterNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_node import SteppedNode
 from tests.support.suite.seeds import series
 
@@ -42,7 +42,7 @@ class RetentionModel:
             history_retention_revisions=self.revision_count,
             snapshot_log_bytes=rng.choice((1_024, 1 << 20)),
         )
-        self.cluster = SteppedCluster([ClusterNode(node_id, self.config, 1_000) for node_id in (1, 2, 3)], 1_000)
+        self.cluster = SteppedCluster([MemoryNode(node_id, self.config, 1_000) for node_id in (1, 2, 3)], 1_000)
         self.created_at = {}
         self._step = self.cluster.step
         self.cluster.step = self._step_and_check
@@ -61,7 +61,7 @@ class RetentionModel:
     def restart(self, node_id):
         node = self.cluster.nodes[node_id]
         node.close()
-        self.cluster.nodes[node_id] = ClusterNode(node_id, self.config, self.cluster.now, node.surviving_disk())
+        self.cluster.nodes[node_id] = MemoryNode(node_id, self.config, self.cluster.now, node.surviving_disk())
 
     def run_random_step(self):
         cluster, rng = self.cluster, self.rng
@@ -103,7 +103,7 @@ def test_retention_matches_model_under_faults(seed):
 
 def test_failover_does_not_restart_the_retention():
     config = replace(CONFIG, history_retention_ms=5 * AGE_MS)
-    cluster = SteppedCluster([ClusterNode(node_id, config, 1_000) for node_id in (1, 2, 3)], 1_000)
+    cluster = SteppedCluster([MemoryNode(node_id, config, 1_000) for node_id in (1, 2, 3)], 1_000)
     old_leader = cluster.await_leader()
     revision = [cluster.call(old_leader, "put", "/a", b"")[1] for _ in range(3)][-1]
     expires_at = cluster.now + 5 * AGE_MS + 3 * CHECK_MS

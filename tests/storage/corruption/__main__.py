@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.support.stepped.stepped_cluster import ClusterNode
+from tests.support.stepped.stepped_cluster import MemoryNode
 from tests.support.storage import corruption_baseline, corruptions
 from tests.support.storage.corruption_baseline import AGES, CONFIG, YOUNG
 from tests.support.storage.corruption_trial import SILENT_LOSS, VIOLATIONS, Trial, collect_result, fork_trial
@@ -38,7 +38,7 @@ def _run_stepped_trials(scratch, args):
             f"{age} {kind}" for age in AGES for kind in corruptions.paths_by_kind(baseline.at_age(age)[0])
         )
     other_nodes = [
-        ClusterNode(number, CONFIG, baseline.expected.now, disk)
+        MemoryNode(number, CONFIG, baseline.expected.now, disk)
         for number, disk in zip((2, 3), baseline.disks, strict=True)
     ]
     return _print_summary(_run_forked(trials, baseline, other_nodes, scratch, args.jobs))

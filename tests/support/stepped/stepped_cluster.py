@@ -27,7 +27,7 @@ CONFIG_WITH_SEEDS = Config(raft_advertise="127.0.0.1:9", seed_nodes=tuple(member
 """The settings of a node that has seed nodes to query."""
 
 
-class ClusterNode(SteppedNode):
+class MemoryNode(SteppedNode):
     """An in-memory node of the cluster. `committed` has the entries delivered to its kv-server."""
 
     def __init__(self, node_id, config, now, memory_disk=None):
@@ -49,7 +49,7 @@ class ClusterNode(SteppedNode):
         super()._route(sender, edge, message)
 
 
-class DiskNode(ClusterNode):
+class DiskNode(MemoryNode):
     """A node of the cluster on the data directory `path`, which it opens as the supervisor does.
 
     `recovered` is what its log-writer recovered in this boot, and `writes` are the writes that it received. The

@@ -22,7 +22,7 @@ from danube_raft.node.handler import FromPeer
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Entry, HardState
 from tests.simulator.digest import state_digest
-from tests.support.stepped.stepped_cluster import ClusterNode, DiskNode, SteppedCluster
+from tests.support.stepped.stepped_cluster import DiskNode, MemoryNode, SteppedCluster
 from tests.support.stepped.stepped_node import MemoryDisk
 
 CONFIG = replace(Config(), snapshot_log_bytes=8_000, snapshot_backoff_max_ms=2_000, snapshot_tail_entries=5)
@@ -88,7 +88,7 @@ def load_baseline(scratch):
 class _BaselineRun:
     def __init__(self, path):
         self._victim = DiskNode(VICTIM, CONFIG, START_MS, path)
-        self.others = [ClusterNode(number, CONFIG, START_MS) for number in (2, 3)]
+        self.others = [MemoryNode(number, CONFIG, START_MS) for number in (2, 3)]
         self._cluster = SteppedCluster([self._victim, *self.others], START_MS)
         self._values = {}
         self._write_count = 0
