@@ -54,6 +54,7 @@ COLD_START_TESTS = (
     "process/test_lifecycle.py",
     "process/test_memory_limit.py",
     "process/test_orphans.py",
+    "release_check",
 )
 """These tests check how a process starts or what it costs, so each of their processes is a new interpreter."""
 REAL_NODE_NAMES = {"danube_node", "danube_cluster", "RealNode", "RealCluster"}

@@ -1,7 +1,7 @@
 """The client whose costs the release check counts, through a Python client of any version.
 
 The first argument is `sync`, `asyncio`, or the path of `req_client.py`.
-../release_check/client_program.py describes the rest.
+tests/release_check/client_program.py describes the rest.
 """
 
 import asyncio

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from danube_raft import MetadataStore
-from tests.benchmarks.release_check.commands import RELOADING_JOB, START_SERVICE
+from tests.release_check.commands import RELOADING_JOB, START_SERVICE
 from tests.support.nodes.real_node import is_running, until
 
 pytestmark = pytest.mark.slow

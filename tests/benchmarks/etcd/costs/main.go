@@ -1,5 +1,5 @@
 // The client whose costs the release check counts, through etcd's Go client.
-// ../../release_check/client_program.py describes the arguments, the input and the output.
+// tests/release_check/client_program.py describes the arguments, the input and the output.
 package main
 
 import (

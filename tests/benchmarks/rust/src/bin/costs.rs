@@ -1,6 +1,6 @@
 //! The client whose costs the release check counts, through the Rust client of this checkout or of a release.
 //!
-//! `../../../release_check/client_program.py` describes the arguments, the input and the output.
+//! `tests/release_check/client_program.py` describes the arguments, the input and the output.
 
 use std::time::Duration;
 

@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
-from tests.benchmarks.release_check import commands, costs, steady_load
-from tests.benchmarks.release_check.counters import CallCounter
+from tests.release_check import commands, costs, steady_load
+from tests.release_check.counters import CallCounter
 from tests.support.compatibility.release import CHECKOUT, ROOT, load_release
 
 CALLS_IN_THREAD_AND_FORK = """

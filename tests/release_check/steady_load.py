@@ -20,8 +20,8 @@ from pathlib import Path
 
 from danube_raft import AsyncMetadataStore
 from tests.benchmarks.danube_cluster import DanubeCluster
-from tests.benchmarks.release_check.client_program import CLIENTS, ClientProgram
-from tests.benchmarks.release_check.verdict import Figure, Tolerance
+from tests.release_check.client_program import CLIENTS, ClientProgram
+from tests.release_check.verdict import Figure, Tolerance
 from tests.support.compatibility.release import Release
 
 COMMANDS = ("put", "get")

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.benchmarks.release_check.verdict import Figure, Tolerance
+from tests.release_check.verdict import Figure, Tolerance
 from tests.support.compatibility.release import Release
 from tests.support.nodes.bytecode import SOURCE_DIRS
 from tests.support.nodes.real_node import WAIT_S, RealNode, is_running, send_signal

@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tests.benchmarks.fleet.clients import ShardProgram
 from tests.benchmarks.fleet.command import RUST, Case, prepare_load, run_case
-from tests.benchmarks.release_check.verdict import Figure, Round, Tolerance
 from tests.benchmarks.sick_node.report import GO, REQ
+from tests.release_check.verdict import Figure, Round, Tolerance
 from tests.support.compatibility.release import CHECKOUT, Release
 
 SIZE, TTL_S, LIMIT_S = 50, 10, 60

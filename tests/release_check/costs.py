@@ -16,9 +16,9 @@ from functools import partial
 from pathlib import Path
 
 from tests.benchmarks.danube_cluster import DanubeCluster
-from tests.benchmarks.release_check.client_program import CLIENTS, PYTHON_CLIENTS, ClientProgram
-from tests.benchmarks.release_check.counters import CallCounter, count_messages, count_wakeups
-from tests.benchmarks.release_check.verdict import Figure, Tolerance
+from tests.release_check.client_program import CLIENTS, PYTHON_CLIENTS, ClientProgram
+from tests.release_check.counters import CallCounter, count_messages, count_wakeups
+from tests.release_check.verdict import Figure, Tolerance
 from tests.support.compatibility.release import Release
 
 WARM_UP_REQUESTS, REQUESTS = 10, 150

@@ -37,13 +37,13 @@ from functools import partial
 from pathlib import Path
 
 from tests.benchmarks.build import ROOT, BuildError
-from tests.benchmarks.release_check import faults, fleets
-from tests.benchmarks.release_check.commands import measure_commands
-from tests.benchmarks.release_check.costs import measure_costs
-from tests.benchmarks.release_check.steady_load import measure_steady_load
-from tests.benchmarks.release_check.verdict import Figure, Plan, Round, Row, compare
 from tests.benchmarks.sick_node.batch import RUN_ERRORS
 from tests.benchmarks.sick_node.report import format_markdown
+from tests.release_check import faults, fleets
+from tests.release_check.commands import measure_commands
+from tests.release_check.costs import measure_costs
+from tests.release_check.steady_load import measure_steady_load
+from tests.release_check.verdict import Figure, Plan, Round, Row, compare
 from tests.support.compatibility.release import CHECKOUT, RELEASES, Release, ReleaseUnavailableError, extract_release
 
 NIGHTLY_JOBS = ("mutants", "sample", "last-release")

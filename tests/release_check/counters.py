@@ -1,6 +1,6 @@
 """Counts the work of running processes from outside, so that the same code measures every version. Linux only.
 
-- A *call* is that of a Python or built-in function (`../python/call_counter/`).
+- A *call* is that of a Python or built-in function (`tests/benchmarks/python/call_counter/`).
 - A *wake-up* is a voluntary context switch: a thread has waited for something.
 - A *message* is a TCP segment with data. The processes of one node use no TCP between them, so their messages show as
   calls and wake-ups.

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.benchmarks.build import BENCH_DIR, find_req_example
-from tests.benchmarks.release_check.verdict import Figure, Plan, Round, Tolerance
 from tests.benchmarks.results import Run
 from tests.benchmarks.sick_node.batch import Job, run_jobs
 from tests.benchmarks.sick_node.client_log import parse_log
@@ -24,6 +23,7 @@ from tests.benchmarks.sick_node.measurement import BATCH_START_WAIT_S, LoadProgr
 from tests.benchmarks.sick_node.report import GO, RELEASE, REQ
 from tests.benchmarks.sick_node.scenarios import KINDS, parse_scenarios
 from tests.benchmarks.systems import DANUBE
+from tests.release_check.verdict import Figure, Plan, Round, Tolerance
 from tests.support.compatibility.release import CHECKOUT, Release
 from tests.support.histories.history import OK
 from tests.support.nodes.real_node import send_signal

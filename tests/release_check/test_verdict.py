@@ -6,12 +6,12 @@ import subprocess
 
 import pytest
 
-from tests.benchmarks.release_check import __main__ as release_check
-from tests.benchmarks.release_check.faults import build_round
-from tests.benchmarks.release_check.verdict import ROUNDS, Figure, Round, Task, Tolerance, compare
 from tests.benchmarks.results import Run
 from tests.benchmarks.sick_node.client_log import parse_log
 from tests.benchmarks.sick_node.figures import compute_figures
+from tests.release_check import __main__ as release_check
+from tests.release_check.faults import build_round
+from tests.release_check.verdict import ROUNDS, Figure, Round, Task, Tolerance, compare
 from tests.support.compatibility.release import CHECKOUT
 
 TOLERANCE = Tolerance(1.1, 0.5)
