@@ -81,6 +81,7 @@ def bench(
         raise typer.BadParameter(f"--watchers works only with watch, not with {mode.value}")
     if total < clients:
         raise typer.BadParameter(f"--total {total}: each of the {clients} clients needs at least one request")
+
     from danube_raft.client.core.keyring import Keyring
 
     from .cpu_time import STATUS_TIMEOUT_MS, CpuMeter, node_processes
@@ -88,7 +89,8 @@ def bench(
     from .load import LoadGenerator, key_name
 
     key_prefix = KEPT_KEYS_PREFIX if keep else new_run_prefix()
-    _check_value_size(value_size, key_name(key_prefix, keys), settings.timeout_ms, -(-clients // connections))
+    clients_per_connection = -(-clients // connections)  # rounded up
+    _check_value_size(value_size, key_name(key_prefix, keys), settings.timeout_ms, clients_per_connection)
 
     read_consistency = consistency or Consistency.SESSION
     metrics: dict[str, Any] = {
@@ -101,14 +103,17 @@ def bench(
         processes = node_processes(store)
         endpoints, metrics["leader"] = _select_endpoints(store, settings.endpoints, at)
     metrics["at"] = at.value
+
     keyring = Keyring(key_file=settings.key_file)
     with contextlib.closing(LoadGenerator(endpoints, connections, settings.timeout_ms, keyring)) as load_generator:
         cpu_meter = CpuMeter(processes)
-        key_indexes, value = _random_key_indexes(clients, total, keys), _make_value(value_size)
+        key_indexes = _random_key_indexes(clients, total, keys)
+        value = _make_value(value_size)
         key_names = [key_name(key_prefix, key_index) for key_index in range(keys)]
         benchmark = Benchmark(load_generator, cpu_meter, key_indexes, key_prefix, key_names, value, settings.timeout_ms)
         with contextlib.nullcontext() if keep else delete_keys_on_exit(settings, load_generator, key_prefix):
             result, watch_metrics = benchmark.run(mode, read_consistency, watchers or DEFAULT_WATCHERS)
+
     metrics |= watch_metrics | summarize_run(result, cpu_meter) | {"measures": "server-capacity"}
     _print_metrics(metrics, settings.format())
     _raise_on_failures(metrics, result)
@@ -128,14 +133,16 @@ def _select_endpoints(store: MetadataStore, endpoints: str, target: TargetNodes)
     if target is not TargetNodes.ALL:
         member_addresses = filter(None, (member["client_addr"] for member in store.members()))
         addresses = tuple(dict.fromkeys([*addresses, *member_addresses]))
+
     *_, statuses = query_statuses(store, addresses)
     if all(status.get("leader_id") == 0 for status in statuses):
         raise NoLeader(f"{', '.join(addresses)} has no leader")
     roles = {status["endpoint"]: status.get("role") for status in statuses}
     leader = next((address for address in addresses if roles[address] == "leader"), None)
-    selected_endpoints = (
-        addresses if target is TargetNodes.ALL else [address for address in addresses if roles[address] == target]
-    )
+
+    selected_endpoints: Sequence[str] = addresses
+    if target is not TargetNodes.ALL:
+        selected_endpoints = [address for address in addresses if roles[address] == target]
     if not selected_endpoints:
         raise DanubeRaftError(f"none of {', '.join(addresses)} is a {target}")
     return selected_endpoints, leader
@@ -154,7 +161,9 @@ def _make_value(size: int) -> bytes:
 
     It is JSON unless it is empty, because other clients may read or watch all keys during the run.
     """
-    return b'"%b"' % (b"v" * (size - 2)) if size >= 2 else b"0" * size
+    if size >= 2:
+        return b'"%b"' % (b"v" * (size - 2))
+    return b"0" * size
 
 
 def _check_value_size(value_size: int, key: str, timeout_ms: int, clients_per_connection: int) -> None:
@@ -164,9 +173,9 @@ def _check_value_size(value_size: int, key: str, timeout_ms: int, clients_per_co
     from .load import ClientGroup, put_templates
 
     value = bytes(min(value_size, DEFAULT_MAX_REQUEST_BYTES))
-    request_bytes = len(
-        ClientGroup(put_templates(1, [key], value, timeout_ms), [[0]], 1).encode_initial_requests([0], 0.0)
-    )
+    group = ClientGroup(put_templates(1, [key], value, timeout_ms), key_indexes=[[0]], first_request_id=1)
+    request_bytes = len(group.encode_initial_requests([0], now=0.0))
+
     if request_bytes > DEFAULT_MAX_REQUEST_BYTES:
         raise typer.BadParameter(
             f"--value-size {value_size}: a request with its key may have at most {DEFAULT_MAX_REQUEST_BYTES} bytes"
@@ -195,7 +204,9 @@ class Benchmark:
         """Run one mode; returns what it measured, and the figures about events."""
         if mode is BenchMode.WATCH:
             return self.watch(watcher_count)
-        return self.get(consistency) if mode is BenchMode.GET else self.put(), {}
+        if mode is BenchMode.GET:
+            return self.get(consistency), {}
+        return self.put(), {}
 
     def put(self) -> RunResult:
         """Puts of random keys."""
@@ -221,9 +232,11 @@ class Benchmark:
         )
         if preload_result.first_error is not None:
             raise preload_result.first_error
+
         reply = self.load_generator.get(self.key_prefix)
         session_token = (reply[wire.REPLY_CLUSTER_ID], reply[wire.REPLY_REVISION])
         templates = get_templates(len(self.key_indexes), self.keys, consistency, session_token, self.timeout_ms)
+
         with self.cpu_meter:
             return self.load_generator.run(templates, self.key_indexes)
 
@@ -237,6 +250,7 @@ class Benchmark:
             self.load_generator.receive_events(
                 lambda: sum(watchers.events) >= expected_event_count, WATCH_IDLE_TIMEOUT_S
             )
+
         event_count = sum(watchers.events)
         elapsed_s = max(watchers.last_event_at - started_at, 1e-9)
         return result, {
@@ -269,11 +283,16 @@ def summarize_run(result: RunResult, cpu_meter: CpuMeter) -> dict[str, Any]:
     }
 
 
+def _format_figure(name: str, value: Any) -> Any:
+    if value is None:
+        return "not known"
+    if name.endswith("_per_s"):
+        return f"{value:.1f}"
+    return value
+
+
 def _print_metrics(figures: dict[str, Any], output_format: Format) -> None:
-    cells = {
-        name: "not known" if value is None else f"{value:.1f}" if name.endswith("_per_s") else value
-        for name, value in figures.items()
-    }
+    cells = {name: _format_figure(name, value) for name, value in figures.items()}
     lines = (f"{name}: {value}" for name, value in cells.items())
     show(output_format, figures, [name.upper() for name in cells], [list(cells.values())], lines)
 

@@ -45,7 +45,10 @@ class CpuMeter:
     def __exit__(self, *_: object) -> None:
         nodes_cpu_s, generator_cpu_s = self._read_cpu_times()
         self.generator_cpu_s = generator_cpu_s - self.generator_cpu_s
-        self.nodes_cpu_s = None if nodes_cpu_s is None or self.nodes_cpu_s is None else nodes_cpu_s - self.nodes_cpu_s
+        if nodes_cpu_s is None or self.nodes_cpu_s is None:
+            self.nodes_cpu_s = None
+        else:
+            self.nodes_cpu_s = nodes_cpu_s - self.nodes_cpu_s
 
     def _read_cpu_times(self) -> tuple[float | None, float]:
         nodes_cpu_s = None
@@ -68,11 +71,13 @@ def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
         raise
     except DanubeRaftError:
         return None
+
     if not all(map(_is_local_address, addresses)):
         return None
     *_, statuses = query_statuses(store, addresses)
     if any("error" in status for status in statuses):
         return None
+
     try:
         processes = [
             (process_name, psutil.Process(pid)) for status in statuses for process_name, pid in status["pids"].items()

@@ -42,6 +42,7 @@ def delete_keys_on_exit(settings: Settings, load_generator: LoadGenerator, key_p
     ]
     for signal_number in caught_signals:
         signal.signal(signal_number, signal.default_int_handler)
+
     timeout_ms = min(settings.timeout_ms, INTERRUPTED_CLEANUP_TIMEOUT_MS)
     try:
         yield

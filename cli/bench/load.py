@@ -85,10 +85,13 @@ def _pack_request(op: Operation[Any], request_id: int, timeout_ms: int | None = 
 
 def put_templates(clients: int, keys: list[str], value: bytes, timeout_ms: int) -> RequestTemplates:
     """Puts. Each client has a session of its own, with one serial in flight."""
-    header_start, header_end = _encode_header("put", wire.ARGS + 2, timeout_ms, None, None)
+    header_start, header_end = _encode_header("put", wire.ARGS + 2, timeout_ms, consistency=None, session_token=None)
     session_ids = [random.SystemRandom().randrange(1, MAX_INTEGER) for _ in range(clients)]
     encoded_client_fields = [header_end + pack(session_id) + _MSGPACK_UINT32_TAG for session_id in session_ids]
-    return RequestTemplates(header_start, encoded_client_fields, True, [pack(key) + pack(value) for key in keys])
+    encoded_key_arguments = [pack(key) + pack(value) for key in keys]
+    return RequestTemplates(
+        header_start, encoded_client_fields, is_write=True, encoded_key_arguments=encoded_key_arguments
+    )
 
 
 def get_templates(
@@ -97,8 +100,10 @@ def get_templates(
     """Gets, with the token of a client that has seen all keys."""
     header_start, header_end = _encode_header("get", wire.ARGS + 1, timeout_ms, consistency, session_token)
     empty_session_fields = pack(None) * 3
+    encoded_client_fields = [header_end + empty_session_fields] * clients
+    encoded_key_arguments = [pack(key) for key in keys]
     return RequestTemplates(
-        header_start, [header_end + empty_session_fields] * clients, False, [pack(key) for key in keys]
+        header_start, encoded_client_fields, is_write=False, encoded_key_arguments=encoded_key_arguments
     )
 
 
@@ -118,10 +123,13 @@ class Watchers:
         if reply[REPLY_STATUS] != wire.STATUS_OK:
             raise decode_error(reply)
         frame = wire.read_watch_frame(reply[wire.REPLY_RESULT :])
+
         if isinstance(frame, wire.ProgressFrame):
-            self.open_watch_count += self.revisions[watch_id] == 0
+            if self.revisions[watch_id] == 0:
+                self.open_watch_count += 1
             self.revisions[watch_id] = max(self.revisions[watch_id], frame.revision)
             return b""
+
         if frame.revision <= self.revisions[watch_id]:
             raise DanubeRaftError(
                 f"the revision of a watch decreased from {self.revisions[watch_id]} to {frame.revision}"
@@ -129,6 +137,7 @@ class Watchers:
         self.revisions[watch_id] = frame.revision - 1 if frame.has_more else frame.revision
         self.events[watch_id] += len(frame.events)
         self.last_event_at = now
+
         self._unacknowledged_bytes[watch_id] += size_bytes
         is_credit_due = self._unacknowledged_bytes[watch_id] >= WATCH_CREDIT_BYTES // 4
         return self.build_flow_control_request(watch_id) if is_credit_due else b""
@@ -138,7 +147,8 @@ class Watchers:
 
         It also keeps the watch alive, even with 0 bytes.
         """
-        credit, self._unacknowledged_bytes[watch_id] = self._unacknowledged_bytes[watch_id], 0
+        credit = self._unacknowledged_bytes[watch_id]
+        self._unacknowledged_bytes[watch_id] = 0
         return wire.pack_operation(WatchCreditOp(watch=watch_id, credit_bytes=credit), 0)
 
 
@@ -164,6 +174,7 @@ class LoadGenerator:
         self._last_keep_alive_at = 0.0
         self._next_request_id = 1
         self.sockets: list[zmq.Socket[bytes]] = []
+
         with contextlib.ExitStack() as cleanup:
             cleanup.callback(self.close)
             addresses = [
@@ -171,7 +182,8 @@ class LoadGenerator:
                 for endpoint in endpoints
             ]
             for index in range(connections):
-                endpoint, address = endpoints[index % len(endpoints)], addresses[index % len(endpoints)]
+                endpoint = endpoints[index % len(endpoints)]
+                address = addresses[index % len(endpoints)]
                 if not address:
                     raise NoConnection(describe_dns_failures([endpoint]) or f"cannot connect to {endpoint}")
                 self.sockets.append(open_dealer(self._context, keyring.key_for_endpoint(endpoint)))
@@ -204,6 +216,7 @@ class LoadGenerator:
         request_id = self._next_request_id
         for socket in self.sockets:
             self._send(socket, _pack_request(DeleteOp(key=key), request_id, timeout_ms))
+
         deadline = time.monotonic() * 1000 + timeout_ms
         for socket in self.sockets:
             has_reply = False
@@ -221,6 +234,7 @@ class LoadGenerator:
             WatchOp(prefixes=(prefix,), from_revision=from_revision, credit_bytes=WATCH_CREDIT_BYTES)
             for prefix in prefixes
         ]
+
         self._send_for_each_watch(lambda watch_id: _pack_request(ops[watch_id - 1], watch_id))
         self._last_keep_alive_at = time.perf_counter()
         self.receive_events(lambda: self.watchers.open_watch_count == watch_count, self._timeout_ms / 1000)
@@ -271,7 +285,8 @@ class LoadGenerator:
 
     def _handle_frame(self, reply: WireReply, now: float) -> bytes:
         end_offset = self._unpacker.tell()
-        frame_bytes, self._unpacked_byte_offset = end_offset - self._unpacked_byte_offset, end_offset
+        frame_bytes = end_offset - self._unpacked_byte_offset
+        self._unpacked_byte_offset = end_offset
         return self.watchers.handle_frame(reply, frame_bytes, now)
 
     @gc_paused()  # a garbage collection pause here would be attributed to the nodes
@@ -293,7 +308,9 @@ class LoadGenerator:
             for socket_index, socket in enumerate(self.sockets):
                 if clients := range(socket_index, len(key_indexes), len(self.sockets)):
                     self._send(socket, group.encode_initial_requests(clients, started_at))
-            now = timeouts_checked_at = started_at
+
+            now = started_at
+            timeouts_checked_at = started_at
             while group.active_client_count:
                 for socket, _ in self._poller.poll(int(TIMEOUT_CHECK_INTERVAL_S * 1000)):
                     now = time.perf_counter()
@@ -358,9 +375,13 @@ class ClientGroup:
     ) -> bytes:
         """Process responses and return the next requests of their clients. This is the hot loop of a run."""
         header_start, client_parts, is_write, _ = self._templates
-        in_flight_ids, sent_at, key_parts = self._in_flight_ids, self._sent_at, self._unsent_key_arguments
+        in_flight_ids = self._in_flight_ids
+        sent_at = self._sent_at
+        key_parts = self._unsent_key_arguments
         record_latency = self.latencies.append
-        first_request_id, clients = self._first_request_id, len(in_flight_ids)
+        first_request_id = self._first_request_id
+        clients = len(in_flight_ids)
+
         parts: list[bytes] = []
         for reply in replies:
             request_id = reply[REPLY_REQUEST_ID]
@@ -373,16 +394,19 @@ class ClientGroup:
                     f"received a response to request {request_id}, but client {client} is waiting for request "
                     f"{in_flight_ids[client]}"
                 )
+
             if reply[REPLY_STATUS]:
                 self.error_count += 1
                 self.first_error = self.first_error or decode_error(reply)
             else:
                 record_latency(now - sent_at[client])
+
             encoded_key_argument = next(key_parts[client], None)
             if encoded_key_argument is None:
                 in_flight_ids[client] = 0
                 self.active_client_count -= 1
                 continue
+
             request_id += clients
             in_flight_ids[client] = request_id
             sent_at[client] = now
@@ -403,5 +427,6 @@ class ClientGroup:
 
     def check_timeouts(self, now: float, timeout_s: float) -> None:
         """Raise Timeout if a request has had no response for `timeout_s`."""
-        if count := sum(now - sent_at > timeout_s for sent_at in compress(self._sent_at, self._in_flight_ids)):
+        count = sum(now - sent_at > timeout_s for sent_at in compress(self._sent_at, self._in_flight_ids))
+        if count:
             raise Timeout(f"{count} requests got no response within {timeout_s:g} s; {len(self.latencies)} succeeded")

@@ -29,6 +29,7 @@ def read_audit_records(
     records = store.audit(revisions, consistency="stale")
     if is_stale or records.keys() >= set(revisions):
         return records
+
     # The revisions may come from a watch on another node, and a node reports future revisions as unknown.
     has_applied_all = store.revision(consistency="session") >= max(revisions)
     return records | store.audit(revisions, consistency="session" if has_applied_all else "linearizable")
@@ -39,9 +40,14 @@ def audit_to_json(record: AuditRecord | None) -> dict[str, Any]:
     return {name: None if record is None else getattr(record, name) for name in ("time_ms", "user", "host", "cause")}
 
 
+def _format_name(name: str | None) -> str:
+    if name is None:
+        return "(hidden)"
+    return escape_controls(name) or "-"
+
+
 def format_audit_cells(record: AuditRecord | None) -> list[str]:
     """The cells below `AUDIT_HEADERS`."""
     if record is None:
         return ["(unknown)"] * len(AUDIT_HEADERS)
-    user, host = ("(hidden)" if name is None else escape_controls(name) or "-" for name in (record.user, record.host))
-    return [format_time(record.time_ms), user, host, record.cause]
+    return [format_time(record.time_ms), _format_name(record.user), _format_name(record.host), record.cause]

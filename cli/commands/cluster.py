@@ -71,6 +71,7 @@ def start(
     directory = parse_path("--data-dir", data_dir)
     cluster_plan = load_or_create_plan(directory, nodes, base_port, ClusterPlan(DEFAULT_NODE_COUNT, CLIENT_PORT))
     is_existing_cluster = has_data(directory)
+
     try:
         with (
             running(directory, cluster_plan, cluster_key_file, etcd, **settings) as members,
@@ -105,7 +106,8 @@ def _parse_cluster_wide_settings(assignments: list[str] | None, cluster_key_file
 
 def _supervise(selector: selectors.BaseSelector, members: list[LocalNode], data_dir: str) -> int:
     """Wait for a signal or until all nodes have exited, and return the exit code."""
-    starting_nodes, running_count = {member.number for member in members}, len(members)
+    starting_nodes = {member.number for member in members}
+    running_count = len(members)
     while running_count:
         for selector_key, _ in selector.select():
             node: LocalNode | None = selector_key.data
@@ -117,18 +119,23 @@ def _supervise(selector: selectors.BaseSelector, members: list[LocalNode], data_
                     continue
                 starting_nodes.discard(node.number)
                 if not starting_nodes:
-                    endpoints = ",".join(member.config.client_address for member in members)
-                    print_line(f"ready endpoints={endpoints} data_dir={data_dir}")
-                    print(f"In another terminal: {_example_command(members[0])}", file=sys.stderr)
-                    if members[0].config.etcd_listen:
-                        etcd_endpoints = ",".join(member.config.etcd_listen for member in members)
-                        print(f"Or with etcdctl: export ETCDCTL_ENDPOINTS={etcd_endpoints}", file=sys.stderr)
+                    _announce_ready(members, data_dir)
             else:
                 selector.unregister(selector_key.fileobj)
                 running_count -= 1
                 command = shlex.join([*_cli_command(), "node", "start", "--config", str(node.config_path)])
                 print(f"node {node.number} has exited: see {node.log_path}. To restart it: {command}", file=sys.stderr)
     return FAILED
+
+
+def _announce_ready(members: list[LocalNode], data_dir: str) -> None:
+    """Print the line that scripts parse to stdout, and examples for the user to stderr."""
+    endpoints = ",".join(member.config.client_address for member in members)
+    print_line(f"ready endpoints={endpoints} data_dir={data_dir}")
+    print(f"In another terminal: {_example_command(members[0])}", file=sys.stderr)
+    if members[0].config.etcd_listen:
+        etcd_endpoints = ",".join(member.config.etcd_listen for member in members)
+        print(f"Or with etcdctl: export ETCDCTL_ENDPOINTS={etcd_endpoints}", file=sys.stderr)
 
 
 def _cli_command() -> list[str]:

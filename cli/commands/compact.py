@@ -38,6 +38,7 @@ def compact(
         revision = revision or current_revision
         if revision > current_revision:
             raise typer.BadParameter(f"REVISION {revision}: the store is at revision {current_revision}")
+
         old_compaction_revision = store.status()["compaction_revision"]
         with ProgressBar("compacting", max(0, revision - old_compaction_revision), "revisions") as progress:
             for batch_end_revision in range(old_compaction_revision + BATCH_REVISIONS, revision, BATCH_REVISIONS):
@@ -45,6 +46,7 @@ def compact(
                     store.compact(batch_end_revision)
                 progress.done = batch_end_revision - old_compaction_revision
             compaction_revision = store.compact(revision)
+
     show_result(
         settings.format(), {"compaction_revision": compaction_revision}, f"compacted to revision {compaction_revision}"
     )

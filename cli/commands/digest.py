@@ -52,11 +52,11 @@ def digest(
         digests = collect_reports(store, members, deadline)
     index = _select_digest(digests, members)
     rows, all_hashes_match = _compare_member_hashes(members, digests[index])
+
     cells = [list(row.values()) for row in rows]
     lines = [" ".join(str(value) for value in row if value) for row in cells]
-    lines.append(
-        f"index {index}: " + ("all states agree" if all_hashes_match else "states differ, or hashes are missing")
-    )
+    verdict_text = "all states agree" if all_hashes_match else "states differ, or hashes are missing"
+    lines.append(f"index {index}: {verdict_text}")
     header = ("NODE ID", "CLIENT ADDR", "SHA256", "VERDICT")
     show(settings.format(), {"index": index, "agree": all_hashes_match, "nodes": rows}, header, cells, lines)
     if not all_hashes_match:
@@ -76,17 +76,22 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
 
     with ProgressBar("hashing the states", len(members), "nodes") as progress:
         digests: dict[int, dict[int, Report]] = {_request_digest(store, deadline): {}}
-        last_report_count, last_activity_at = 0, time.monotonic()
+        last_report_count = 0
+        last_activity_at = time.monotonic()
         while True:
             for index, reports in digests.items():
                 _, rows = store.digest_reports(index)
                 reports.update({row.node_id: Report(row.format, row.sha256) for row in rows})
             progress.done = max(len(reports.keys() & members.keys()) for reports in digests.values())
-            now, report_count = time.monotonic(), sum(map(len, digests.values()))
+
+            now = time.monotonic()
+            report_count = sum(map(len, digests.values()))
             if progress.done == len(members) or now >= deadline:
                 return digests
+
             if report_count > last_report_count:
-                last_report_count, last_activity_at = report_count, now
+                last_report_count = report_count
+                last_activity_at = now
             elif now - last_activity_at >= INITIAL_RETRY_DELAY_S * 2 ** (len(digests) - 1):
                 with suppress(*RETRYABLE_ERRORS):
                     # Another digest cannot help a member that is down.
@@ -137,10 +142,14 @@ def _compare_member_hashes(members: Members, reports: dict[int, Report]) -> tupl
             verdict_text = "no hash"
         elif node_id in verdict.diverged:
             verdict_text = "DIFFERS from the majority"
+        elif verdict.has_majority:
+            verdict_text = "agrees"
         else:
-            verdict_text = "agrees" if verdict.has_majority else "no majority"
+            verdict_text = "no majority"
         sha256 = None if report is None else report.sha256.hex()
         rows.append(
             {"node_id": node_id, "client_addr": member["client_addr"], "sha256": sha256, "verdict": verdict_text}
         )
-    return rows, verdict.has_majority and not verdict.has_mismatch and reports.keys() >= members.keys()
+
+    all_states_agree = verdict.has_majority and not verdict.has_mismatch and reports.keys() >= members.keys()
+    return rows, all_states_agree

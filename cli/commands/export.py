@@ -50,6 +50,7 @@ def export(
     if backup is not None:
         _print_dump(Backup(backup, revision, identity).records(prefix), lambda: 0)
         return
+
     with explain_consistency(consistency, "export"), settings.store() as store, explain_revision_errors(revision):
         pages = store.pages(prefix, revision=revision, consistency=consistency)
         _print_dump(chain.from_iterable(pages), lambda: 0 if revision else store.count(prefix, consistency=consistency))

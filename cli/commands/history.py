@@ -94,12 +94,14 @@ def history(
     """
     if follow and (summary or limit):
         raise typer.BadParameter("--follow cannot be combined with --summary or --limit")
+
     output_format = settings.format()
     compaction_revisions: list[int] = []
     with explain_consistency(consistency, "history"), settings.store() as store:
         current_revision = store.revision(consistency=consistency)
         if from_revision and from_revision > current_revision + 1:
             raise typer.BadParameter(f"--from-revision {from_revision}: the cluster is at revision {current_revision}")
+
         is_stale = consistency is CopyConsistency.STALE
         if follow:
             from .history_stream import follow_changes
@@ -112,6 +114,7 @@ def history(
                 changes = follow_changes(store, open_watch, from_revision, current_revision, is_stale)
                 _show_events(changes, output_format)
             return
+
         events = retained_changes(
             store,
             key,
@@ -130,6 +133,7 @@ def history(
             changes = _add_audit_records(store, deque(events, limit) if limit else events, output_format, is_stale)
             printed_count = _show_events(changes, output_format)
         should_suggest_prefix = not printed_count and not prefix and store.get(key, consistency=consistency) is None
+
     if not printed_count:
         hint = "; for all keys that start with it, use --prefix" if should_suggest_prefix else ""
         print(f"no retained changes match {format_key(key)}{hint}", file=sys.stderr)
@@ -178,7 +182,8 @@ def _show_events(events: Iterable[tuple[Event, AuditRecord | None]], output_form
         if output_format is Format.JSON:
             show_json(event_to_json(event) | audit_to_json(record))
         elif output_format is Format.TABLE:
-            key, value = format_key(event.key), format_value(event.record.raw)
+            key = format_key(event.key)
+            value = format_value(event.record.raw)
             print_line(_EVENT_ROW.format(event.kind, event.revision, key, *format_audit_cells(record), value).rstrip())
         else:
             print_event(event, output_format)

@@ -76,10 +76,13 @@ def _wait_for_audit_records(store: MetadataStore, revisions: set[int], is_stale:
     while True:
         with suppress(NoConnection, NoLeader, Overloaded, Timeout):
             records |= read_audit_records(store, revisions, is_stale)
-            if not (unknown_revisions := revisions - records.keys()):
+            unknown_revisions = revisions - records.keys()
+            if not unknown_revisions:
                 return records
+
             status = store.status()
-            if lost := {revision for revision in unknown_revisions if revision < status.get("compaction_revision", 0)}:
+            lost = {revision for revision in unknown_revisions if revision < status.get("compaction_revision", 0)}
+            if lost:
                 warn(f"the audit records of revisions {min(lost)} to {max(lost)} were compacted before they were read")
                 revisions = revisions - lost
             if lost == unknown_revisions or status["node_id"] == caught_up_node_id:
@@ -87,6 +90,7 @@ def _wait_for_audit_records(store: MetadataStore, revisions: set[int], is_stale:
             if store.revision(consistency="stale") >= max(revisions):
                 caught_up_node_id = status["node_id"]
                 continue
+
         if is_stdout_closed():
             raise BrokenPipeError
         caught_up_node_id = None

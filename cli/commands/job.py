@@ -73,7 +73,8 @@ class Job:
         self.stop_signal = 0
         """The latest signal that the owner has received."""
         self.exit_code: int | None = None
-        self._kill_at = self._deadline = math.inf
+        self._kill_at = math.inf
+        self._deadline = math.inf
         self._is_signaled = False
         self._stopped_pids: set[int] = set()
         """The processes that were stopped beyond the forwarding of a signal to a running command."""
@@ -83,6 +84,7 @@ class Job:
         self._signal_bypassed_at = math.inf
         self._daemon_sessions: set[int] = set()
         self._poll_time = mmap(-1, POLL_TIME.size)
+
         self.guard_socket, owner_socket = socket.socketpair()
         with owner_socket, ExitStack() as stack:
             stack.enter_context(self.guard_socket)
@@ -91,10 +93,12 @@ class Job:
             self._witness_stack_by_signal: dict[int, ExitStack] = {
                 number: stack.enter_context(ExitStack()) for number in STOP_SIGNALS
             }
+
             # A shell that ran `exec danube-raft` may have left children.
             self._older_children = set(list_children(os.getpid()))
             self._update_guard()
             self.set_deadline(deadline)
+
             self._adoption = stack.enter_context(ExitStack())
             with suppress(OSError):
                 self._adoption.enter_context(adopting_orphans())
@@ -107,11 +111,13 @@ class Job:
                 ),
             )
             self._resources = stack.pop_all()
+
         command_pid = read_report(self.guard_socket, None)
         assert command_pid is not None
         # A command that calls `setsid` is no orphan.
         self._sessions = {os.getsid(0), command_pid, -1}
-        self._command_pid, self._launcher_pid = command_pid, command_pid if launcher else None
+        self._command_pid = command_pid
+        self._launcher_pid = command_pid if launcher else None
 
     def __enter__(self) -> Self:
         return self
@@ -174,19 +180,21 @@ class Job:
 
     def release_daemons(self, *, has_exited: bool = False, needs_witness: bool = False) -> None:
         """Let the current daemons leave the job, if the command still runs or `has_exited` without being killed."""
-        known_sessions, now = self._daemon_sessions, time.monotonic()
+        known_sessions = self._daemon_sessions
+        now = time.monotonic()
         sessions = find_daemon_sessions(self._guard.pid, self._sessions, known_sessions)
         if needs_witness:
-            sessions = sessions - (
-                find_old_sessions(self._guard.pid, *POLL_TIME.unpack(self._poll_time)) - known_sessions
-            )
+            old_sessions = find_old_sessions(self._guard.pid, *POLL_TIME.unpack(self._poll_time))
+            sessions = sessions - (old_sessions - known_sessions)
         elif sessions == known_sessions:
             self._poll_time[:] = POLL_TIME.pack(now)
+
         # These checks follow the listing, because a signal precedes the orphans that it creates.
         if sessions == known_sessions or (needs_witness and not is_undisturbed(self._witness_pid)):
             return
         if not self._is_signaled and has_signal(self._witness_pid, b"ShdPnd", STOP_SIGNALS):
             return  # the signal handler has yet to run
+
         if has_exited or is_undisturbed(self._command_pid, bool(self._launcher_pid)):
             # A signal handler may have added daemons, or sessions of the job, in the meantime.
             self._daemon_sessions = (sessions | (self._daemon_sessions - known_sessions)) - self._sessions
@@ -234,7 +242,8 @@ class Job:
 
     def _update_guard(self) -> None:
         sessions = " ".join(map(str, self._daemon_sessions)).encode()
-        kill_at, witness_pid = self._deadline - 2 * POLL_INTERVAL_S, 0 if self._is_signaled else self._witness_pid
+        kill_at = self._deadline - 2 * POLL_INTERVAL_S
+        witness_pid = 0 if self._is_signaled else self._witness_pid
         with suppress(OSError):
             self.guard_socket.send(UPDATE.pack(kill_at, witness_pid, len(sessions)) + sessions, socket.MSG_DONTWAIT)
 
@@ -278,18 +287,22 @@ class Job:
         pids = []
         for pid in self._list_processes():
             with suppress(OSError, psutil.Error):
-                if is_target(pid) and (pid != self._launcher_pid or signal_number == signal.SIGKILL):
+                is_spared_launcher = pid == self._launcher_pid and signal_number != signal.SIGKILL
+                if is_target(pid) and not is_spared_launcher:
                     process = psutil.Process(pid)
                     self._signaled_processes.add(process)
                     self._bypassed_processes.discard(process)
                     pids.append(pid)
+
         send_signal(pids, signal_number)
         if signal_number != self.stop_signal or self.exit_code is not None:
             self._stopped_pids.update(pids)
 
     def _is_ignoring_signal(self, pid: int) -> bool:
         is_ignored = has_signal(pid, b"SigIgn", [self.stop_signal])
-        return self.stop_signal != signal.SIGTERM if is_ignored is None else is_ignored
+        if is_ignored is None:
+            return self.stop_signal != signal.SIGTERM
+        return is_ignored
 
     def _list_processes(self) -> list[int]:
         """Return the result of `find_job`. Known processes count too, because only Linux can adopt orphans."""
@@ -334,7 +347,8 @@ def read_report(sender: socket.socket, timeout_s: float | None) -> int | None:
     """Return the next `REPORT`, None after the timeout, or `SENDER_DIED`."""
     poller = select.poll()
     poller.register(sender, select.POLLIN)
-    while poller.poll(timeout_s and 1_000 * timeout_s):
+    timeout_ms = None if timeout_s is None else 1_000 * timeout_s
+    while poller.poll(timeout_ms):
         # A sender that exits with an unread message resets the connection once.
         with suppress(ConnectionResetError):
             report = sender.recv(REPORT.size)

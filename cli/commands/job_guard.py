@@ -65,12 +65,15 @@ def fork_guard(
     """
     gc.disable()
     signal.set_wakeup_fd(-1)
+
     with ExitStack() as stack:
         with suppress(OSError):
             stack.enter_context(prctl.adopting_orphans())
-        guard_pid, owner_session = os.getpid(), os.getsid(0)
+        guard_pid = os.getpid()
+        owner_session = os.getsid(0)
         ready_reader, ready_writer = os.pipe()
-        if command_pid := os.fork():
+        command_pid = os.fork()
+        if command_pid:
             try:
                 _detach(owner_pid, {owner_fd, witness_fd})
                 _report(owner_fd, command_pid)
@@ -78,6 +81,7 @@ def fork_guard(
                 os._exit(0)
             finally:
                 os._exit(1)
+
     prctl.die_with_parent(guard_pid)
     # The pipe closes when the guard has detached.
     os.close(ready_writer)
@@ -85,6 +89,7 @@ def fork_guard(
     for signal_number in omit_ignored(STOP_SIGNALS):
         signal.signal(signal_number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
+
     if launcher:
         try:
             _set_name("dr-job-launcher")
@@ -138,7 +143,9 @@ def _guard_job(command_pid: int, owner_fd: int, owner_session: int, poll_time: m
     poller = select.poll()
     poller.register(wakeup_reader, select.POLLIN)
     poller.register(owner_fd, select.POLLIN)
-    kill_at, witness_pid = math.inf, 0
+
+    kill_at = math.inf
+    witness_pid = 0
     daemon_sessions: set[int] = set()
     while _reap_children(command_pid, owner_fd):
         timeout_s = min(max(kill_at - time.monotonic(), POLL_INTERVAL_S), MAX_POLL_TIMEOUT_S)
@@ -158,8 +165,10 @@ def _guard_job(command_pid: int, owner_fd: int, owner_session: int, poll_time: m
             if is_undisturbed(witness_pid) and is_undisturbed(command_pid, is_launcher):
                 daemon_sessions = sessions
             witness_pid = 0
+
             # A process can fork between the listing and the signal, so this repeats.
-            if not (job := find_job(list_children(os.getpid()), daemon_sessions)):
+            job = find_job(list_children(os.getpid()), daemon_sessions)
+            if not job:
                 return
             send_signal(job, signal.SIGKILL)
 

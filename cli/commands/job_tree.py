@@ -54,7 +54,10 @@ def find_daemon_sessions(guard_pid: int, job_sessions: set[int], known_sessions:
     roots = list_children(guard_pid)
     sessions = set(map(read_session, roots)) - job_sessions
     # An orphan that shares a worker's session is a worker too.
-    while sessions != known_sessions and (shared := sessions & set(map(read_session, find_job(roots, sessions)))):
+    while sessions != known_sessions:
+        shared = sessions & set(map(read_session, find_job(roots, sessions)))
+        if not shared:
+            break
         sessions -= shared
     return sessions if roots else known_sessions
 

@@ -121,7 +121,9 @@ def _describe_access_key(file: str | Path | None, show_curve_keys: bool) -> dict
     keys, key_source = load_keys(None, file)
     if not keys:
         raise ConfigInvalid("no access key found: specify a key file")
-    port_keys, secret = [_encode_z85(key.port) for key in keys], keys[0].secret
+
+    port_keys = [_encode_z85(key.port) for key in keys]
+    secret = keys[0].secret
     if show_curve_keys:
         option_names = ("ZMQ_CURVE_SERVERKEY", "ZMQ_CURVE_PUBLICKEY", "ZMQ_CURVE_SECRETKEY")
         return dict(zip(option_names, (port_keys[0], public_key(secret), _encode_z85(secret)), strict=True))
@@ -142,6 +144,7 @@ def add_next(file: ClusterKeyFileArgument) -> None:
         raise ConfigInvalid(
             f"{file} already contains a new cluster key. {REFRESH_ADVICE}, and continue with `danube-raft key switch`"
         )
+
     secret = _make_successor_secret(keys[0], secrets.token_bytes(SUCCESSOR_RANDOM_BYTES))
     rewrite_key_file(file, [*keys, keys[0]._replace(secret=secret)])
     print_line(f"added a new cluster key to {file}. {REFRESH_ADVICE}")
@@ -159,6 +162,7 @@ def switch(file: ClusterKeyFileArgument) -> None:
     if _is_switched(file, keys):
         print_line(f"{file} is unchanged because it already lists the new cluster key first. {FINISH_ROTATION_ADVICE}")
         return
+
     old_key, new_key = keys
     has_tag = _is_successor(new_key, old_key)
     rewrite_key_file(file, [new_key, old_key], mark_old_key=not has_tag)
@@ -205,11 +209,14 @@ def _require_switched_nodes(settings: Settings, file: Path, keys: Sequence[Clust
     new_key, old_key = (_encode_z85(_make_access_key(key, b"").port) for key in keys)
     addresses = Endpoints.parse(settings.endpoints).addresses
     port_keys = {address: find_port_key(settings, address, (new_key, old_key)) for address in addresses}
-    if names := ", ".join(address for address in addresses if port_keys[address] == old_key):
+
+    old_key_addresses = ", ".join(address for address in addresses if port_keys[address] == old_key)
+    if old_key_addresses:
         raise ConfigInvalid(
-            f"cannot retire the old cluster key, because it is still in use at {names}, although {file} is switched. "
-            f"{RESTART_ADVICE}"
+            f"cannot retire the old cluster key, because it is still in use at {old_key_addresses}, although {file} "
+            f"is switched. {RESTART_ADVICE}"
         )
+
     names = ", ".join(address for address in addresses if port_keys[address] != new_key)
     if new_key not in port_keys.values():
         raise ConfigInvalid(
@@ -242,9 +249,11 @@ def _is_switched(file: Path, keys: Sequence[ClusterKey]) -> bool:
     """Whether the file is known to list a new cluster key before the old key."""
     from danube_raft.wire.credentials import read_text
 
-    return len(keys) > 1 and (
-        _is_successor(keys[0], keys[1]) or _format_old_key_comment(keys[1]) in read_text(file, check_mode=False)
-    )
+    if len(keys) <= 1:
+        return False
+    if _is_successor(keys[0], keys[1]):
+        return True
+    return _format_old_key_comment(keys[1]) in read_text(file, check_mode=False)
 
 
 @app.command()
@@ -269,6 +278,7 @@ def refresh(
     keys = read_file(file, UserKey)
     cluster_keys = _read_cluster_keys(cluster_key_file) if cluster_key_file else ()
     expected_keys = [_make_access_key(cluster_key, keys[0].secret) for cluster_key in cluster_keys]
+
     current_keys = fetch_current_keys(settings, file, keys, expected_keys)
     if current_keys != keys:
         rewrite_key_file(file, current_keys)
@@ -278,7 +288,8 @@ def refresh(
             "restart the nodes with the new key"
         )
         return
-    print_line(f"{file} is valid for the {'current' if len(current_keys) == 1 else 'old and the new'} cluster key")
+    valid_keys_text = "current" if len(current_keys) == 1 else "old and the new"
+    print_line(f"{file} is valid for the {valid_keys_text} cluster key")
 
 
 @app.command()
@@ -293,6 +304,7 @@ def admin(file: ClusterKeyFileArgument) -> None:
         # An access key that the file does not authorize would look like a completed replacement.
         if list(_read_cluster_keys(file)) != keys:
             Path(ADMIN_KEY_FILE).unlink()
+
     print_line(
         f"{file} now authorizes the new {ADMIN_KEY_FILE}. Copy it to every host and restart the nodes one at a time, "
         "each after /can-stop on its health port succeeds, which needs no access key: `curl -f "
@@ -330,6 +342,7 @@ def create_key_files(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> Non
     for name in files:
         if os.path.lexists(name):
             raise ConfigInvalid(f"{name} already exists and may be the only copy of a secret: move it away first")
+
     with ExitStack() as undo:
         for name, keys in files.items():
             path = Path(name)
@@ -354,6 +367,7 @@ def rewrite_key_file(path: Path, keys: Sequence[ClusterKey | UserKey], *, mark_o
         if mark_old_key or old_key_comment in comments:
             # Between the keys, so that a script can still keep the first line or delete the last.
             lines.insert(-1, old_key_comment)
+
         file.seek(0)
         # A single write keeps readers from seeing partial content.
         file.write("\n".join([*lines, ""]).encode())

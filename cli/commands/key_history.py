@@ -43,7 +43,9 @@ def retained_changes(
     If compacted changes are missing from the result, `on_compacted` finally receives their newest revision.
     """
     last_revision = to_revision or store.revision(consistency=consistency)
-    first_revision, has_yielded_event = max(from_revision, compaction_revision(store) + 1), False
+    first_revision = max(from_revision, compaction_revision(store) + 1)
+    has_yielded_event = False
+
     while first_revision <= last_revision:
         try:
             with store.watch(
@@ -67,5 +69,6 @@ def retained_changes(
             first_revision = max(first_revision, error.details) + 1
         else:
             break
+
     if first_revision > max(from_revision, 1):
         on_compacted(first_revision - 1)

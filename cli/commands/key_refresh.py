@@ -37,16 +37,17 @@ def fetch_current_keys(
 
     Raises ConfigInvalid if the members disagree, and the client's errors if no endpoint accepts the access key.
     """
-    with (
-        _connect(settings, settings.endpoints, _merge_keys(expected_keys, file_keys))
-        if expected_keys
-        else MetadataStore(settings.endpoints, timeout_ms=settings.timeout_ms, key_file=file)
-    ) as store:
+    if expected_keys:
+        store = _connect(settings, settings.endpoints, _merge_keys(expected_keys, file_keys))
+    else:
+        store = MetadataStore(settings.endpoints, timeout_ms=settings.timeout_ms, key_file=file)
+    with store:
         port_keys = store.whoami()["client_port"]
         if not port_keys:
             raise ConfigInvalid(f"cannot refresh {file}: the node at {settings.endpoints} has no cluster key")
         node_keys = tuple(UserKey(z85.decode(port_key), file_keys[0].secret) for port_key in port_keys)
         merged_keys = _merge_keys(node_keys, file_keys)
+
         members: list[MemberStatus] = []
         # The refresh needs no leader.
         with suppress(DanubeRaftError):
@@ -54,6 +55,7 @@ def fetch_current_keys(
         if len(members) == 1:
             return node_keys
         results = map_concurrently(lambda member: _fetch_port_keys(settings, store, member, merged_keys), members)
+
     names = [escape_controls(member["client_addr"] or member["raft_addr"]) for member in members]
     keys_by_name = {name: keys for name, keys in zip(names, results, strict=True) if keys is not None}
     if any(set(keys) != set(port_keys) for keys in keys_by_name.values()):
@@ -61,7 +63,9 @@ def fetch_current_keys(
             f"cannot refresh {file}: the members have different cluster keys ({describe_keys(keys_by_name)}); "
             f"{ROLL_OUT_ADVICE}, then repeat this command"
         )
-    if unchecked_names := [name for name in names or ["the other members"] if name not in keys_by_name]:
+
+    unchecked_names = [name for name in names or ["the other members"] if name not in keys_by_name]
+    if unchecked_names:
         warn(f"cannot check the cluster keys of {', '.join(unchecked_names)}: no response")
         is_leader_view = sum(member["match_index"] is not None for member in members) > 1
         is_retired = set(expected_keys) == set(node_keys) or (is_leader_view and node_keys == tuple(file_keys[1:]))
@@ -80,9 +84,10 @@ def find_port_key(settings: Settings, address: str, candidates: Sequence[str]) -
     A port rejects an unknown client only after it has proved its own key, so a handshake needs no access key. A Unix
     socket or a slow port needs a request.
     """
-    for key in () if is_unix_endpoint(address) else candidates:
-        if diagnose_client_port(address, CurveKey(key.encode(), *zmq.curve_keypair())) is PortState.RESPONSIVE:
-            return key
+    if not is_unix_endpoint(address):
+        for key in candidates:
+            if diagnose_client_port(address, CurveKey(key.encode(), *zmq.curve_keypair())) is PortState.RESPONSIVE:
+                return key
     with suppress(DanubeRaftError), MetadataStore(address, timeout_ms=settings.timeout_ms) as store:
         return next(iter(store.whoami()["client_port"]), None)
     return None

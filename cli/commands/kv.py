@@ -149,7 +149,9 @@ def _encode_value(argument: str, *, raw: bool, text: bool) -> bytes:
     _reject_raw_with_text(raw, text)
     if raw:
         return read_stdin() if argument == "-" else os.fsencode(argument)
-    return encode_json(_read_text_argument(argument, allow_nul=True)) if text else encode_value_argument(argument)
+    if text:
+        return encode_json(_read_text_argument(argument, allow_nul=True))
+    return encode_value_argument(argument)
 
 
 def _reject_raw_with_text(raw: bool, text: bool) -> None:
@@ -182,6 +184,7 @@ def get(
         raise typer.BadParameter(f"{option} prints a single value and cannot be used with --prefix or --keys-only")
     if (limit is not None or count) and not prefix:
         raise typer.BadParameter(f"{'--count' if count else '--limit'} works only with --prefix")
+
     output_format = settings.format()
     with settings.store() as store:
         if count:
@@ -196,11 +199,14 @@ def get(
     if record is None:
         hint = "; for all keys that start with it, use --prefix" if key[-1:] in ("/", b"/") else ""
         fail(f"key {key!r} does not exist{hint}", NOT_FOUND)
+
     if raw:
         sys.stdout.buffer.write(record.raw or b"")
     elif text:
         value = value_to_json(record.raw)
-        content = value.encode(errors="backslashreplace") if isinstance(value, str) else record.raw or b""
+        content = record.raw or b""
+        if isinstance(value, str):
+            content = value.encode(errors="backslashreplace")
         sys.stdout.buffer.write(content + b"\n")
     elif output_format is Format.JSON:
         fields = record_to_json(record)
@@ -236,7 +242,9 @@ def _list_children(store: MetadataStore, path: str | bytes) -> list[str | bytes]
 
     children: dict[bytes, bool] = {}  # whether it has keys below it
     prefix = key_bytes(path).removesuffix(b"/") + b"/" if path else b""
-    start_key, end_key = to_key(prefix), prefix_end(to_key(prefix))
+    start_key = to_key(prefix)
+    end_key = prefix_end(to_key(prefix))
+
     while records := store.range(start_key, end_key, limit=LS_PAGE_KEYS, keys_only=True):
         for record in records:
             # A leading slash is not a separator.
@@ -247,7 +255,8 @@ def _list_children(store: MetadataStore, path: str | bytes) -> list[str | bytes]
         if len(records) < LS_PAGE_KEYS:
             break
         start_key = next_key(record.key) if slash_index < 0 else to_key(child + BYTE_AFTER_SLASH)
-    return [to_key(child + b"/" * has_children) for child, has_children in sorted(children.items())]
+
+    return [to_key(child + b"/" if has_children else child) for child, has_children in sorted(children.items())]
 
 
 @with_settings()
@@ -274,22 +283,32 @@ def put(
         raise typer.BadParameter("use --ttl or --lease, not both")
     ttl_ms = None if ttl is None else parse_duration_ms("--ttl", ttl)
     data = _encode_value(value, raw=raw, text=text)
+
     with settings.store() as store:
         if ttl_ms is None:
             put_result = store.put(key, data, prev=prev, lease=lease or 0)
         else:
             put_result = store.put_with_ttl(key, data, ttl_ms, prev=prev)
+
     fields: dict[str, Any] = {"key": key_to_json(key), "revision": put_result.revision, "version": put_result.version}
-    header, row, lines = column_headers(fields), [format_key(key), put_result.revision, put_result.version], ["OK"]
+    header = column_headers(fields)
+    row = [format_key(key), put_result.revision, put_result.version]
+    lines = ["OK"]
     if ttl_ms is not None:
         fields["renewed"] = put_result.renewed
     if prev:
         previous = put_result.previous
-        fields["previous"] = None if previous is None else record_to_json(previous)
         header.append("PREVIOUS")
-        row.append("" if previous is None else format_value(previous.raw))
-        lines += [] if previous is None else [format_value(previous.raw)]
+        if previous is None:
+            fields["previous"] = None
+            row.append("")
+        else:
+            fields["previous"] = record_to_json(previous)
+            previous_text = format_value(previous.raw)
+            row.append(previous_text)
+            lines.append(previous_text)
     show(settings.format(), fields, header, [row], lines)
+
     if value == "-" and not put_result.renewed:
         _warn_if_value_empty(settings, key, data, raw, put_result.revision, is_leased=bool(ttl_ms or lease))
 
@@ -374,11 +393,20 @@ def cas(
         raise typer.BadParameter("expected KEY EXPECTED NEW, or KEY NEW with --absent or --revision")
     if values.count("-") > 1:
         raise typer.BadParameter("only one of EXPECTED and NEW can come from stdin")
+
     ttl_ms = None if ttl is None else parse_duration_ms("--ttl", ttl)
     encoded_values = [_encode_value(value, raw=raw, text=text) for value in values]
-    expected: Any = None if absent else Revision(revision) if revision is not None else encoded_values[0]
+    expected: Any
+    if absent:
+        expected = None
+    elif revision is not None:
+        expected = Revision(revision)
+    else:
+        expected = encoded_values[0]
+
     with settings.store(raw=raw) as store:
         result = store.compare_and_swap(key, expected, encoded_values[-1], ttl_ms=ttl_ms, lease=lease or 0)
+
     _show_cas_result(key, result, settings.format())
     if not result.swapped:
         raise typer.Exit(FAILED)
@@ -392,10 +420,14 @@ def _show_cas_result(key: str, result: SwapResult, output_format: Format) -> Non
         fields |= {"revision": result.revision, "version": result.version}
     else:
         fields["current"] = None if result.current is None else record_to_json(result.current)
+
     current_text = "" if result.current is None else format_value(result.current.raw)
-    text = "swapped" if result.swapped else f"not swapped: {current_text if result.current else 'absent'}"
-    revision_and_version = (result.revision, result.version) if result.swapped else ("", "")
-    row = (format_key(key), str(result.swapped).lower(), *revision_and_version, current_text)
+    if result.swapped:
+        text = "swapped"
+        row = [format_key(key), "true", result.revision, result.version, current_text]
+    else:
+        text = f"not swapped: {current_text if result.current else 'absent'}"
+        row = [format_key(key), "false", "", "", current_text]
     show(output_format, fields, ("KEY", "SWAPPED", "REVISION", "VERSION", "CURRENT"), [row], [text])
 
 

@@ -119,11 +119,13 @@ def _dispatch_lock_command(
     should_force_release: bool,
     value: str | None,
 ) -> None:
-    if should_show_holder + should_force_release + bool(command) != 1:
+    actions = [should_show_holder, should_force_release, bool(command)]
+    if actions.count(True) != 1:
         raise typer.BadParameter("expected one of: `-- COMMAND`, --who, --break")
     if not command:
         _show_holder(settings, name, should_force_release)
         return
+
     if not hasattr(os, "fork"):
         fail(
             "running a command under a lock requires Linux or macOS; only --who and --break work on this system",
@@ -132,12 +134,15 @@ def _dispatch_lock_command(
     if shutil.which(command[0]) is None:
         exists = os.sep in command[0] and os.access(command[0], os.F_OK)
         fail(f"{command[0]}: {'not an executable file' if exists else 'command not found'}", COMMAND_NOT_FOUND)
+
     import asyncio
     import socket
 
     from .lock_runner import run_command_under_lock
 
-    encoded_value = encode_value_argument(f"{socket.gethostname()}, process {os.getpid()}" if value is None else value)
+    if value is None:
+        value = f"{socket.gethostname()}, process {os.getpid()}"
+    encoded_value = encode_value_argument(value)
     ttl_ms = parse_duration_ms("--ttl", ttl)
     wait_ms = None if wait is None else parse_duration_ms("--wait", wait, allows_zero=True)
     store = settings.async_store()
@@ -180,6 +185,7 @@ def _delete_holder(store: MetadataStore, name: str, holder: Record) -> None:
 def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, was_released: bool) -> None:
     created_at = datetime.fromtimestamp(holder.created_at_ms / 1_000, UTC).astimezone()
     held_since_text = created_at.isoformat(" ", "milliseconds") if holder.created_at_ms else "an unknown time"
+
     holder_value = value_to_json(holder.raw)
     fields: dict[str, Any] = {
         "holder": holder_value,
@@ -188,6 +194,7 @@ def _print_holder(holder: Record, waiter_count: int, output_format: Format, *, w
         "token": holder.create_revision,
         "waiting": waiter_count,
     }
+
     text = escape_controls(holder_value) if isinstance(holder_value, str) else format_value(holder.raw)
     if holder_value in (None, ""):  # a client acquired the lock without a value
         text = f"lease {holder.lease or holder.key.rpartition('/')[2]}"

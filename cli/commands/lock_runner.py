@@ -58,7 +58,8 @@ class _CommandRunner:
         self.stop_signal = 0
         """The signal that stopped this process before the command started."""
         self._job: Job | None = None
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
         assert task is not None
         for signal_number in omit_ignored(STOP_SIGNALS):
             loop.add_signal_handler(signal_number, self._on_signal, signal_number, task)
@@ -79,10 +80,12 @@ class _CommandRunner:
         grace_period_s = lock.ttl_ms / 3_000
         with ExitStack() as stack:
             with blocking_stop_signals() as signal_mask:
-                job = self._job = Job(command, env, signal_mask, deadline=time.monotonic() + lock.left_ms / 1_000)
+                job = Job(command, env, signal_mask, deadline=time.monotonic() + lock.left_ms / 1_000)
+                self._job = job
                 job.forward_signals(stack)
                 stack.enter_context(job)
             job.forward_early_signal()
+
             extender = asyncio.create_task(_extend_deadline(job, lock))
             try:
                 exit_code = await _await_exit_code(job)
@@ -116,7 +119,8 @@ async def _extend_deadline(job: Job, lock: AsyncLock) -> None:
 
 async def _await_exit_code(job: Job, *, is_stopping: bool = False) -> int:
     """Wait for the command to exit, and release the daemons that it starts until then."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     while (exit_code := job.exit_code) is None:
         if is_stopping:
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -127,6 +131,7 @@ async def _await_exit_code(job: Job, *, is_stopping: bool = False) -> int:
                 await readable.wait()
             finally:
                 loop.remove_reader(job.guard_socket)
+
         if job.read_exit_code() == 0 and (job.stop_signal or is_stopping):
             await asyncio.sleep(DAEMONIZE_S)
         job.release_daemons(has_exited=job.exit_code is not None and job.exit_code >= 0)

@@ -164,6 +164,7 @@ def _run_membership_change(
     except KeyboardInterrupt:
         warn("the cluster may still complete the change; run the same command again to wait for it")
         raise
+
     node_fields = {name: response[name] for name in ("raft_addr", "node_id")}
     outcome = escape_controls(f"{_format_node(response)} {outcome_template.format(**response)}")
     show_result(settings.format(), node_fields, outcome)
@@ -178,6 +179,7 @@ def _progress_printer(warn_if_silent: bool) -> Iterator[Callable[[MemberChangePr
     if sys.stderr is None:
         yield lambda _: None
         return
+
     is_terminal = sys.stderr.isatty()
     last_reason = ""
     warn_at = time.monotonic() + NO_RESPONSE_WARNING_MS / 1000
@@ -191,6 +193,7 @@ def _progress_printer(warn_if_silent: bool) -> Iterator[Callable[[MemberChangePr
             if is_terminal:
                 write_stderr(CLEAR_LINE)
             warn(NO_RESPONSE_WARNING.format(**response))
+
         text = _describe_change_progress(response)
         if is_terminal:
             write_stderr(CLEAR_LINE + text[: shutil.get_terminal_size().columns - 1])
@@ -217,7 +220,8 @@ def _describe_change_progress(response: MemberChangeProgress) -> str:
 
 def _format_node(response: MemberChangeProgress) -> str:
     """Format a node as its address and ID. The ID is 0, and omitted, until the node has responded."""
-    address, node_id = response["raft_addr"], response["node_id"]
+    address = response["raft_addr"]
+    node_id = response["node_id"]
     return f"{address} (node {node_id})" if node_id else str(address)
 
 
@@ -225,10 +229,12 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
     rows = store.members() or _survey_members(store, settings)
     if not any(row.get("is_leader") and row.get("match_index") is not None for row in rows):
         warn("the leader did not respond, so this member list comes from another node and may be stale")
+
     versions = _query_versions(rows, settings)
     members_json = [
         {**row, "version": versions.get(row["client_addr"]) or versions.get(row["node_id"])} for row in rows
     ]
+
     display_rows = [{**row, "version": row["version"] or UNKNOWN_VERSION} for row in members_json]
     cells = [[_format_cell(row.get(name)) for name in _COLUMNS] for row in display_rows]
     lines = (" ".join(map("{}={}".format, _COLUMNS, row)) for row in cells)
@@ -260,7 +266,9 @@ def _query_versions(member_rows: list[MemberStatus], settings: Settings) -> dict
 
 def _show_history(store: MetadataStore, settings: Settings) -> None:
     changes = store.member_history()
-    header, rows, lines = ("TIME", "ACTION", "RAFT ADDR", "NODE ID", "REASON"), [], []
+    header = ("TIME", "ACTION", "RAFT ADDR", "NODE ID", "REASON")
+    rows = []
+    lines = []
     for change in changes:
         timestamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(change.wall_ms / 1000))
         rows.append((timestamp, change.action, change.raft_addr, change.node_id, change.reason))

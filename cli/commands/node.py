@@ -114,6 +114,7 @@ def status(
         raise typer.Exit(_check_stop(settings, endpoints, can_stop, wait_ms))
     if wait is not None:
         raise typer.BadParameter("--wait requires --can-stop")
+
     output_format = settings.format(Format.TABLE)
     statuses: list[EndpointStatus] = []
     printed_lines = 0
@@ -124,6 +125,7 @@ def status(
                 for text in lines[printed_lines:]:
                     print_line(text)
                 printed_lines = len(lines)
+
     if output_format is Format.JSON:
         show_json(sorted(statuses, key=lambda endpoint_status: endpoints.index(endpoint_status["endpoint"])))
     else:
@@ -132,6 +134,7 @@ def status(
         for endpoint_status in statuses:
             for reason in fault_reasons(endpoint_status):
                 warn(f"{endpoint_status['endpoint']}: {reason}")
+
     if all("error" in endpoint_status for endpoint_status in statuses):
         raise typer.Exit(NO_CONNECTION)
 
@@ -149,6 +152,7 @@ def _check_stop(settings: Settings, endpoints: Sequence[str], node: str, wait_ms
             if not objection or time.monotonic() >= deadline:
                 break
             time.sleep(STOP_CHECK_INTERVAL_S)
+
     if settings.format() is Format.JSON:
         show_json({"can_stop": not objection, "reason": objection})
     else:
@@ -221,6 +225,7 @@ def _load_node_config(options: Mapping[str, Any]) -> Config:
     flags = {name: value for name, value in options.items() if value not in (None, False, [])}
     if "seed_nodes" in flags:
         flags["seed_nodes"] = ",".join(flags["seed_nodes"])
+
     # As in release 0.1.0, the last file wins, because a container image may pass its own file before the user's.
     config_files = flags.pop("config", None) or [os.environ.get("DANUBE_RAFT_CONFIG") or None]
     if len(config_files) > 1:
@@ -253,6 +258,7 @@ def _read_snapshot(
     capacity_bytes = largest_store_bytes(memory_limit.limit_bytes) if memory_limit else MAX_INTEGER
     with snapshot_path(snapshot, identity) as path, ProgressBar("reading the snapshot"):
         state = read_snapshot(path, bump_revision, config.quota_bytes, capacity_bytes, config.max_request_bytes)
+
     if state.omissions and not skip_unsupported:
         for text in state.omissions:
             warn(f"unsupported: {text}")
@@ -281,6 +287,7 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
             old_identity = directory.last_known_identity()
             with ProgressBar("reading the data directory"):
                 state = state or read_data_dir(directory.path, old_identity)
+
             wall_ms = time.time_ns() // 1_000_000
             plan = plan_replacement(config, state.cluster_id, read_configuration(state.machine), wall_ms)
             for text in (*state.describe(), *plan.summary):
@@ -289,6 +296,7 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
                 warn(text)
             if old_identity is not None:
                 _confirm_node_id(old_identity.node_id, confirmed_node_id)
+
             with ProgressBar("writing the new cluster"):
                 addresses = config.raft_address, config.client_address
                 create_cluster(
@@ -297,6 +305,7 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
         new_identity = directory.read_identity()
     finally:
         directory.release()
+
     assert new_identity is not None, "recovery must have written an identity file"
     print_line(
         f"{directory.path} now holds node {new_identity.node_id}, the only member of the new cluster "
@@ -309,6 +318,7 @@ def _recover(config: Config, state: SurvivingState | None, confirmed_node_id: st
             "the files are owned by root: if the node runs as another user, first run "
             f"`chown -R USER {shlex.quote(str(directory.path))}`"
         )
+
     print_line("next: 1. start this node")
     print_line(
         "      2. unless this is a trial: on each other host, move the old data directory away and start the node. "
@@ -349,7 +359,8 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
             statuses[index] = cast("EndpointStatus", {"endpoint": endpoint, **store.status(endpoint)})
         except DanubeRaftError as error:
             message = f"{code_name(type(error))}: {error.message}"
-            message = f"no response ({message})" if isinstance(error, NoConnection | Timeout) else message
+            if isinstance(error, NoConnection | Timeout):
+                message = f"no response ({message})"
             statuses[index] = {"endpoint": endpoint, "error": message}
         finally:
             first_response_event.set()
@@ -358,12 +369,14 @@ def query_statuses(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[l
     threads = [threading.Thread(target=query_status, args=arguments, daemon=True) for arguments in enumerate(endpoints)]
     for thread in threads:
         thread.start()
+
     first_response_event.wait()
     deadline = time.monotonic() + FAST_RESPONSE_WINDOW_S
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     early_statuses = dict(sorted(statuses.copy().items()))
     yield list(early_statuses.values())
+
     for thread in threads:
         thread.join()
     yield list((early_statuses | statuses).values())
@@ -391,6 +404,7 @@ def verify(
     _warn_about_unknown_variables()
     with ProgressBar("checking the data directory"):
         reports = verify_data_dir(Path(node_config.data_dir))
+
     verify_exit_code = exit_code(reports)
     rows = [(report.part, code_name(type(report.error)) if report.error else "ok", report.detail) for report in reports]
     verdicts = {
@@ -418,13 +432,13 @@ UNKNOWN_VERSION = "unknown"
 def _format_statuses(statuses: Sequence[EndpointStatus], output_format: Format) -> list[str]:
     if output_format is Format.SIMPLE:
         return [" ".join(f"{name}={_format_cell(value)}" for name, value in entry.items()) for entry in statuses]
-    rows = [
-        [entry["endpoint"], entry["error"]]
-        if "error" in entry
-        else [_format_cell(entry.get(name, UNKNOWN_VERSION if name == "version" else None)) for name in _COLUMNS]
-        for entry in statuses
-    ]
-    return format_table(column_headers(_COLUMNS), rows)
+    return format_table(column_headers(_COLUMNS), [_format_row(entry) for entry in statuses])
+
+
+def _format_row(entry: EndpointStatus) -> list[str]:
+    if "error" in entry:
+        return [entry["endpoint"], entry["error"]]
+    return [_format_cell(entry.get(name, UNKNOWN_VERSION if name == "version" else None)) for name in _COLUMNS]
 
 
 def _format_cell(value: Any) -> str:

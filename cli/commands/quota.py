@@ -38,16 +38,20 @@ def show(settings: Settings, consistency: CopyConsistencyOption = CopyConsistenc
     """
     from ..diagnostics.space import describe_usage
 
-    output_format, prefixes, groups = settings.format(), None, None
+    output_format = settings.format()
+    prefixes = None
+    groups = None
     with settings.store() as store, explain_consistency(consistency, "result"):
         quota = store.quota(consistency=consistency.value)
         try:
             ranking = store._rank_prefixes(10, consistency.value)  # noqa: SLF001 -- groups are not in the public API
-            prefixes, groups = ranking.result(), ranking.list_groups()
+            prefixes = ranking.result()
+            groups = ranking.list_groups()
         except ProtocolVersion:
             warn("cannot list the largest prefixes, because the node runs release 0.7.0 or older")
         except DanubeRaftError as error:
             warn(f"cannot list the largest prefixes: {error}")
+
     if output_format is Format.JSON:
         show_json({**quota, "prefixes": prefixes, "prefix_groups": groups})
         return
@@ -95,6 +99,7 @@ def set_quota(
                 f"the store uses {format_bytes(quota['state_bytes'])}, so it rejects writes that need space; "
                 f"{FULL_STORE_REMEDY}"
             )
+
         # The quota has been changed, so a failure to give advice must not fail the command.
         with suppress(DanubeRaftError):
             status = store.status()

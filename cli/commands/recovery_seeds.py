@@ -55,6 +55,7 @@ def check_seeds(config: Config) -> None:
                 "create a separate cluster, remove the members of that cluster from seed_nodes, and use none of their "
                 "addresses. To replace that cluster with this state, stop all its nodes first"
             )
+
     if _is_trial_on_loopback(config):
         return
     seeds_by_owner = {"this host": config.seed_nodes} | {
@@ -83,14 +84,18 @@ def plan_replacement(config: Config, cluster_id: int, configuration: Configurati
 
     Raises ConfigInvalid if one of those clusters, or another replacement for one, may have a leader.
     """
-    own_address, member_addresses = normalize_address(config.raft_address), _list_member_addresses(configuration)
+    own_address = normalize_address(config.raft_address)
+    member_addresses = _list_member_addresses(configuration)
     if not member_addresses:
         return _replace_nothing(cluster_id, "the state lists no member's address")
-    if _is_trial_on_loopback(config) or not member_addresses & {own_address, *normalize_addresses(config.seed_nodes)}:
+    has_member_address = bool(member_addresses & {own_address, *normalize_addresses(config.seed_nodes)})
+    if _is_trial_on_loopback(config) or not has_member_address:
         choices = " or ".join(sorted(member_addresses))
         return _replace_nothing(cluster_id, f"--raft-advertise is {own_address}, and not a member's ({choices})")
+
     replaced_ids = (cluster_id, *configuration.replaced_cluster_ids)[:MAX_REPLACED_CLUSTERS]
-    is_separate, responder_times_ms = False, []
+    is_separate = False
+    responder_times_ms = []
     for address, info in _query_members(config, sorted(member_addresses - {own_address})).items():
         live_configuration = unpack_configuration(info.configuration) if info.configuration_index else configuration
         if {info.cluster_id, *live_configuration.replaced_cluster_ids}.isdisjoint(replaced_ids) or not info.initialised:
@@ -106,6 +111,7 @@ def plan_replacement(config: Config, cluster_id: int, configuration: Configurati
                 "was changed. To replace that cluster with this state, stop all its nodes first. To create a separate "
                 f"cluster, advertise another address than {config.raft_address}"
             )
+
     if is_separate:
         return _replace_nothing(cluster_id, f"the running cluster has no member at {own_address}")
     summary = [f"replaces: cluster {cluster_id}, whose nodes exit when they reach the new cluster"]
@@ -143,6 +149,7 @@ def _query_members(config: Config, addresses: list[str]) -> dict[str, NodeInfo]:
         return {}
     # Under etcd's flags, the command's settings lack the peer certificates, but the directory has the key.
     cluster_keys = read_cluster_keys(config) or read_delivered_keys(Path(config.data_dir))
+
     replies = peer_query.query_seeds(replace(config, seed_nodes=tuple(addresses)), cluster_keys, SEED_QUERY_TIMEOUT_MS)
     silent_addresses = [address for address in addresses if address not in replies]
     with ThreadPoolExecutor(len(addresses)) as threads:
@@ -182,9 +189,9 @@ def _includes_this_node(seeds: tuple[str, ...], config: Config) -> bool:
     wildcard_ports = {port for host, port in listeners.values() if host in WILDCARD_HOSTS}
     bound_addresses = [address for address, (host, _) in listeners.items() if host not in WILDCARD_HOSTS]
     seed_addresses = _resolve_all(seeds)
-    return bool(seed_addresses & _resolve_all((config.raft_address, *bound_addresses))) or any(
-        port in wildcard_ports and _is_local_ip(host) for host, port in map(split_host_port, seed_addresses)
-    )
+    if seed_addresses & _resolve_all((config.raft_address, *bound_addresses)):
+        return True
+    return any(port in wildcard_ports and _is_local_ip(host) for host, port in map(split_host_port, seed_addresses))
 
 
 def _is_same_name(address: str, other_address: str) -> bool:

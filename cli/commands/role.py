@@ -99,12 +99,13 @@ def _print_roles(settings: Settings, roles: Mapping[str, list[dict[str, Any]]]) 
         ]
         for role, permissions in roles.items()
     }
-    rows = [
-        (escape_controls(role), *cells)
-        for role, permissions in roles.items()
-        for cells in [(permission["access"], _format_key_range(**permission)) for permission in permissions]
-        or [("", "")]
-    ]
+
+    rows: list[tuple[str, str, str]] = []
+    for role, permissions in roles.items():
+        name = escape_controls(role)
+        rows += [(name, permission["access"], _format_key_range(**permission)) for permission in permissions]
+        if not permissions:
+            rows.append((name, "", ""))
     show(settings.format(Format.TABLE), json_output, ("ROLE", "ACCESS", "KEYS"), rows, map("\t".join, rows))
 
 
@@ -183,7 +184,7 @@ def revoke(
 
 
 def _resolve_range_end(end: str | None, prefix: bool, from_key: bool) -> str | None:
-    if (end is not None) + prefix + from_key > 1:
+    if [end is not None, prefix, from_key].count(True) > 1:
         raise typer.BadParameter("END, --prefix and --from-key are mutually exclusive")
     return "\0" if from_key else end
 

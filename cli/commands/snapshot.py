@@ -77,7 +77,9 @@ def save(
 
     wait_ms = parse_duration_ms("--wait", wait)
     recipients = [parse_recipient(text, "--recipient") for text in recipient or ()]
-    recipients += read_recipients(recipients_file) if recipients_file else ()
+    if recipients_file:
+        recipients += read_recipients(recipients_file)
+
     stdout_redirect = contextlib.redirect_stdout(sys.stderr) if is_stdout(Path(file)) else contextlib.nullcontext()
     is_stale = consistency is CopyConsistency.STALE
     with explain_consistency(consistency, "snapshot"):
@@ -86,10 +88,13 @@ def save(
         )
     if is_stale and is_backup_name(Path(file).name):
         warn(UNCOMPARED_SNAPSHOT_WARNING)
+
     fields = meta._asdict() | {"file": address, "endpoint": endpoint, "sha256": meta.sha256.hex()}
     fields = {key: fields[key] for key in ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")}
+    if file_sha256:
+        fields["file_sha256"] = file_sha256
     with stdout_redirect:
-        show_fields(fields | ({"file_sha256": file_sha256} if file_sha256 else {}), settings.format())
+        show_fields(fields, settings.format())
 
 
 def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistency: str) -> tuple[str, SnapshotMeta]:
@@ -103,6 +108,7 @@ def _save_with_failover(settings: Settings, file: Path, wait_ms: int, consistenc
     if consistency == CopyConsistency.STALE:
         # The name of a service leads to any of its nodes, and after quorum loss, only one may still have data.
         endpoints = list(dict.fromkeys(each for name in endpoints for each in (name, *expand_endpoint(name))))
+
     node_error: Exception | None = None
     for endpoint, next_endpoint in zip_longest(endpoints, endpoints[1:]):
         try:
@@ -144,7 +150,9 @@ def status(settings: Settings, file: SnapshotArgument, identity: IdentityOption 
     warnings = snapshot.list_warnings(DEFAULT_MAX_REQUEST_BYTES)
     for text in (*warnings, *[f"unsupported: {reason}" for reason in snapshot.unsupported]):
         warn(text)
-    fields, output_format = snapshot.summary(), settings.format()
+
+    fields = snapshot.summary()
+    output_format = settings.format()
     if output_format is not Format.JSON:
         fields["time"] = fields["time"] or "unknown"
     show_fields(fields, output_format)
@@ -177,6 +185,7 @@ def list_backups(
 
     if not is_url(address) and not Path(address).is_dir():
         raise typer.BadParameter(f"{address!r} is not a directory or an s3:// URL")
+
     location = open_location(address)
     backups = find_backups(location.list_files(), time.time(), cluster_id)
     entries = [
@@ -190,14 +199,18 @@ def list_backups(
         }
         for backup in ([select_latest(location, backups, cluster_id)] if latest else backups)
     ]
+
     rows = [
         [f"{entry['time']}{' (future)' if entry['future_dated'] else ''}", entry["size_bytes"], entry["file"]]
         for entry in entries
     ]
     output_format = settings.format() if latest else settings.format(Format.TABLE)
-    headers, addresses = column_headers(("time", "size_bytes", "file")), [str(entry["file"]) for entry in entries]
+    headers = column_headers(("time", "size_bytes", "file"))
+    addresses = [str(entry["file"]) for entry in entries]
     show(output_format, entries[0] if latest else entries, headers, rows, addresses)
-    if hint := describe_unlisted_snapshots(location) if backups else describe_missing_backup(location, cluster_id):
+
+    hint = describe_unlisted_snapshots(location) if backups else describe_missing_backup(location, cluster_id)
+    if hint:
         warn(hint)
 
 

@@ -43,7 +43,9 @@ def date_stale_snapshot(location: Location, path: Path, meta: SnapshotMeta, star
         return None
     if not date:
         return None
-    date, used_dates = int(min(date, started_at)), {backup.started_at for backup in backups}
+
+    date = int(min(date, started_at))
+    used_dates = {backup.started_at for backup in backups}
     while date in used_dates:
         date -= 1
     if date < latest.started_at and not latest.is_future_dated:

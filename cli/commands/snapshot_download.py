@@ -84,6 +84,7 @@ def _download(
     # A temporary file without a name cannot be renamed, and has no content to protect.
     with convert_os_errors(file, "write"):
         temp_path = file if file.parent == DESCRIPTOR_DIRECTORY else _create_temporary_file(file)
+
     try:
         with convert_os_errors(Path("$TMPDIR") if temp_path == file else file, "write"):
             if temp_path == file:
@@ -91,10 +92,12 @@ def _download(
             descriptor = os.open(temp_path, os.O_WRONLY | os.O_TRUNC)
             with os.fdopen(descriptor, "wb") as output:
                 while output.tell() < remote_meta.size_bytes:
-                    if not (chunk := store.snapshot_chunk(remote_meta, output.tell())):
+                    chunk = store.snapshot_chunk(remote_meta, output.tell())
+                    if not chunk:
                         return None
                     progress.done += output.write(chunk)
                 sync_and_evict(output)
+
         progress.start_phase("checking the snapshot")
         meta = verify(temp_path)
         if (meta.index, meta.term, meta.size, meta.sha256) != remote_meta:
@@ -102,6 +105,7 @@ def _download(
                 "the downloaded snapshot differs from the snapshot that the node announced for index "
                 f"{remote_meta.index}"
             )
+
         if temp_path != file:
             with convert_os_errors(file, "finish"):
                 DISK.rename(temp_path, file)

@@ -59,6 +59,7 @@ def save_to_target(
         if is_url(target):
             raise typer.BadParameter(problem)
         warn(problem)
+
     with ExitStack() as cleanup:
         location, name = _open_backup_location(target)
         is_file_or_stream = location is None
@@ -71,23 +72,29 @@ def save_to_target(
                 snapshot_path = cleanup.enter_context(temporary_file())
                 endpoint, meta = download(snapshot_path)
                 return SavedBackup(target, endpoint, meta, _encrypt_for_stream(snapshot_path, meta, recipients, path))
-            location, name = BackupDirectory(path.parent), path.name
+            location = BackupDirectory(path.parent)
+            name = path.name
+
         if not name:
             _wait_for_unused_name(location)
-        started_at, snapshot_path = time.time(), cleanup.enter_context(temporary_file())
+        started_at = time.time()
+        snapshot_path = cleanup.enter_context(temporary_file())
         endpoint, meta = download(snapshot_path)
+
         if not name and is_stale:
             date = date_stale_snapshot(location, snapshot_path, meta, started_at)
             if date is None:
                 warn(UNCOMPARED_SNAPSHOT_WARNING)
             started_at = date or started_at
         name = name or backup_name(meta.cluster_id, started_at, is_encrypted=bool(recipients))
+
         with (
             ProgressBar("storing and verifying the backup"),
             closing(read_snapshot_chunks(snapshot_path, meta.sha256, recipients)) as chunks,
         ):
             temporary_name = unfinished_name(meta.cluster_id, secrets.randbits(53))
             checksum = store_verified(location, chunks, name, temporary_name, meta.size)
+
         address = target if is_file_or_stream else location.address(name)
         if not recipients and _has_encrypted_backup(location):
             warn(
@@ -113,7 +120,8 @@ def _wait_for_unused_name(location: Location) -> None:
     """Wait for the next second if a backup is named after this second, so that the new backup does not replace it."""
     # A directory may be writable but not readable.
     with suppress(DanubeRaftError):
-        backups, now = find_backups(location.list_files(), time.time()), time.time()
+        backups = find_backups(location.list_files(), time.time())
+        now = time.time()
         if any(backup.started_at == int(now) for backup in backups):
             time.sleep(1 - now % 1)
 
@@ -132,6 +140,7 @@ def _open_backup_location(target: str) -> tuple[BackupDirectory | S3Prefix | Non
         location = S3Prefix(url)
         location.list_files()
         return location, name
+
     if target.lower().startswith("s3:"):
         raise typer.BadParameter("expected a URL of the form s3://BUCKET/PREFIX; for a local file, prepend ./")
     path = Path(target)

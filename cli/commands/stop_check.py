@@ -32,9 +32,11 @@ def find_objection(store: MetadataStore, statuses: Sequence[NodeStatus], node: s
         return "no responding node has a leader"
     if len({status["cluster_id"] for status in statuses}) > 1:
         raise InvalidArgument("--can-stop: the endpoints belong to different clusters")
+
     status = max(statuses, key=lambda each: (each["term"], each["role"] == "leader", each["commit_index"]))
     if "members" not in status:
         raise PermissionDenied("--can-stop requires the access key of an admin")
+
     node_ids = _select_node_ids(status["members"], node)
     if "spare_voters" in status and not node_ids <= set(status["stoppable_node_ids"]):
         return describe_unsafe_stop(status)
@@ -61,10 +63,13 @@ def _test_replication(store: MetadataStore, node_ids: Collection[int]) -> str:
     old_index = max(member["match_index"] or 0 for member in store.members())
     with suppress(LeaseNotFound):
         store.lease_time_to_live(1)  # This query goes through the log, even if the store is full.
+
     deadline = time.monotonic() + REPLICATION_WAIT_S
-    while (objection := _check_progress(store.members(), old_index, node_ids)) and time.monotonic() < deadline:
+    while True:
+        objection = _check_progress(store.members(), old_index, node_ids)
+        if not objection or time.monotonic() >= deadline:
+            return objection
         time.sleep(POLL_INTERVAL_S)
-    return objection
 
 
 def _check_progress(members: Sequence[MemberStatus], old_index: int, node_ids: Collection[int]) -> str:

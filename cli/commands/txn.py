@@ -125,14 +125,14 @@ def _parse_items(document: JsonObject, list_name: str, parse_item: Callable[[Jso
     items = document.get(list_name, [])
     if not isinstance(items, list):
         raise typer.BadParameter(f"{list_name} must be a list")
+
     parsed_items = []
     for index, item in enumerate(items):
         if not isinstance(item, dict):
             raise typer.BadParameter(f"{list_name}[{index}] must be an object")
         try:
-            parsed_items.append(
-                parse_item({**item, **{field: _decode_key(item[field]) for field in _KEY_FIELDS if field in item}})
-            )
+            decoded_keys = {field: _decode_key(item[field]) for field in _KEY_FIELDS if field in item}
+            parsed_items.append(parse_item({**item, **decoded_keys}))
         except (typer.BadParameter, Rejected) as error:
             raise typer.BadParameter(f"{list_name}[{index}]: {error.message}") from None
     return tuple(parsed_items)
@@ -168,12 +168,15 @@ def _parse_conditions(item: JsonObject) -> list[Condition]:
             'expected {"prefix": P, "empty": true}, or {"key": K} with any of '
             + ", ".join(name for name in transactions.FIELDS if name != transactions.EMPTY)
         )
-    key, end = item[key_field], None
+
+    key = item[key_field]
+    end = None
     if key_field == "start":
         end = "" if item.get("end") is None else item["end"]
     elif key_field == "prefix":
         arguments.check_prefix("the prefix", key)
         end = prefix_end(key) or ""
+
     conditions = []
     for field, value in expected_fields.items():
         relation = item.get("relation", transactions.EQUAL)
@@ -197,6 +200,7 @@ def _parse_step(item: JsonObject) -> Step[Any]:
     step_name = next((step_name for step_name in transactions.STEPS if step_name in item), None)
     if step_name is None:
         raise typer.BadParameter(f"expected a step: one of {', '.join((*transactions.STEPS, transactions.TXN))}")
+
     _, *parameters = transactions.STEPS[step_name].arguments
     named_arguments = {key: value for key, value in item.items() if key != step_name}
     unknown_names = named_arguments.keys() - {argument.name for argument in parameters}
@@ -205,10 +209,12 @@ def _parse_step(item: JsonObject) -> Step[Any]:
         raise typer.BadParameter(
             f"{step_name} does not accept {', '.join(sorted(unknown_names))}: it takes {accepted_names}"
         )
+
     if step_name == "put":
         if "value" not in named_arguments and not named_arguments.get("keep_value"):
             raise typer.BadParameter("put needs a value")
         named_arguments["value"] = encode_json(named_arguments["value"]) if "value" in named_arguments else b""
+
     step: Step[Any] = Step(
         step_name,
         (item[step_name], *[named_arguments.get(argument.name, argument.default) for argument in parameters]),

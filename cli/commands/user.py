@@ -111,6 +111,7 @@ def _print_users(settings: Settings, users: dict[str, dict[str, Any]]) -> None:
         fields_by_header |= {"ROLES": "roles", "PASSWORD": "has_password"}
     if any("snapshot" in user for user in users.values()):
         fields_by_header["SNAPSHOT"] = "snapshot"
+
     rows = []
     for name, user in users.items():
         values = map(user.get, fields_by_header.values())
@@ -182,20 +183,24 @@ def _add_user_without_access_key(settings: Settings, name: str, has_password: bo
     from danube_raft.wire.user_operations import UserSetOp
 
     read_paths, write_paths, admin, snapshot = permissions
-    if has_permissions := any(permissions):
+    has_permissions = any(permissions)
+    if has_permissions:
         # A bad path must not leave a user behind.
         op = UserSetOp(name=name, read=tuple(read_paths), write=tuple(write_paths), admin=admin)
         validate_before_sending(op.declaration.name, op.to_wire())
+
     password = _read_password(name) if has_password else None
     options = [f"--read={path}" for path in read_paths] + [f"--write={path}" for path in write_paths]
     options += [flag for flag, is_set in (("--admin", admin), ("--snapshot", snapshot)) if is_set]
     remedy = f"grant the permissions with {_format_command('set', name, *options)}"
+
+    otherwise_text = f"; otherwise {remedy}" if has_permissions else ""
     with settings.store() as store:
         if snapshot:
             _check_snapshot_permission_supported(store)
         with _warn_if_uncertain(
             f"user {name} may have been added, without permissions. If {_format_command('show', name)} does not find "
-            f"the user, run this command again{f'; otherwise {remedy}' if has_permissions else ''}"
+            f"the user, run this command again{otherwise_text}"
         ):
             store.create_user(name, password)
         if has_permissions:
@@ -234,7 +239,8 @@ def _remove_user_if_rejected(
             # Credentials or roles that this command did not add belong to a concurrent command.
             store.revision(consistency="linearizable")
             user = store.users(name).get(name, {})
-            if not user.get("keys") and not user.get("roles") and user.get("has_password", False) == has_password:
+            has_other_grants = user.get("keys") or user.get("roles") or user.get("has_password", False) != has_password
+            if not has_other_grants:
                 store.remove_user(name)
         except (DanubeRaftError, KeyboardInterrupt):
             warn(
@@ -346,18 +352,22 @@ def set_permissions(
     with settings.store() as store:
 
         def find_removals() -> list[str]:
-            if (user := _list_users_as_admin(store).get(name)) is None:
+            user = _list_users_as_admin(store).get(name)
+            if user is None:
                 fail(f"user {name} does not exist", NOT_FOUND)
             return _list_removed_permissions(user, permissions)
 
-        removals, confirmed_removals = find_removals(), set[str]()
+        removals = find_removals()
+        confirmed_removals = set[str]()
         is_interactive = not yes and sys.stdin is not None and sys.stdin.isatty()
         # Another admin may grant a permission while the prompt waits.
         while is_interactive and not confirmed_removals.issuperset(removals):
             _print_removals("will remove", name, removals)
             confirm_changes("nothing was changed")
-            removals, confirmed_removals = find_removals(), set(removals)
+            confirmed_removals = set(removals)
+            removals = find_removals()
         _set_user(store, name, permissions)
+
     _print_removals("removed", name, removals)
 
 
@@ -365,9 +375,11 @@ def _list_removed_permissions(user: dict[str, Any], permissions: _Permissions) -
     """Describe the flags that the user loses, and the paths that the new paths do not cover. Roles are not counted."""
     from danube_raft.kv.permissions import PathSet
 
-    readable, writable = PathSet(permissions.read + permissions.write), PathSet(permissions.write)
+    readable = PathSet(permissions.read + permissions.write)
+    writable = PathSet(permissions.write)
     flags = {"admin": permissions.admin, "snapshot": permissions.snapshot}
     removals = [f"the {flag} permission" for flag, is_kept in flags.items() if user.get(flag) and not is_kept]
+
     for path in dict.fromkeys((*user["write"], *user["read"])):
         lost_access = [] if readable.covers_path(path) else ["read"]
         if path in user["write"] and not writable.covers_path(path):
@@ -482,7 +494,9 @@ def _add_key(
     check_user_name("HOLDER", key_owner)
     secret = secrets.token_bytes(32)
     create_key_files({path: [UserKey(port_key, secret) for port_key in _read_port_keys(settings)]})
+
     remedy = f"run {_format_command('key', 'add', user_name, key_owner)}"
+    added_text = f"user {user_name} was added, but " if create_user else ""
     may_be_registered = False
     try:
         with settings.store() as store:
@@ -491,9 +505,8 @@ def _add_key(
             with (
                 _remove_user_if_rejected(store, user_name, remedy) if create_user else nullcontext(),
                 _warn_if_uncertain(
-                    f"{f'user {user_name} was added, but ' if create_user else ''}the access key in {path} may not be "
-                    f"registered. If {_format_command('whoami', '--key-file', path)} rejects it, delete {path} and "
-                    f"{remedy}"
+                    f"{added_text}the access key in {path} may not be registered. "
+                    f"If {_format_command('whoami', '--key-file', path)} rejects it, delete {path} and {remedy}"
                 ),
             ):
                 may_be_registered = True
@@ -504,6 +517,7 @@ def _add_key(
     finally:
         if not may_be_registered:
             Path(path).unlink()
+
     owner_text = f"user {user_name}" if key_owner == user_name else f"user {user_name} for {key_owner}"
     print_line(
         f"{path} is the key of {owner_text}: give the file to its owner, who sets DANUBE_RAFT_KEY_FILE to its path"

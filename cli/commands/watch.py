@@ -84,6 +84,7 @@ def watch(
     wait_ms = None if wait is None else parse_duration_ms("--wait", wait)
     if wait_ms is not None:
         settings = replace(settings, timeout_ms=min(settings.timeout_ms, wait_ms))
+
     query = WatchQuery(
         key=key,
         prefix=prefix,
@@ -95,11 +96,13 @@ def watch(
         wait_ms=wait_ms,
         has_command=command is not None,
     )
+
     output_format = settings.format()
     if not prefix and key.endswith(("/", "*")):
         print(f"watching only the key {key}; for all keys that start with it, use --prefix", file=sys.stderr)
     if command is None and output_format is Format.TABLE:
         _print_row("EVENT", "REVISION", "KEY", "VALUE")
+
     # Ctrl-C is the normal way to stop a watch.
     with suppress(KeyboardInterrupt), settings.store() as store, ExitStack() as stack:
         run_shell = _run_unguarded_shell
@@ -129,7 +132,8 @@ def run_event_command(
         "DANUBE_RAFT_EVENT_KEY": key_to_env_value(event.key),
         "DANUBE_RAFT_EVENT_REVISION": str(event.revision),
     }
-    if exit_code := run_shell(command, event_environment, compact_json(event_to_json(event)).encode()):
+    exit_code = run_shell(command, event_environment, compact_json(event_to_json(event)).encode())
+    if exit_code:
         remedy = f"to resume at this change, use --from-revision {event.revision}"
         if initial:
             # The revision of an existing key may have been compacted.
@@ -139,7 +143,8 @@ def run_event_command(
 
 def print_event(event: Event, output_format: Format) -> None:
     """Print one event."""
-    key, raw = format_key(event.key), event.record.raw
+    key = format_key(event.key)
+    raw = event.record.raw
     if output_format is Format.JSON:
         show_json(event_to_json(event))
     elif output_format is Format.TABLE:

@@ -76,16 +76,20 @@ class WatchEvents:
 
     def _start_watch(self) -> tuple[Watch, list[Event]]:
         """Open the watch and read its initial events. Without --timeout, the cluster has all of --wait to respond."""
-        query, watch = self._query, None
+        query = self._query
+        watch = None
         while True:
             try:
                 if watch is None:
                     watch = self._open_watch(query.from_revision, exact=bool(query.key) and not query.prefix)
-                return watch, self._read_initial_events(watch.revision) if query.initial and watch.revision else []
+                if not query.initial or not watch.revision:
+                    return watch, []
+                return watch, self._read_initial_events(watch.revision)
             except (NoConnection, NoLeader, Timeout):
                 left_ms = (self._wait_deadline - time.monotonic()) * 1_000
                 if self._settings.is_timeout_specified or not 1 <= left_ms < math.inf:
                     raise
+
             if left_ms < self._settings.timeout_ms:
                 # A whole further timeout would exceed --wait.
                 try:
@@ -122,8 +126,10 @@ class WatchEvents:
             events = watch.changes(POLL_INTERVAL_MS)
             if events or watch.connected:
                 self._connect_deadline = math.inf
-            if events:
-                yield from self._catch_up(watch, events) if self._query.latest and self._query.has_command else events
+            if events and self._query.latest and self._query.has_command:
+                yield from self._catch_up(watch, events)
+            elif events:
+                yield from events
             # A command may do its work without stdout.
             elif not self._query.has_command and is_stdout_closed():
                 return

@@ -41,15 +41,19 @@ class ShellRunner(ExitStack):
         """Return the command's exit code. A stop signal affects the caller once the job has stopped."""
         with ExitStack() as handlers:
             with blocking_stop_signals() as signal_mask:
-                job = self._job if self._job and self._job.read_exit_code() is None else self._start_job(signal_mask)
+                job = self._job
+                if job is None or job.read_exit_code() is not None:
+                    job = self._start_job(signal_mask)
                 job.forward_signals(handlers)
                 self._request_shell(command, variables, stdin)
                 self._read_report(job, None)  # the shell now runs, so it cannot miss a forwarded signal
             job.forward_early_signal()
+
             while (exit_code := self._read_report(job, DAEMON_POLL_INTERVAL_S)) is None:
                 job.release_daemons()
                 job.stop_if_signaled(STOP_GRACE_S)
                 job.continue_stopping()
+
             if job.stop_signal and exit_code >= 0:
                 time.sleep(0 if exit_code else DAEMONIZE_S)
                 job.release_daemons(has_exited=True)
@@ -116,10 +120,12 @@ def _launch_shells(owner: socket.socket) -> None:
         signal.signal(signal_number, relay_signal)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     inherited_fds = close_files(lambda fd: fd == owner.fileno() or os.get_inheritable(fd)) - {owner.fileno(), 0}
+
     with suppress(ConnectionError), owner.makefile("rb") as requests:
-        while fds := socket.recv_fds(owner, 1, 1)[1]:
+        while fds := socket.recv_fds(owner, bufsize=1, maxfds=1)[1]:
             command, variables = json.loads(requests.readline())
             os.environ.update(variables)
+
             has_shell = True
             try:
                 shell = subprocess.Popen(command, shell=True, stdin=fds[0], pass_fds=inherited_fds)  # noqa: S602 -- the user's own command
@@ -128,6 +134,7 @@ def _launch_shells(owner: socket.socket) -> None:
                 shell = None
             os.close(fds[0])
             owner.sendall(REPORT.pack(0))
+
             exit_code = shell.wait() if shell else CANNOT_EXECUTE
             has_shell = False
             owner.sendall(REPORT.pack(exit_code))
