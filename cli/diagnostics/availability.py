@@ -110,9 +110,10 @@ def _diagnose_member_that_only_peers_reach(node: SurveyedNode) -> Finding:
     elif node.client_port_state == CONNECTION_REFUSED and node.has_relay_timed_out:
         advice = f"unless it is still starting, {_ADVERTISE_ADVICE}"
     else:
-        remedy = (
-            _OWN_HOST_ADVICE if node.has_relay_timed_out else "use an admin's access key to check it through a peer"
-        )
+        if node.has_relay_timed_out:
+            remedy = _OWN_HOST_ADVICE
+        else:
+            remedy = "use an admin's access key to check it through a peer"
         return Finding(WARNING, f"{node.name} was not checked: {cause}", f"{remedy}; {_TUNNEL_ADVICE}")
     return Finding(PROBLEM, f"{node.name} is not responding: {cause}", advice)
 
@@ -133,6 +134,7 @@ def _diagnose_unresponsive(node: SurveyedNode, survey: Survey) -> Finding:
         return Finding(PROBLEM, f"{node.name} is not serving: {node.error}", _HUNG_DISK_ADVICE)
     if node.completes_handshakes:
         return Finding(PROBLEM, f"{node.name} is not responding: {_NO_STATUS_CAUSE}", _PATH_ADVICE)
+
     is_reachable_by_leader = node.member.get("reachable")
     if node.is_replaced_by_empty_node and not is_reachable_by_leader:
         return Finding(PROBLEM, f"{node.name} is not serving: {node.error}, and that node is empty", _VOLUME_ADVICE)
@@ -226,6 +228,7 @@ def _diagnose_leaderless(node: SurveyedNode, survey: Survey) -> Iterator[Finding
         yield Finding(PROBLEM, text, _advise_on_disks(survey))
     else:
         yield Finding(PROBLEM, f"{node.name}: {first_reason.text}", _advise_on_quorum(survey))
+
     yield from (_reason_to_finding(node, reason) for reason in other_reasons)
 
 
@@ -257,6 +260,7 @@ def _diagnose_unready(node: SurveyedNode, survey: Survey) -> Iterator[Finding]:
     elif _misses_pings(node, survey):
         advice = "check the network between the two hosts for packet loss, and its MTU with `ping -M do -s 1472`"
         yield Finding(PROBLEM, f"{node.name} responds to the leader's heartbeats, but not to large messages", advice)
+
     for fault in condition.faults:
         finding = _reason_to_finding(node, condition.reason(fault))
         yield blame_history(finding, status) if fault in (FULL_STORE, LOW_MEMORY) else finding
@@ -283,12 +287,15 @@ def _diagnose_advertised_address(node: SurveyedNode) -> Iterator[Finding]:
 
 def check_nodes(survey: Survey) -> list[Finding]:
     """Check that all nodes respond and are ready. The findings use the same wording as /ready."""
-    findings = [
-        finding
-        for node in survey.nodes
-        for finding in (_diagnose_unready(node, survey) if node.status else [_diagnose_unresponsive(node, survey)])
-    ]
-    node_count, leader = len(survey.nodes), survey.leader
+    findings: list[Finding] = []
+    for node in survey.nodes:
+        if node.status:
+            findings += _diagnose_unready(node, survey)
+        else:
+            findings.append(_diagnose_unresponsive(node, survey))
+
+    node_count = len(survey.nodes)
+    leader = survey.leader
     leader_text = "" if leader is None else f"; {leader.name} is the leader in term {leader.status['term']}"
     subject = "the only node is" if node_count == 1 else f"all {node_count} nodes are"
     address_findings = [finding for node in survey.responding_nodes for finding in _diagnose_advertised_address(node)]
@@ -307,7 +314,9 @@ def _is_healthy_voter(node: SurveyedNode, survey: Survey) -> bool | None:
         return bool(node.member["reachable"]) and not _misses_pings(node, survey)
     if node.status:
         return True
-    return False if _is_down(node) or node.is_replaced_by_empty_node else None
+    if _is_down(node) or node.is_replaced_by_empty_node:
+        return False
+    return None
 
 
 def _diagnose_quorum_loss(
@@ -327,12 +336,14 @@ def _diagnose_quorum_loss(
             f"stale --endpoints {endpoint}`. Then restart the empty nodes on their own "
             "volumes. If those volumes are lost, see docs/operate/recover.md"
         )
+
     if not is_quorum_possible:
         # A voter that lags or has a slow disk is not healthy, but may still acknowledge entries.
-        voting_count = sum(bool(node.member.get("reachable")) and node.condition.can_vote for node in survey.voters)
+        voting_count = sum(1 for node in survey.voters if node.member.get("reachable") and node.condition.can_vote)
         may_commit = survey.leader is not None and voting_count > len(survey.voters) // 2
         effect = "writes are slow or fail" if may_commit else "the cluster cannot accept writes"
         return Finding(PROBLEM, f"{health_text}: {effect}", advice)
+
     unknown_voters_text = f"the state of {unknown_voter_count} more is unknown"
     if survey.leader_name:
         text = f"{health_text}; {unknown_voters_text}, but {survey.leader_name} is the leader"
@@ -349,31 +360,39 @@ def check_quorum(survey: Survey) -> list[Finding]:
     voter_health = [_is_healthy_voter(node, survey) for node in survey.voters]
     if not voter_health:
         return []
-    voter_count, healthy_count, unknown_count = len(voter_health), voter_health.count(True), voter_health.count(None)
+
+    voter_count = len(voter_health)
+    healthy_count = voter_health.count(True)
+    unknown_count = voter_health.count(None)
     quorum = voter_count // 2 + 1
     tolerable_failure_count = healthy_count - quorum
     health_text = f"{healthy_count} of {voter_count} voters are healthy (quorum is {quorum})"
     if survey.leader is not None and "spare_voters" in survey.leader.status:
         # During a membership change, the leader also considers the previous voters.
         tolerable_failure_count = min(tolerable_failure_count, survey.leader.status["spare_voters"])
+
     if tolerable_failure_count < 0:
-        return [_diagnose_quorum_loss(survey, health_text, unknown_count, tolerable_failure_count + unknown_count >= 0)]
+        is_quorum_possible = tolerable_failure_count + unknown_count >= 0
+        return [_diagnose_quorum_loss(survey, health_text, unknown_count, is_quorum_possible)]
     if not survey.leader_name:
         text = f"{healthy_count} of {voter_count} voters respond but have no leader: the cluster cannot accept writes"
         return [Finding(PROBLEM, text, _advise_on_quorum(survey))]
+
     if tolerable_failure_count:
         noun = "failure" if tolerable_failure_count == 1 else "failures"
         text = f"{health_text}: the cluster tolerates {tolerable_failure_count} {noun}"
+    elif healthy_count < voter_count:
+        text = f"{health_text}: one more failure stops writes"
     else:
-        text = f"{health_text}: {'one more' if healthy_count < voter_count else 'any'} failure stops writes"
+        text = f"{health_text}: any failure stops writes"
+
     if healthy_count < voter_count:
         names = [node.name for node, is_healthy in zip(survey.voters, voter_health, strict=True) if not is_healthy]
         linked_names = {name for link in survey.failed_links for name in link}
-        step = (
-            "repair the links between the followers"
-            if linked_names >= {*names}
-            else f"bring {' and '.join(names)} back"
-        )
+        if linked_names >= {*names}:
+            step = "repair the links between the followers"
+        else:
+            step = f"bring {' and '.join(names)} back"
         return [Finding(WARNING, text, f"{step} before you stop any node")]
     if not tolerable_failure_count or voter_count % 2 == 0:
         next_odd_count = voter_count + 1 + voter_count % 2

@@ -12,7 +12,9 @@ def check_backups(survey: Survey) -> list[Finding]:
     backup_nodes = [node for node in survey.nodes_with_diagnostics if "backup_ms" in node.diagnostics]
     if not backup_nodes:
         return [Finding(NOTE, "no backups are scheduled", "set backup_dir")] if survey.nodes_with_diagnostics else []
-    findings, latest_backups = [], []
+
+    findings = []
+    latest_backups = []
     for node in backup_nodes:
         diagnostics = node.diagnostics
         if diagnostics["backup_at_ms"]:
@@ -22,11 +24,10 @@ def check_backups(survey: Survey) -> list[Finding]:
             advice = "check that the node may delete files in backup_dir, which grows until a retry succeeds"
             findings.append(Finding(WARNING, f"{node.name} {diagnostics['backup_error']}", advice))
         elif diagnostics["backup_error"]:
-            last_success = (
-                f"the last successful backup is {format_duration(age_ms)} old"
-                if diagnostics["backup_at_ms"]
-                else "the node has found no earlier backup since it started"
-            )
+            if diagnostics["backup_at_ms"]:
+                last_success = f"the last successful backup is {format_duration(age_ms)} old"
+            else:
+                last_success = "the node has found no earlier backup since it started"
             findings.append(
                 Finding(
                     WARNING,
@@ -38,10 +39,12 @@ def check_backups(survey: Survey) -> list[Finding]:
         elif diagnostics["backup_at_ms"] and age_ms > 2 * diagnostics["backup_ms"] + 60_000:
             text = f"the latest backup of {node.name} is {format_duration(age_ms)} old"
             findings.append(Finding(WARNING, text, "check that its backup_dir is responsive"))
+
     reporter = max(backup_nodes, key=lambda node: node.diagnostics.get("backups_future_dated", 0))
     if count := reporter.diagnostics.get("backups_future_dated"):
         text = f"backups dated in the future, by the clock of {reporter.name}: {count}"
         findings.append(Finding(WARNING, text, "check the clocks; retention deletes these backups first"))
+
     if not latest_backups:
         advice = "if this persists, check that backup_dir is responsive"
         return findings or [Finding(NOTE, "the first backup has not been written yet", advice)]

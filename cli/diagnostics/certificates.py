@@ -13,7 +13,8 @@ CERTIFICATE_WARNING_DAYS = 14
 
 def check_certificates(survey: Survey) -> list[Finding]:
     """Expiry by the node's clock, failed reloads, and failing deliveries of the cluster key."""
-    findings, days_until_expiry = [], []
+    findings = []
+    days_until_expiry = []
     for node in survey.nodes_with_diagnostics:
         diagnostics = node.diagnostics
         if error := diagnostics.get("key_delivery_error"):
@@ -21,6 +22,7 @@ def check_certificates(survey: Survey) -> list[Finding]:
         if error := diagnostics.get("etcd_reload_error"):
             text = f"{node.name} cannot reload its certificates: {error}"
             findings.append(Finding(WARNING, text, "fix the files before the node restarts"))
+
         for expires_at_s, setting in (
             (diagnostics.get("etcd_certificate_expiry_seconds"), "etcd_cert_file"),
             (diagnostics.get("etcd_client_ca_expiry_seconds"), "etcd_client_ca_file"),
@@ -28,12 +30,14 @@ def check_certificates(survey: Survey) -> list[Finding]:
         ):
             if expires_at_s is None:
                 continue
-            days_until_expiry.append(remaining_days := (expires_at_s - diagnostics["wall_ms"] / 1_000) / 86_400)
+            remaining_days = (expires_at_s - diagnostics["wall_ms"] / 1_000) / 86_400
+            days_until_expiry.append(remaining_days)
             if remaining_days < CERTIFICATE_WARNING_DAYS:
                 level, expiry_verb = (WARNING, "expires") if remaining_days > 0 else (PROBLEM, "expired")
                 expiry_text = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expires_at_s))
                 text = f"a certificate in {setting} of {node.name} {expiry_verb} on {expiry_text}"
                 findings.append(Finding(level, text, "replace it; the node reloads the file automatically"))
+
     if not days_until_expiry:
         return findings
     return findings_or_ok(findings, f"the next certificate expires in {int(min(days_until_expiry)):,} days")

@@ -28,7 +28,9 @@ def check_clocks(survey: Survey) -> list[Finding]:
     ]
     if len(clocks) < 2:
         return []
-    earliest, latest = min(clocks), max(clocks)
+
+    earliest = min(clocks)
+    latest = max(clocks)
     skew_ms = latest.offset_ms - earliest.offset_ms
     skew_error_margin_ms = (earliest.round_trip_ms + latest.round_trip_ms) / 2
     if skew_ms - skew_error_margin_ms > MAX_CLOCK_SKEW_MS:

@@ -39,6 +39,7 @@ def check_cluster_keys(survey: Survey) -> list[Finding]:
     nodes = [node for node in survey.nodes if node.diagnostics.get("client_port_keys")]
     if not nodes:
         return []
+
     port_keys = {node.name: tuple(node.diagnostics["client_port_keys"]) for node in nodes}
     admin_keys = {node.name: tuple(node.diagnostics["admin_keys"]) for node in nodes}
     if len(set(port_keys.values())) > 1:
@@ -49,6 +50,7 @@ def check_cluster_keys(survey: Survey) -> list[Finding]:
     if len(set(admin_keys.values())) > 1:
         text = f"the members accept different admin.key files ({describe_keys(admin_keys)})"
         return [Finding(WARNING, text, ROLL_OUT_ADVICE)]
+
     if unchecked_names := [node.name for node in survey.nodes if node.member and node.name not in port_keys]:
         text = f"the cluster keys of {', '.join(unchecked_names)} were not checked"
         return [Finding(NOTE, text, "the check requires a responding node newer than 0.7.0")]

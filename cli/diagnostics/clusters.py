@@ -27,14 +27,17 @@ def check_clusters(survey: Survey) -> list[Finding]:
         status = node.status or node.other_cluster_status
         if status.get("cluster_id"):
             clusters.setdefault(status["cluster_id"], {})[node.name] = status
+
     findings = [
         Finding(WARNING, f"{node.name} may belong to another cluster: {node.error}", "check --endpoints")
         for node in survey.rejecting_endpoints
     ]
+
     replaced_ids = {each for node in survey.nodes for each in node.status.get("replaced_cluster_ids", ())}
     for cluster_id in sorted(replaced_ids & clusters.keys()):
         text = f"a recovery has replaced {_describe_cluster(cluster_id, clusters.pop(cluster_id))}, which still runs"
         findings.append(Finding(PROBLEM, text, REPLACED_CLUSTER.remedy))
+
     if len(clusters) > 1:
         descriptions = "; ".join(_describe_cluster(*cluster) for cluster in clusters.items())
         advice = (

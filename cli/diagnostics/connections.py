@@ -23,9 +23,11 @@ def _check_limit(count: int, limit: int, text: str) -> list[Finding]:
 
 def check_file_descriptors(survey: Survey) -> list[Finding]:
     """Check the limit of the client port, against which all file descriptors of the kv-server count."""
-    findings, usages = [], []
+    findings = []
+    usages = []
     for node in survey.nodes_with_diagnostics:
-        descriptor_count, descriptors_max = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
+        descriptor_count = node.diagnostics["descriptors"]
+        descriptors_max = node.diagnostics["descriptors_max"]
         limit = max_client_port_descriptors(descriptors_max, node.diagnostics.get("connections_max", 0))
         usages.append((descriptor_count, descriptors_max))
         text = f"{node.name} has {descriptor_count:,} open file descriptors, and rejects new clients at {limit:,}"
@@ -38,7 +40,8 @@ def check_file_descriptors(survey: Survey) -> list[Finding]:
 
 def check_etcd_connections(survey: Survey) -> list[Finding]:
     """Check the connection limit of the etcd ports."""
-    findings, usages = [], []
+    findings = []
+    usages = []
     for node in survey.nodes_with_diagnostics:
         if limit := node.diagnostics.get("etcd_connections_max"):
             count = node.diagnostics["etcd_connections"]

@@ -47,9 +47,11 @@ def find_log_conflicts(survey: Survey) -> dict[int, tuple[str, int]]:
 def _conflict_findings(survey: Survey) -> list[Finding]:
     conflicts = find_log_conflicts(survey)
     voters = {node.member["node_id"] for node in survey.voters}
-    recovery_advice = (
-        _ADVICE_WITH_QUORUM if len(voters - conflicts.keys()) > len(voters) // 2 else _ADVICE_WITHOUT_QUORUM
-    )
+    if len(voters - conflicts.keys()) > len(voters) // 2:
+        recovery_advice = _ADVICE_WITH_QUORUM
+    else:
+        recovery_advice = _ADVICE_WITHOUT_QUORUM
+
     return [
         Finding(
             PROBLEM,
@@ -75,6 +77,7 @@ def check_data_loss(survey: Survey) -> list[Finding]:
         for age_ms, node_id, index in lost_acks
         if age_ms < MAX_LOST_ACK_AGE_MS
     }
+
     findings = [*_conflict_findings(survey), *loss_findings.values()]
     ok_text = "no running node has seen a member lose acknowledged entries"
     return findings_or_ok(findings, ok_text) if reporting_nodes else []

@@ -29,14 +29,15 @@ def doctor(settings: Settings) -> None:
     with settings.store() as store:
         survey = Surveyor(store, settings.endpoints, keyring=Keyring(key_file=settings.key_file)).collect()
     results = run_checks(survey)
-    lines = (
-        escape_controls(
-            f"{level.upper() if level == PROBLEM else level:8} {check:12} {text}" + (f" -> {advice}" if advice else "")
-        )
-        for check, level, text, advice in results
-    )
+
+    lines = []
+    for check, level, text, advice in results:
+        level_text = level.upper() if level == PROBLEM else level
+        advice_text = f" -> {advice}" if advice else ""
+        lines.append(escape_controls(f"{level_text:8} {check:12} {text}{advice_text}"))
     header = ("CHECK", "LEVEL", "FINDING", "ADVICE")
     show(settings.format(), [result._asdict() for result in results], header, results, lines)
+
     if not survey.responding_nodes:
         raise typer.Exit(NO_CONNECTION)
     if any(result.level == PROBLEM for result in results):

@@ -33,13 +33,15 @@ def merge_election_events(survey: Survey) -> list[ElectionEvent]:
     """
     deduplicated_events: dict[tuple[int, str, str], tuple[bool, ElectionEvent]] = {}
     for node in survey.nodes:
-        rows, codes = node.diagnostics.get("elections", ()), node.diagnostics.get("election_codes", ())
+        rows = node.diagnostics.get("elections", ())
+        codes = node.diagnostics.get("election_codes", ())
         for (age_ms, term, event, text), (cause_code, is_own_leadership) in zip(rows, codes, strict=True):
-            if event != "found":
-                election_event = ElectionEvent(
-                    age_ms, node.name, term, event, _substitute_client_addresses(text, node, survey), cause_code
-                )
-                dedup_key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
-                ranked_event = is_own_leadership, election_event
-                deduplicated_events[dedup_key] = max(ranked_event, deduplicated_events.get(dedup_key, ranked_event))
+            if event == "found":
+                continue
+            text = _substitute_client_addresses(text, node, survey)
+            election_event = ElectionEvent(age_ms, node.name, term, event, text, cause_code)
+            occurrence = f"{node.name} {age_ms}" if event == "kept" else ""
+            dedup_key = (term, event, occurrence)
+            ranked_event = (is_own_leadership, election_event)
+            deduplicated_events[dedup_key] = max(ranked_event, deduplicated_events.get(dedup_key, ranked_event))
     return sorted(election_event for _, election_event in deduplicated_events.values())

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-PROBLEM, WARNING, NOTE, OK = LEVELS = ("problem", "warning", "note", "ok")
+PROBLEM = "problem"
+WARNING = "warning"
+NOTE = "note"
+OK = "ok"
+LEVELS = (PROBLEM, WARNING, NOTE, OK)
+"""The levels, most severe first."""
 
 
 class Finding(NamedTuple):

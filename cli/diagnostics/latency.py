@@ -59,7 +59,11 @@ class _Latency(NamedTuple):
 
 
 def _severity_level(latency_ms: float, thresholds: _LatencyThresholds) -> str:
-    return PROBLEM if latency_ms > thresholds.problem_ms else WARNING if latency_ms > thresholds.warning_ms else OK
+    if latency_ms > thresholds.problem_ms:
+        return PROBLEM
+    if latency_ms > thresholds.warning_ms:
+        return WARNING
+    return OK
 
 
 def _recent_latency(samples: Sequence[_LatencySample]) -> _Latency | None:
@@ -90,7 +94,8 @@ def has_slow_round_trips(node: SurveyedNode, survey: Survey) -> bool:
 
 def check_fsync_latency(survey: Survey) -> list[Finding]:
     """Check fsync latency, because every write waits for an fsync on a quorum."""
-    findings, mean_latencies_ms = [], []
+    findings = []
+    mean_latencies_ms = []
     advice = "check the disk and other I/O on it; the log needs an fsync latency of a few ms"
     for node in survey.nodes_with_diagnostics:
         pending_fsync_ms = node.diagnostics["sync_waits_ms"]
@@ -109,11 +114,11 @@ def check_fsync_latency(survey: Survey) -> list[Finding]:
             if level != OK or latency.max_ms > FSYNC_STALL_MS:
                 text = f"fsync on {node.name} takes {latency.describe()}"
                 findings.append(Finding(WARNING if level == OK else level, text, f"{advice}. {_CPU_HINT}"))
-    ok_text = (
-        f"mean fsync latency is {format_duration(max(mean_latencies_ms))} on the slowest node"
-        if mean_latencies_ms
-        else "no fsync measured yet"
-    )
+
+    if mean_latencies_ms:
+        ok_text = f"mean fsync latency is {format_duration(max(mean_latencies_ms))} on the slowest node"
+    else:
+        ok_text = "no fsync measured yet"
     return findings_or_ok(findings, ok_text) if survey.nodes_with_diagnostics else []
 
 
@@ -122,31 +127,34 @@ def check_round_trips(survey: Survey) -> list[Finding]:
     leader = survey.leader
     if leader is None or not leader.diagnostics.get("round_trips"):
         return []
+
     round_trip_times = leader.diagnostics["round_trips"]
     advice = "check the network link and the load on both hosts"
     if len(round_trip_times) > 1 and all(rtt_ms > ROUND_TRIP_THRESHOLDS.problem_ms for _, rtt_ms in round_trip_times):
         advice = f"all links of the leader {leader.name} are slow: unless it is distant, check its network and its load"
-    findings = [
-        Finding(
-            level,
-            f"the round-trip time from the leader to {survey.node_name(node_id)} is {format_duration(round_trip_ms)}",
-            advice,
-        )
-        for node_id, round_trip_ms in round_trip_times
-        if (level := _severity_level(round_trip_ms, ROUND_TRIP_THRESHOLDS)) != OK
-    ]
+
+    findings = []
+    for node_id, round_trip_ms in round_trip_times:
+        level = _severity_level(round_trip_ms, ROUND_TRIP_THRESHOLDS)
+        if level != OK:
+            name = survey.node_name(node_id)
+            text = f"the round-trip time from the leader to {name} is {format_duration(round_trip_ms)}"
+            findings.append(Finding(level, text, advice))
+
     slowest_ms = max(1, *(rtt_ms for _, rtt_ms in round_trip_times))
     return findings_or_ok(findings, f"round trips from the leader take at most {slowest_ms} ms")
 
 
 def check_write_latency(survey: Survey) -> list[Finding]:
     """Check the write latency that clients experience."""
-    findings, requests_per_s = [], 0.0
+    findings = []
+    requests_per_s = 0.0
     for node in survey.nodes_with_diagnostics:
         samples = [as_named_tuple(_RequestSample, tuple(row)) for row in node.diagnostics["requests"]]
         if len(samples) > 1:
             previous_sample, latest_sample = samples[-2:]
             requests_per_s += 1_000 * latest_sample.requests / max(1, previous_sample.age_ms - latest_sample.age_ms)
+
         latency = _recent_latency(
             [
                 _LatencySample(sample.age_ms, sample.write_count, sample.write_sum_ms, sample.write_max_ms)
@@ -154,9 +162,13 @@ def check_write_latency(survey: Survey) -> list[Finding]:
                 if sample.age_ms <= SAMPLE_WINDOW_MS
             ]
         )
-        if latency is not None and (level := _severity_level(latency.mean_ms, WRITE_THRESHOLDS)) != OK:
+        if latency is None:
+            continue
+        level = _severity_level(latency.mean_ms, WRITE_THRESHOLDS)
+        if level != OK:
             text = f"a write on {node.name} takes {latency.describe()}"
             advice = "run `danube-raft top` to find the source of the load, which can also slow disks and links"
             findings.append(Finding(level, text, advice))
+
     ok_text = f"{requests_per_s:,.0f} requests/s; `danube-raft top` lists them by client"
     return findings_or_ok(findings, ok_text) if survey.nodes_with_diagnostics else []

@@ -35,7 +35,9 @@ def is_out_of_memory_rejection(error: DanubeRaftError) -> bool:
 
 def _parse_election(text: str) -> tuple[str, bool]:
     is_planned = "handed over" in text and "because it was slow" not in text
-    return PLANNED_TRANSFER if is_planned else OTHER_CAUSE, text.startswith("this node")
+    cause_code = PLANNED_TRANSFER if is_planned else OTHER_CAUSE
+    is_own_leadership = text.startswith("this node")
+    return cause_code, is_own_leadership
 
 
 def _parse_restart(text: str) -> str:

@@ -42,4 +42,6 @@ def adapt_advice(finding: Finding, data_dir: str) -> Finding:
         for name, equivalent in _ETCD_EQUIVALENTS.items()
         if name in finding.text or name in finding.advice
     ]
-    return finding._replace(advice=f"{advice} (with etcd's flags, {'; '.join(equivalents)})" if equivalents else advice)
+    if equivalents:
+        advice += f" (with etcd's flags, {'; '.join(equivalents)})"
+    return finding._replace(advice=advice)

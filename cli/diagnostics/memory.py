@@ -32,12 +32,14 @@ def _check_quota_fits(survey: Survey) -> list[Finding]:
     store_bytes = max((_state_memory_bytes(node.status) for node in nodes), default=0)
     for node in sorted(nodes, key=lambda node: node.status["memory_limit_bytes"]):
         status = node.status
-        if finding := describe_oversized_quota(
+        finding = describe_oversized_quota(
             status["quota_bytes"], store_bytes, status["memory_limit_bytes"], status["memory_limit_source"]
-        ):
+        )
+        if finding:
             findings_by_name[node.name] = finding
     if not findings_by_name:
         return []
+
     name, *other_names = findings_by_name
     text, advice = findings_by_name[name]
     others = f"; it does not fit on {', '.join(other_names)} either" if other_names else ""
@@ -63,7 +65,8 @@ def _check_capacity(survey: Survey) -> list[Finding]:
     if not statuses or any(Condition.from_status(status).has(LOW_MEMORY) for status in statuses):
         return []
     status = min(statuses, key=lambda status: status["memory_capacity_bytes"])
-    state_bytes, capacity_bytes = status["state_bytes"], status["memory_capacity_bytes"]
+    state_bytes = status["state_bytes"]
+    capacity_bytes = status["memory_capacity_bytes"]
     if state_bytes <= CAPACITY_WARNING_RATIO * capacity_bytes or status["quota_bytes"] <= capacity_bytes:
         return []
     text = (
@@ -75,7 +78,8 @@ def _check_capacity(survey: Survey) -> list[Finding]:
 
 def check_memory(survey: Survey) -> list[Finding]:
     """Check that each node has enough memory for the quota, and for a snapshot or a large delete."""
-    findings, free_bytes_per_node = _check_quota_fits(survey) + _check_capacity(survey), []
+    findings = _check_quota_fits(survey) + _check_capacity(survey)
+    free_bytes_per_node = []
     for node in survey.nodes_with_diagnostics:
         free_bytes = node.diagnostics["memory_left_bytes"]
         if free_bytes is None:
@@ -90,6 +94,7 @@ def check_memory(survey: Survey) -> list[Finding]:
             )
             level = PROBLEM if free_bytes < MIN_FREE_MEMORY_BYTES else WARNING
             findings.append(Finding(level, text, "give its host or container more memory"))
+
     if not free_bytes_per_node:
         return findings
     subject = "each node" if len(free_bytes_per_node) == len(survey.nodes) else "each node that reports its memory"

@@ -21,6 +21,7 @@ def check_network(survey: Survey) -> list[Finding]:
         for first, second in survey.failed_links
         if not has_key_mismatch(nodes_by_name[first], nodes_by_name[second])
     ]
+
     return link_findings + [
         Finding(
             WARNING,

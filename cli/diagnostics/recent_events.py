@@ -26,6 +26,7 @@ def check_elections(survey: Survey) -> list[Finding]:
     recent_events = [line for line in merge_election_events(survey) if line.age_ms < RECENT_EVENT_WINDOW_MS]
     if not recent_events:
         return [Finding(OK, f"no elections {_WINDOW_TEXT}")] if survey.nodes_with_diagnostics else []
+
     newest_event = recent_events[0]
     previous_term = max(
         (line.term for line in recent_events if line.event == "elected" and line.term < newest_event.term), default=0
@@ -38,6 +39,7 @@ def check_elections(survey: Survey) -> list[Finding]:
         and line.age_ms - newest_event.age_ms < ELECTION_CAUSE_WINDOW_MS
     )
     cause = next(leadership_losses, newest_event)
+
     election_count = sum(line.event == "elected" for line in recent_events)
     count_text = f" ({election_count} elections {_WINDOW_TEXT})" if election_count > 1 else ""
     text = f"{format_duration(cause.age_ms)} ago, {cause.text}{count_text}"
@@ -65,36 +67,42 @@ def check_restarts(survey: Survey) -> list[Finding]:
             )
             advice = _ADVICE_BY_RESTART_CODE.get(diagnostics["restart_code"], "check its log")
             findings.append(Finding(WARNING, *separate_remedy(text, advice)))
+
     return findings_or_ok(findings, f"no restarts {_WINDOW_TEXT}") if survey.nodes_with_diagnostics else []
 
 
 def check_snapshot_and_digest_jobs(survey: Survey) -> list[Finding]:
     """Snapshots and digests that have failed recently."""
-    return [
-        Finding(
-            WARNING,
-            f"{node.name} failed to {job} {format_duration(age_ms)} ago",
-            "its log shows the cause; check its memory and its disk",
-        )
-        for node in survey.nodes_with_diagnostics
+    findings = []
+    for node in survey.nodes_with_diagnostics:
         for failed_at_ms, job in (
             (node.diagnostics.get("snapshots_failed_at_ms"), "write a snapshot"),
             (node.diagnostics.get("digests_failed_at_ms"), "compute a digest"),
-        )
-        if failed_at_ms is not None and (age_ms := node.diagnostics["wall_ms"] - failed_at_ms) < RECENT_EVENT_WINDOW_MS
-    ]
+        ):
+            if failed_at_ms is None:
+                continue
+            age_ms = node.diagnostics["wall_ms"] - failed_at_ms
+            if age_ms < RECENT_EVENT_WINDOW_MS:
+                text = f"{node.name} failed to {job} {format_duration(age_ms)} ago"
+                findings.append(Finding(WARNING, text, "its log shows the cause; check its memory and its disk"))
+    return findings
 
 
 def check_dropped_log_lines(survey: Survey) -> list[Finding]:
     """Report nodes that have recently dropped log lines."""
-    return [
-        Finding(
-            WARNING,
-            f"{node.name} has dropped {drop_count:,} log lines, most recently {format_duration(max(0, age_ms))} ago",
-            "check the program that reads its standard error (journald, the container runtime, a pipe or a terminal), "
-            "or the disk of its log file",
-        )
-        for node in survey.nodes_with_diagnostics
-        if (drop_count := node.diagnostics.get("log_lines_dropped"))
-        and (age_ms := node.diagnostics["wall_ms"] - node.diagnostics["log_dropped_at_ms"]) < RECENT_EVENT_WINDOW_MS
-    ]
+    advice = (
+        "check the program that reads its standard error (journald, the container runtime, a pipe or a terminal), "
+        "or the disk of its log file"
+    )
+
+    findings = []
+    for node in survey.nodes_with_diagnostics:
+        drop_count = node.diagnostics.get("log_lines_dropped")
+        if not drop_count:
+            continue
+        age_ms = node.diagnostics["wall_ms"] - node.diagnostics["log_dropped_at_ms"]
+        if age_ms < RECENT_EVENT_WINDOW_MS:
+            age_text = format_duration(max(0, age_ms))
+            text = f"{node.name} has dropped {drop_count:,} log lines, most recently {age_text} ago"
+            findings.append(Finding(WARNING, text, advice))
+    return findings

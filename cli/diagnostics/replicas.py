@@ -23,14 +23,17 @@ def check_learners(survey: Survey) -> list[Finding]:
             member_change_times_ms = [
                 change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]
             ]
-            age_ms = time.time() * 1_000 - member_change_times_ms[-1] if member_change_times_ms else None
-            age_text = "" if age_ms is None else f" for {format_duration(age_ms)}"
+            level = WARNING
+            text = f"{node.name} has been a non-voting learner"
+            if member_change_times_ms:
+                age_ms = time.time() * 1_000 - member_change_times_ms[-1]
+                text += f" for {format_duration(age_ms)}"
+                if age_ms < STALE_LEARNER_AGE_MS:
+                    level = NOTE
+
             address = node.member["raft_addr"]
-            findings.append(Finding(
-                NOTE if age_ms is not None and age_ms < STALE_LEARNER_AGE_MS else WARNING,
-                f"{node.name} has been a non-voting learner{age_text}",
-                f"unless it should remain a learner, run `danube-raft members promote {address}`",
-            ))  # fmt: skip
+            advice = f"unless it should remain a learner, run `danube-raft members promote {address}`"
+            findings.append(Finding(level, text, advice))
     return findings_or_ok(findings, "no learners") if any(node.member for node in survey.nodes) else []
 
 
@@ -47,6 +50,7 @@ def check_lag(survey: Survey) -> list[Finding]:
         elif unapplied_entries > MAX_LAG_ENTRIES:
             text = f"{node.name} has {unapplied_entries:,} committed entries left to apply"
             findings.append(Finding(WARNING, text, "check for CPU contention on its host"))
+
     # A few large entries are enough for a node to fall behind. The check of the nodes reports that with its cause.
     is_any_node_behind = any(
         not node.condition.can_persist or node.status.get("serves") is False for node in survey.responding_nodes
@@ -64,6 +68,7 @@ def check_versions(survey: Survey) -> list[Finding]:
     if len(nodes_by_version) > 1:
         text = "; ".join(f"{version} on {', '.join(node_names)}" for version, node_names in nodes_by_version.items())
         return [Finding(WARNING, text, "finish the rolling upgrade")]
+
     feature_level = max(
         (node.status.get("feature_level", features.BASE) for node in survey.nodes_with_state), default=0
     )

@@ -26,6 +26,7 @@ def check_history_retention(survey: Survey) -> list[Finding]:
     }
     if retentions <= {(0, 0)}:
         return []
+
     findings = [
         Finding(
             WARNING,

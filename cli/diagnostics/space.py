@@ -84,12 +84,14 @@ def _check_quota_settings(survey: Survey, quota_bytes: int) -> list[Finding]:
         if configured_bytes in (0, quota_bytes):
             continue
         text = f"{node.name} has quota_bytes = {configured_bytes}, but the cluster's quota is {quota_bytes} bytes"
-        remedy = (
-            f"finish the upgrade: the setting takes effect at feature level {required_level}"
-            if node.status["feature_level"] < required_level
-            else f"set `quota_bytes: {quota_bytes}` in the node's configuration, or remove the setting. To change the "
-            "cluster's quota instead, use `danube-raft quota set`"
-        )
+        if node.status["feature_level"] < required_level:
+            remedy = f"finish the upgrade: the setting takes effect at feature level {required_level}"
+        else:
+            remedy = (
+                f"set `quota_bytes: {quota_bytes}` in the node's configuration, or remove the setting. To change the "
+                "cluster's quota instead, use `danube-raft quota set`"
+            )
+
         findings.append(Finding(WARNING, text, remedy))
     return findings
 
@@ -120,4 +122,6 @@ def check_alarms(survey: Survey) -> list[Finding]:
         for member, alarm in max(statuses, key=lambda status: status.get("applied_index", 0))["alarms"]
     ]
     # The checks of the nodes report the cause of each other alarm that etcd's clients see.
-    return findings if any(find_alarms(status, 0) for status in statuses) else [Finding(OK, "no active alarms")]
+    if any(find_alarms(status, 0) for status in statuses):
+        return findings
+    return [Finding(OK, "no active alarms")]

@@ -40,12 +40,16 @@ R = TypeVar("R")
 
 CONNECT_TIMEOUT_S = 0.5
 """Timeout of the TCP connection that tests an unresponsive node."""
-RECOUNT_ATTEMPTS, RECOUNT_INTERVAL_S = 15, 0.1
-"""Enough for three rounds of the pings by which a leader counts the healthy voters."""
+RECOUNT_ATTEMPTS = 15
+RECOUNT_INTERVAL_S = 0.1
+"""With `RECOUNT_ATTEMPTS`, enough for three rounds of the pings by which a leader counts the healthy voters."""
 SLOW_LOOKUP_MS = 500
 """An unresponsive node whose name takes this long to resolve is queried again at its IP address."""
 
-CONNECTION_REFUSED, PORT_OPEN, UNREACHABLE, DNS_LOOKUP_FAILED = "refuses", "hangs", "unreachable", "unresolved"
+CONNECTION_REFUSED = "refuses"
+PORT_OPEN = "hangs"
+UNREACHABLE = "unreachable"
+DNS_LOOKUP_FAILED = "unresolved"
 NO_ROUTE_STATES = (UNREACHABLE, DNS_LOOKUP_FAILED)
 """The port states that are normal behind a tunnel or outside a container network."""
 
@@ -164,7 +168,9 @@ class Survey:
         if self.leader is not None:
             return self.leader.name
         followers = [node.status for node in self.responding_nodes if node.status.get("leader_id")]
-        return self.node_name(max(followers, key=lambda status: status["term"])["leader_id"]) if followers else ""
+        if followers:
+            return self.node_name(max(followers, key=lambda status: status["term"])["leader_id"])
+        return ""
 
     def node_name(self, node_id: int) -> str:
         """Return a member's client address, or "node ID" if the member is unknown."""
@@ -198,7 +204,9 @@ def _should_relay(row: MemberStatus, node: SurveyedNode | None) -> bool:
         return True
     if not node.client_port_state or node.is_at_connection_limit:
         return False
-    return node.client_port_state in NO_ROUTE_STATES if row["reachable"] is None else row["reachable"]
+    if row["reachable"] is None:
+        return node.client_port_state in NO_ROUTE_STATES
+    return row["reachable"]
 
 
 def _test_raft_or_advertised_port(node: SurveyedNode) -> None:
@@ -224,10 +232,31 @@ def _choose_cluster_id(nodes: list[SurveyedNode]) -> int:
 def _mark_nodes_of_other_clusters(nodes: Iterable[SurveyedNode], cluster_id: int) -> None:
     """Mark the nodes outside this cluster as not serving."""
     for node in nodes:
-        if cluster_id and (other_id := node.status.get("cluster_id")) and other_id != cluster_id:
+        other_id = node.status.get("cluster_id")
+        if cluster_id and other_id and other_id != cluster_id:
             node.error = f"it belongs to cluster {other_id}, but the other nodes belong to cluster {cluster_id}"
             node.other_cluster_status = node.status
-            node.status, node.diagnostics, node.clock_offset_ms = {}, {}, None
+            node.status = {}
+            node.diagnostics = {}
+            node.clock_offset_ms = None
+
+
+def _attach_member(
+    row: MemberStatus,
+    nodes_by_id: dict[int, SurveyedNode],
+    relayed_nodes: dict[int, SurveyedNode],
+    nodes_by_endpoint: dict[str, SurveyedNode],
+) -> SurveyedNode:
+    """Return the result for one member: its own response, or else the failure of the query for it."""
+    node = nodes_by_id.get(row["node_id"]) or relayed_nodes.get(row["node_id"]) or nodes_by_endpoint[row["client_addr"]]
+    if node.status and node.status["node_id"] != row["node_id"]:
+        node = SurveyedNode(
+            node.endpoint,
+            error=f"the address is served by node {node.status['node_id']} instead of member {row['node_id']}",
+            is_replaced_by_empty_node=node.is_empty,
+        )
+    # The result is a copy, because several members may advertise one address.
+    return replace(node, member=row)
 
 
 def _can_test_links(node: SurveyedNode) -> bool:
@@ -254,7 +283,8 @@ class Surveyor:
     def collect(self) -> Survey:
         """Query all nodes."""
         survey = self._query_cluster()
-        if is_unix_endpoint(endpoint := self._endpoints[0]):
+        endpoint = self._endpoints[0]
+        if is_unix_endpoint(endpoint):
             survey.data_dir = str(Path(endpoint.removeprefix(UNIX_PREFIX)).parent.parent)
         return survey
 
@@ -266,11 +296,13 @@ class Surveyor:
         self._members = self._find_members(Survey(list(nodes_by_endpoint.values())))
         if not self._members:
             return Survey(list(nodes_by_endpoint.values()))
+
         nodes_by_id = {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
         addresses = [row["client_addr"] for row in self._members if row["node_id"] not in nodes_by_id]
         nodes_by_endpoint |= self._query_endpoints(address for address in addresses if address not in nodes_by_endpoint)
         _mark_nodes_of_other_clusters(nodes_by_endpoint.values(), cluster_id)
         nodes_by_id |= {node.status["node_id"]: node for node in nodes_by_endpoint.values() if node.status}
+
         if any(row["reachable"] and row["client_addr"] and row["node_id"] not in nodes_by_id for row in self._members):
             # A member that has just exited would cost another timeout on the peer link.
             self._refresh_members(Survey(list(nodes_by_endpoint.values())))
@@ -279,23 +311,14 @@ class Surveyor:
         if any(row["reachable"] and row["node_id"] not in nodes_by_id for row in self._members):
             # The member may have exited just before the survey. The leader has had the time of our timeout to notice.
             self._refresh_members(Survey(list(nodes_by_endpoint.values())))
-        nodes = []
-        for row in sorted(self._members, key=lambda row: row["client_addr"] or row["raft_addr"]):
-            node = (
-                nodes_by_id.get(row["node_id"])
-                or relayed_nodes.get(row["node_id"])
-                or nodes_by_endpoint[row["client_addr"]]
-            )
-            if node.status and node.status["node_id"] != row["node_id"]:
-                node = SurveyedNode(
-                    node.endpoint,
-                    error=f"the address is served by node {node.status['node_id']} instead of member {row['node_id']}",
-                    is_replaced_by_empty_node=node.is_empty,
-                )
-            # Several members may advertise one address.
-            nodes.append(replace(node, member=row))
+
+        nodes = [
+            _attach_member(row, nodes_by_id, relayed_nodes, nodes_by_endpoint)
+            for row in sorted(self._members, key=lambda row: row["client_addr"] or row["raft_addr"])
+        ]
         if self._wants_diagnostics:
             map_concurrently(_test_raft_or_advertised_port, nodes)
+
         member_endpoints = {node.endpoint for node in nodes}
         other_nodes = [node for node in nodes_by_endpoint.values() if node.endpoint not in member_endpoints]
         survey = Survey(nodes + [node for node in other_nodes if node.other_cluster_status])
@@ -394,16 +417,20 @@ class Surveyor:
             ),
             default=None,
         )
+
         if source_node is not None:
             own_rows = list(source_node.status.get("members") or ())
             if own_rows and (source_node.is_leader or not source_node.status["leader_id"]):
                 return own_rows
             with suppress(DanubeRaftError):
                 # The request may reach an empty node, which lists no members, or a node of another cluster.
-                if not any(node.other_cluster_status for node in survey.nodes) and (rows := self._store.members()):
-                    return rows
+                if not any(node.other_cluster_status for node in survey.nodes):
+                    rows = self._store.members()
+                    if rows:
+                        return rows
             if own_rows:
                 return own_rows
+
         return [row | {"is_leader": False, "reachable": None, "lag_entries": None} for row in self._members]
 
     def _query_endpoints(self, endpoints: Iterable[str]) -> dict[str, SurveyedNode]:
@@ -412,14 +439,22 @@ class Surveyor:
 
     def _query_node(self, endpoint: str) -> SurveyedNode:
         node = SurveyedNode(endpoint)
-        if not isinstance(self._fetch_reports(node), NoConnection | Timeout) or is_unix_endpoint(endpoint):
+        error = self._fetch_reports(node)
+        if not isinstance(error, NoConnection | Timeout) or is_unix_endpoint(endpoint):
             return node
+
         node.client_port_state = _test_port(endpoint)
-        started_at = time.monotonic()
-        if node.client_port_state != PORT_OPEN or not (address := resolve(endpoint)):
+        if node.client_port_state != PORT_OPEN:
             return node
-        if (lookup_ms := 1_000 * (time.monotonic() - started_at)) >= SLOW_LOOKUP_MS and address != endpoint:
+
+        started_at = time.monotonic()
+        address = resolve(endpoint)
+        if not address:
+            return node
+        lookup_ms = 1_000 * (time.monotonic() - started_at)
+        if lookup_ms >= SLOW_LOOKUP_MS and address != endpoint:
             return replace(self._query_node(address), slow_lookup_ms=lookup_ms)
+
         key = None if self._keyring is None else self._keyring.key_for_endpoint(endpoint)
         port_state = diagnose_client_port(address, key)
         if port_state is PortState.CONNECTION_LIMIT:
@@ -439,6 +474,7 @@ class Surveyor:
             node.is_waiting_for_disk = error.details == WAITING_FOR_DISK
             node.has_rejected_key = isinstance(error, Unauthenticated)
             return error
+
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and "counters" in node.status and "version" in node.status:
             started_at = time.time()

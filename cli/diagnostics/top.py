@@ -89,7 +89,9 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
                 # Only admins receive the counters. The web UI polls, and each rejected request would count as an error
                 # on the node.
                 return PermissionDenied("cannot read the load: this requires the access key of an admin")
-            return cast("NodeUsage", node.fetch_report(store, "usage")) if node.status else NoConnection(node.error)
+            if not node.status:
+                return NoConnection(node.error)
+            return cast("NodeUsage", node.fetch_report(store, "usage"))
         except DanubeRaftError as error:
             return error
 
@@ -100,6 +102,7 @@ def collect_load(store: MetadataStore, survey: Survey, sort_column: SortColumn =
     if not usages:
         errors = (response for response in responses.values() if isinstance(response, DanubeRaftError))
         raise min(errors, key=lambda error: isinstance(error, NoConnection))
+
     slowest_requests: list[NodeSlowRequest] = [
         {**request, "node": name} for name, usage in usages.items() for request in usage["slowest"]
     ]
@@ -142,6 +145,7 @@ def _sum_rates_by_group(
             load_by_client_port = port_loads_by_group.setdefault(group_key, Counter())
             if port:
                 load_by_client_port[port] += round(1_000 * _sort_key(rates, sort_column)[0])
+
     for group_key, load_by_client_port in port_loads_by_group.items():
         rows[group_key] |= {
             "connections": len(load_by_client_port),
@@ -151,16 +155,21 @@ def _sum_rates_by_group(
 
 
 def _format_client(row: Mapping[str, Any]) -> str:
-    host = f"[{row['host']}]" if ":" in row["host"] else row["host"] or "(closed)"
+    host = row["host"] or "(closed)"
+    if ":" in host:
+        host = f"[{host}]"
     address = f"{host}:{row['port']}" if row["port"] else host
     connections_text = f" +{row['connections'] - 1}" if row.get("connections", 0) > 1 else ""
     return f"{address}{connections_text}{' (etcd)' if row['is_etcd'] else ''}"
 
 
+def _format_rate(rate: float) -> str:
+    decimals = 0 if rate >= 10 or not rate else 1
+    return f"{rate:,.{decimals}f}"
+
+
 def _format_rates(row: dict[str, Any]) -> list[str]:
-    rate_cells = [
-        f"{rate:,.{0 if rate >= 10 or not rate else 1}f}" for rate in (row[f"{name}_per_s"] for name in RATE_FIELDS[:3])
-    ]
+    rate_cells = [_format_rate(row[f"{name}_per_s"]) for name in RATE_FIELDS[:3]]
     return [*rate_cells, *(format_bytes(row[f"{name}_per_s"]) for name in RATE_FIELDS[3:]), f"{row['watches']:,}"]
 
 
@@ -183,9 +192,11 @@ def format_load(load: ClusterLoad, limit: int) -> list[str]:
         ]
         for row in load["slowest"][:limit]
     ]
+
+    quota = load.get("quota")
     return [
         escape_controls(f"load over the last {format_duration(load['window_ms'])}{missing_nodes_text}"),
-        *([describe_usage(quota)] if (quota := load.get("quota")) else []),
+        *([describe_usage(quota)] if quota else []),
         "",
         *format_table(("CLIENT", "USER", *rate_headers), client_rows),
         "",
@@ -220,7 +231,8 @@ def top(
 
     output_format = settings.format()
     is_interactive = sys.stdout.isatty() and not once and output_format is not Format.JSON
-    with settings.store() as store, suppress(*([KeyboardInterrupt] if is_interactive else [])):
+    quit_errors = (KeyboardInterrupt,) if is_interactive else ()
+    with settings.store() as store, suppress(*quit_errors):
         surveyor = Surveyor(store, settings.endpoints, diagnostics=False)
         survey = surveyor.collect()
         # The first usage request makes the nodes start counting.
@@ -234,6 +246,7 @@ def top(
             lines = format_load(load, limit or max(1, (height - 9) // 3))
             print_line(CLEAR_SCREEN + "\n".join(truncate(width, text) for text in lines))
             survey = surveyor.collect()
+
         if output_format is Format.JSON:
             show_json(load | {table: load[table][:limit] for table in ("clients", "prefixes", "slowest")})
         else:

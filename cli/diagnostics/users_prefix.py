@@ -14,9 +14,11 @@ def check_users_prefix(survey: Survey) -> list[Finding]:
     if not nodes:
         return []
     node = max(nodes, key=lambda node: node.status.get("applied_index", 0))
-    user_copy_count, application_key_count = node.diagnostics["user_copies"], node.diagnostics["other_users_keys"]
+    user_copy_count = node.diagnostics["user_copies"]
+    application_key_count = node.diagnostics["other_users_keys"]
     if not (user_copy_count and application_key_count):
         return []
+
     text = (
         f"/users/ is shared by copies of user records ({user_copy_count:,}) and "
         f"an application's keys ({application_key_count:,})"
