@@ -45,9 +45,11 @@ def choose_etcd(arguments: Sequence[str]) -> RunningEtcd | None:
     options = parse_command_line(arguments)
     if options.values.keys() - {"data-dir"} or any(os.environ.get(variable_name(name)) for name in FLAGS):
         return None
+
     database = _locate_data_dir(options) / "member" / DATABASE
     if options.values or os.access(database, os.F_OK):
         return _find_owner(database)
+
     etcds = list_running_etcds()
     if not etcds:
         raise ConfigInvalid(
@@ -65,7 +67,8 @@ def _locate_data_dir(options: EtcdOptions) -> Path:
 
 
 def _find_owner(database: Path) -> RunningEtcd | None:
-    return RunningEtcd(pid) if (pid := find_lock_holder(database)) else None
+    pid = find_lock_holder(database)
+    return RunningEtcd(pid) if pid else None
 
 
 def _find_etcd_of(data_dir: Path) -> RunningEtcd | None:
@@ -86,11 +89,11 @@ def _check_volume(etcd: RunningEtcd, subject: str, file_dir: Path, findings: Fin
     is_shared = True
     with suppress(OSError):
         is_shared = etcd.has_open_file_in(file_dir)
+
     if is_on_container_layer(file_dir, etcd.pid):
         # A check in etcd's own container precedes a swap of the program, which keeps the container.
-        (findings.warnings if is_shared else findings.obstacles).append(
-            f"{subject} is not on a volume, so a new container would start without it: {remedy}"
-        )
+        messages = findings.warnings if is_shared else findings.obstacles
+        messages.append(f"{subject} is not on a volume, so a new container would start without it: {remedy}")
     elif not is_shared:
         hint = "" if file_dir.is_absolute() else ", and give both it and the new container etcd's working directory"
         findings.obstacles.append(
@@ -117,12 +120,15 @@ def check_options(options: EtcdOptions, client_certificate: str, log_file: str, 
 
     `log_file` is empty if the node logs to a standard stream.
     """
-    findings, origin = Findings(), f" in process {etcd.pid}" if etcd else ""
-    if etcd := etcd or _find_etcd_of(_locate_data_dir(options)):
+    findings = Findings()
+    origin = f" in process {etcd.pid}" if etcd else ""
+    etcd = etcd or _find_etcd_of(_locate_data_dir(options))
+    if etcd:
         _check_container(options, etcd, findings)
     if findings.obstacles:
         # Without etcd's files, every further finding would be about a new member.
         return findings
+
     if log_file and not _can_append_to(Path(log_file)):
         findings.obstacles.append(
             f"cannot open the log file {log_file} of {options.origin('log-outputs')}: let this user write to it"
@@ -131,6 +137,7 @@ def check_options(options: EtcdOptions, client_certificate: str, log_file: str, 
         config = build_config(options, findings.guard)
         findings.facts.append(f"flags: {len(options.values)} specified{origin}, for member {config.member_name}")
         check_swap(config, findings, client_certificate)
+
     findings.warnings[:0] = options.warnings
     findings.obstacles = [name_flags_in_error(options, obstacle) for obstacle in dict.fromkeys(findings.obstacles)]
     return findings
@@ -145,7 +152,8 @@ def _can_append_to(path: Path) -> bool:
 def format_findings(findings: Findings) -> str:
     """Return one line for each finding, and the verdict."""
     count = len(findings.obstacles)
-    verdict = f"found {count} obstacle{'s' * (count > 1)} to the swap" if count else "found no obstacle on this host"
+    noun = "obstacles" if count > 1 else "obstacle"
+    verdict = f"found {count} {noun} to the swap" if count else "found no obstacle on this host"
     lines = (
         *(f"checked {fact}" for fact in findings.facts),
         f"not checked: {NOT_CHECKED}",

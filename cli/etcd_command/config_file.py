@@ -59,7 +59,9 @@ def read_options_file(path: Path, problems: Problems | None = None) -> EtcdOptio
     content = read_yaml(path, like_etcd=True)
     if not isinstance(content, dict | None):
         raise ConfigInvalid(f"configuration file {path} must contain lines of the form `key: value`")
-    options, unknown_keys = EtcdOptions(is_from_file=True), []
+
+    options = EtcdOptions(is_from_file=True)
+    unknown_keys = []
     with collect_problems(problems) as found:
         for key, flag_name, value in _flatten(path, content or {}):
             if value in (None, []):
@@ -69,14 +71,20 @@ def read_options_file(path: Path, problems: Problems | None = None) -> EtcdOptio
                 found.add(f"{origin} is not supported, and ignoring it would let more clients connect")
             elif flag_name is None:
                 unknown_keys.append(key)
-            elif value != "" or not (FLAGS[flag_name].type is URLS or flag_name in _FLAGS_WITH_EMPTY_DEFAULT):
+            elif not _selects_default(flag_name, value):
                 try:
                     options.assign(FLAGS[flag_name], _to_flag_syntax(FLAGS[flag_name], value, origin), origin, found)
                 except ValueError as error:
                     options.reject(FLAGS[flag_name], str(error), found)
+
     if unknown_keys:
         options.warnings.append(f"unknown keys in {path} have no effect, as in etcd: {', '.join(unknown_keys)}")
     return options
+
+
+def _selects_default(flag_name: str, value: Any) -> bool:
+    """Whether the value is an empty string that etcd replaces with the flag's default."""
+    return value == "" and (FLAGS[flag_name].type is URLS or flag_name in _FLAGS_WITH_EMPTY_DEFAULT)
 
 
 def _flatten(path: Path, content: Mapping[Any, Any]) -> Iterator[tuple[str, str | None, Any]]:
@@ -95,15 +103,22 @@ def _flatten(path: Path, content: Mapping[Any, Any]) -> Iterator[tuple[str, str 
 def _to_flag_syntax(flag: Flag, value: Any, origin: str) -> str:
     """Rewrite a YAML value as it would be written on the command line. Raises ValueError."""
     if "-allowed-" in flag.name:
-        names = value if isinstance(value, list) else [value] if value else []
+        if isinstance(value, list):
+            names = value
+        elif value:
+            names = [value]
+        else:
+            names = []
         if not all(name and "," not in name for name in map(str, names)):
             # Splitting or dropping such a name would admit certificates that etcd rejects.
             raise ValueError(f"invalid value for {origin}: expected a list with one name per item, without commas")
+
     if flag.type is LIST and isinstance(value, list) and all(isinstance(item, str) for item in value):
         return ",".join(value)
     if not isinstance(value, str):
         expectation = "a list of words" if flag.type is LIST else "one value, with commas between several URLs"
         raise ValueError(f"invalid value for {origin}: expected {expectation}")  # noqa: TRY004 -- the user's mistake
+
     if flag.type is BOOL:
         return _YAML_BOOLEANS.get(value.lower(), value)
     if flag.type in (INT, UINT, UINT32, DURATION) and _YAML_FLOAT_PATTERN.fullmatch(value) and _is_whole(value):

@@ -36,7 +36,8 @@ from .translation import build_config, draft_config, name_flags_in_error
 from .usage import format_help, format_version
 from .values import parse_bool
 
-INVALID_CONFIGURATION, INVALID_FLAG = 1, 2
+INVALID_CONFIGURATION = 1
+INVALID_FLAG = 2
 UNSUPPORTED_SUBCOMMANDS = ("gateway", "grpc-proxy")
 STDERR_LOG_TARGETS = ("default", "stderr", "/dev/stderr", "systemd/journal")
 STDOUT_LOG_TARGETS = ("stdout", "/dev/stdout")
@@ -71,11 +72,13 @@ def _run(arguments: Sequence[str]) -> int:
     except Fatal as error:
         print(f"error: {name_flags_in_error(options, error.message)}", file=sys.stderr)
         return INVALID_CONFIGURATION
+
     logs.configure(config, "supervisor")
     for notice in options.notices:
         log.info("%s", notice)
     for warning in options.warnings:
         log.warning("%s", warning)
+
     from danube_raft.launch.start import run
     from danube_raft.node.supervisor.view import NodeView
 
@@ -88,10 +91,13 @@ def split_check_flag(arguments: Sequence[str]) -> tuple[list[str], str | None]:
     """Return etcd's arguments, and the certificate of `--check`: empty if it names none, and None without a check."""
     values = [match[1] or "" for match in map(CHECK_FLAG_PATTERN.fullmatch, arguments) if match]
     etcd_arguments = [argument for argument in arguments if not CHECK_FLAG_PATTERN.fullmatch(argument)]
+    if not values:
+        return etcd_arguments, None
     try:
-        return etcd_arguments, "" if values and parse_bool(values[-1]) else None
+        is_check = parse_bool(values[-1])
     except ValueError:
         return etcd_arguments, values[-1]
+    return etcd_arguments, "" if is_check else None
 
 
 def _check(arguments: Sequence[str], client_certificate: str) -> int:
@@ -102,8 +108,11 @@ def _check(arguments: Sequence[str], client_certificate: str) -> int:
 
     volunteer_for_oom_killer()
     try:
-        if etcd := choose_etcd(arguments):
-            client_certificate = client_certificate and str(Path(client_certificate).absolute())
+        etcd = choose_etcd(arguments)
+        if etcd:
+            if client_certificate:
+                # `adopt` changes the working directory.
+                client_certificate = str(Path(client_certificate).absolute())
             arguments = etcd.adopt()
         options = read_options(arguments)
     except (FlagSyntaxError, Fatal) as error:
@@ -125,8 +134,10 @@ def read_options(arguments: Sequence[str]) -> EtcdOptions:
     has_malformed_flags = bool(problems.messages)
     if not has_malformed_flags and options["version"]:
         return options
+
     with problems.guard():
-        if path := options["config-file"] or os.environ.get(CONFIG_FILE_VARIABLE):
+        path = options["config-file"] or os.environ.get(CONFIG_FILE_VARIABLE)
+        if path:
             options = read_options_file(Path(path), problems)
             options.notices.append(f"loaded {path}; as in etcd, other flags and ETCD_* variables are ignored")
         else:
@@ -134,6 +145,7 @@ def read_options(arguments: Sequence[str]) -> EtcdOptions:
         if problems.messages:
             # The start has failed. This finds the errors among the options that could be read.
             draft_config(options, problems)
+
     if has_malformed_flags:
         raise FlagSyntaxError(problems.describe())
     problems.raise_if_any()
@@ -156,7 +168,8 @@ def _choose_log_target(options: EtcdOptions) -> str:
 
 def _redirect_log(options: EtcdOptions) -> None:
     """Point standard error, to which all processes of the node log, at the first log target. Raises ConfigInvalid."""
-    origin, target = options.origin("log-outputs"), _choose_log_target(options)
+    origin = options.origin("log-outputs")
+    target = _choose_log_target(options)
     if target in STDOUT_LOG_TARGETS:
         os.dup2(1, 2)
     elif target not in STDERR_LOG_TARGETS:

@@ -60,7 +60,8 @@ class EtcdOptions:
         """Parse and store a value, or reject it."""
         name = flag.current_name or flag.name
         try:
-            self.values[name], self.origins[name] = flag.type.parse(text), origin
+            self.values[name] = flag.type.parse(text)
+            self.origins[name] = origin
         except ValueError as error:
             self.reject(flag, f"invalid value {text!r} for {origin}: {error}", problems)
 
@@ -73,7 +74,8 @@ class EtcdOptions:
             # An ignored flag may have no default.
             with suppress(ValueError):
                 self.values.setdefault(flag.name, flag.type.parse(flag.default))
-            problems.doubtful_settings.update([flag.setting] if flag.is_copied else [])
+            if flag.is_copied:
+                problems.doubtful_settings.add(flag.setting)
 
 
 def parse_command_line(arguments: Sequence[str], problems: Problems | None = None) -> EtcdOptions:
@@ -81,7 +83,9 @@ def parse_command_line(arguments: Sequence[str], problems: Problems | None = Non
 
     If given, `problems` receives the errors of malformed flags, unless they leave the later flags unread.
     """
-    options, remaining, found = EtcdOptions(), list(arguments), problems or Problems()
+    options = EtcdOptions()
+    remaining = list(arguments)
+    found = problems or Problems()
     while remaining and remaining[0].startswith("-") and remaining[0] != "-":
         argument = remaining.pop(0)
         if argument == "--":
@@ -102,6 +106,7 @@ def parse_command_line(arguments: Sequence[str], problems: Problems | None = Non
             if not equals_sign:
                 text = "true" if flag.type.is_switch else remaining.pop(0)
             options.assign(flag, text, f"--{name}", found)
+
     # A flag whose value is missing takes the next flag as its value, and leaves the value of that flag behind.
     if found.messages and (problems is None or remaining):
         raise FlagSyntaxError(found.describe())
@@ -117,7 +122,9 @@ def _reject_unknown_flag(options: EtcdOptions, argument: str, name: str, problem
     if not name or name.startswith("-"):
         message = f"bad flag syntax: {argument}"
     else:
-        message = f"flag provided but not defined: -{name}" + (f"; did you mean --{suggestion}?" if suggestion else "")
+        message = f"flag provided but not defined: -{name}"
+        if suggestion:
+            message += f"; did you mean --{suggestion}?"
     options.reject(FLAGS.get(suggestion or ""), message, problems)
 
 
@@ -142,6 +149,7 @@ def apply_variables(options: EtcdOptions, environment: Mapping[str, str], proble
                 options.reject(flag, f"{conflict}: remove one of them", found)
             elif text and options.origins.get(flag.current_name or flag.name) not in command_line_flags:
                 options.assign(flag, text, variable, found)
+
     if unrecognized_variables:
         # The values are not logged, because some images keep passwords in such variables.
         options.warnings.append(

@@ -74,15 +74,18 @@ class RunningEtcd(NamedTuple):
                 f"cannot read the flags and variables of etcd's process {self.pid} ({error.strerror}): run the check "
                 "as root, and in a container with --cap-add SYS_PTRACE"
             ) from None
+
         if not os.access(__file__, os.R_OK):
             raise ConfigInvalid(
                 f"etcd's user {user_name(os.geteuid())} cannot read {Path(__file__).parent}: install danube-raft "
                 "where that user can read it"
             )
+
         for name, _, value in (variable.partition("=") for variable in variables):
             # The check's own variables win, so that a setting can be tried before the swap.
             if name.startswith(ADOPTED_PREFIXES) and not os.environ.get(name):
                 os.environ[name] = value
+
         # Only relative paths need the directory, and the check reports those that lead nowhere.
         with suppress(OSError):
             # A container of the new image does not inherit the working directory of etcd's image.
@@ -109,7 +112,8 @@ class RunningEtcd(NamedTuple):
 def list_running_etcds() -> list[RunningEtcd]:
     """Return every etcd that is visible to this process."""
     pids = re.findall(r"^\d+: FLOCK +\w+ +WRITE +([1-9]\d*) ", read_kernel_text(Path("/proc/locks")), re.MULTILINE)
-    return [etcd for pid in sorted(set(map(int, pids))) if _is_etcd(etcd := RunningEtcd(pid))]
+    processes = [RunningEtcd(pid) for pid in sorted(set(map(int, pids)))]
+    return [process for process in processes if _is_etcd(process)]
 
 
 def _is_etcd(process: RunningEtcd) -> bool:

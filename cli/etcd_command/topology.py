@@ -50,29 +50,35 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool, stored: Store
             f"{options.origin('listen-peer-urls')} must have only http URLs or only https URLs, because all peers use "
             "TCP and one kind of protection"
         )
+
     advertised_urls = _advertised_urls(options, "initial-advertise-peer-urls", listen_urls)
-    name, may_bootstrap = member_name(options), options["initial-cluster-state"] == "new"
+    name = member_name(options)
+    may_bootstrap = options["initial-cluster-state"] == "new"
     try:
         urls_by_member = _read_initial_cluster(options, advertised_urls)
     except ConfigInvalid:
         if is_new_member:
             raise
         urls_by_member = {}
+
     listed_urls = urls_by_member.get(name, ())
     if listed_urls == advertised_urls or (listed_urls and _resolve(listed_urls) == _resolve(advertised_urls)):
         # The other members know this member by the listed spelling.
         advertised_urls = listed_urls
     elif is_new_member and (may_bootstrap or not listed_urls):
         raise _mismatch_error(options, listed_urls, advertised_urls)
+
     peer_urls = [urls[0] for member, urls in urls_by_member.items() if member != name]
     if is_new_member:
         _check_peers(options, [advertised_urls[0], *peer_urls] if peer_urls else [], listen_urls[0].scheme)
+
     own_address, own_urls = _choose_own_address(stored, listen_urls, advertised_urls)
     if "initial-advertise-peer-urls" in options.values and own_urls != _join(advertised_urls):
         options.notices.append(
             f"{options.origin('initial-advertise-peer-urls')} has no effect, as in etcd, because the member has the "
             f"stored peer URLs {own_urls}. To change them, run `etcdctl member update`"
         )
+
     other_addresses = list(stored.other_addresses)
     if not stored.peer_urls:
         other_addresses += [url.address for url in peer_urls]
@@ -82,6 +88,7 @@ def translate_peer_urls(options: EtcdOptions, is_new_member: bool, stored: Store
             seeds.append(address)
     if not (is_new_member and may_bootstrap):
         seeds = list(filter(is_address, seeds))[:MAX_SEEDS]
+
     return {
         "member_name": name,
         "raft_listen": ",".join(_bind_address(url, listen_urls) for url in listen_urls),
@@ -113,7 +120,8 @@ def _choose_own_address(
         # After `etcdctl member update`, a member may restart before its listen URLs have changed.
         address = peer_url_address(urls[0])
         has_moved = not is_at_old_address or _may_receive(listen_urls, address)
-        return address if has_moved else stored.raft_address, ",".join(urls)
+        own_address = address if has_moved else stored.raft_address
+        return own_address, ",".join(urls)
     # A node stores no URLs until it has received the converted data, or after it has lost its log.
     if is_at_old_address and stored.other_addresses and advertised_urls[0].address != stored.raft_address:
         return stored.raft_address, f"{listen_urls[0].scheme}://{stored.raft_address.replace('%', '%25')}"
@@ -124,13 +132,16 @@ def _may_receive(listen_urls: tuple[Url, ...], address: str) -> bool:
     """Whether a connection to `address` may arrive at one of the URLs without address translation."""
     host, port = split_address("", address)
     hosts = {"127.0.0.1" if url.host == "localhost" else url.host for url in listen_urls if int(url.port or 0) == port}
-    return not hosts.isdisjoint((host, *WILDCARD_HOSTS)) if is_ip_address(address) else bool(hosts)
+    if is_ip_address(address):
+        return not hosts.isdisjoint((host, *WILDCARD_HOSTS))
+    return bool(hosts)
 
 
 def _bind_address(url: Url, listen_urls: tuple[Url, ...]) -> str:
     """As in Go, a wildcard stands for both IP families, unless another URL needs its port for an IPv6 address."""
     has_ipv6_url = any(other.host.startswith("[") and other.port == url.port for other in listen_urls)
-    return f"{'[::]' if url.host in WILDCARD_HOSTS and not has_ipv6_url else url.host}:{url.port}"
+    host = "[::]" if url.host in WILDCARD_HOSTS and not has_ipv6_url else url.host
+    return f"{host}:{url.port}"
 
 
 def member_name(options: EtcdOptions) -> str:
@@ -166,8 +177,10 @@ def _advertised_urls(options: EtcdOptions, flag_name: str, listen_urls: tuple[Ur
     for url in urls:
         if not url.is_unix and not url.host:
             raise ConfigInvalid(f"{options.origin(flag_name)}: unexpected empty host ({url.text})")
-    if _join(urls) == FLAGS[flag_name].default and listen_urls[0].host == IPV4_WILDCARD and (host := _default_host()):
-        return (parse_url(f"http://{host}:{listen_urls[0].port}"),)
+    if _join(urls) == FLAGS[flag_name].default and listen_urls[0].host == IPV4_WILDCARD:
+        host = _default_host()
+        if host:
+            return (parse_url(f"http://{host}:{listen_urls[0].port}"),)
     return urls
 
 
@@ -186,10 +199,14 @@ def _default_host() -> str | None:
 
 def _read_initial_cluster(options: EtcdOptions, advertised_urls: tuple[Url, ...]) -> dict[str, tuple[Url, ...]]:
     """Return the sorted peer URLs of each listed member. Raises ConfigInvalid."""
-    text, name = options["initial-cluster"], member_name(options)
+    text = options["initial-cluster"]
+    name = member_name(options)
     if text == FLAGS["initial-cluster"].default and name != FLAGS["name"].default:
         return {name: advertised_urls}
-    origin, urls_by_member, listed_urls = options.origin("initial-cluster"), defaultdict(list), set()
+
+    origin = options.origin("initial-cluster")
+    urls_by_member = defaultdict(list)
+    listed_urls = set()
     for item in filter(None, text.split(",")):
         member, _, url_text = item.partition("=")
         try:
@@ -210,7 +227,8 @@ def _resolve(urls: tuple[Url, ...]) -> list[tuple[str, str, str]]:
         host = url.host
         with suppress(OSError, ValueError):
             addresses = socket.getaddrinfo(resolvable_host(parse_host(url.address)), None, type=socket.SOCK_STREAM)
-            host = normalize_host(str(min(addresses, key=lambda address: address[0] != socket.AF_INET)[4][0]))
+            preferred_address = min(addresses, key=lambda address: address[0] != socket.AF_INET)  # IPv4 first
+            host = normalize_host(str(preferred_address[4][0]))
         resolved_urls.append((url.scheme, host, url.port.lstrip("0")))
     return sorted(resolved_urls)
 
@@ -218,7 +236,8 @@ def _resolve(urls: tuple[Url, ...]) -> list[tuple[str, str, str]]:
 def _mismatch_error(
     options: EtcdOptions, listed_urls: tuple[Url, ...], advertised_urls: tuple[Url, ...]
 ) -> ConfigInvalid:
-    name, cluster_origin = member_name(options), options.origin("initial-cluster")
+    name = member_name(options)
+    cluster_origin = options.origin("initial-cluster")
     if not listed_urls:
         return ConfigInvalid(
             f'couldn\'t find local name "{name}" in the initial cluster configuration ({cluster_origin})'

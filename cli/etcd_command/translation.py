@@ -58,9 +58,11 @@ def build_config(options: EtcdOptions, guard: Guard | None = None) -> Config:
     config = draft_config(options, problems)
     if guard is not None:
         if problems.has_unreadable_values:
-            messages, problems.messages = problems.messages[:-1], problems.messages[-1:]
+            messages = problems.messages[:-1]
+            problems.messages = problems.messages[-1:]
         else:
-            messages, problems.messages = problems.messages, []
+            messages = problems.messages
+            problems.messages = []
         for message in messages:
             with guard():
                 raise ConfigInvalid(message)
@@ -73,22 +75,28 @@ def draft_config(options: EtcdOptions, problems: Problems) -> Config:
     data_dir = options["data-dir"] or f"{member_name(options)}.etcd"
     own_file = os.environ.get(f"{ENV_PREFIX}CONFIG") or None
     file_settings = read_config_file(parse_path("configuration file", own_file)) if own_file else FileSettings({}, {})
-    is_new_member, stored = False, None
+
+    is_new_member = False
+    stored = None
     with problems.guard():
         is_new_member, stored = _inspect_data_dir(
             options,
             _effective_path("data_dir", data_dir, file_settings, problems),
             _effective_path("etcd_wal_dir", options["wal-dir"], file_settings, problems),
         )
+
     settings = translate(options, is_new_member, problems, stored)
     settings["data_dir"] = data_dir
     config = load(own_file, base_values=settings, file_settings=file_settings, problems=problems)
+
     if "force-new-cluster" in options.values and problems.doubtful_settings.isdisjoint(("data_dir", "raft_advertise")):
         command = format_recover_command(config, Path(config.data_dir))
         problems.messages = [message.replace(RECOVER_COMMAND, command) for message in problems.messages]
+
     for name in options.values:
         setting = FLAGS[name].setting
-        if setting and (variable := ENV_PREFIX + setting.upper()) in os.environ:
+        variable = ENV_PREFIX + setting.upper()
+        if setting and variable in os.environ:
             options.warnings.append(f"{options.origin(name)} is overridden by the environment variable {variable}")
         elif own_file and setting in settings and _is_overridden(config, setting, settings[setting]):
             options.warnings.append(f"{options.origin(name)} is overridden by {setting} in {own_file}")
@@ -144,6 +152,7 @@ def translate(
         (_translate_limits, ()),
         (_translate_logging, ()),
     )
+
     with collect_problems(problems) as found:
         with found.guard():
             _check_rejected_flags(options, scopes)
@@ -154,6 +163,7 @@ def translate(
             with found.guard():
                 settings |= step(options)
             found.doubtful_settings |= set(results) - settings.keys()
+
     verifies_dialers = options["peer-trusted-ca-file"] or options.values.get("peer-client-cert-auth")
     if Scope.PEER_TLS in scopes and options["peer-cert-file"] and not verifies_dialers:
         # etcd requests no certificate of a dialer then, so the certificates need not name the source addresses.
@@ -203,13 +213,11 @@ def _active_scopes(options: EtcdOptions, is_new_member: bool) -> set[Scope]:
 
 
 def _check_rejected_flags(options: EtcdOptions, scopes: Collection[Scope]) -> None:
-    problems = [
-        f"{options.origin(name)} is not supported. {flag.note}"
-        for name, value in options.values.items()
-        if (flag := FLAGS[name]).treatment is Treatment.REJECTED
-        and flag.scope in scopes
-        and not flag.is_harmless(value)
-    ]
+    problems = []
+    for name, value in options.values.items():
+        flag = FLAGS[name]
+        if flag.treatment is Treatment.REJECTED and flag.scope in scopes and not flag.is_harmless(value):
+            problems.append(f"{options.origin(name)} is not supported. {flag.note}")
     if problems:
         raise ConfigInvalid(" ".join(problems))
 
@@ -217,7 +225,8 @@ def _check_rejected_flags(options: EtcdOptions, scopes: Collection[Scope]) -> No
 def _warn_about_ignored_flags(options: EtcdOptions, scopes: Collection[Scope]) -> None:
     """Name each flag without its value, which may be a password."""
     for name, value in options.values.items():
-        flag, origin = FLAGS[name], options.origin(name)
+        flag = FLAGS[name]
+        origin = options.origin(name)
         if flag.limit and value > flag.limit:
             options.warnings.append(f"{origin} is above the fixed limit of {flag.limit:,}, beyond which requests fail")
         elif name == "peer-client-cert-auth" and Scope.PEER_TLS in scopes and options["peer-cert-file"]:
@@ -250,16 +259,19 @@ def _check_certificate_flags(options: EtcdOptions, scopes: Collection[Scope], pr
 
 def _copy_flags(options: EtcdOptions, scopes: Collection[Scope]) -> dict[str, Any]:
     """Of these settings, only `etcd_certificate_users` has another default than its flag."""
-    return {"etcd_certificate_users": False} | {
-        flag.setting: ",".join(value) if flag.type is LIST else value
-        for name, value in options.values.items()
-        if (flag := FLAGS[name]).is_copied and flag.scope in scopes and value != flag.type.parse(flag.default)
-    }
+    settings: dict[str, Any] = {"etcd_certificate_users": False}
+    for name, value in options.values.items():
+        flag = FLAGS[name]
+        if flag.is_copied and flag.scope in scopes and value != flag.type.parse(flag.default):
+            settings[flag.setting] = ",".join(value) if flag.type is LIST else value
+    return settings
 
 
 def _translate_timing(options: EtcdOptions) -> dict[str, int]:
-    heartbeat_ms, election_ms = options["heartbeat-interval"], options["election-timeout"]
-    heartbeat_origin, election_origin = options.origin("heartbeat-interval"), options.origin("election-timeout")
+    heartbeat_ms = options["heartbeat-interval"]
+    election_ms = options["election-timeout"]
+    heartbeat_origin = options.origin("heartbeat-interval")
+    election_origin = options.origin("election-timeout")
     if heartbeat_ms == 0:
         raise ConfigInvalid(f"{heartbeat_origin} must be greater than 0")
     if not 5 * heartbeat_ms <= election_ms <= MAX_ELECTION_TIMEOUT_MS:
@@ -267,12 +279,14 @@ def _translate_timing(options: EtcdOptions) -> dict[str, int]:
             f"{election_origin} ({election_ms} ms) must be at least 5 times {heartbeat_origin} ({heartbeat_ms} ms), "
             f"and at most {MAX_ELECTION_TIMEOUT_MS} ms"
         )
+
     election_ms = max(election_ms, 50)
     settings = {
         "heartbeat_ms": max(heartbeat_ms, 10),
         "election_min_ms": election_ms,
         "election_max_ms": 2 * election_ms,
     }
+
     for name, (low_ms, high_ms) in _DURATION_RANGES_MS.items():
         if options[name] > 0:
             settings[FLAGS[name].setting] = min(max(options[name] // NS_PER_MS, low_ms), high_ms)
@@ -284,9 +298,10 @@ def _translate_quota(options: EtcdOptions) -> dict[str, Any]:
     if requested_bytes == 0:
         return {}
     # A negative value disables etcd's quota.
-    quota_bytes = (
-        MAX_QUOTA_BYTES if requested_bytes < 0 else min(max(requested_bytes, MIN_QUOTA_BYTES), MAX_QUOTA_BYTES)
-    )
+    if requested_bytes < 0:
+        quota_bytes = MAX_QUOTA_BYTES
+    else:
+        quota_bytes = min(max(requested_bytes, MIN_QUOTA_BYTES), MAX_QUOTA_BYTES)
     if requested_bytes > 0 and quota_bytes != requested_bytes:
         options.warnings.append(
             f"{options.origin('quota-backend-bytes')} is outside the supported range: the quota is {quota_bytes} bytes"
@@ -296,7 +311,8 @@ def _translate_quota(options: EtcdOptions) -> dict[str, Any]:
 
 def _translate_compaction(options: EtcdOptions) -> dict[str, int]:
     """A bare number means hours or revisions. In the mode `revision`, etcd counts the nanoseconds of a duration."""
-    text, is_by_revision = options["auto-compaction-retention"] or "0", options["auto-compaction-mode"] == "revision"
+    text = options["auto-compaction-retention"] or "0"
+    is_by_revision = options["auto-compaction-mode"] == "revision"
     try:
         if re.fullmatch(r"\+?[0-9]{1,18}", text):
             retention = int(text) * (1 if is_by_revision else NS_PER_HOUR)
@@ -304,11 +320,13 @@ def _translate_compaction(options: EtcdOptions) -> dict[str, int]:
             retention = parse_duration_ns(text)
     except ValueError:
         retention = -1
+
     if not 0 <= retention < 1 << 63:
         raise ConfigInvalid(
             f"invalid value {text!r} for {options.origin('auto-compaction-retention')}: expected a number of "
             f"{'revisions' if is_by_revision else 'hours, or a duration such as 30m'}"
         )
+
     if retention == 0:
         return {"history_max_events": 0}
     if is_by_revision:
@@ -325,6 +343,7 @@ def _token_ttl_ms(options: EtcdOptions) -> int:
         return (int(options["auth-token-ttl"]) or DEFAULT_SIMPLE_TOKEN_TTL_S) * 1_000
     if token_type != "jwt":  # noqa: S105
         raise ConfigInvalid(f"{origin} must start with simple or jwt")
+
     if "priv-key" not in token_options:
         raise ConfigInvalid(
             f"{origin} without priv-key is not supported, because tokens of another issuer are rejected"

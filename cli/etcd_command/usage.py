@@ -69,9 +69,11 @@ def describe_flag(flag: Flag) -> str:
     """Return the description of a flag, in Markdown."""
     if flag.current_name:
         return f"Former name of `--{flag.current_name}`."
-    sentences = (
-        flag.setting and f"Sets `{flag.setting}`.",
-        flag.default not in ("", "0", "false") and f"Default value: `{flag.default}`.",
-        flag.note,
-    )
-    return " ".join(sentence for sentence in sentences if sentence)
+    sentences = []
+    if flag.setting:
+        sentences.append(f"Sets `{flag.setting}`.")
+    if flag.default not in ("", "0", "false"):
+        sentences.append(f"Default value: `{flag.default}`.")
+    if flag.note:
+        sentences.append(flag.note)
+    return " ".join(sentences)

@@ -95,7 +95,8 @@ def parse_duration_ns(text: str) -> int:
     if not re.fullmatch(rf"[+-]?(0|({_DURATION_TERM})+)", text):
         raise ValueError("expected a duration such as 500ms, 10s or 1h30m")
     total_ns = sum(int(Fraction(number) * _NS_PER_UNIT[unit]) for number, unit in re.findall(_DURATION_TERM, text))
-    total_ns = -total_ns if text.startswith("-") else total_ns
+    if text.startswith("-"):
+        total_ns = -total_ns
     if not -(1 << 63) <= total_ns < 1 << 63:
         raise ValueError("the duration is out of range")
     return total_ns
@@ -105,7 +106,8 @@ def parse_url(text: str) -> Url:
     """Parse one URL."""
     text = text.strip()
     scheme, colon, remainder = text.partition(":")
-    scheme, address = scheme.lower(), remainder.removeprefix("//")
+    scheme = scheme.lower()
+    address = remainder.removeprefix("//")
     if not colon or scheme not in ("http", "https", "unix", "unixs"):
         raise ValueError(f"URL scheme must be http, https, unix, or unixs: {text}")
     url = Url(f"{scheme}:{remainder}", scheme, decode_zone(address))
