@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
@@ -22,6 +22,7 @@ from . import counters
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
+    from danube_raft.client.transaction import Step
     from danube_raft.errors import DanubeRaftError
 
     from .dump_format import Dump
@@ -87,6 +88,7 @@ def import_(
         raise typer.BadParameter(
             "--follow requires --from-etcd" if follow else "specify a file or --from-etcd HOST:PORT"
         )
+
     ttl_ms = None if lease_ttl is None else parse_duration_ms("--lease-ttl", lease_ttl)
     data = _read_dump(file, identity)
     with ProgressBar("reading the file") as progress:
@@ -102,6 +104,7 @@ def import_(
         if dump.counters:
             progress.start_phase("advancing counters")
             counters.advance_counters(settings, dump.counters)
+
     _print_summary(dump, settings.format())
     if dump.rejected_keys or dump.missing_key_count:
         raise typer.Exit(FAILED)
@@ -144,6 +147,7 @@ def _print_summary(dump: Dump, output_format: Format) -> None:
         "missing": dump.missing_key_count,
         "refused": rejected,
     }
+
     message_templates = {
         "without_lease_ttl": "skipped, because they had a lease: {}; --lease-ttl imports them",
         "locks": "skipped, because they are lock holders or waiters: {}",
@@ -176,20 +180,24 @@ def _write_entries(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, 
 
     unordered_puts = ((to_key(entry.key), entry.value) for entry in entries if not ordering_group(entry))
     store.put_many(unordered_puts, on_result=on_key_written, on_error=raise_error)
+
     new_lease_ids: dict[int, int] = {}
     renewed_at = time.monotonic()
     for batch in split_into_batches(plan_order_preserving_writes(filter(ordering_group, entries))):
         if new_lease_ids and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS_PER_TTL:
-            renewed_at, lease_ids = time.monotonic(), list(new_lease_ids.values())
+            renewed_at = time.monotonic()
+            lease_ids = list(new_lease_ids.values())
             for offset in range(0, len(lease_ids), MAX_LEASES_PER_COMMAND):
                 store.lease_keep_alive(*lease_ids[offset : offset + MAX_LEASES_PER_COMMAND])
         for lease in {change.lease for change in batch if change.lease and change.lease not in new_lease_ids}:
             new_lease_ids[lease] = store.lease_grant(ttl_ms)
-        steps = [
-            Key(to_key(change.key)).delete()
-            if change.value is None
-            else Key(to_key(change.key)).put(change.value, lease=new_lease_ids.get(change.lease, 0))
-            for change in batch
-        ]
+
+        steps: list[Step[Any]] = []
+        for change in batch:
+            key = Key(to_key(change.key))
+            if change.value is None:
+                steps.append(key.delete())
+            else:
+                steps.append(key.put(change.value, lease=new_lease_ids.get(change.lease, 0)))
         store.txn(when().then(*steps))
         progress.done = min(len(entries), progress.done + sum(change.value is not None for change in batch))

@@ -39,6 +39,7 @@ async def _advance_counters_async(settings: Settings, counters: dict[str, int]) 
                 current_value = await store.advance_counter(name, target_value)
             elif missing_id_count > MAX_ALLOCATED_IDS:
                 raise feature_level_error(f"advancing the counter {name!r} by more than 2^40", features.COUNTER_JUMPS)
+
             while current_value < target_value:
                 batch_end = min(target_value, current_value + REQUESTS_IN_FLIGHT * MAX_IDS_PER_ALLOCATION)
                 id_block_sizes = [

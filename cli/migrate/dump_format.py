@@ -63,7 +63,9 @@ class Dump:
 
     def classify_entry(self, entry: KeyChange) -> None:
         """Classify one key."""
-        key, value, lease = to_key(entry.key), entry.value or b"", entry.lease
+        key = to_key(entry.key)
+        value = entry.value or b""
+        lease = entry.lease
         if not isinstance(key, str):
             self._add_entry(key, entry)
         elif key.startswith(COUNTERS_PREFIX) and _COUNTER_VALUE_PATTERN.fullmatch(value):
@@ -110,7 +112,8 @@ class Dump:
 
 def format_dump(records: Iterable[Record]) -> Iterator[str]:
     """Yield the dump of `records` in chunks, without a final newline. No chunk precedes the first record."""
-    key_count, header = 0, '{"kvs":['
+    key_count = 0
+    header = '{"kvs":['
     for record in records:
         fields: dict[str, str | int] = {
             "key": base64.b64encode(key_bytes(record.key)).decode(),
@@ -133,9 +136,8 @@ def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
     except (ValueError, RecursionError) as error:
         problem = f"not valid JSON ({error})" if data.strip() else "empty"
         raise InvalidArgument(f"{file} is {problem}: {_FORMAT_HINT}") from None
-    if not isinstance(document, dict) or not (
-        "kvs" in document or ("header" in document and document.keys() <= _TOP_LEVEL_FIELDS)
-    ):
+
+    if not _has_dump_fields(document):
         raise InvalidArgument(f'{file} has no list "kvs": {_FORMAT_HINT}')
     kvs = document.get("kvs", [])
     if not isinstance(kvs, list):
@@ -146,12 +148,20 @@ def parse_dump(data: bytes, file: str, empty_values: bool) -> Dump:
             f"no key in {file} has a value; create the file without --keys-only, or pass --empty-values if the values "
             "really are empty"
         )
+
     dump = Dump(missing_key_count=_count_missing_keys(document, len(kvs)))
     for item in items:
         dump.classify_entry(item)
     for key in dump.rejected_keys:
         dump.entries.pop(key, None)
     return dump
+
+
+def _has_dump_fields(document: Any) -> bool:
+    """Whether the document lists keys, or is the output of an etcdctl that has found none."""
+    if not isinstance(document, dict):
+        return False
+    return "kvs" in document or ("header" in document and document.keys() <= _TOP_LEVEL_FIELDS)
 
 
 def _decode_entry(item: Any, index: int) -> KeyChange:
@@ -185,7 +195,8 @@ def read_request_limit(status: NodeStatus) -> int:
 def _count_missing_keys(document: dict[str, Any], listed_count: int) -> int:
     """The number of keys cut off by --limit; at least 1 if `more` is set."""
     try:
-        return max(int(document.get("count", 0)) - listed_count, int(document.get("more", False) is True))
+        min_missing_count = 1 if document.get("more", False) is True else 0
+        return max(int(document.get("count", 0)) - listed_count, min_missing_count)
     except (TypeError, ValueError, OverflowError):
         raise InvalidArgument('"count" must be the number of keys') from None
 

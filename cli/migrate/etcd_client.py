@@ -52,6 +52,7 @@ class EtcdClient:
                 server_index: etcd_grpc.GrpcTransport(server, self._timeout_s)
                 for server_index, server in enumerate(self.servers)
             }
+
         name, _, password = environment.get("ETCDCTL_USER", "").partition(":")
         self._credentials = {"name": name, "password": environment.get("ETCDCTL_PASSWORD") or password}
         self._token = None if name else ""
@@ -60,9 +61,11 @@ class EtcdClient:
 
     def call(self, method: EtcdMethod, **fields: Any) -> Message:
         """Send a unary request and return its response. Raises EtcdRequestError."""
-        failovers_left, logins_left = len(self.servers), MAX_LOGIN_ATTEMPTS
+        failovers_left = len(self.servers)
+        logins_left = MAX_LOGIN_ATTEMPTS
         while True:
-            server_index, token = self._server_index, None
+            server_index = self._server_index
+            token = None
             try:
                 token = self._get_token_or_log_in(server_index)
                 return self._call(server_index, method, fields, token)

@@ -61,9 +61,13 @@ class KeyCopy:
         The changes after the revision must follow.
         """
         self._start_revision = self._store.revision(consistency="linearizable")
-        self.keys, self.rejected, self.leases.has_lease_expired_locally = set(), {}, False
+        self.keys = set()
+        self.rejected = {}
+        self.leases.has_lease_expired_locally = False
+
         self._progress.start_phase("copying", unit="leases")
         self.leases.synchronize(self._progress.set_completed_count)
+
         self._progress.start_phase("copying", unit="keys")
         ordered_changes: list[KeyChange] = []
         for page in self._source.pages():
@@ -71,6 +75,7 @@ class KeyCopy:
             keys_existing_at_revision = [change for change in page if change.create_revision <= revision]
             ordered_changes += filter(ordering_group, keys_existing_at_revision)
             self._write_changes([change for change in keys_existing_at_revision if not ordering_group(change)])
+
         self.keys.update(change.key for change in ordered_changes)
         self._delete_stale_keys()
         self._write_changes(plan_order_preserving_writes(ordered_changes))
@@ -94,16 +99,15 @@ class KeyCopy:
         if self._import_record.covers(self._start_revision + 1, self._store.revision(consistency="linearizable")):
             return True
         self._progress.start_phase("verifying")
-        is_unmodified_per_key = (
-            key_bytes(record.key) in self.keys and self._is_imported(record) for record in self._list_local_keys()
+        unmodified_count = sum(
+            1 for record in self._list_local_keys() if key_bytes(record.key) in self.keys and self._is_imported(record)
         )
-        return sum(is_unmodified_per_key) == len(self.keys)
+        return unmodified_count == len(self.keys)
 
     def count_local_only_keys(self) -> int:
         """The number of keys in this cluster that are not from etcd."""
-        total_keys, import_record_count = (
-            self._store.count(prefix, consistency="linearizable") for prefix in ("", RECORD_PREFIX)
-        )
+        total_keys = self._store.count("", consistency="linearizable")
+        import_record_count = self._store.count(RECORD_PREFIX, consistency="linearizable")
         return total_keys - import_record_count - len(self.keys)
 
     def _list_local_keys(self) -> Iterator[Record]:
@@ -129,6 +133,7 @@ class KeyCopy:
                 deletes.append(Key(record.key).delete())
             else:
                 self._preexisting_keys.add(key)
+
         for offset in range(0, len(deletes), _MAX_CHANGES_PER_COMMIT):
             self._import_record.commit(deletes[offset : offset + _MAX_CHANGES_PER_COMMIT])
 
@@ -142,12 +147,14 @@ class KeyCopy:
         writable_changes = list(filter(None, map(self._to_writable_change, batch)))
         if not writable_changes:
             return
+
         try:
             self._import_record.commit([_to_txn_step(change) for change in writable_changes])
         except LeaseNotFound:
             self.leases.has_lease_expired_locally = True
             self.leases.renew()
         except (InvalidArgument, PermissionDenied, RequestTooLarge, TooManyOperations) as error:
+            # One rejected change fails the whole transaction, so each change is retried alone.
             if len(batch) > 1:
                 for change in batch:
                     self._write_batch([change])
@@ -160,18 +167,25 @@ class KeyCopy:
             self.rejected[format_key(change.key)] = error.message or type(error).__name__
         else:
             for change in writable_changes:
-                (self.keys.discard if change.value is None else self.keys.add)(change.key)
+                if change.value is None:
+                    self.keys.discard(change.key)
+                else:
+                    self.keys.add(change.key)
 
     def _to_writable_change(self, change: KeyChange) -> KeyChange | None:
         """The change to write. An unwritable put becomes a delete, so that clients do not read a stale value."""
-        key, value, lease = change.key, change.value, change.lease
+        key = change.key
+        value = change.value
+        lease = change.lease
         if key.startswith(_IMPORT_RECORD_PREFIX):
             self.keys.discard(key)
             return None
         if self.rejected:
             self.rejected.pop(format_key(key), None)
+
         if value is not None:
-            if reason := rejection_reason(to_key(key)) or self.leases.rejected.get(lease):
+            reason = rejection_reason(to_key(key)) or self.leases.rejected.get(lease)
+            if reason:
                 self.rejected[format_key(key)] = reason
             elif not lease or lease in self.leases.ttl_ms:
                 return change

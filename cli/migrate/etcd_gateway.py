@@ -30,14 +30,17 @@ class Gateway:
     ) -> Generator[Message]:
         """Send a request and yield its responses. With `on_connect`, they are a stream without a timeout."""
         host, port, tls = self._server
-        connection = (
-            HTTPSConnection(host, port, timeout=self._timeout_s, context=tls)
-            if tls
-            else HTTPConnection(host, port, timeout=self._timeout_s)
-        )
-        headers = {"Content-Type": "application/json"} | ({"Authorization": token} if token else {})
+        connection: HTTPConnection
+        if tls:
+            connection = HTTPSConnection(host, port, timeout=self._timeout_s, context=tls)
+        else:
+            connection = HTTPConnection(host, port, timeout=self._timeout_s)
+        headers = {"Content-Type": "application/json"}
+        if token:
+            headers["Authorization"] = token
         if tls:
             tls.set_alpn_protocols(["http/1.1"])
+
         try:
             with closing(connection):
                 connection.request("POST", f"/v3/{method.gateway}", json.dumps(request), headers)
@@ -61,12 +64,14 @@ class Gateway:
             raise EtcdRequestError(
                 self._explain_invalid_response(data[:MAX_ERROR_EXCERPT_CHARS].decode(errors="replace").strip(), status)
             )
+
         error = message.get("error")
         if isinstance(error, dict):
             code = error.get("grpc_code") or error.get("code") or UNAVAILABLE
             raise EtcdRequestError(error.get("message", "error"), code)
         if "code" in message:
             raise EtcdRequestError(message.get("message") or str(error), message["code"])
+
         result: Message = message.get("result", message)
         if not result.keys() & {"header", "events"}:
             raise EtcdRequestError(self._explain_invalid_response(str(message)[:MAX_ERROR_EXCERPT_CHARS], status))

@@ -49,6 +49,7 @@ class GrpcTransport:
         """Send a request and yield its responses. With `on_connect`, they are a stream without a timeout."""
         message_types = METHODS[method.grpc]
         data = json_format.ParseDict(request, message_types.request()).SerializeToString()
+
         connection = self._acquire_connection()
         is_reusable = False
         try:
@@ -62,7 +63,9 @@ class GrpcTransport:
             self.close()
             failure = self._server.connection_error(error)
             is_http2_or_tls_alert = connection.is_http2 or "ALERT" in str(error)
-            raise failure if is_http2_or_tls_alert else GrpcUnsupported(str(failure)) from None
+            if is_http2_or_tls_alert:
+                raise failure from None
+            raise GrpcUnsupported(str(failure)) from None
         finally:
             if is_reusable:
                 self._idle_connections.append(connection)
@@ -74,6 +77,7 @@ class GrpcTransport:
             return self._idle_connections.pop()
         except IndexError:
             pass
+
         host, port, tls = self._server
         try:
             sock = socket.create_connection((host, port), self._timeout_s)
@@ -88,7 +92,8 @@ class GrpcTransport:
 
     def close(self) -> None:
         """Close the idle connections."""
-        idle_connections, self._idle_connections = self._idle_connections, []
+        idle_connections = self._idle_connections
+        self._idle_connections = []
         for connection in idle_connections:
             connection.socket.close()
 
@@ -117,11 +122,15 @@ class _Connection:
             ":authority": str(self._server),
             "content-type": "application/grpc",
             "te": "trailers",
-        } | ({"token": token} if token else {})
+        }
+        if token:
+            headers["token"] = token
         self._h2.send_headers(stream_id, list(headers.items()))
+
         data = _MESSAGE_HEADER.pack(0, len(request)) + request
         while data:
-            if chunk_bytes := min(self._h2.local_flow_control_window(stream_id), self._h2.max_outbound_frame_size):
+            chunk_bytes = min(self._h2.local_flow_control_window(stream_id), self._h2.max_outbound_frame_size)
+            if chunk_bytes:
                 self._h2.send_data(stream_id, data[:chunk_bytes], end_stream=len(data) <= chunk_bytes and not is_stream)
                 data = data[chunk_bytes:]
             else:
@@ -149,7 +158,9 @@ class _Connection:
                 raise EtcdRequestError(f"{self._server} reset the call", UNAVAILABLE)
             elif isinstance(event, events.StreamEnded):
                 break
-        if code := int(headers.get(b"grpc-status", UNAVAILABLE)):
+
+        code = int(headers.get(b"grpc-status", UNAVAILABLE))
+        if code:
             raise EtcdRequestError(unquote(headers.get(b"grpc-message", b"")) or f"gRPC status {code}", code)
 
     def _receive(self) -> None:

@@ -75,11 +75,10 @@ class Server(NamedTuple):
                 f"{self} requires a client certificate that it trusts; check ETCDCTL_CERT and ETCDCTL_KEY"
             )
         if isinstance(error, ConnectionResetError | BrokenPipeError | ssl.SSLEOFError):
-            advice = (
-                f"check ETCDCTL_CERT and ETCDCTL_KEY, or use http://{self} if it has no TLS"
-                if self.tls
-                else "if it uses TLS, set ETCDCTL_CACERT"
-            )
+            if self.tls:
+                advice = f"check ETCDCTL_CERT and ETCDCTL_KEY, or use http://{self} if it has no TLS"
+            else:
+                advice = "if it uses TLS, set ETCDCTL_CACERT"
             return EtcdRequestError(f"{self} closed the connection without responding; {advice}")
         return EtcdRequestError(f"no response from {self}: {reason}")
 
@@ -90,13 +89,15 @@ def parse_server(address: str, environment: Mapping[str, str]) -> Server:
     Raises typer.BadParameter.
     """
     has_certificates = environment.get("ETCDCTL_CACERT") or environment.get("ETCDCTL_CERT")
-    url = address if "://" in address else f"{'https' if has_certificates else 'http'}://{address}"
+    default_scheme = "https" if has_certificates else "http"
+    url = address if "://" in address else f"{default_scheme}://{address}"
     usage_error = typer.BadParameter(f"--from-etcd {address!r}: expected HOST:PORT or https://HOST:PORT")
     try:
         parts = urlsplit(url)
         port = parts.port or DEFAULT_PORT
     except ValueError:
         raise usage_error from None
+
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or re.search(r"\s", url):
         raise usage_error
     return Server(parts.hostname, port, _create_tls_context(environment) if parts.scheme == "https" else None)

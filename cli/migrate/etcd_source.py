@@ -41,7 +41,8 @@ class EtcdSource(EtcdClient):
 
     def pages(self) -> Iterator[list[KeyChange]]:
         """All keys. Each page shows the latest revision, so a compaction does not affect the listing."""
-        start_key, limit = b"\0", FIRST_PAGE_KEYS
+        start_key = b"\0"
+        limit = FIRST_PAGE_KEYS
         while True:
             try:
                 response = self.call(RANGE, key=base64.b64encode(start_key).decode(), range_end="AA==", limit=limit)
@@ -50,10 +51,12 @@ class EtcdSource(EtcdClient):
                     raise
                 limit //= 2
                 continue
+
             page = [_to_key_change(kv) for kv in response.get("kvs", ())]
             yield page
             if not page or not response.get("more"):
                 return
+
             start_key = page[-1].key + b"\0"
             limit = max(1, min(4 * limit, MAX_PAGE_KEYS, len(page) * TARGET_PAGE_BYTES // total_bytes(page)))
 
@@ -84,6 +87,7 @@ class EtcdSource(EtcdClient):
         self.revision()
         request = {"create_request": {**ALL_KEYS, "start_revision": str(revision), "fragment": True}}
         changes: list[KeyChange] = []
+
         with closing(self.stream(WATCH, request, on_connect)) as messages:
             for message in messages:
                 if int(message.get("compact_revision", 0)):

@@ -55,7 +55,8 @@ class ImportRecord:
             self._is_persisted = False
 
     def _load(self) -> None:
-        if (record := self._store.get(self._key, consistency="linearizable")) is None:
+        record = self._store.get(self._key, consistency="linearizable")
+        if record is None:
             return
         with suppress(ValueError, KeyError, TypeError):
             fields = json.loads(record.raw or b"")
@@ -76,12 +77,14 @@ class ImportRecord:
                 "revisions": self._revision_ranges[-MAX_STORED_RANGES:],
             }
             steps = [*steps, Key(self._key).put(json.dumps(value).encode())]
+
         try:
             outcome = self._store.txn(when().then(*steps))
         except NoSpace:
             if not self._compact_own_history():
                 raise
             outcome = self._store.txn(when().then(*steps))
+
         # A transaction that changes nothing returns the revision of an earlier write.
         if any(result != 0 for result in outcome.results):
             self._add_revision(outcome.revision)
@@ -107,7 +110,7 @@ class ImportRecord:
 
     def covers(self, first_revision: int, last_revision: int) -> bool:
         """Whether the import has created all revisions from `first_revision` to `last_revision`."""
+        if first_revision > last_revision:
+            return True
         range_index = bisect_right(self._revision_ranges, first_revision, key=itemgetter(0))
-        return first_revision > last_revision or (
-            range_index > 0 and last_revision <= self._revision_ranges[range_index - 1][1]
-        )
+        return range_index > 0 and last_revision <= self._revision_ranges[range_index - 1][1]

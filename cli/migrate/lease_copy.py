@@ -63,8 +63,10 @@ class LeaseCopy:
                 on_progress(len(self.ttl_ms))
 
     def _grant(self, lease: int) -> None:
-        if not (ttl_ms := 1_000 * self._source.lease_ttl_s(lease)):
+        ttl_ms = 1_000 * self._source.lease_ttl_s(lease)
+        if not ttl_ms:
             return
+
         try:
             # The lease of an earlier run may expire at any moment, so a failed renewal is followed by another grant.
             while True:
@@ -113,7 +115,8 @@ class LeaseCopy:
         renewed_at = time.monotonic()
         while not self._stopped.wait(RENEWAL_CHECK_INTERVAL_S):
             now = time.monotonic()
-            if 1_000 * (now - renewed_at) * RENEWALS_PER_TTL >= min(self.ttl_ms.copy().values(), default=0):
+            shortest_ttl_ms = min(self.ttl_ms.copy().values(), default=0)
+            if 1_000 * (now - renewed_at) * RENEWALS_PER_TTL >= shortest_ttl_ms:
                 # The next tick retries. The main thread reports an outage when its own requests fail.
                 with suppress(DanubeRaftError):
                     self.renew()

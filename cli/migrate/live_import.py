@@ -73,7 +73,9 @@ class WatchThread:
             self._state_changed.wait_for(lambda: self._buffer or self._failure, timeout_s)
             if self._failure and not self._buffer:
                 raise self._failure
-            changes, self._buffer, self._buffered_bytes = self._buffer, [], 0
+            changes = self._buffer
+            self._buffer = []
+            self._buffered_bytes = 0
             self._state_changed.notify_all()
         return changes
 
@@ -127,21 +129,26 @@ class EtcdFollower:
                 self.catch_up(0)
                 key_copy.leases.synchronize()
             except EtcdRequestError as error:
-                if not attempts_left or not (error.code in (COMPACTED, UNAVAILABLE) or is_token_error(error)):
+                is_transient = error.code in (COMPACTED, UNAVAILABLE) or is_token_error(error)
+                if not attempts_left or not is_transient:
                     raise
                 warn(f"{error}; retrying")
                 continue
+
             is_intact = key_copy.is_intact()
             key_copy.leases.renew()
             if is_intact and not key_copy.leases.has_lease_expired_locally:
                 return
+
             # Only lost leases cause a second copy. It would overwrite what clients have written here.
-            if not attempts_left:
+            if not attempts_left and key_copy.leases.has_lease_expired_locally:
                 raise EtcdRequestError(
                     f"the copy is incomplete after {MAX_COPY_ATTEMPTS} attempts: copied leases expired in this cluster "
                     "before the import could renew them"
-                    if key_copy.leases.has_lease_expired_locally
-                    else "the copy differs from etcd because another client changed copied keys in this cluster. "
+                )
+            if not attempts_left:
+                raise EtcdRequestError(
+                    "the copy differs from etcd because another client changed copied keys in this cluster. "
                     "Those changes were kept; running the import again would overwrite them"
                 )
             if key_copy.leases.has_lease_expired_locally:
@@ -163,7 +170,8 @@ class EtcdFollower:
             # A new watch delivers the changes again that were taken but not applied. A failed write may or may not be
             # applied.
             self.close()
-            self._needs_full_copy |= not isinstance(error, EtcdRequestError) or error.code == COMPACTED
+            if not isinstance(error, EtcdRequestError) or error.code == COMPACTED:
+                self._needs_full_copy = True
             raise
         return not key_copy.leases.has_lease_expired_locally
 
@@ -172,7 +180,8 @@ class EtcdFollower:
         stall_deadline = time.monotonic() + STALL_TIMEOUT_S
         while key_copy.revision < target_revision or time.monotonic() < earliest_stop_time:
             self._watch = self._watch or WatchThread(self._source, key_copy.revision + 1)
-            if changes := self._watch.drain(POLL_INTERVAL_S):
+            changes = self._watch.drain(POLL_INTERVAL_S)
+            if changes:
                 key_copy.apply(changes)
                 key_copy.revision = max(key_copy.revision, changes[-1].mod_revision)
                 stall_deadline = time.monotonic() + STALL_TIMEOUT_S
@@ -180,6 +189,7 @@ class EtcdFollower:
                 raise EtcdRequestError(
                     f"the watch is stalled at revision {key_copy.revision} of {target_revision}", UNAVAILABLE
                 )
+
         if time.monotonic() > self._leases_synced_at + LEASE_SYNC_INTERVAL_S:
             key_copy.leases.synchronize()
             self._leases_synced_at = time.monotonic()
@@ -206,20 +216,24 @@ class ImportReport:
         key_copy = self._key_copy
         counts = {"revision": key_copy.revision, "keys": len(key_copy.keys), "leases": len(key_copy.leases.ttl_ms)}
         if self._output_format is Format.JSON:
-            show_json(
-                {"state": state, **counts, "refused": key_copy.rejected}
-                | ({"only_here": local_only_count} if local_only_count else {})
-                | ({"auth": self._user_copy.report} if self._user_copy.report else {})
-            )
+            fields: dict[str, Any] = {"state": state, **counts, "refused": key_copy.rejected}
+            if local_only_count:
+                fields["only_here"] = local_only_count
+            if self._user_copy.report:
+                fields["auth"] = self._user_copy.report
+            show_json(fields)
             return
+
         for key, reason in key_copy.rejected.items():
             if key not in self._printed_rejected_keys:
                 print_line(f"refused {key}: {reason}")
         self._printed_rejected_keys.update(key_copy.rejected)
+
         if self._user_copy.report != self._printed_user_report:
             self._printed_user_report = self._user_copy.report
             for text in self._user_copy.report_lines():
                 print_line(text)
+
         counts_text = ", ".join(f"{name} {count}" for name, count in counts.items())
         print_line(f"{state}: {counts_text}" + (f"; {advice}" if advice else ""))
         if local_only_count:
@@ -235,6 +249,7 @@ def import_from_etcd(settings: Settings, addresses: str, follow: bool) -> int:
     ):
         if source.cluster_id() == store.status()["cluster_id"]:
             raise EtcdRequestError("cannot import: the source is this cluster itself, or a copy of it")
+
         progress = ProgressBar("copying")
         key_copy = KeyCopy(source, store, lease_copy, progress)
         user_copy = UserCopy(source, store)
@@ -251,6 +266,7 @@ def import_from_etcd(settings: Settings, addresses: str, follow: bool) -> int:
                         follower.catch_up_and_verify()
                         user_copy.synchronize()
         local_only_count = key_copy.count_local_only_keys()
+
     rejected_count = len(key_copy.rejected)
     state = f"everything is here but {rejected_count} refused keys" if rejected_count else "everything is here"
     report.show(state, "clients can switch to this cluster", local_only_count)
@@ -261,7 +277,9 @@ def _follow_until_interrupt(
     follower: EtcdFollower, key_copy: KeyCopy, report: ImportReport, caught_signals: list[int]
 ) -> None:
     """Apply changes until Ctrl-C. Outages of either cluster are reported and retried."""
-    reported_revision, reported_at, last_error = key_copy.revision, time.monotonic(), ""
+    reported_revision = key_copy.revision
+    reported_at = time.monotonic()
+    last_error = ""
     while not caught_signals:
         try:
             is_copy_complete = follower.catch_up(POLL_INTERVAL_S)
@@ -271,9 +289,12 @@ def _follow_until_interrupt(
                 warn(f"{last_error}; retrying")
             time.sleep(POLL_INTERVAL_S)
             continue
+
         is_report_due = time.monotonic() > reported_at + REPORT_INTERVAL_S
         if is_copy_complete and is_report_due and key_copy.revision > reported_revision:
-            reported_revision, reported_at, last_error = key_copy.revision, time.monotonic(), ""
+            reported_revision = key_copy.revision
+            reported_at = time.monotonic()
+            last_error = ""
             report.show("in step with etcd")
 
 

@@ -72,15 +72,22 @@ def split_into_batches(changes: Iterable[KeyChange], max_steps: int = MAX_BATCH_
     Of consecutive puts of a key in one transaction, only the last is kept.
     """
     batch: dict[bytes, KeyChange] = {}
-    batch_bytes, batch_group = 0, None
+    batch_bytes = 0
+    batch_group = None
     for change in changes:
-        change_bytes, group = len(change.key) + len(change.value or b""), ordering_group(change)
+        change_bytes = len(change.key) + len(change.value or b"")
+        group = ordering_group(change)
         is_full = len(batch) == max_steps or batch_bytes + change_bytes > MAX_BATCH_BYTES
         is_recreated = change.key in batch and batch[change.key].value is None
-        if batch and (is_full or is_recreated or (group and batch_group and group != batch_group)):
+        is_other_group = group and batch_group and group != batch_group
+        if batch and (is_full or is_recreated or is_other_group):
             yield list(batch.values())
-            batch, batch_bytes, batch_group = {}, 0, None
+            batch = {}
+            batch_bytes = 0
+            batch_group = None
+
         batch[change.key] = change
-        batch_bytes, batch_group = batch_bytes + change_bytes, group or batch_group
+        batch_bytes += change_bytes
+        batch_group = group or batch_group
     if batch:
         yield list(batch.values())

@@ -52,7 +52,8 @@ class UserCopy:
     def synchronize(self) -> None:
         """Copy the current users and roles."""
         self._skip_reasons = {}
-        is_auth_enabled, copy_result = self._is_auth_enabled(), {}
+        is_auth_enabled = self._is_auth_enabled()
+        copy_result = {}
         try:
             roles, users = self._read_etcd_accounts()
             copy_result = self._write_accounts(roles, users) if roles or users else {}
@@ -64,6 +65,7 @@ class UserCopy:
                 self._skip_reasons["users and roles"] = f"etcd: {error}"
         except (PermissionDenied, ProtocolVersion) as error:
             self._skip_reasons["users and roles"] = error.message
+
         self.report = {}
         if copy_result or self._skip_reasons:
             empty_report: dict[str, Any] = {"users": [], "roles": [], "need_password": []}
@@ -80,17 +82,19 @@ class UserCopy:
         yield from (
             escape_controls(f"not copied: {subject}: {reason}") for subject, reason in report["not_copied"].items()
         )
-        if names := escape_controls(", ".join(report["need_password"])):
+        names = escape_controls(", ".join(report["need_password"]))
+        if names:
             yield (
                 f"users without a password: {names}; unless they use certificates, run `danube-raft user password set "
                 "USER`"
             )
-        yield {
-            True: "authentication is enabled in etcd; the import does not enable it here: run "
-            "`danube-raft auth enable`",
-            False: "authentication is disabled in etcd",
-            None: "etcd does not report whether authentication is enabled; the import does not enable it here",
-        }[report["enabled_in_etcd"]]
+
+        if report["enabled_in_etcd"] is None:
+            yield "etcd does not report whether authentication is enabled; the import does not enable it here"
+        elif report["enabled_in_etcd"]:
+            yield "authentication is enabled in etcd; the import does not enable it here: run `danube-raft auth enable`"
+        else:
+            yield "authentication is disabled in etcd"
 
     def _is_auth_enabled(self) -> bool | None:
         try:
@@ -101,11 +105,11 @@ class UserCopy:
 
     def _read_etcd_accounts(self) -> tuple[PermissionsByRole, RolesByUser]:
         call = self._source.call
-        # etcd reports a made-up permission for the role root.
-        roles = {
-            name: frozenset(map(_parse_permission, () if name == ROOT else call(ROLE_GET, role=name).get("perm", ())))
-            for name in call(ROLE_LIST).get("roles", ())
-        }
+        roles: PermissionsByRole = {}
+        for name in call(ROLE_LIST).get("roles", ()):
+            # etcd reports a made-up permission for the role root.
+            permissions = () if name == ROOT else call(ROLE_GET, role=name).get("perm", ())
+            roles[name] = frozenset(map(_parse_permission, permissions))
         names = call(USER_LIST).get("users", ())
         return roles, {name: frozenset(call(USER_GET, name=name).get("roles", ())) for name in names}
 
@@ -113,6 +117,7 @@ class UserCopy:
         store = self._store
         if not store.whoami()["admin"]:
             raise PermissionDenied("adding them to this cluster requires admin permission; use admin.key")
+
         local_roles = {
             name: frozenset(
                 Permission(key_bytes(permission["key"]), key_bytes(permission["end"] or ""), permission["access"])
@@ -121,16 +126,19 @@ class UserCopy:
             for name, permissions in store.roles().items()
         }
         local_users = {name: frozenset(user.get("roles", ())) for name, user in store.users().items()}
+
         copied_roles = self._reconcile("role", roles, local_roles, self._written_roles, self._change_role)
         grantable_roles = {ROOT, *copied_roles}
         desired_users = {name: user_roles & grantable_roles for name, user_roles in users.items()}
         for name, user_roles in users.items():
             # A user who already has the kept role keeps it.
             desired_users[name] |= user_roles & local_users.get(name, frozenset())
-            if skipped_role_names := ", ".join(sorted(user_roles - desired_users[name])):
+            skipped_role_names = ", ".join(sorted(user_roles - desired_users[name]))
+            if skipped_role_names:
                 self._skip_reasons[f"roles of user {name}"] = (
                     f"{skipped_role_names} would grant different permissions than in etcd"
                 )
+
         copied_users = self._reconcile("user", desired_users, local_users, self._written_users, self._change_user)
         current_users = store.users()
         return {
@@ -155,9 +163,11 @@ class UserCopy:
         """
         synchronized_names = []
         for name in sorted(desired_grants.keys() | previously_imported_grants.keys()):
-            old_grants, new_grants = local_grants.get(name), desired_grants.get(name, frozenset())
+            old_grants = local_grants.get(name)
+            new_grants = desired_grants.get(name, frozenset())
             if old_grants is None and name not in desired_grants:
                 continue
+
             if old_grants != new_grants:
                 if old_grants not in (None, previously_imported_grants.get(name)):
                     self._skip_reasons[f"{kind} {name}"] = "it exists here and differs from etcd's, so it was kept"
@@ -168,6 +178,7 @@ class UserCopy:
                     self._skip_reasons[f"{kind} {name}"] = f"it is missing or incomplete here: {error.message}"
                     continue
                 previously_imported_grants[name] = new_grants
+
             if name in desired_grants:
                 synchronized_names.append(name)
             else:
@@ -196,6 +207,9 @@ class UserCopy:
 
 
 def _parse_permission(message: Message) -> Permission:
-    key, end = decode_bytes_field(message.get("key", b"")), decode_bytes_field(message.get("range_end", b""))
+    key = decode_bytes_field(message.get("key", b""))
+    end = decode_bytes_field(message.get("range_end", b""))
     # Older versions of etcd accept an empty key as the start of a range.
-    return Permission(key or (b"\0" if end else b""), end, message.get("permType", "READ").lower())
+    if end and not key:
+        key = b"\0"
+    return Permission(key, end, message.get("permType", "READ").lower())

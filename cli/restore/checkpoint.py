@@ -41,7 +41,8 @@ def find_checkpoint_revision(cluster_id: int, prefix: bytes, exact: bool, before
     stem = _path_stem(cluster_id, prefix, exact, before_ms)
     with suppress(OSError):
         for path in stem.parent.glob(f"{stem.name}-*"):
-            if (revision := path.name.removeprefix(f"{stem.name}-")).isdecimal():
+            revision = path.name.removeprefix(f"{stem.name}-")
+            if revision.isdecimal():
                 return int(revision)
     return None
 
@@ -60,19 +61,23 @@ class Checkpoint:
             data = self.path.read_bytes()
         except OSError:
             return None
-        content, checksum = memoryview(data)[:-_CHECKSUM_BYTES], sha256(_CHECKSUM_PREFIX)
+
+        content = memoryview(data)[:-_CHECKSUM_BYTES]
+        checksum = sha256(_CHECKSUM_PREFIX)
         checksum.update(content)
         is_legacy_format = checksum.digest() != data[-_CHECKSUM_BYTES:]
         if is_legacy_format and sha256(content).digest() != data[-_CHECKSUM_BYTES:]:
             warn(f"ignoring the checkpoint {self.path}: checksum mismatch")
             return None
+
         unpacker = msgpack.Unpacker(max_buffer_size=len(data))
         unpacker.feed(content)
         return [KeyVersion(*fields) for fields in unpacker], is_legacy_format
 
     def save(self, versions: list[KeyVersion]) -> None:
         """Write the checkpoint. A failure is only a warning, because the restore works without it."""
-        pack, checksum = msgpack.Packer().pack, sha256(_CHECKSUM_PREFIX)
+        pack = msgpack.Packer().pack
+        checksum = sha256(_CHECKSUM_PREFIX)
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with NamedTemporaryFile(dir=self.path.parent, prefix=".restore-") as file:

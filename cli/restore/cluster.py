@@ -166,7 +166,8 @@ def _split_into_unordered_batches(changes: list[KeyRestore]) -> Iterator[list[Ke
 
     The items of a queue come last, in their original order.
     """
-    unordered_changes, queue_items = [], []
+    unordered_changes = []
+    queue_items = []
     for change in changes:
         if change.target is not None and is_queue_item(change.key):
             queue_items.append((change.target.mod_revision, change))
@@ -177,7 +178,9 @@ def _split_into_unordered_batches(changes: list[KeyRestore]) -> Iterator[list[Ke
 
 
 def _build_compare_and_swap_txn(scope: RestoreScope, change: KeyRestore) -> Txn:
-    key, target, current = Key(to_key(change.key)), change.target, change.current
+    key = Key(to_key(change.key))
+    target = change.target
+    current = change.current
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
     if target is None:
         return when(guard).then(key.delete())

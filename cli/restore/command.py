@@ -70,6 +70,7 @@ def restore(
             "specify the state to restore: --revision N (see `danube-raft history`), --before TIME or --from BACKUP. "
             "To replace a whole cluster, use `danube-raft node recover --from SNAPSHOT`"
         )
+
     from .procedure import RestoreOptions, run_restore
 
     options = RestoreOptions(

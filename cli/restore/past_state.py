@@ -70,6 +70,7 @@ class Backup:
             snapshot = load_native_or_etcd_snapshot(path, progress.set_completed_count)
         for text in (*snapshot.warnings, *(f"not read from the backup: {reason}" for reason in snapshot.unsupported)):
             warn(text)
+
         self._state_machine = snapshot.machine
         history = snapshot.machine.history
         self.cluster_id = snapshot.meta.cluster_id
@@ -77,6 +78,7 @@ class Backup:
         self.revision = revision or history.revision
         self.unsupported_keys = snapshot.unsupported_keys
         """The keys of an etcd backup that `records` omits, because the store cannot hold them."""
+
         if not history.oldest_revision <= self.revision <= history.revision:
             cause = "is compacted" if self.revision < history.revision else "is newer than the backup"
             raise typer.BadParameter(

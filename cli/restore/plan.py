@@ -24,9 +24,10 @@ from danube_raft.wire.lock_keys import ends_with_lease_id
 
 from ..migrate.dump_format import fits_request, is_user_record, rejection_reason
 
-_COUNTERS_PREFIX, _COUNTER_MARKS_PREFIX, _USERS_PREFIX, _USER_COPIES_PREFIX = (
-    prefix.encode() for prefix in (COUNTERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX, USERS_PREFIX, LEGACY_USERS_PREFIX)
-)
+_COUNTERS_PREFIX = COUNTERS_PREFIX.encode()
+_COUNTER_MARKS_PREFIX = COUNTER_MARKER_KEYS_PREFIX.encode()
+_USERS_PREFIX = USERS_PREFIX.encode()
+_USER_COPIES_PREFIX = LEGACY_USERS_PREFIX.encode()
 
 
 class KeyVersion(NamedTuple):
@@ -123,7 +124,9 @@ class LeaseRule(NamedTuple):
         lease = 0 if change.target is None else change.target.lease
         if lease and not change.keeps_lease and not (self.is_same_cluster and lease in self.alive_leases):
             return SkipReason.EXPIRED_LEASE
-        return SkipReason.OTHER_LEASE if change.detaches_lease and not self.include_leased else None
+        if change.detaches_lease and not self.include_leased:
+            return SkipReason.OTHER_LEASE
+        return None
 
 
 def build_plan(
@@ -160,8 +163,11 @@ def build_plan(
 
 def _join_by_key(target_versions: Iterable[KeyVersion], current_versions: Iterable[KeyVersion]) -> Iterator[KeyRestore]:
     """Join two sorted listings on their keys."""
-    target_iterator, current_iterator = iter(target_versions), iter(current_versions)
-    target, current = next(target_iterator, None), next(current_iterator, None)
+    target_iterator = iter(target_versions)
+    current_iterator = iter(current_versions)
+    target = next(target_iterator, None)
+    current = next(current_iterator, None)
+
     while target is not None or current is not None:
         if target is not None and (current is None or target.key < current.key):
             yield KeyRestore(target.key, target, None)
@@ -171,7 +177,8 @@ def _join_by_key(target_versions: Iterable[KeyVersion], current_versions: Iterab
             current = next(current_iterator, None)
         elif target is not None:
             yield KeyRestore(target.key, target, current)
-            target, current = next(target_iterator, None), next(current_iterator, None)
+            target = next(target_iterator, None)
+            current = next(current_iterator, None)
 
 
 def _plan_counter_restore(plan: RestorePlan, change: KeyRestore) -> None:

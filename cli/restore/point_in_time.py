@@ -77,16 +77,21 @@ def select_point_in_time(
         # After a recovery or an upgrade, the oldest revisions have no record.
         undated_count = bisect_left(retained_revisions, True, key=lambda revision: bool(read_records([revision])))
         first_revision = retained_revisions.start + undated_count
-        if undated_count and (records := read_records([first_revision])):
-            last_undated, first_time_ms = first_revision - 1, records[first_revision].time_ms
+        records = read_records([first_revision]) if undated_count else {}
+        if records:
+            last_undated = first_revision - 1
+            first_time_ms = records[first_revision].time_ms
             if first_time_ms == time_ms:
                 return PointInTime(time_ms, last_undated, latest or last_undated, records)
             remedy = f"To undo all changes from {format_time(first_time_ms)} on, use --revision {last_undated}"
+
+        if latest is None:
+            raise Rejected(
+                f"{problem}: no retained revision is known to be that old. {remedy}, or read the keys from an earlier "
+                "backup with --from BACKUP"
+            )
         raise Rejected(
-            f"{problem}: no retained revision is known to be that old. {remedy}, or read the keys from an earlier "
-            "backup with --from BACKUP"
-            if latest is None
-            else f"{problem}: the cluster's clock has jumped, and the oldest known time is later. To restore the last "
+            f"{problem}: the cluster's clock has jumped, and the oldest known time is later. To restore the last "
             f"revision that is dated earlier, use --revision {latest}"
         )
     return PointInTime(time_ms, earliest, latest or earliest, read_records([earliest, earliest + 1]))

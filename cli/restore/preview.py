@@ -26,13 +26,16 @@ def format_plan_lines(plan: RestorePlan, undo_obstacles: list[UndoObstacle], *, 
     for action, changes in changes_by_action.items():
         yield from map(_format_key_change, changes[:limit])
         yield from _format_omitted_count(len(changes), limit, f"to {action}")
+
     for name, value in list(plan.counters.items())[:limit]:
         yield f"advance the counter {format_key(name)} to {value}"
     yield from _format_omitted_count(len(plan.counters), limit, "to advance")
+
     for reason, keys in plan.skipped.items():
         yield f"skip {_format_key_count(len(keys))}, because {reason}:"
         yield from (f"  {format_key(key)}" for key in keys[:limit])
         yield from _format_omitted_count(len(keys), limit, "to skip")
+
     totals = ", ".join(f"{len(changes):,} to {action}" for action, changes in changes_by_action.items())
     skipped_count = sum(map(len, plan.skipped.values()))
     yield f"{totals}, {plan.unchanged_count:,} unchanged, {skipped_count:,} skipped"
@@ -110,7 +113,8 @@ def _format_omitted_count(count: int, limit: int | None, description: str) -> It
 
 
 def _format_key_count(count: int) -> str:
-    return f"{count:,} key{'s' * (count != 1)}"
+    noun = "key" if count == 1 else "keys"
+    return f"{count:,} {noun}"
 
 
 def _raw_key_to_json(key: bytes) -> Any:

@@ -67,6 +67,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
             source = _read_source(scope, options)
             _reject_future_time(source.point_in_time)
             plan = _plan_restore(scope, source, options)
+
         undo_obstacles = find_undo_obstacles(plan, scope.history_limits(), scope.max_request_bytes)
         point = source.point_in_time
         time_fields = {"revision": point.revision, "latest_revision": point.latest_revision} if point else {}
@@ -79,6 +80,7 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
             sys.stdout.flush()
         if options.dry_run:
             return
+
         if options.yes and point and point.is_ambiguous:
             fail(
                 "nothing was restored, because a clock jump makes --before ambiguous: confirm the preview without "
@@ -91,11 +93,13 @@ def run_restore(settings: Settings, options: RestoreOptions) -> None:
                 "backup, or omit --before to restore the last revision of this one",
                 FAILED,
             )
+
         tally = RestoreTally()
         if plan.changes or plan.counters:
             if not options.yes:
                 confirm_changes("nothing was restored")
             _apply_plan(settings, scope, source, plan, tally)
+
     if source.checkpoint is not None and not tally.failure_count:
         source.checkpoint.delete()
     if is_json:
@@ -124,6 +128,7 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
             backup.cluster_id == cluster_id,
             unsupported_keys=backup.unsupported_keys,
         )
+
     point = None if options.before_ms is None else _find_point_in_time(scope, options.before_ms)
     revision = point.revision if point else options.revision
     assert revision is not None
@@ -131,9 +136,11 @@ def _read_source(scope: RestoreScope, options: RestoreOptions) -> RestoreSource:
     with explain_revision_errors(revision):
         try:
             with ProgressBar(f"reading revision {revision}", unit="keys") as progress:
-                versions, is_legacy_checkpoint = list(_with_progress(scope.versions_at(revision), progress)), False
+                versions = list(_with_progress(scope.versions_at(revision), progress))
+                is_legacy_checkpoint = False
         except Compacted:
-            if (saved_checkpoint := checkpoint.load()) is None:
+            saved_checkpoint = checkpoint.load()
+            if saved_checkpoint is None:
                 raise
             versions, is_legacy_checkpoint = saved_checkpoint
     return RestoreSource(versions, revision, point, checkpoint=checkpoint, is_legacy_checkpoint=is_legacy_checkpoint)
@@ -159,7 +166,9 @@ def _reject_future_time(point: PointInTime | None) -> None:
 
 def _read_key_versions_from_backup(backup: Backup, scope: RestoreScope) -> Iterator[KeyVersion]:
     records = backup.records(scope.prefix)
-    for record in takewhile(lambda record: record.key == scope.prefix, records) if scope.exact else records:
+    if scope.exact:
+        records = takewhile(lambda record: record.key == scope.prefix, records)
+    for record in records:
         yield record_to_key_version(record, backup.is_counter(record.key))
 
 
@@ -167,9 +176,11 @@ def _plan_restore(scope: RestoreScope, source: RestoreSource, options: RestoreOp
     if not source.versions and not scope.exact:
         source_text = "in the backup" if options.backup else f"at revision {source.revision}"
         warn(f"no key starts with {format_key(scope.prefix)} {source_text}")
+
     has_leases = any(version.lease for version in source.versions)
     alive_leases = scope.alive_leases() if has_leases else ()
     lease_rule = LeaseRule(alive_leases, source.is_same_cluster, options.include_leased)
+
     with ProgressBar("comparing with the current keys", unit="keys") as progress:
         current_versions = _with_progress(scope.current_versions(), progress)
         plan = build_plan(
@@ -197,6 +208,7 @@ def _apply_plan(
         source.checkpoint.save(source.versions)
     tally.start_revision = scope.store.revision(consistency="linearizable")
     print(f"the revision before this run is {tally.start_revision}", file=sys.stderr)
+
     with warn_if_incomplete("restore"):
         try:
             with ProgressBar("restoring", len(plan.changes), "keys") as progress:

@@ -94,7 +94,9 @@ def _severity_sort_key(result: CheckResult) -> tuple[int, int]:
 
 
 def _node_json(node: SurveyedNode) -> dict[str, Any]:
-    status, member, diagnostics = node.status, node.member, node.diagnostics
+    status = node.status
+    member = node.member
+    diagnostics = node.diagnostics
     return {
         "name": node.name,
         "node_id": str(member.get("node_id") or status.get("node_id", "")),
@@ -167,6 +169,7 @@ class UiApi:
         identity, user_permissions = self._load_caller()
         if user_permissions.find_missing(permissions.read_prefix(to_key(prefix))) is None:
             return None
+
         granted_paths = (*identity["read"], *identity["write"])
         paths = {path.removesuffix("*").encode() for path in granted_paths}
         paths |= {path.encode() + b"/" for path in granted_paths if not path.endswith(("*", "/"))}
@@ -278,12 +281,14 @@ class UiApi:
 
     def preview_import(self, fields: Query) -> dict[str, Any]:
         """What importing `file` would do, and the revision to confirm."""
-        dump, prefix = _parse_upload(fields), key_field(fields, "prefix")
+        dump = _parse_upload(fields)
+        prefix = key_field(fields, "prefix")
         return dump_file.preview_import(self._store, self._load_caller().permissions, dump, prefix)
 
     def import_file(self, fields: Query) -> dict[str, Any]:
         """Import `file`, without overwriting keys that are newer than the previewed `revision`."""
-        dump, revision = _parse_upload(fields), parse_number(fields.get("revision", ""))
+        dump = _parse_upload(fields)
+        revision = parse_number(fields.get("revision", ""))
         return dump_file.import_dump(self._store, self._load_caller().permissions, dump, revision)
 
     # ---------------------------------------------------------------- keys
@@ -300,6 +305,7 @@ class UiApi:
                 for path in paths
             ]
             return {**folder_fields, "entries": entries, "next": None, "keys": None}
+
         start_key: bytes | None = max(prefix, key_field(query, "start"))
         entries = []
         while start_key is not None and len(entries) < PAGE_ENTRIES:
@@ -308,7 +314,7 @@ class UiApi:
         return {
             **folder_fields,
             "entries": entries,
-            "next": start_key and start_key.hex(),
+            "next": None if start_key is None else start_key.hex(),
             "keys": self._store.count(to_key(prefix)),
         }
 
@@ -317,6 +323,7 @@ class UiApi:
         records = self._store.range(to_key(start_key), prefix_end(to_key(prefix)), limit=limit + 1, keys_only=True)
         entries: dict[bytes, int | None] = {}
         """The number of keys in each folder, or None for an entry that is a key."""
+
         for record in records:
             key = key_bytes(record.key)
             # A leading slash is not a separator.
@@ -332,7 +339,8 @@ class UiApi:
             start_key = key + b"\0"
             if slash_index >= 0:
                 # The last folder may have more keys. Count them and skip to its end: "0" is the byte after "/".
-                entries[name], start_key = self._store.count(to_key(name)), name[:-1] + b"0"
+                entries[name] = self._store.count(to_key(name))
+                start_key = name[:-1] + b"0"
         return _entries_json(entries), start_key
 
     def key(self, query: Query) -> dict[str, Any]:
@@ -376,8 +384,10 @@ class UiApi:
         Unless `force` is set, a new key or a key that holds JSON accepts only valid JSON, because a typo would break
         clients that parse the value. A new key expires after the duration `ttl`, if that is set.
         """
-        key, revision = to_key(key_field(fields, "key")), parse_number(fields.get("revision", ""))
-        text, is_base64 = fields.get("value", ""), fields.get("encoding") == "base64"
+        key = to_key(key_field(fields, "key"))
+        revision = parse_number(fields.get("revision", ""))
+        text = fields.get("value", "")
+        is_base64 = fields.get("encoding") == "base64"
         try:
             raw = base64.b64decode("".join(text.split()), validate=True) if is_base64 else text.encode()
         except ValueError:
@@ -385,9 +395,12 @@ class UiApi:
         ttl_ms = _parse_ttl_ms(fields.get("ttl", ""))
         if ttl_ms and revision:
             raise InvalidArgument("only a new key can get a TTL")
+
         old_record = self._store.get(key)
-        if not fields.get("force") and (old_record is None or _is_json(old_record.raw or b"")) and not _is_json(raw):
+        requires_json = not fields.get("force") and (old_record is None or _is_json(old_record.raw or b""))
+        if requires_json and not _is_json(raw):
             return {"is_no_json": True}
+
         if not ttl_ms:
             step = Key(key).put(raw, keep_lease=old_record is not None and old_record.lease != 0)
             self._write_if_unchanged(key, revision, step)
@@ -403,7 +416,8 @@ class UiApi:
 
     def restore(self, fields: Query) -> dict[str, Any]:
         """Write the value of a key at revision `at` again, if its mod_revision is still `revision` (0: absent)."""
-        key, revision = to_key(key_field(fields, "key")), parse_number(fields.get("revision", ""))
+        key = to_key(key_field(fields, "key"))
+        revision = parse_number(fields.get("revision", ""))
         old_record = version_at(self._store, key, parse_number(fields.get("at", "")))
         if revision:
             current_record = self._store.get(key, consistency="linearizable")
@@ -419,6 +433,7 @@ class UiApi:
             )
         else:
             step = Key(key).put(old_record.raw or b"", lease=old_record.lease)
+
         try:
             self._write_if_unchanged(key, revision, step)
         except LeaseNotFound:
@@ -430,11 +445,11 @@ class UiApi:
     def _write_if_unchanged(self, key: str | bytes, revision: int, step: Any) -> None:
         condition = Key(key).has(mod_revision=revision) if revision else Key(key).is_absent()
         if not self._store.txn(when(condition).then(step)):
+            if not revision:
+                raise DanubeRaftError(_KEY_EXISTS_MESSAGE)
             raise DanubeRaftError(
                 "another client has changed this key in the meantime, so nothing was written: copy any edits, then "
                 "reload the key"
-                if revision
-                else _KEY_EXISTS_MESSAGE
             )
 
     def changes(self, query: Query, last_event_id: str) -> Iterator[tuple[int, dict[str, Any]]]:

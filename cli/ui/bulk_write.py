@@ -37,11 +37,13 @@ def apply_plan(scope: RestoreScope, plan: RestorePlan, skipped_keys: KeysByReaso
 
     An error that interrupts the writes is part of the result, because the earlier writes have been applied.
     """
-    tally, interruption = RestoreTally(), None
+    tally = RestoreTally()
+    interruption = None
     try:
         write_plan(scope, plan, tally, lambda _: None)
     except DanubeRaftError as error:
         interruption = error.message
+
     keys_by_reason = defaultdict(list, {reason: list(keys) for reason, keys in skipped_keys.items()})
     keys_by_reason[CONFLICT_REASON] += tally.conflicting_keys
     for key, message in tally.rejected_keys.items():

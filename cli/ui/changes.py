@@ -37,15 +37,18 @@ def stream_changes(
         last_revision = store.revision()
         past_events = _read_past_events(store, prefixes, last_revision)
         yield last_revision, {"events": _events_json(store, past_events), "count": 0, "is_connected": True}
+
     with store.watch(prefixes, from_revision=last_revision + 1) as watch:
         sent_at = 0.0
         while not watch.closed:
             newest_events: deque[Event] = deque(maxlen=MAX_BATCH_EVENTS)
-            event_count, deadline = 0, time.monotonic() + BATCH_INTERVAL_S
+            event_count = 0
+            deadline = time.monotonic() + BATCH_INTERVAL_S
             while (remaining_s := deadline - time.monotonic()) > 0 and not watch.closed:
                 events = watch.changes(max(1, round(1_000 * remaining_s)))
                 newest_events += events
                 event_count += len(events)
+
             if event_count or time.monotonic() - sent_at > KEEP_ALIVE_INTERVAL_S:
                 sent_at = time.monotonic()
                 events_json = _events_json(store, newest_events)
@@ -55,7 +58,8 @@ def stream_changes(
 def _read_past_events(store: MetadataStore, prefixes: Sequence[str | bytes], last_revision: int) -> list[Event]:
     """Read backward in growing ranges of revisions, so that a busy prefix does not transfer its whole history."""
     events: list[Event] = []
-    compacted_revision, revision_count = compaction_revision(store), MAX_PAST_EVENTS
+    compacted_revision = compaction_revision(store)
+    revision_count = MAX_PAST_EVENTS
     while len(events) < MAX_PAST_EVENTS and last_revision > compacted_revision:
         # If a compaction overtakes the read, the next attempt reads what remains of the range.
         with suppress(Compacted):
@@ -69,7 +73,8 @@ def _read_past_events(store: MetadataStore, prefixes: Sequence[str | bytes], las
                 consistency="stale",
             )
             events[:0] = deque(older_events, MAX_PAST_EVENTS - len(events))
-            last_revision, revision_count = first_revision - 1, 8 * revision_count
+            last_revision = first_revision - 1
+            revision_count *= 8
     return events
 
 

@@ -96,7 +96,7 @@ def preview_import(
             ],
         },
         "unchanged": plan.unchanged_count,
-        "outside_folder": sum(not change.key.startswith(prefix) for change in plan.changes),
+        "outside_folder": sum(1 for change in plan.changes if not change.key.startswith(prefix)),
         "skipped": key_groups_json(skipped_keys),
         **_omitted_counts(dump),
     }
@@ -108,12 +108,14 @@ def import_dump(
     """Write the keys of `dump`, except for those that were written after `preview_revision`."""
     scope = RestoreScope(store, b"", exact=False)
     plan, skipped_keys = _plan_import(scope, user_permissions, dump)
-    previewed_plan, conflicting_keys = RestorePlan(), []
+    previewed_plan = RestorePlan()
+    conflicting_keys = []
     for change in plan.changes:
         if change.current is not None and change.current.mod_revision > preview_revision:
             conflicting_keys.append(change.key)
         else:
             previewed_plan.changes.append(change)
+
     result = apply_plan(scope, previewed_plan, {CONFLICT_REASON: conflicting_keys, **skipped_keys})
     return {**result, "unchanged": plan.unchanged_count, **_omitted_counts(dump)}
 
@@ -132,13 +134,15 @@ def _plan_import(
     }
     for key, reason in dump.rejected_keys.items():
         skipped_keys[reason].append(key_bytes(key))
+
     versions = []
     for entry in dump.entries.values():
         if user_permissions.find_missing(permissions.write_key(to_key(entry.key), reveals_value=True)) is not None:
             skipped_keys["you lack the permission to read and write the key"].append(entry.key)
         else:
-            versions.append(KeyVersion(entry.key, entry.value or b"", 0, entry.mod_revision))
+            versions.append(KeyVersion(entry.key, entry.value or b"", lease=0, mod_revision=entry.mod_revision))
     versions.sort()
+
     current_versions = scope.current_versions_of([version.key for version in versions])
     plan = build_plan(versions, current_versions, LeaseRule((), is_same_cluster=False), scope.max_request_bytes)
     for skip_reason, keys in plan.skipped.items():

@@ -46,12 +46,15 @@ def key_json(key: str | bytes) -> dict[str, str]:
 def value_json(raw: bytes | None, max_characters: int | None = None) -> dict[str, Any]:
     """A value as text, or in base64 if it is binary, cut to `max_characters` characters."""
     raw = raw or b""
+    encoding = "text"
     try:
-        text, encoding = None if _CONTROL_BYTE_PATTERN.search(raw) else raw.decode(), "text"
+        text = None if _CONTROL_BYTE_PATTERN.search(raw) else raw.decode()
     except UnicodeDecodeError:
         text = None
     if text is None:
-        text, encoding = base64.b64encode(raw[:max_characters]).decode(), "base64"
+        encoding = "base64"
+        text = base64.b64encode(raw[:max_characters]).decode()
+
     return {
         "text": text[:max_characters],
         "encoding": encoding,

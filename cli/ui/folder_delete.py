@@ -48,12 +48,15 @@ _UNDO_SKIP_REASONS: Mapping[SkipReason, str] = {
 def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
     """The number of keys with `prefix` at the current revision, and what an undo could not restore."""
     _check_prefix(prefix)
-    scope, revision = RestoreScope(store, prefix, exact=False), store.revision(consistency="linearizable")
-    if (key_count := store.count(scope.prefix, revision=revision)) > MAX_DELETED_KEYS:
+    scope = RestoreScope(store, prefix, exact=False)
+    revision = store.revision(consistency="linearizable")
+    key_count = store.count(scope.prefix, revision=revision)
+    if key_count > MAX_DELETED_KEYS:
         raise InvalidArgument(
             f"the folder has {key_count:,} keys, and the web UI deletes at most {MAX_DELETED_KEYS:,} at once. Delete "
             f"its subfolders, or run `danube-raft delete --prefix {shell_quote(scope.prefix)}`"
         )
+
     records = chain.from_iterable(store.pages(scope.prefix, revision=revision, keys_only=True))
     plan = RestorePlan([KeyRestore(version.key, None, version) for version in map(record_to_key_version, records)])
     leases = {change.key: change.current.lease for change in plan.changes if change.current and change.current.lease}
@@ -68,6 +71,7 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
             change.key for change in plan.changes if change.key.startswith(_RESERVABLE_PREFIXES)
         ],
     }
+
     undo_obstacles = find_undo_obstacles(plan, scope.history_limits(is_one_revision=True), scope.max_request_bytes)
     return {
         "revision": revision,
@@ -76,14 +80,19 @@ def preview_delete(store: MetadataStore, prefix: bytes) -> dict[str, Any]:
         "caveats": key_groups_json(caveats),
         "exceeds_history": UndoObstacle.HISTORY in undo_obstacles,
         "exceeds_quota": _would_undo_exceed_quota(scope, revision),
-        "is_out_of_space": Condition.from_status(scope.status).has(FULL_STORE, LOW_SPACE, LOW_MEMORY, FULL_DISK)
-        or bool(scope.status.get("alarms")),
+        "is_out_of_space": _is_out_of_space(scope),
     }
+
+
+def _is_out_of_space(scope: RestoreScope) -> bool:
+    condition = Condition.from_status(scope.status)
+    return condition.has(FULL_STORE, LOW_SPACE, LOW_MEMORY, FULL_DISK) or bool(scope.status.get("alarms"))
 
 
 def _would_undo_exceed_quota(scope: RestoreScope, revision: int) -> bool:
     """Whether the tombstones and a second copy of the folder exceed the free space. Reads at most that many bytes."""
-    state_bytes, quota_bytes = scope.status.get("state_bytes", 0), node_quota_bytes(scope.status)
+    state_bytes = scope.status.get("state_bytes", 0)
+    quota_bytes = node_quota_bytes(scope.status)
     free_bytes = quota_bytes - state_bytes
     # Neither the tombstones nor the copy are larger than the store.
     if free_bytes >= 2 * state_bytes:
@@ -106,6 +115,7 @@ def delete_folder(store: MetadataStore, prefix: bytes, preview_revision: int) ->
             f"the folder may have been deleted: {error.message}. To restore its keys, run "
             f"`{_restore_command(prefix, preview_revision)}`"
         ) from None
+
     if not outcome:
         return {"has_new_keys": True}
     if not outcome[delete_step]:
@@ -126,8 +136,10 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> di
     _check_prefix(prefix)
     if delete_revision < 2:
         raise InvalidArgument("an undo requires the revision of the delete")
+
     scope = RestoreScope(store, prefix, exact=False)
-    deleted_keys, rewritten_keys = set(), set()
+    deleted_keys = set()
+    rewritten_keys = set()
     try:
         for event in retained_changes(store, scope.prefix, prefix=True, from_revision=delete_revision, keys_only=True):
             key = key_bytes(event.key)
@@ -142,6 +154,7 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> di
             f"cannot undo the delete, because revision {delete_revision - 1} is compacted. Nothing was restored. To "
             f"use a backup, run `danube-raft restore {shell_quote(scope.prefix)} --from BACKUP --only-missing`"
         ) from None
+
     restorable_keys = deleted_keys - rewritten_keys
     versions = [version for key, version in old_versions.items() if key in restorable_keys]
     unchanged_keys = {
@@ -149,6 +162,7 @@ def undo_delete(store: MetadataStore, prefix: bytes, delete_revision: int) -> di
         for current in scope.current_versions_of(rewritten_keys)
         if (current.value, current.lease) == (old_versions[current.key].value, old_versions[current.key].lease)
     }
+
     alive_leases = scope.alive_leases() if any(version.lease for version in versions) else ()
     plan = build_plan(versions, (), LeaseRule(alive_leases, is_same_cluster=True), scope.max_request_bytes)
     skipped_keys = {_UNDO_SKIP_REASONS.get(reason, reason.value): keys for reason, keys in plan.skipped.items()}

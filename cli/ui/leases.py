@@ -49,7 +49,8 @@ def _parse_lease_id(text: str) -> int:
 
 
 def _lease_json(store: MetadataStore, lease: LeaseInfo, with_keys: bool) -> dict[str, Any]:
-    keys, keys_error = [], None
+    keys = []
+    keys_error = None
     try:
         keys = store.lease_keys(lease.lease) if with_keys and lease.keys else []
     except (LeaseNotFound, PermissionDenied, RequestTooLarge) as error:

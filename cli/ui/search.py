@@ -48,21 +48,26 @@ def search_page(store: MetadataStore, permissions: EffectivePermissions, query: 
     spans = _permitted_key_ranges(permissions, search_span)
     if not spans:
         return {"entries": [], "scanned": 0, "next": None}
+
     start_key, end_key = spans[0]
     if end_key == next_key(start_key):
-        records = [record for record in [store.get(start_key)] if record is not None]
+        record = store.get(start_key)
+        records = [] if record is None else [record]
     else:
         records = store.range(start_key, end_key, limit=SCAN_KEYS, keys_only=True)
-    entries, scanned_count = [], 0
+
+    entries = []
+    scanned_count = 0
     for record in records:
         scanned_count += 1
         if key_contains_text(record.key, query.get("text", "")):
             entries.append(key_json(record.key))
             if len(entries) == MAX_MATCHES:
                 break
+
     cursor: bytes | None = None
     if scanned_count < len(records) or scanned_count == SCAN_KEYS:
         cursor = key_bytes(records[scanned_count - 1].key) + b"\0"
     elif end_key is not None and len(spans) > 1:
         cursor = key_bytes(end_key)
-    return {"entries": entries, "scanned": scanned_count, "next": cursor and cursor.hex()}
+    return {"entries": entries, "scanned": scanned_count, "next": None if cursor is None else cursor.hex()}

@@ -97,9 +97,8 @@ class _RequestHandler(BaseHTTPRequestHandler):
         """Return the path after the token and the query, or None if a response has already been sent."""
         url = urlsplit(self.path)
         token, slash, name = url.path.removeprefix("/").partition("/")
-        if _LOOPBACK_HOST_PATTERN.fullmatch(self.headers.get("Host", "")) and secrets.compare_digest(
-            token.encode(), self.server.token.encode()
-        ):
+        is_loopback_host = _LOOPBACK_HOST_PATTERN.fullmatch(self.headers.get("Host", ""))
+        if is_loopback_host and secrets.compare_digest(token.encode(), self.server.token.encode()):
             if slash:
                 return name, dict(parse_qsl(url.query, keep_blank_values=True))
             self._send(HTTPStatus.SEE_OTHER, "text/plain", b"", Location=f"/{self.server.token}/")
@@ -120,16 +119,18 @@ class _RequestHandler(BaseHTTPRequestHandler):
         route = self._route()
         if route is None:
             return
+
         name, _ = route
-        max_bytes, too_large_message = (
-            (MAX_UPLOAD_BODY_BYTES, FILE_TOO_LARGE_MESSAGE)
-            if name in _UPLOAD_ENDPOINTS
-            else (MAX_BODY_BYTES, f"the value is too large: no node accepts more than {MAX_REQUEST_BYTES >> 20} MiB")
-        )
+        if name in _UPLOAD_ENDPOINTS:
+            max_bytes = MAX_UPLOAD_BODY_BYTES
+            too_large_message = FILE_TOO_LARGE_MESSAGE
+        else:
+            max_bytes = MAX_BODY_BYTES
+            too_large_message = f"the value is too large: no node accepts more than {MAX_REQUEST_BYTES >> 20} MiB"
+
         content_length = self.headers.get("Content-Length", "")
-        if self.headers.get_content_type() != "application/json" or not (
-            content_length.isascii() and content_length.isdigit()
-        ):
+        has_valid_length = content_length.isascii() and content_length.isdigit()
+        if self.headers.get_content_type() != "application/json" or not has_valid_length:
             self._send_json(HTTPStatus.BAD_REQUEST, {"error": "a write requires a JSON body and a Content-Length"})
         elif len(content_length) > 10 or int(content_length) > max_bytes:
             self._send_json(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, {"error": too_large_message})

@@ -46,6 +46,7 @@ def list_versions(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
         newest_versions.appendleft(_version_json(event.kind, event.record, event.revision))
         change_count += 1
     versions = list(newest_versions)
+
     # The write of the oldest value may be compacted, while the value is still readable just before the change that
     # replaced it.
     revision = versions[-1]["at"] - 1 if versions else 0
@@ -55,11 +56,19 @@ def list_versions(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
             oldest_record = store.get(key, revision=revision)
     if oldest_record is not None:
         versions.append(_version_json(PUT, oldest_record, revision))
+
     is_history_complete = not versions or (versions[-1]["kind"] == PUT and versions[-1]["version"] == 1)
+    if change_count > MAX_VERSIONS:
+        end_reason = "limit"
+    elif is_history_complete:
+        end_reason = ""
+    else:
+        end_reason = "compacted"
+
     records = read_audit_records(store, [version["mod_revision"] for version in versions])
     return {
         "versions": [version | audit_to_json(records.get(version["mod_revision"])) for version in versions],
-        "ends": "limit" if change_count > MAX_VERSIONS else "" if is_history_complete else "compacted",
+        "ends": end_reason,
     }
 
 
