@@ -46,6 +46,7 @@ def load_in_image(file: str | None, flags: Mapping[str, Any]) -> Config:
     image = json.loads(IMAGE_FILE.read_bytes())
     image_config = Path(image["config"])
     path = image_config if file is None else parse_path("configuration file", file)
+
     settings = FileSettings({}, {})
     if file is None and _has_own_data_dir(flags, image["volume"]):
         with suppress(ConfigInvalid):
@@ -53,8 +54,10 @@ def load_in_image(file: str | None, flags: Mapping[str, Any]) -> Config:
                 warn(f"{path} is not read, because this command has its own data directory: add `--config {path}`")
     elif file is not None or path.exists():
         settings = read_config_file(path)
+
     is_default_command = file is not None and path == image_config and not settings.values
-    if is_default_command and (ignored_file := os.environ.get("DANUBE_RAFT_CONFIG", file)) not in (file, ""):
+    ignored_file = os.environ.get("DANUBE_RAFT_CONFIG", file)
+    if is_default_command and ignored_file not in (file, ""):
         warn(f"{ignored_file} is not read, because --config overrides DANUBE_RAFT_CONFIG: use the command `node start`")
     derive_defaults = partial(_derive_defaults, image["volume"], is_default_command)
     return load(path, flags, file_settings=settings, derive_defaults=derive_defaults)
@@ -77,16 +80,19 @@ def _derive_defaults(volume: str, is_default_command: bool, specified: Mapping[s
         "client_listen": is_open or (may_open and config.client_advertise),
         "health_listen": is_open,
     }
+
     defaults = {
         name: getattr(_DECLARED, name).replace(LOOPBACK_HOST, WILDCARD_HOSTS[0])
         for name, is_reachable in is_reachable_by_setting.items()
         if is_reachable and name not in specified
     }
+
     restricted_setting = _find_restricted_setting(specified)
     if is_open and restricted_setting and not (is_default_command and _relies_on_wildcards(specified)):
         defaults = {name: _choose_restricted_address(name, specified) for name in defaults}
         for name, address in defaults.items():
             warn(f"{name} defaults to {address}, because {restricted_setting} is not a wildcard: set it if necessary")
+
     # Validation reports a malformed address.
     with suppress(ConfigInvalid):
         host, port = split_address("", {**defaults, **specified}.get("client_listen", _DECLARED.client_listen))

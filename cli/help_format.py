@@ -42,10 +42,12 @@ def _format_usage(argument: Any, _context: Any) -> list[str]:
 def _format_help_row(
     parameter: Any, get_typer_row: Callable[[Any, Any], tuple[str, str] | None], context: Any
 ) -> tuple[str, str] | None:
-    if (row := get_typer_row(parameter, context)) is None:
+    row = get_typer_row(parameter, context)
+    if row is None:
         return None
     name, description = row
     is_argument = parameter.param_type_name == "argument"
+
     if match := _TRAILING_NOTES.search(description):
         notes = [
             note.replace("<=x<=", " to ").replace("x>=", "at least ").replace("x<=", "at most ")
@@ -53,4 +55,7 @@ def _format_help_row(
             if note not in ("x>=0", "x>=1") and not (is_argument and note == "required")
         ]
         description = description[: match.start()] + "".join(f" [{note}]" for note in notes)
-    return _format_argument_name(parameter) if is_argument else re.sub(r"[<\[](\S+)[>\]]$", r"\1", name), description
+
+    if is_argument:
+        return _format_argument_name(parameter), description
+    return re.sub(r"[<\[](\S+)[>\]]$", r"\1", name), description

@@ -72,5 +72,5 @@ def dump_json(value: Any, *, sort_keys: bool = False, ensure_ascii: bool = False
     try:
         return encode(value)
     except TypeError:
-        # The value contains a Number.
+        # The value contains a NumberLiteral.
         return dump(value)

@@ -25,6 +25,7 @@ def find_local_endpoint(data_dir: str) -> str:
     """
     if not data_dir:
         raise InvalidArgument("--data-dir is empty: specify the data directory of a running node")
+
     path = local_socket_path(data_dir)
     endpoint = f"{UNIX_PREFIX}{path}"
     try:

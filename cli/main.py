@@ -169,6 +169,7 @@ def _format_usage_error(error: Any) -> str:
     text = error.format_message().removeprefix("Invalid value: ")
     for original, replacement in _MESSAGE_REPLACEMENTS.items():
         text = text.replace(original, replacement)
+
     option = getattr(error, "option_name", "")
     if option in OPTION_SUGGESTIONS:
         text += f": use `{OPTION_SUGGESTIONS[option]}`"
@@ -176,6 +177,7 @@ def _format_usage_error(error: Any) -> str:
         text += f" (if {option} is a value, write `--` before the arguments)"
     if text.startswith("Got unexpected extra argument"):
         text += " (put a value that contains spaces in single quotes)"
+
     command = error.ctx.command_path if error.ctx is not None else NAME
     return f"{text.removesuffix('.')}; see {command} --help"
 
@@ -184,9 +186,11 @@ def _run(arguments: list[str]) -> int:
     if sys.stdout is None:
         print_error("standard output is closed")
         return FAILED
+
     command = apply_help_format(get_command(app))
     if COMPLETION_VARIABLE in os.environ:
         command.main(arguments, NAME)  # prints the completions and exits
+
     try:
         with command.make_context(NAME, arguments) as context:
             context.command.invoke(context)
@@ -212,6 +216,7 @@ def main(arguments: list[str] | None = None) -> None:
     configure_stdout_encoding()
     reset_inherited_state()
     defer_garbage_collection()
+
     try:
         code = _run(sys.argv[1:] if arguments is None else arguments)
     except BrokenPipeError:
@@ -219,6 +224,7 @@ def main(arguments: list[str] | None = None) -> None:
     except OSError as error:
         print_error(": ".join(str(part) for part in (error.filename, error.strerror) if part) or str(error))
         code = FAILED
+
     try:
         if sys.stdout is not None:
             sys.stdout.flush()

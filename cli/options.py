@@ -271,7 +271,9 @@ class GlobalOptions(NamedTuple):
         options = {name: value for name, value in options.items() if value is not None}
         if "endpoints" in options and "data_dir" in options:
             raise typer.BadParameter("--data-dir and --endpoints are mutually exclusive")
-        return self._replace(**({"data_dir": None} if "endpoints" in options else {}) | options)
+        if "endpoints" in options:
+            options["data_dir"] = None
+        return self._replace(**options)
 
 
 @dataclass(frozen=True)
@@ -373,7 +375,13 @@ def _reject_global_data_dir(ctx: typer.Context) -> None:
 def _setting_annotation(name: str) -> Any:
     """Return the annotated type that declares the flag of a setting."""
     metavar, _ = SETTING_FLAGS[name]
-    annotation: Any = bool if metavar is None else list[str] if "," in metavar else str
+    annotation: Any
+    if metavar is None:
+        annotation = bool
+    elif "," in metavar:
+        annotation = list[str]
+    else:
+        annotation = str
     return Annotated[annotation | None, setting_option(name)]
 
 
@@ -412,12 +420,14 @@ def _resolve_settings(options: GlobalOptions, default_timeout: str) -> Settings:
     output = options.output and options.output.strip().lower()
     if output not in (None, *(each.value for each in Format)):
         raise typer.BadParameter(f"--output {options.output!r}: expected simple, table or json")
+
     from danube_raft.client.core.call import MAX_TIMEOUT_MS
 
     timeout = options.timeout or default_timeout
     timeout_ms = parse_duration_ms("--timeout", timeout)
     if timeout_ms > MAX_TIMEOUT_MS:
         raise typer.BadParameter(f"--timeout {timeout!r} is longer than {MAX_TIMEOUT_MS} ms")
+
     _warn_about_misspelled_variables()
     endpoints = options.endpoints or DEFAULT_ENDPOINTS
     if options.data_dir is not None:
@@ -434,7 +444,8 @@ def _warn_about_misspelled_variables() -> None:
     Dissimilar names are not reported, because other software may define variables with the same prefix.
     """
     known_names = {f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")}
-    if names := [name for name in os.environ if name.startswith("DANUBE_RAFT_") and name not in known_names]:
+    names = [name for name in os.environ if name.startswith("DANUBE_RAFT_") and name not in known_names]
+    if names:
         from danube_raft.config import unknown_variable_warnings
 
         for text in unknown_variable_warnings({name: os.environ[name] for name in names}, MIN_TYPO_SIMILARITY):

@@ -93,7 +93,8 @@ def format_bytes(size: float) -> str:
         if size < 1_000 or unit == "GiB":
             break
         size /= 1_024
-    return f"{size:,.{0 if size >= 10 or unit == 'B' else 1}f} {unit}"
+    decimals = 0 if size >= 10 or unit == "B" else 1
+    return f"{size:,.{decimals}f} {unit}"
 
 
 def format_duration(ms: float) -> str:
@@ -104,8 +105,11 @@ def format_duration(ms: float) -> str:
         ("min", 60_000, 120),
         ("h", 3_600_000, 48),
     ):
-        if ms / unit_ms < next_unit_threshold:
-            return f"{f'{ms / unit_ms:.{0 if ms / unit_ms >= 10 else 1}f}'.removesuffix('.0')} {unit}"
+        amount = ms / unit_ms
+        if amount < next_unit_threshold:
+            decimals = 0 if amount >= 10 else 1
+            amount_text = f"{amount:.{decimals}f}".removesuffix(".0")
+            return f"{amount_text} {unit}"
     return f"{ms / 86_400_000:,.0f} days"
 
 

@@ -39,7 +39,9 @@ class ProgressBar:
     """
 
     def __init__(self, label: str, total: int = 0, unit: str = "", count: Callable[[], int] | None = None) -> None:
-        self.label, self.total, self.unit = label, total, unit
+        self.label = label
+        self.total = total
+        self.unit = unit
         self.done = 0
         self._poll_done_count = count
         self._stopped = threading.Event()
@@ -48,7 +50,10 @@ class ProgressBar:
 
     def start_phase(self, label: str, total: int = 0, unit: str = "") -> None:
         """Start the next phase of the work."""
-        self.label, self.total, self.unit, self.done = label, total, unit, 0
+        self.label = label
+        self.total = total
+        self.unit = unit
+        self.done = 0
 
     def set_completed_count(self, done: int) -> None:
         """Set `done`. For use as a callback."""
@@ -78,12 +83,16 @@ class ProgressBar:
             with self._write_lock:
                 if not self._stopped.is_set():
                     self._is_bar_drawn = is_terminal
-                    write_stderr(CLEAR_LINE + truncate(_terminal_width() - 1, text) if is_terminal else f"{text}\n")
+                    if is_terminal:
+                        write_stderr(CLEAR_LINE + truncate(_terminal_width() - 1, text))
+                    else:
+                        write_stderr(f"{text}\n")
 
     def format_line(self, elapsed_s: float, with_bar: bool) -> str:
         """Format the progress as one line."""
         parts = [f"{escape_controls(self.label)}:"]
-        done, total = self.done, self.total
+        done = self.done
+        total = self.total
         if total:
             fraction = min(max(done / total, 0), 1)
             if with_bar:

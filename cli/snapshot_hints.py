@@ -24,16 +24,24 @@ _NAMING_RULE = (
 def describe_missing_backup(location: Location, cluster_id: int | None = None) -> str:
     """Say that `location` has no backup, of this cluster or of any, and name what exists instead."""
     address = location.address()
-    if cluster_id is not None and (backups := find_backups(location.list_files(), time.time())):
-        cluster_ids = _join_names({str(backup.cluster_id) for backup in backups})
-        return f"found no backup of cluster {cluster_id} at {address}, only of these clusters: {cluster_ids}"
-    if names := location.list_names():
+    if cluster_id is not None:
+        backups = find_backups(location.list_files(), time.time())
+        if backups:
+            cluster_ids = _join_names({str(backup.cluster_id) for backup in backups})
+            return f"found no backup of cluster {cluster_id} at {address}, only of these clusters: {cluster_ids}"
+
+    names = location.list_names()
+    if names:
         return f"found no backup at {address}, which contains: {_join_names(names)}. {_NAMING_RULE}"
+
     if is_url(address):
         # The credentials may not cover the parent prefixes.
         with suppress(S3Failed):
             parent_url, name = split_object_url(address)
-            while name and not (names := S3Prefix(parent_url).list_names()):
+            while name:
+                names = S3Prefix(parent_url).list_names()
+                if names:
+                    break
                 parent_url, name = split_object_url(parent_url.rstrip("/"))
             if name in names:
                 return (

@@ -86,6 +86,7 @@ def staged_input(source: str, identity_file: str | None = None, content: Content
     identities: list[AgeKey] = []
     if identity_file is not None:
         identities = encryption.read_identities(None if identity_file == STDIN else Path(identity_file))
+
     with ExitStack() as cleanup:
         name, path = _fetch(source, cleanup)
         file = cleanup.enter_context(path.open("rb"))
@@ -100,8 +101,11 @@ def staged_input(source: str, identity_file: str | None = None, content: Content
                 f"encrypted file has {path.stat().st_size} bytes and the SHA-256 "
                 f"{hashlib.file_digest(file, 'sha256').hexdigest()}"
             )
-        if (chunks := archive.extract(file, name, content or archive.SNAPSHOT_CONTENT)) is not None:
+
+        chunks = archive.extract(file, name, content or archive.SNAPSHOT_CONTENT)
+        if chunks is not None:
             path = _stage(chunks, "decompress", name, cleanup)
+
         try:
             yield path
         except DanubeRaftError as error:
@@ -116,13 +120,15 @@ def _fetch(source: str, cleanup: ExitStack) -> tuple[str, Path]:
 
     if is_url(source):
         return _download(source, cleanup)
-    kind, path = stat.S_IFIFO if source == STDIN else file_type(Path(source)), Path(source)
+    path = Path(source)
+    kind = stat.S_IFIFO if source == STDIN else file_type(path)
     if kind is None:
         raise typer.BadParameter(f"file {source!r} does not exist")
     if kind == stat.S_IFDIR:
         path /= _find_latest_name(BackupDirectory(path))
     if kind in (stat.S_IFREG, stat.S_IFDIR):
         return str(path), path
+
     name = "stdin" if source == STDIN else source
     with sys.stdin.buffer if source == STDIN else path.open("rb") as stream:
         return name, _stage(iter(partial(stream.read, CHUNK_BYTES), b""), "copy", name, cleanup)

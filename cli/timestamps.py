@@ -43,7 +43,8 @@ def parse_time_ms(option_name: str, text: str) -> int:
     except _MalformedFieldError as error:
         raise typer.BadParameter(f"{option_name} {text!r}: {error}") from None
     except (ValueError, OverflowError, OSError):
-        times_ms = {0}
+        times_ms = {0}  # rejected below, like a time before 1970
+
     if len(times_ms) != 1:
         cause = "daylight saving time skips or repeats this time" if times_ms else "the zone is unknown or ambiguous"
         raise typer.BadParameter(f"{option_name} {text!r}: {cause}; add the UTC offset, such as +01:00, as its zone")
@@ -62,28 +63,44 @@ def _list_candidates(text: str) -> list[datetime]:
     text = re.sub(r" (\d:)", r" 0\1", " ".join(text.split()))
     # systemd starts with the weekday, and Go follows the offset with the zone's name.
     text = re.sub(r"^[A-Z][a-z]{2} (?=\d{4}-)|(?<= [+-]\d{4}) [A-Z]+$", "", text)
-    if match := _DATE_OUTPUT_PATTERN.fullmatch(text):
-        day, clock, half_day, zone, year = match.groups()
-        layout = ("%d %b" if day[0].isdigit() else "%b %d") + (" %Y %I:%M:%S %p" if half_day else " %Y %H:%M:%S")
-        text = f"{datetime.strptime(f'{day}{year} {clock}{half_day}', layout)} {zone}"  # noqa: DTZ007 - the zone follows
-    if not (match := _ISO_PATTERN.fullmatch(text)):
+    if date_match := _DATE_OUTPUT_PATTERN.fullmatch(text):
+        text = _convert_date_output(date_match)
+
+    match = _ISO_PATTERN.fullmatch(text)
+    if not match:
         raise ValueError(text)
     naive_time = _parse_naive_time(match[1])
     zone = re.sub(r"(?i)^(Z|UTC|GMT)$", "+00", match[2])
     if zone.startswith(("+", "-")):
         return [naive_time.replace(tzinfo=_parse_offset(zone))]
+
     folds = [naive_time.replace(fold=fold) for fold in (0, 1)]
     if "/" in zone:
         with suppress(ZoneInfoNotFoundError):
             return [fold.replace(tzinfo=ZoneInfo(zone)) for fold in folds]
     zone = zone.upper()
-    if local := [fold for fold in folds if not zone or f"{fold.astimezone():%H%M%Z}" == f"{fold:%H%M}{zone}"]:
-        return local
+    local_times = [fold for fold in folds if not zone or f"{fold.astimezone():%H%M%Z}" == f"{fold:%H%M}{zone}"]
+    if local_times:
+        return local_times
+
     # Another host's abbreviation must have one meaning, unlike CST, and no zone may have left it for that season.
     zones = list(map(ZoneInfo, available_timezones()))
     seasons = [datetime(naive_time.year, month, 1, tzinfo=each) for each in zones for month in (1, 7)]
     times = [fold.replace(tzinfo=season.tzinfo) for season in seasons if season.tzname() == zone for fold in folds]
-    return times[:1] if len({time.utcoffset() for time in times}) == 1 and times[0].tzname() == zone else []
+    has_one_offset = len({time.utcoffset() for time in times}) == 1
+    if has_one_offset and times[0].tzname() == zone:
+        return times[:1]
+    return []
+
+
+def _convert_date_output(match: re.Match[str]) -> str:
+    """Rewrite a match of `_DATE_OUTPUT_PATTERN` in the form of `_ISO_PATTERN`."""
+    day, clock, half_day, zone, year = match.groups()
+    day_layout = "%d %b" if day[0].isdigit() else "%b %d"
+    clock_layout = "%I:%M:%S %p" if half_day else "%H:%M:%S"
+    layout = f"{day_layout} %Y {clock_layout}"
+    naive_time = datetime.strptime(f"{day}{year} {clock}{half_day}", layout)  # noqa: DTZ007 - the zone follows
+    return f"{naive_time} {zone}"
 
 
 def _parse_naive_time(text: str) -> datetime:
