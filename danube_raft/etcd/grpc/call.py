@@ -67,11 +67,13 @@ def _decompress(data: bytes, encoding: str, max_bytes: int) -> bytes:
     if encoding != "gzip":
         error_message = f'grpc: Decompressor is not installed for grpc-encoding "{encoding[:64]}"; use gzip'
         raise _DecompressionError(Status.UNIMPLEMENTED, error_message)
+
     decompressor = zlib.decompressobj(_GZIP_WBITS)
     try:
         message = decompressor.decompress(data, max_bytes + 1)
     except zlib.error as error:
         raise _DecompressionError(Status.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
+
     if len(message) > max_bytes:
         error_message = f"grpc: received message after decompression larger than max {max_bytes}"
         raise _DecompressionError(Status.RESOURCE_EXHAUSTED, error_message)
@@ -135,24 +137,30 @@ class GrpcCall:
 
     def _receive(self, data: bytes | memoryview) -> None:
         exchange = self.exchange
-        if was_buffering := bool(self._buffer):
+        was_buffering = bool(self._buffer)
+        if was_buffering:
             self._buffer += data
             if len(self._buffer) < self._needed_bytes:
                 self._enforce_buffer_limit()
                 return
-            data, self._buffer, self._needed_bytes = memoryview(self._buffer), b"", 0
-        offset, total_bytes = 0, len(data)
-        while (payload_offset := offset + _MESSAGE_PREFIX_BYTES) <= total_bytes and not (
-            exchange.is_finished or exchange.is_working
-        ):
+            data = memoryview(self._buffer)
+            self._buffer = b""
+            self._needed_bytes = 0
+
+        offset = 0
+        total_bytes = len(data)
+        while offset + _MESSAGE_PREFIX_BYTES <= total_bytes and not (exchange.is_finished or exchange.is_working):
+            payload_offset = offset + _MESSAGE_PREFIX_BYTES
             is_compressed, payload_bytes = _MESSAGE_PREFIX_STRUCT.unpack_from(data, offset)
             if payload_bytes > exchange.max_message_bytes:
                 error_message = describe_oversized_message(payload_bytes, exchange.max_message_bytes)
                 self.finish(status=Status.RESOURCE_EXHAUSTED, text=error_message)
                 return
+
             if payload_offset + payload_bytes > total_bytes:
                 self._needed_bytes = _MESSAGE_PREFIX_BYTES + payload_bytes
                 break
+
             offset = payload_offset + payload_bytes
             try:
                 payload = bytes(data[payload_offset:offset])
@@ -168,13 +176,18 @@ class GrpcCall:
                 self.finish(status=Status.INTERNAL, text="grpc: error unmarshalling request")
                 return
             self.on_message(message)
+
         if offset == total_bytes and not was_buffering:
             return
-        self._buffer = b"" if exchange.is_finished or exchange.is_working else bytearray(data[offset:])
+        if exchange.is_finished or exchange.is_working:
+            self._buffer = b""
+        else:
+            self._buffer = bytearray(data[offset:])
         self._enforce_buffer_limit()
 
     def _enforce_buffer_limit(self) -> None:
-        if not self.exchange.set_partial_bytes(len(self._buffer)) and self._buffer:
+        is_within_limit = self.exchange.set_partial_bytes(len(self._buffer))
+        if not is_within_limit and self._buffer:
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many incomplete messages on this connection")
 
     def _on_request_end(self) -> None:
@@ -203,13 +216,15 @@ class GrpcCall:
         """Send the message `head + tail` after `open`, without copying a large `tail` that other calls send too."""
         exchange = self.exchange
         # The message counts as sent only with its tail.
-        on_sent, exchange.on_sent = exchange.on_sent, ignore
+        on_sent = exchange.on_sent
+        exchange.on_sent = ignore
         exchange.write(_MESSAGE_PREFIX_STRUCT.pack(0, len(head) + len(tail)) + head)
         exchange.on_sent = on_sent
         exchange.write(tail)
 
     def finish_with_parts(self, message: LargeMessage, on_progress: Callable[[int], None]) -> None:
-        self.on_message = self.on_end = ignore
+        self.on_message = ignore
+        self.on_end = ignore
         self.open()
         prefix = _MESSAGE_PREFIX_STRUCT.pack(0, message.size_bytes)
         self.exchange.finish_with_parts(chain((prefix,), message.take_parts()), on_progress, _OK_TRAILERS)
@@ -217,12 +232,14 @@ class GrpcCall:
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         exchange = self.exchange
         self._buffer = b""
-        self.on_message = self.on_end = ignore
+        self.on_message = ignore
+        self.on_end = ignore
         if message is not None and isinstance(exchange, Stream):
             exchange.send_response(
                 _ENCODED_RESPONSE_HEADERS, _MESSAGE_PREFIX_STRUCT.pack(0, len(message)) + message, _ENCODED_OK_TRAILERS
             )
             return
+
         if message is not None:
             self.send(message)
         message_trailer = {"grpc-message": quote(text, safe=_PERCENT_ENCODING_SAFE_CHARS)} if text else {}

@@ -17,6 +17,7 @@ def may_resume(data: bytes) -> bool:
     offset = _SESSION_ID_OFFSET
     for length_bytes in (1, 2, 1):  # The session ID, the cipher suites and the compression methods.
         offset = _skip_vector(record, offset, length_bytes)
+
     end = _skip_vector(record, offset, 2)
     if end > len(record):
         return True

@@ -90,7 +90,10 @@ class Exchange(ABC):
     def notify_closed(self) -> None:
         """Call `on_close` and drop all callbacks, whose reference cycles would keep the request alive until a GC."""
         on_close = self.on_close
-        self.on_data = self.on_end = self.on_close = self.on_sent = ignore
+        self.on_data = ignore
+        self.on_end = ignore
+        self.on_close = ignore
+        self.on_sent = ignore
         if self.deadline_timer is not None:
             self.deadline_timer.cancel()
         on_close()
@@ -166,7 +169,8 @@ class _PartWriter:
             self._write_parts()
 
     def _write_parts(self) -> None:
-        exchange, deadline = self._exchange, monotonic() + OUTPUT_BUDGET_S
+        exchange = self._exchange
+        deadline = monotonic() + OUTPUT_BUDGET_S
         while not (self._unsent_bytes or exchange.is_finished):
             if monotonic() > deadline:
                 get_running_loop().call_soon(self._write_parts)

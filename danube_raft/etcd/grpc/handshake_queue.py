@@ -31,12 +31,14 @@ class HostShard:
     """The client hosts that a node prefers."""
 
     def __init__(self) -> None:
-        self._index, self._count = 0, 1
+        self._index = 0
+        self._count = 1
 
     def update(self, node_id: int, node_ids: Collection[int]) -> None:
         """Follow the membership. Nodes with the same `node_ids` have disjoint shards, which cover all hosts."""
         if node_id in node_ids:
-            self._index, self._count = sorted(node_ids).index(node_id), len(node_ids)
+            self._index = sorted(node_ids).index(node_id)
+            self._count = len(node_ids)
 
     def __contains__(self, host: str) -> bool:
         return zlib.crc32(host.encode()) % self._count == self._index
@@ -55,7 +57,8 @@ class HandshakeQueue:
     """The handshakes of one listener."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, shard: HostShard) -> None:
-        self._loop, self._shard = loop, shard
+        self._loop = loop
+        self._shard = shard
         self._own_waiters: dict[Handshake, None] = {}
         self._other_waiters: dict[Handshake, None] = {}
         self._start_count = 0
@@ -65,7 +68,8 @@ class HandshakeQueue:
     def add(self, handshake: Handshake) -> None:
         """Queue a handshake. If it is queued already, it keeps its position."""
         if handshake not in self._own_waiters and handshake not in self._other_waiters:
-            (self._own_waiters if handshake.host in self._shard else self._other_waiters)[handshake] = None
+            waiters = self._own_waiters if handshake.host in self._shard else self._other_waiters
+            waiters[handshake] = None
         self._schedule_round()
 
     def discard(self, handshake: Handshake) -> None:

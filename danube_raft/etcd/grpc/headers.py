@@ -72,9 +72,11 @@ class HeaderDecoder:
             block = block[1:]
         if self._has_dynamic_table or not block or block[0] & 0xE0 == TABLE_SIZE_UPDATE_PREFIX:
             return self._decode_uncached(block)
+
         headers = self._cache.get(block)
         if headers is not None:
             return headers
+
         block_without_timeout, timeout_ms = _extract_timeout_header(block)
         headers = self._cache.get(block_without_timeout)
         if headers is None:
@@ -83,7 +85,10 @@ class HeaderDecoder:
                 if len(self._cache) >= MAX_CACHE_BLOCKS:
                     self._cache.clear()
                 self._cache[block_without_timeout] = headers
-        return headers if timeout_ms is None else Headers(headers.fields, headers.is_valid, timeout_ms)
+
+        if timeout_ms is None:
+            return headers
+        return Headers(headers.fields, headers.is_valid, timeout_ms)
 
     def _decode_uncached(self, block: bytes) -> Headers:
         try:
@@ -92,6 +97,7 @@ class HeaderDecoder:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "the headers are too large") from None
         except (hpack.HPACKError, UnicodeDecodeError):
             raise ConnectionFault(ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded") from None
+
         self._has_dynamic_table = self._decoder.header_table_size > 0
         values_by_name = dict(fields)
         return Headers(values_by_name, _is_valid_request(fields), parse_timeout(values_by_name.get(TIMEOUT_HEADER, "")))
@@ -110,19 +116,24 @@ def _extract_timeout_header(block: bytes) -> tuple[bytes, int | None]:
         or block[length_offset] & 0x7F == 0x7F
     ):
         return block, None
+
     end_offset = length_offset + 1 + (block[length_offset] & 0x7F)
     value = block[length_offset + 1 : end_offset]
     try:
         text = (decode_huffman(value) if block[length_offset] & 0x80 else value).decode()
     except (hpack.HPACKError, UnicodeDecodeError):
         return block, None
+
     timeout_ms = parse_timeout(text)
-    return (block, None) if timeout_ms is None else (block[: name_offset - 1] + block[end_offset:], timeout_ms)
+    if timeout_ms is None:
+        return block, None
+    return block[: name_offset - 1] + block[end_offset:], timeout_ms
 
 
 def parse_timeout(text: str) -> int | None:
     """Convert a `grpc-timeout` value such as `5S` to milliseconds. Returns None if it is invalid."""
-    digits, unit = text[:-1], text[-1:]
+    digits = text[:-1]
+    unit = text[-1:]
     if unit not in _MS_PER_TIMEOUT_UNIT or not digits.isascii() or not digits.isdigit() or len(digits) > 8:
         return None
     return max(1, int(int(digits) * _MS_PER_TIMEOUT_UNIT[unit]))
@@ -146,9 +157,10 @@ def _is_valid_request(fields: Iterable[tuple[str, str]]) -> bool:
 
 def encode_header(name: str, value: str) -> bytes:
     """Encode a response header without using the dynamic table. The value must be Latin-1."""
-    return _HPACK_STATIC_FIELD_CODES.get((name, value)) or _HPACK_STATIC_NAME_CODES.get(
-        name, b"\x00" + _encode_string(name)
-    ) + _encode_string(value)
+    if field_code := _HPACK_STATIC_FIELD_CODES.get((name, value)):
+        return field_code
+    name_code = _HPACK_STATIC_NAME_CODES.get(name, b"\x00" + _encode_string(name))
+    return name_code + _encode_string(value)
 
 
 def _encode_string(text: str) -> bytes:

@@ -95,13 +95,16 @@ class Http1:
         """Bytes buffered for an incomplete body or WebSocket message."""
         self.has_received_opening = False
         """Whether the head of a request has arrived."""
+
         self.write = write
         self._request_handler = serve
         self._caller = caller
         self.close = close
+
         self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.MAX_HEADER_BYTES)
         self._exchange: Http1Exchange | None = None
-        self._body_bytes = self._max_body_bytes = 0
+        self._body_bytes = 0
+        self._max_body_bytes = 0
         self._unparsed_bytes = 0
         """Bytes received since the parser last needed data: pipelined requests that wait for an earlier response."""
         self._is_parsing = False
@@ -174,19 +177,24 @@ class Http1:
                 return
 
     def _start_exchange(self, request: h11.Request) -> None:
-        self._body_bytes, self.has_received_opening = 0, True
+        self._body_bytes = 0
+        self.has_received_opening = True
         fields = {name.decode("latin-1"): value.decode("latin-1") for name, value in request.headers}
         headers = Headers(
             {**fields, ":method": request.method.decode(), ":path": request.target.decode("latin-1")},
             timeout_ms=parse_timeout(fields.get(TIMEOUT_HEADER, "")),
         )
-        exchange = self._exchange = Http1Exchange(self, headers, self._caller)
+
+        exchange = Http1Exchange(self, headers, self._caller)
+        self._exchange = exchange
         self._request_handler(exchange)
+        # The handler may have changed the limit.
         self._max_body_bytes = exchange.max_message_bytes
 
     def start_next_request(self) -> None:
         """Continue with the next request after a response is complete."""
-        self._exchange, self.partial_message_bytes = None, 0
+        self._exchange = None
+        self.partial_message_bytes = 0
         if self._parser.our_state is h11.DONE and self._parser.their_state is h11.DONE:
             self._parser.start_next_cycle()
             self._parse_input()
@@ -201,7 +209,8 @@ class Http1:
         assert self._exchange is not None
         self._exchange.drop()
         self.send(h11.InformationalResponse(status_code=101, headers=list(fields.items()), reason=REASON_PHRASES[101]))
-        self._exchange, self._receive_after_switch = exchange, receive
+        self._exchange = exchange
+        self._receive_after_switch = receive
         return self._parser.trailing_data[0]
 
     def encode(self, event: h11.Event) -> bytes:

@@ -64,6 +64,7 @@ class Http2(Streams):
         self._remaining_rst_stream_budget = limits.MAX_STREAM_RESET_BURST
         self._is_client_stalled = False
         """Whether responses were queued at the last check, and the client had read nothing since the check before."""
+
         self._request_handler = serve
         self._header_decoder = HeaderDecoder()
         self._buffer = b""
@@ -88,9 +89,9 @@ class Http2(Streams):
 
     def _is_send_queue_full(self) -> bool:
         """Whether too much response data is queued for the client."""
-        return self.unsent_bytes > (
-            limits.MAX_STALLED_UNSENT_BYTES if self._is_client_stalled else limits.MAX_UNSENT_BYTES
-        )
+        if self._is_client_stalled:
+            return self.unsent_bytes > limits.MAX_STALLED_UNSENT_BYTES
+        return self.unsent_bytes > limits.MAX_UNSENT_BYTES
 
     # ---------------------------------------------------------------- sending
 
@@ -103,7 +104,7 @@ class Http2(Streams):
     def send_goaway(self, code: ErrorCode, reason: str = "") -> None:
         """Send GOAWAY, with the reason if it reports a connection error."""
         payload = UINT32.pack(self._last_stream_id) + UINT32.pack(code) + reason.encode()
-        self.write(pack_frame(FrameType.GOAWAY, 0, 0, payload))
+        self.write(pack_frame(FrameType.GOAWAY, flags=0, stream_id=0, payload=payload))
 
     # ---------------------------------------------------------------- receiving
 
@@ -111,34 +112,43 @@ class Http2(Streams):
         """Process bytes from the client. Raises ConnectionFault, after which the connection must be closed."""
         data = self._buffer + data
         offset = 0
+
         if not self.has_received_opening:
             if len(data) < len(PREFACE) and PREFACE.startswith(data):
                 self._buffer = data
                 return
             if not data.startswith(PREFACE):
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
+
             self.has_received_opening = True
             offset = len(PREFACE)
-            self.write(pack_frame(FrameType.SETTINGS, 0, 0, _SETTINGS_PAYLOAD))
+            self.write(pack_frame(FrameType.SETTINGS, flags=0, stream_id=0, payload=_SETTINGS_PAYLOAD))
             self._send_window_update(limits.RECEIVE_WINDOW_BYTES - INITIAL_WINDOW_BYTES)
-        self._buffer = data[self._process_frames(data, offset) :]
+
+        unprocessed_offset = self._process_frames(data, offset)
+        self._buffer = data[unprocessed_offset:]
 
     def _process_frames(self, data: bytes, offset: int) -> int:
         """Process all complete frames from offset `offset`. Returns the offset of the remaining bytes."""
-        total_bytes, handlers = len(data), self._FRAME_HANDLERS
-        while (payload_offset := offset + FRAME_HEADER_BYTES) <= total_bytes:
+        total_bytes = len(data)
+        handlers = self._FRAME_HANDLERS
+        while offset + FRAME_HEADER_BYTES <= total_bytes:
+            payload_offset = offset + FRAME_HEADER_BYTES
             length_and_type, flags, stream_id = FRAME_HEADER.unpack_from(data, offset)
-            payload_bytes, frame_type = length_and_type >> 8, length_and_type & 0xFF
+            payload_bytes = length_and_type >> 8
+            frame_type = length_and_type & 0xFF
             if payload_bytes > limits.MAX_FRAME_BYTES:
                 raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "the frame is too large")
             if payload_offset + payload_bytes > total_bytes:
                 break
             offset = payload_offset + payload_bytes
             stream_id &= frames.STREAM_ID_MASK
+
             if self._partial_headers is not None and (
                 frame_type != FrameType.CONTINUATION or stream_id != self._partial_headers.stream_id
             ):
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "expected a CONTINUATION frame")
+
             if frame_type not in handlers:
                 self._count_control_frame()
                 continue
@@ -169,6 +179,7 @@ class Http2(Streams):
         if self._bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
             self._send_window_update(self._bytes_since_window_update)
             self._bytes_since_window_update = 0
+
         if not size and not flags & END_STREAM:
             self._count_control_frame()
         stream = self.streams.get(stream_id) or self._find_stream(stream_id)
@@ -177,6 +188,7 @@ class Http2(Streams):
         if self.unsent_bytes and stream_id in self._blocked_streams and self._is_send_queue_full():
             stream.abort()
             return
+
         data = strip_padding(payload) if flags & PADDED else payload
         stream.received_bytes += len(data)
         if flags & END_STREAM:
@@ -186,6 +198,7 @@ class Http2(Streams):
             if stream.bytes_since_window_update > limits.RECEIVE_WINDOW_BYTES // 2:
                 self._send_window_update(stream.bytes_since_window_update, stream_id)
                 stream.bytes_since_window_update = 0
+
         if data:
             stream.on_data(data)
         if flags & END_STREAM:
@@ -204,6 +217,7 @@ class Http2(Streams):
             if len(payload) < 5 or UINT32.unpack_from(payload)[0] & frames.STREAM_ID_MASK == stream_id:
                 raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "a stream cannot depend on itself")
             payload = payload[5:]
+
         if not stream_id & 1:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "client stream IDs must be odd")
         if flags & END_HEADERS:
@@ -214,7 +228,8 @@ class Http2(Streams):
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         if self._partial_headers is None:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "unexpected CONTINUATION frame")
-        headers_frame_flags, fragments = self._partial_headers.flags, self._partial_headers.fragments
+        headers_frame_flags = self._partial_headers.flags
+        fragments = self._partial_headers.fragments
         fragments.append(payload)
         if len(fragments) > limits.MAX_HEADER_FRAMES or sum(map(len, fragments)) > limits.MAX_HEADER_BYTES:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "the headers are too large")
@@ -228,6 +243,7 @@ class Http2(Streams):
         if stream_id <= self._last_stream_id:
             self._process_trailers(stream_id, flags)
             return
+
         self._last_stream_id = stream_id
         if not headers.is_valid:
             raise StreamFault(ErrorCode.PROTOCOL_ERROR)
@@ -238,7 +254,9 @@ class Http2(Streams):
         ):
             # REFUSED_STREAM guarantees that the request was not processed, so the client may retry it.
             raise StreamFault(ErrorCode.REFUSED_STREAM)
-        stream = self.streams[stream_id] = Stream(self, stream_id, headers)
+
+        stream = Stream(self, stream_id, headers)
+        self.streams[stream_id] = stream
         self._request_handler(stream)
         if flags & END_STREAM:
             self._complete_request(stream)
@@ -278,6 +296,7 @@ class Http2(Streams):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "SETTINGS must be sent on stream 0")
         if len(payload) % frames.SETTING_STRUCT.size or (flags & ACK and payload):
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS payload length")
+
         if flags & ACK:
             return
         for name, value in frames.SETTING_STRUCT.iter_unpack(payload):
@@ -296,7 +315,8 @@ class Http2(Streams):
         elif name == Setting.INITIAL_WINDOW_SIZE:
             if value > frames.MAX_WINDOW:
                 raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE is too large")
-            window_delta, self.initial_window = value - self.initial_window, value
+            window_delta = value - self.initial_window
+            self.initial_window = value
             for stream in self.streams.values():
                 stream.window += window_delta
 
@@ -306,13 +326,16 @@ class Http2(Streams):
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         # gRPC clients send a ping after nearly every response to size their windows. The ack is sent with the next
         # response, because a separate packet would cost both sides as much as a response does.
-        was_response_sent_since_ping, self.has_sent_since_ping = self.has_sent_since_ping, False
+        was_response_sent_since_ping = self.has_sent_since_ping
+        self.has_sent_since_ping = False
         if not was_response_sent_since_ping:
             self._count_control_frame()
+
         if stream_id:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PING must be sent on stream 0")
         if len(payload) != 8:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
+
         if not flags & ACK:
             write = self._write_later if was_response_sent_since_ping else self.write
             write(pack_frame(FrameType.PING, ACK, 0, payload))
@@ -325,21 +348,25 @@ class Http2(Streams):
         if len(payload) != UINT32.size:
             raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE payload must be 4 bytes")
         increment = UINT32.unpack(payload)[0] & frames.STREAM_ID_MASK
+
         if stream_id:
             stream = self._find_stream(stream_id)
             if stream is None:
                 return
             stream.window += increment
-            if not increment or stream.window > frames.MAX_WINDOW:
-                raise StreamFault(ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR)
+            if not increment:
+                raise StreamFault(ErrorCode.PROTOCOL_ERROR)
+            if stream.window > frames.MAX_WINDOW:
+                raise StreamFault(ErrorCode.FLOW_CONTROL_ERROR)
             if self._blocked_streams.pop(stream_id, None) is not None:
                 stream.send()
             return
+
         self.window += increment
-        if not increment or self.window > frames.MAX_WINDOW:
-            raise ConnectionFault(
-                ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR, "the window is out of range"
-            )
+        if not increment:
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "the window is out of range")
+        if self.window > frames.MAX_WINDOW:
+            raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "the window is out of range")
         self.resume()
 
     _FRAME_HANDLERS: Mapping[int, Callable[[Http2, int, int, bytes], None]] = {

@@ -49,7 +49,10 @@ class Listener:
         shard: HostShard | None = None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._socket, self._protocol_factory, self._has_capacity = bound_socket, protocol_factory, has_capacity
+        self._socket = bound_socket
+        self._protocol_factory = protocol_factory
+        self._has_capacity = has_capacity
+
         queue = HandshakeQueue(self._loop, shard or HostShard())
         self._handshake_options = (
             HandshakeOptions(queue, get_tls_context, allows_plaintext) if get_tls_context else None
@@ -57,10 +60,12 @@ class Listener:
         self._handshake_tasks: set[asyncio.Task[None]] = set()
         self.pending_protocols: set[asyncio.Protocol] = set()
         """The protocols of the connections in their handshake. The owner removes each in its `connection_made`."""
+
         summary_format = f"%d more TLS handshakes failed in the last {FAILURE_LOG_WINDOW_S} s"
         self._log_rate_limiter = LogRateLimiter(
             log, summary_format, max_lines=MAX_LOGGED_FAILURES, window_ms=FAILURE_LOG_WINDOW_S * 1_000
         )
+
         bound_socket.setblocking(False)
         bound_socket.listen(LISTEN_BACKLOG)
         self._resume_accepting()
@@ -88,6 +93,7 @@ class Listener:
                 self._loop.remove_reader(self._socket)
                 self._loop.call_later(ACCEPT_RETRY_DELAY_S, self._resume_accepting)
                 return
+
             if self._has_capacity():
                 protocol = self._protocol_factory()
                 self.pending_protocols.add(protocol)
@@ -97,10 +103,13 @@ class Listener:
 
     async def _open_connection(self, connection: socket.socket, peer: Any, protocol: asyncio.Protocol) -> None:
         try:
-            if (options := self._handshake_options) is None:
+            options = self._handshake_options
+            if options is None:
                 await self._loop.connect_accepted_socket(lambda: protocol, connection)
-            elif cause := await self._run_handshake(connection, TlsHandshake(options, protocol, peer_host(peer))):
-                self.log_failed_handshake(peer, cause)
+            else:
+                handshake = TlsHandshake(options, protocol, peer_host(peer))
+                if cause := await self._run_handshake(connection, handshake):
+                    self.log_failed_handshake(peer, cause)
         except OSError as error:
             log.debug("cannot set up the connection of %s: %r", peer, error)
         finally:
@@ -117,7 +126,8 @@ class Listener:
 
     def log_failed_handshake(self, peer: Any, cause: str) -> None:
         """Log a failure, within the rate limit."""
-        limiter, previous_due_at = self._log_rate_limiter, self._log_rate_limiter.due_at
+        limiter = self._log_rate_limiter
+        previous_due_at = self._log_rate_limiter.due_at
         if limiter.should_log(int(self._loop.time() * 1_000)):
             log.warning("TLS handshake with %s failed: %s", _describe_peer(peer), cause)
         elif limiter.due_at != previous_due_at:

@@ -59,20 +59,28 @@ class HttpConnection(asyncio.Protocol):
     """A client connection. The output of one event-loop iteration is coalesced into one write."""
 
     def __init__(self, port: GrpcPort, serve: RequestHandler, is_local: bool) -> None:
-        self._port, self._serve, self._is_local = port, serve, is_local
+        self._port = port
+        self._serve = serve
+        self._is_local = is_local
         self._loop = asyncio.get_running_loop()
+
         self._output_chunks: list[bytes] = []
         self._output_bytes = 0
         self._is_flush_scheduled = False
         """Whether a flush of `_output_chunks` is scheduled for the end of this iteration."""
-        self._transferred_bytes = self._last_buffered_bytes = 0
-        """The traffic since the last check of the limits, and the buffers at that check."""
+        self._transferred_bytes = 0
+        """The traffic since the last check of the limits."""
+        self._last_buffered_bytes = 0
+        """The size of the buffers at the last check of the limits."""
+
         self._is_admitted = False
         self._partial_preface = b""
         self._input_backlog = b""
         """Input that waits for the next iteration. The transport reads nothing while there is any."""
         self._protocol: Http1 | Http2 | None = None
-        self.opened_at = self._writing_paused_at = 0.0
+
+        self.opened_at = 0.0
+        self._writing_paused_at = 0.0
         self._is_writing_paused = False
 
     # ---------------------------------------------------------------- called by asyncio
@@ -80,7 +88,8 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self.opened_at = self._writing_paused_at = self._loop.time()
+        self.opened_at = self._loop.time()
+        self._writing_paused_at = self.opened_at
         self._port.add_connection(self)
         _configure_socket(transport.get_extra_info("socket"))
         self._is_admitted = self._port.check_certificate(transport)
@@ -96,6 +105,7 @@ class HttpConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._last_buffered_bytes:
             self._transferred_bytes += len(data)
+
         if self._protocol is None:
             if not self._is_admitted:
                 return
@@ -105,6 +115,7 @@ class HttpConnection(asyncio.Protocol):
                 return
             self._protocol = self._detect_protocol(data)
             self._partial_preface = b""
+
         if self._input_backlog:
             self._input_backlog += data
         else:
@@ -114,6 +125,7 @@ class HttpConnection(asyncio.Protocol):
         """Process input for about `INPUT_BUDGET_S`, and keep the rest as the backlog."""
         self._mark_active()
         deadline = monotonic() + INPUT_BUDGET_S
+
         try:
             protocol.receive(data[:INPUT_CHUNK_BYTES])
             for offset in range(INPUT_CHUNK_BYTES, len(data), INPUT_CHUNK_BYTES):
@@ -131,7 +143,8 @@ class HttpConnection(asyncio.Protocol):
             self.close()
 
     def _process_input_backlog(self) -> None:
-        data, self._input_backlog = self._input_backlog, b""
+        data = self._input_backlog
+        self._input_backlog = b""
         if self._protocol is None or self._transport.is_closing():
             return
         try:
@@ -190,7 +203,10 @@ class HttpConnection(asyncio.Protocol):
     def flush(self) -> None:
         """Hand the buffered output to the transport."""
         self._transferred_bytes += self._output_bytes
-        output, self._output_chunks, self._output_bytes, self._is_flush_scheduled = self._output_chunks, [], 0, False
+        output = self._output_chunks
+        self._output_chunks = []
+        self._output_bytes = 0
+        self._is_flush_scheduled = False
         if output and not self._transport.is_closing():
             self._mark_active()
             self._transport.write(b"".join(output))
@@ -204,14 +220,17 @@ class HttpConnection(asyncio.Protocol):
 
     def check_buffers(self) -> BufferUsage:
         """Return the memory that this connection holds. Called once per check of the limits."""
-        buffered_bytes, is_stalled = self._transport.get_write_buffer_size(), self._is_writing_paused
+        buffered_bytes = self._transport.get_write_buffer_size()
+        is_stalled = self._is_writing_paused
         if isinstance(self._protocol, Http2):
             buffered_bytes += self._protocol.unsent_bytes
             is_stalled = not self._protocol.has_sent_queued_data
         if self._protocol is not None:
             buffered_bytes += self._protocol.partial_message_bytes
+
         is_slow = self._transferred_bytes * SLOW_BUFFER_CHECKS < min(buffered_bytes, self._last_buffered_bytes)
-        self._transferred_bytes, self._last_buffered_bytes = 0, buffered_bytes
+        self._transferred_bytes = 0
+        self._last_buffered_bytes = buffered_bytes
         return BufferUsage(is_slow, is_stalled, buffered_bytes)
 
     def abort(self) -> None:
@@ -223,9 +242,8 @@ class HttpConnection(asyncio.Protocol):
         has_recovered = not isinstance(self._protocol, Http2) or self._protocol.refresh_rate_limits()
         has_received_opening = self._protocol is not None and self._protocol.has_received_opening
         has_preface_timed_out = not has_received_opening and now - self.opened_at > limits.PREFACE_TIMEOUT_S
-        if has_preface_timed_out or (
-            self._is_writing_paused and now - self._writing_paused_at > limits.SLOW_READER_TIMEOUT_S
-        ):
+        has_reader_timed_out = self._is_writing_paused and now - self._writing_paused_at > limits.SLOW_READER_TIMEOUT_S
+        if has_preface_timed_out or has_reader_timed_out:
             self._transport.abort()
         return self._last_buffered_bytes > 0 or not has_received_opening or not has_recovered
 
@@ -283,6 +301,7 @@ class GrpcPort:
         self.host_shard = HostShard()
         self.max_slow_buffer_bytes = limits.MAX_PORT_BUFFER_BYTES
         """The limit on the buffers of all slow connections."""
+
         self._rejected_connection_count = 0
         self._unflushed_connections: list[HttpConnection] = []
         self._delayed_flush_connections: set[HttpConnection] = set()
@@ -329,7 +348,10 @@ class GrpcPort:
     def check_certificate(self, transport: asyncio.Transport) -> bool:
         """Whether a new connection may be served. Logs the reason if not."""
         session = transport.get_extra_info("ssl_object")
-        if reason := session is not None and self._describe_rejection(session):
+        if session is None:
+            return True
+        reason = self._describe_rejection(session)
+        if reason:
             self._listeners[0].log_failed_handshake(
                 transport.get_extra_info("peername"), f"the client certificate was rejected: {reason}"
             )
@@ -345,7 +367,8 @@ class GrpcPort:
         if self._evicts_idle and self.connection_count >= self.connections_max:
             self._evict_idle_connection()
         has_capacity = self.connection_count < self.connections_max
-        self._rejected_connection_count += not has_capacity
+        if not has_capacity:
+            self._rejected_connection_count += 1
         return has_capacity
 
     def flush_at_iteration_end(self, connection: HttpConnection) -> None:
@@ -355,7 +378,8 @@ class GrpcPort:
         self._unflushed_connections.append(connection)
 
     def _flush(self) -> None:
-        connections, self._unflushed_connections = self._unflushed_connections, []
+        connections = self._unflushed_connections
+        self._unflushed_connections = []
         for connection in connections:
             connection.flush()
 
@@ -366,7 +390,8 @@ class GrpcPort:
         self._delayed_flush_connections.add(connection)
 
     def _flush_delayed_connections(self) -> None:
-        connections, self._delayed_flush_connections = self._delayed_flush_connections, set()
+        connections = self._delayed_flush_connections
+        self._delayed_flush_connections = set()
         for connection in connections:
             connection.flush()
 
@@ -379,6 +404,7 @@ class GrpcPort:
                 self.connections_max,
             )
             self._rejected_connection_count = 0
+
         # Closing a connection's streams can mark it as active once more.
         self.active_connections &= self.connections
         self._shed_connections()
@@ -394,9 +420,11 @@ class GrpcPort:
         excess_bytes = max(total_bytes - limits.MAX_PORT_BUFFER_BYTES, slow_bytes - self.max_slow_buffer_bytes)
         if excess_bytes <= 0:
             return
+
         closed_count = 0
         for connection in sorted(buffer_usages, key=buffer_usages.__getitem__, reverse=True):
-            if excess_bytes > 0 and (buffered_bytes := buffer_usages[connection].size_bytes):
+            buffered_bytes = buffer_usages[connection].size_bytes
+            if excess_bytes > 0 and buffered_bytes:
                 connection.abort()
                 excess_bytes -= buffered_bytes
                 closed_count += 1
@@ -410,6 +438,7 @@ class GrpcPort:
             listener.close()
         if self._limit_check_timer is not None:
             self._limit_check_timer.cancel()
+
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
         while self.connections and loop.time() < deadline:
@@ -417,5 +446,6 @@ class GrpcPort:
                 if connection.drain():
                     connection.close()
             await asyncio.sleep(0.01)
+
         for connection in tuple(self.connections):
             connection.close()

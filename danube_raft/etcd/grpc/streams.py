@@ -20,8 +20,9 @@ from danube_raft.etcd.grpc.headers import ZERO_TABLE_SIZE_UPDATE, Headers, encod
 
 INITIAL_WINDOW_BYTES = 65_535
 """The initial flow-control window of both sides."""
-_HEADERS_FRAME_TYPE, _DATA_FRAME_TYPE = int(FrameType.HEADERS), int(FrameType.DATA)
-"""Plain integers for the hot path, because enum member lookup is slow."""
+# Plain integers for the hot path, because enum member lookup is slow.
+_HEADERS_FRAME_TYPE = int(FrameType.HEADERS)
+_DATA_FRAME_TYPE = int(FrameType.DATA)
 
 
 @lru_cache(512)
@@ -57,11 +58,13 @@ class Stream(Exchange):
         self.stream_id = stream_id
         self.window = connection.initial_window
         """The remaining send window of this stream."""
-        self.received_bytes = self.bytes_since_window_update = 0
+        self.received_bytes = 0
+        self.bytes_since_window_update = 0
         self.is_request_complete = False
         """Whether the client has sent END_STREAM."""
         self.is_closed = False
         self.connection: Streams = connection
+
         self._queue: deque[bytes | memoryview] | None = None
         """Allocated on demand, because most responses are sent immediately."""
         self._queued_bytes = 0
@@ -104,12 +107,14 @@ class Stream(Exchange):
         super().finish_with_parts(parts, on_progress, trailers)
 
     def write(self, data: bytes) -> None:
-        connection, size = self.connection, len(data)
+        connection = self.connection
+        size = len(data)
         if not size or self.is_finished:
             return
         if connection.unsent_bytes > limits.MAX_UNSENT_BYTES and self._queued_bytes + size > limits.MAX_FRAME_BYTES:
             self.abort()
             return
+
         if self._queue is None:
             self._queue = deque()
         self._queue.append(data)
@@ -131,32 +136,37 @@ class Stream(Exchange):
     def _end_work(self) -> None:
         if self.is_working:
             self.is_working = False
-            # A cancelled request now frees its slot in `MAX_CONCURRENT_CALLS`.
-            self.connection.cancelled_but_running_count -= self.is_closed
+            if self.is_closed:
+                # A cancelled request now frees its slot in `MAX_CONCURRENT_CALLS`.
+                self.connection.cancelled_but_running_count -= 1
 
     def _finish_with(self, final_frame: bytes) -> None:
         self._end_work()
         if not self.is_finished:
-            self.is_finished, self._final_frame = True, final_frame
+            self.is_finished = True
+            self._final_frame = final_frame
             self.send()
 
     def send_response(self, headers: bytes, body: bytes, trailers: bytes) -> None:
         """Send a complete response with pre-encoded headers. This is the fast path for the common case."""
-        connection, size = self.connection, len(body)
-        if (
+        connection = self.connection
+        size = len(body)
+        can_send_at_once = not (
             self._has_sent_headers
             or self.is_finished
             or connection.is_paused
             or size > connection.window
             or size > self.window
             or size > connection.max_frame_bytes
-        ):
+        )
+        if not can_send_at_once:
             if not self.is_finished and not self._has_sent_headers:
                 self._has_sent_headers = True
                 connection.write(pack_frame(FrameType.HEADERS, END_HEADERS, self.stream_id, headers))
             self.write(body)
             self._finish_with(pack_frame(FrameType.HEADERS, END_HEADERS | END_STREAM, self.stream_id, trailers))
             return
+
         connection.window -= size
         connection.has_sent_since_ping = True
         stream_id = self.stream_id
@@ -173,11 +183,13 @@ class Stream(Exchange):
 
     def send(self) -> None:
         """Send as much queued data as the windows allow, and the final frame once the queue is empty."""
-        connection, queue = self.connection, self._queue
+        connection = self.connection
+        queue = self._queue
         while queue:
             if connection.window <= 0 or self.window <= 0 or connection.is_paused:
                 connection.mark_blocked(self)
                 return
+
             data = queue.popleft()
             size = len(data)
             if size > connection.window or size > self.window or size > connection.max_frame_bytes:
@@ -186,12 +198,15 @@ class Stream(Exchange):
                 data = memoryview(data)
                 queue.appendleft(data[size:])
                 data = data[:size]
+
             connection.window -= size
             self.window -= size
             self._queued_bytes -= size
             connection.unsent_bytes -= size
-            connection.has_sent_since_ping = connection.has_sent_queued_data = True
+            connection.has_sent_since_ping = True
+            connection.has_sent_queued_data = True
             connection.write(FRAME_HEADER.pack(size << 8 | _DATA_FRAME_TYPE, 0, self.stream_id) + data)
+
         if self._final_frame is not None:
             connection.write(self._final_frame)
             connection.remove(self)
@@ -200,7 +215,8 @@ class Stream(Exchange):
 
     def drop(self) -> None:
         """Mark the stream as closed and discard its unsent data."""
-        self.is_finished = self.is_closed = True
+        self.is_finished = True
+        self.is_closed = True
         self.set_partial_bytes(0)
         self.connection.unsent_bytes -= self._queued_bytes
         self._queue = None
@@ -214,8 +230,10 @@ class Streams:
         self.write = write
         """Sends bytes. They may be buffered, but are never dropped while the connection is open."""
         self.caller = caller
-        self.window = self.initial_window = INITIAL_WINDOW_BYTES
-        """The remaining send window of the connection, and the initial send window of a new stream."""
+        self.window = INITIAL_WINDOW_BYTES
+        """The remaining send window of the connection."""
+        self.initial_window = INITIAL_WINDOW_BYTES
+        """The initial send window of a new stream."""
         self.max_frame_bytes = limits.MAX_FRAME_BYTES
         """The largest frame that the client accepts."""
         self.unsent_bytes = 0
@@ -229,6 +247,7 @@ class Streams:
         """Whether queued data has been sent since the last check."""
         self.on_blocked: Callable[[], None] = ignore
         """Called when response data stays queued, which can happen without any traffic."""
+
         self.streams: dict[int, Stream] = {}
         self._blocked_streams: dict[int, Stream] = {}
         self.cancelled_but_running_count = 0
@@ -240,7 +259,8 @@ class Streams:
 
     def remove(self, stream: Stream) -> None:
         """Close a stream whose response has been sent."""
-        stream.is_finished = stream.is_closed = True
+        stream.is_finished = True
+        stream.is_closed = True
         if self.partial_message_bytes:
             stream.set_partial_bytes(0)
         self.streams.pop(stream.stream_id, None)
@@ -255,7 +275,8 @@ class Streams:
         """Retry the blocked streams after the transport has drained or a window has grown."""
         if not self._blocked_streams:
             return
-        blocked_streams, self._blocked_streams = self._blocked_streams, {}
+        blocked_streams = self._blocked_streams
+        self._blocked_streams = {}
         # Short messages, such as watch events and lease renewals, go ahead of long responses.
         for stream in sorted(blocked_streams.values(), key=Stream.has_large_backlog):
             stream.send()
@@ -275,5 +296,6 @@ class Streams:
         del self.streams[stream.stream_id]
         self._blocked_streams.pop(stream.stream_id, None)
         stream.drop()
-        self.cancelled_but_running_count += stream.is_working
+        if stream.is_working:
+            self.cancelled_but_running_count += 1
         stream.notify_closed()

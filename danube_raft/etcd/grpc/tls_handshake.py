@@ -36,10 +36,13 @@ class TlsHandshake(asyncio.Protocol):
     """Performs the handshake, and then passes the connection to `protocol`."""
 
     def __init__(self, options: HandshakeOptions, protocol: asyncio.Protocol, host: str) -> None:
-        self._options, self._protocol, self.host = options, protocol, host
+        self._options = options
+        self._protocol = protocol
+        self.host = host
         self._input = b""
         self._session: TlsSession | None = None
-        self._has_responded = self._is_overdue = False
+        self._has_responded = False
+        self._is_overdue = False
         self.outcome: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         """The cause of a failure. It is empty on success, and if the client hangs up, as TCP health checks do."""
 
@@ -78,12 +81,14 @@ class TlsHandshake(asyncio.Protocol):
         if self._transport.is_closing() or self._has_client_hung_up():
             self._transport.abort()
             return False
+
         if self._session is None:
             self._session = self._create_session()
         self._transport.resume_reading()
         self._process_input()
         if self.outcome.done():
             return False
+
         if self._has_responded:
             self._timer.cancel()
             self._start_timer()
@@ -92,11 +97,15 @@ class TlsHandshake(asyncio.Protocol):
         return self._has_responded
 
     def _create_session(self) -> TlsSession:
-        context, incoming, outgoing = self._options.get_context(), ssl.MemoryBIO(), ssl.MemoryBIO()
+        context = self._options.get_context()
+        incoming = ssl.MemoryBIO()
+        outgoing = ssl.MemoryBIO()
         assert context is not None
+
         # A session copies this number when it is created. One ticket allows resumption.
         max_tickets = context.num_tickets
-        context.num_tickets = min(max_tickets, int(may_resume(self._input)))
+        useful_tickets = 1 if may_resume(self._input) else 0
+        context.num_tickets = min(max_tickets, useful_tickets)
         try:
             return TlsSession(context.wrap_bio(incoming, outgoing, server_side=True), incoming, outgoing)
         finally:
@@ -111,6 +120,7 @@ class TlsHandshake(asyncio.Protocol):
     def _process_input(self) -> None:
         session = self._session
         assert session is not None
+
         is_complete = False
         while self._input and not is_complete:
             session.incoming.write(self._input[:MAX_RECORD_BYTES])
@@ -124,6 +134,7 @@ class TlsHandshake(asyncio.Protocol):
                 self._transport.write(session.outgoing.read())  # OpenSSL's alert names the cause for the client.
                 self._fail(_describe_tls_error(error))
                 return
+
         if session.outgoing.pending:
             self._has_responded = True
             self._transport.write(session.outgoing.read())

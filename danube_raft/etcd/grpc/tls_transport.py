@@ -30,7 +30,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The transport of `protocol`, and the protocol of the socket's `transport`."""
 
     def __init__(self, transport: asyncio.Transport, session: TlsSession, protocol: asyncio.Protocol) -> None:
-        self._transport, self._protocol = transport, protocol
+        self._transport = transport
+        self._protocol = protocol
         self._ssl_object, self._incoming, self._outgoing = session
         self._linger_timer: asyncio.TimerHandle | None = None
 
@@ -39,6 +40,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._linger_timer is not None:
             return
+
         records: list[bytes] = []
         try:
             is_open = self._decrypt(data, records)
@@ -46,6 +48,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._transport.write(self._outgoing.read())
             self.abort()
             return
+
         if self._outgoing.pending:
             self._transport.write(self._outgoing.read())
         if records:
@@ -71,7 +74,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         if self._linger_timer is not None:
             self._linger_timer.cancel()
-        protocol, self._protocol = self._protocol, asyncio.Protocol()
+        protocol = self._protocol
+        self._protocol = asyncio.Protocol()
         protocol.connection_lost(error)
         # Finished calls may refer to this transport until they are collected.
         del self._ssl_object, self._incoming, self._outgoing
@@ -87,7 +91,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self.is_closing():
             return
-        records, view = [], memoryview(data)
+        records = []
+        view = memoryview(data)
         try:
             for offset in range(0, len(data), MAX_RECORD_BYTES):
                 self._ssl_object.write(view[offset : offset + MAX_RECORD_BYTES])

@@ -41,12 +41,15 @@ def accept_websocket(request: Http1Exchange, serve: RequestHandler, subprotocol:
         raise HandshakeError(f"Sec-WebSocket-Version must be {WEBSOCKET_VERSION}")
     if not (key := request_fields.get("sec-websocket-key")):
         raise HandshakeError("the header Sec-WebSocket-Key is missing")
+
     response_fields = {
         "Upgrade": "websocket",
         "Connection": "Upgrade",
         "Sec-WebSocket-Accept": generate_accept_token(key.encode("latin-1")).decode(),
-        **({"Sec-WebSocket-Protocol": subprotocol} if subprotocol else {}),
     }
+    if subprotocol:
+        response_fields["Sec-WebSocket-Protocol"] = subprotocol
+
     websocket = WebSocketExchange(request, Headers(fields))
     early_data = request.connection.switch_protocol(response_fields, websocket, websocket.receive)
     serve(websocket)
@@ -60,9 +63,11 @@ class WebSocketExchange(Http1Exchange):
 
     def __init__(self, request: Http1Exchange, headers: Headers) -> None:
         super().__init__(request.connection, headers, request.caller)
-        self.max_message_bytes, self._has_sent_headers = request.max_message_bytes, True
+        self.max_message_bytes = request.max_message_bytes
+        self._has_sent_headers = True
         self._protocol = Connection(SERVER)
-        self._control_frame_count, self._count_reset_at = 0, 0.0
+        self._control_frame_count = 0
+        self._count_reset_at = 0.0
 
     def receive(self, data: bytes) -> None:
         """Process bytes received from the client."""
@@ -75,10 +80,11 @@ class WebSocketExchange(Http1Exchange):
                 return
 
     def _process_event(self, event: Event) -> None:
+        carries_request = isinstance(event, Message) and event.data
         if isinstance(event, CloseConnection):
             # wsproto also reports a malformed frame in this way.
             self._close(event.code, event.reason)
-        elif not (isinstance(event, Message) and event.data) and self._has_too_many_control_frames():
+        elif not carries_request and self._has_too_many_control_frames():
             self._close(CloseReason.POLICY_VIOLATION, "too many frames without a request")
         elif isinstance(event, Ping):
             self._write_encoded(self._protocol.send(event.response()))
@@ -89,8 +95,10 @@ class WebSocketExchange(Http1Exchange):
 
     def _has_too_many_control_frames(self) -> bool:
         """Count a frame that carries no request. Returns whether the client has exceeded the limit."""
-        if (now := monotonic()) >= self._count_reset_at:
-            self._control_frame_count, self._count_reset_at = 0, now + 1
+        now = monotonic()
+        if now >= self._count_reset_at:
+            self._control_frame_count = 0
+            self._count_reset_at = now + 1
         self._control_frame_count += 1
         return self._control_frame_count > limits.MAX_CONTROL_FRAMES_PER_S
 
