@@ -26,8 +26,10 @@ def provide_certificate(config: Config) -> Config:
     """Return settings that name the generated files, if `etcd_auto_tls` applies. Raises Fatal."""
     if config.etcd_cert_file or not config.etcd_auto_tls:
         return config
+
     directory = Path(config.data_dir, "fixtures", "client")
-    certificate_file, key_file = directory / "cert.pem", directory / "key.pem"
+    certificate_file = directory / "cert.pem"
+    key_file = directory / "key.pem"
     try:
         if not (certificate_file.exists() and key_file.exists()):
             key, separator, certificate = _generate(config).partition(_CERTIFICATE_START)
@@ -53,6 +55,7 @@ def _generate(config: Config) -> bytes:
     host_names = dict.fromkeys(
         f"{'IP' if is_ip_address(address) else 'DNS'}:{certificate_name(address)}" for address in addresses
     )
+
     command = (
         *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", "-"),
         *("-days", str(VALIDITY_DAYS), "-subj", "/O=danube-raft", "-addext", f"subjectAltName={','.join(host_names)}"),

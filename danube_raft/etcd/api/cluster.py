@@ -48,8 +48,9 @@ from danube_raft.wire.key_operations import EMPTY_RANGE_READ
 from danube_raft.wire.status import MemberChangeProgress, NodeStatus
 
 MAX_MEMBER_ID = (1 << 64) - 1
-MIN_RETRY_DELAY_MS, MAX_RETRY_DELAY_MS = 2, 100
-"""The pause between two requests is a quarter of the call's duration so far, within these bounds."""
+# The pause between two requests is a quarter of the call's duration so far, within these bounds.
+MIN_RETRY_DELAY_MS = 2
+MAX_RETRY_DELAY_MS = 100
 NODE_WAIT_TIMEOUT_S = 2.0
 """How long a call waits for a new node to respond or join, or for a learner to catch up. etcd responds at once instead,
 so this wait takes at most half of the remaining time, and never costs the client its response."""
@@ -85,7 +86,8 @@ def list_members(request: Any) -> Procedure:
     """Serve MemberList."""
     if request.linearizable:
         yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE, user=OBSERVER)
-    return _fill_member_list(messages.MemberListResponse(), (yield from read_status_as_admin(OBSERVER)))
+    reply = yield from read_status_as_admin(OBSERVER)
+    return _fill_member_list(messages.MemberListResponse(), reply)
 
 
 class _MemberChange:
@@ -93,7 +95,8 @@ class _MemberChange:
 
     def __init__(self, change: ChangeEtcdMembersOp, timeout_ms: int) -> None:
         self._change = change
-        self._started_at = self._leader_seen_at = monotonic()
+        self._started_at = monotonic()
+        self._leader_seen_at = self._started_at
         self._give_up_at = self._started_at + usable_time_s(timeout_ms or DEFAULT_MEMBER_CHANGE_TIMEOUT_MS)
         self._native_change: ChangeMembersOp | None = None
         """The request to send instead of `_change`, below `features.ETCD_MEMBERS`."""
@@ -105,8 +108,10 @@ class _MemberChange:
     def run(self, response: Any = None) -> Procedure:
         """Complete the change. Returns `response` with the members, or without `response` the leader's last reply."""
         change = self._change
-        if parse_status((yield NodeRequest(StatusOp())))["feature_level"] < features.ETCD_MEMBERS:
+        status = parse_status((yield NodeRequest(StatusOp())))
+        if status["feature_level"] < features.ETCD_MEMBERS:
             self._native_change = _to_native_change(change)
+
         try:
             reply = yield from self._poll_until_done()
             self._may_have_started = True
@@ -114,8 +119,10 @@ class _MemberChange:
                 return reply
             if change.action == "remove":
                 # The removed member may be this node, which can then no longer reach a quorum.
-                return _fill_member_list(response, (yield from read_status_as_admin()), change.member_id)
-            return _fill_member_list(response, (yield from self._read_members_after_change(reply)))
+                status_reply = yield from read_status_as_admin()
+                return _fill_member_list(response, status_reply, except_member_id=change.member_id)
+            status_reply = yield from self._read_members_after_change(reply)
+            return _fill_member_list(response, status_reply)
         except EtcdError as error:
             # No request can change a member that does not exist.
             if not self._may_have_started or error.code == MemberNotFound.code:
@@ -152,13 +159,15 @@ class _MemberChange:
                 if error.code != NoLeader.code or not self._can_retry:
                     raise
             yield from self._pause()
+
         is_node_running = ChangeMembersOp.read_result(leader_reply[REPLY_RESULT:]).progress.get("node_id")
         wait_until = self._end_of_wait_for_node()
         while True:
             reply = yield from read_status_as_admin()
             members = parse_status(reply).get("etcd_members", ())
             reserved_ids = [member["member_id"] for member in members if not member["node_id"]]
-            if not is_node_running or self._change.member_id not in reserved_ids or monotonic() >= wait_until:
+            is_joining = is_node_running and self._change.member_id in reserved_ids
+            if not is_joining or monotonic() >= wait_until:
                 return reply
             yield from self._pause()
 
@@ -181,7 +190,9 @@ class _MemberChange:
 
     def _pause(self) -> Procedure:
         """Wait before the next request, but only until the leader changes. Raises EtcdError if the client is gone."""
-        leadership = LeadershipPollOp.read_result((yield NodeRequest(LeadershipPollOp()))[REPLY_RESULT:])
+        reply = yield NodeRequest(LeadershipPollOp())
+        leadership = LeadershipPollOp.read_result(reply[REPLY_RESULT:])
+
         elapsed_ms = round(1_000 * (monotonic() - self._started_at))
         wait_ms = max(MIN_RETRY_DELAY_MS, min(elapsed_ms // 4, MAX_RETRY_DELAY_MS, self._remaining_ms // 2))
         yield NodeRequest(
@@ -195,8 +206,10 @@ class _MemberChange:
             try:
                 reply = yield NodeRequest(change, timeout_ms=self._request_timeout_ms)
             except EtcdError as error:
-                self._may_have_started |= error.code == Uncertain.code
-                if error.code not in (NoLeader.code, Uncertain.code, MembersChanging.code) or not self._can_retry:
+                if error.code == Uncertain.code:
+                    self._may_have_started = True
+                is_retryable = error.code in (NoLeader.code, Uncertain.code, MembersChanging.code)
+                if not is_retryable or not self._can_retry:
                     raise
             else:
                 self._leader_seen_at = monotonic()
@@ -204,6 +217,7 @@ class _MemberChange:
                 if progress["done"]:
                     return reply
                 self._raise_if_timed_out(progress)
+
             yield from self._pause()
             if self._change.action == "remove" and self._may_have_started:
                 # The leader no longer responds to a node that it has removed.
@@ -215,6 +229,7 @@ class _MemberChange:
         """Raise EtcdError with the reason if an unfinished change has waited long enough."""
         if self._reject_at is None:
             self._reject_at = self._end_of_wait_for_node()
+
         if self._native_change is not None and self._change.action == "add" and not progress["node_id"]:
             rejection_reason = (
                 f"cannot add {self._native_change.node}: no node responds at this address; below feature level "
@@ -224,7 +239,9 @@ class _MemberChange:
         elif self._change.action == "promote" and progress["entries"]:
             rejection_reason = "can only promote a learner member which is in sync with leader"
         else:
-            rejection_reason, self._may_have_started = "", True
+            rejection_reason = ""
+            self._may_have_started = True
+
         if self._may_have_started:
             if self._remaining_ms <= 0:
                 raise server_error(Status.UNAVAILABLE, progress["waiting"])
@@ -257,7 +274,8 @@ def _parse_peer_urls(urls: Sequence[str]) -> tuple[str, ...]:
 
 def add_member(timeout_ms: int, request: Any) -> Procedure:
     """Serve MemberAdd."""
-    peer_urls, member_id = _parse_peer_urls(request.peerURLs), 1 + secrets.randbelow(MAX_MEMBER_ID)
+    peer_urls = _parse_peer_urls(request.peerURLs)
+    member_id = 1 + secrets.randbelow(MAX_MEMBER_ID)
     change = ChangeEtcdMembersOp(action="add", member_id=member_id, peer_urls=peer_urls, learner=request.isLearner)
     response = yield from _MemberChange(change, timeout_ms).run(messages.MemberAddResponse())
     for member in response.members:

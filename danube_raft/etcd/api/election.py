@@ -121,6 +121,7 @@ class Observer:
         if reply is None:
             self._leader_key = None
             return
+
         changes = WatchPollOp.read_result(reply[REPLY_RESULT:])
         self._observed_revision = changes.after_revision
         for event in changes.events:

@@ -115,9 +115,11 @@ class EtcdRouter:
         allowed_hosts = {host.strip() for host in link.config.etcd_host_whitelist.split(",")} - {""}
         self._allowed_hosts = set() if "*" in allowed_hosts else allowed_hosts
         """Empty if all hosts are allowed."""
+
         self._callers = Callers(link, has_cluster_key)
         self._health_service = Health()
         self.redirects = Redirects()
+
         txn_service: Service = partial(txn.txn, max_txn_ops=link.config.max_txn_ops)
         self._handlers: Mapping[str, Callable[[Rpc, Client], None]] = {
             **HANDLERS,
@@ -144,6 +146,7 @@ class EtcdRouter:
                 if path.startswith("/etcdserverpb.Auth/")
             },
         }
+
         self._health_check_client = Client(link, INTERNAL_SUPERUSER)
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
         self.has_leader = True
@@ -151,13 +154,15 @@ class EtcdRouter:
         """The exchange keeps an open call alive. A completed call stays until it is collected."""
         self._leaderless_timer: asyncio.TimerHandle | None = None
         self._leader_lost_at = 0.0
-        self._last_leader_id = self._last_leader_term = 0
+        self._last_leader_id = 0
+        self._last_leader_term = 0
 
     def serve(self, exchange: Exchange) -> None:
         """Serve a request."""
         fields = exchange.headers.fields
         path = fields[":path"].partition("?")[0]
         exchange.max_message_bytes = self._max_message_bytes
+
         if "origin" in fields:
             # Any web page can make a browser send a POST, from loopback or with the user's certificate. Browsers add
             # this header to every such request.
@@ -169,11 +174,12 @@ class EtcdRouter:
             call = GrpcCall(exchange, method.decode)
             if method.is_client_streaming and not self.redirects.admit_stream(call):
                 return
-            if (
+            is_admitted = (
                 fields.get(REQUIRE_LEADER_HEADER) != "true"
                 or self.redirects.should_defer_leader_check(call)
                 or self._admit_call_needing_leader(call, method)
-            ):
+            )
+            if is_admitted:
                 handlers = self._redirecting_handlers if self.redirects.is_active else self._handlers
                 handlers[path](call, self._callers.client_for_request(exchange))
         else:
@@ -204,7 +210,9 @@ class EtcdRouter:
         fields = exchange.headers.fields
         authority = fields.get(":authority") or fields.get("host", "")
         host, port = split_host_port(authority)
-        return (host.strip("[]") if port.isdigit() else authority) in self._allowed_hosts
+        if port.isdigit():
+            return host.strip("[]") in self._allowed_hosts
+        return authority in self._allowed_hosts
 
     def _serve_non_grpc_path(self, exchange: Exchange, path: str) -> None:
         fields = exchange.headers.fields
@@ -212,6 +220,7 @@ class EtcdRouter:
             # Respond immediately, because the client of a streaming method waits for a response before it half-closes.
             GrpcCall(exchange, bytes).finish(status=Status.UNIMPLEMENTED, text=unsupported.explain_method(path))
             return
+
         if path.startswith("/v3beta/"):
             path = path.replace("/v3beta/", "/v3/", 1)
         if not self._is_host_allowed(exchange):
@@ -267,13 +276,16 @@ class EtcdRouter:
     def leader_changed(self, leader_id: int) -> None:
         """Record the node's leader, or 0 for none. Also called when the term changes."""
         if leader_id:
-            self._last_leader_id, self._last_leader_term = leader_id, self._link.term
+            self._last_leader_id = leader_id
+            self._last_leader_term = self._link.term
         elif self.has_leader:
             self._leader_lost_at = monotonic()
         self.has_leader = leader_id != 0
         self._health_service.set_serving(self.has_leader)
+
         redirect_grace_s, stream_grace_s = self._choose_grace_periods_s()
         self.redirects.leader_changed(self.has_leader, self._leader_lost_at + redirect_grace_s)
+
         if self._leaderless_timer is not None:
             self._leaderless_timer.cancel()
         if not self.has_leader:

@@ -104,16 +104,19 @@ def encode_json(value: Any) -> bytes:
 
 def _encode_json_parts(message: ChunkedMessage) -> Iterator[bytes]:
     """Yield the JSON of a large message, converting one chunk at a time. This consumes the message."""
-    summary, field_name = message.summary, message.field_name
+    summary = message.summary
+    field_name = message.field_name
     fields = json_format.MessageToDict(summary, preserving_proto_field_name=True)
     if message.items:
         is_repeated = not hasattr(getattr(summary, field_name), "DESCRIPTOR")
         fields[field_name] = [None] if is_repeated else None
+
     # The items replace the only null. The colon or bracket before it cannot occur in base64.
     outline = encode_json(
         {field.name: fields[field.name] for field in summary.DESCRIPTOR.fields if field.name in fields}
     )
     head, *tail = re.split(rb"(?<=[:\[])null", outline) if message.items else (outline,)
+
     yield head
     for position, item in enumerate(message.take_items()):
         separator = b"," if position else b""
@@ -163,11 +166,13 @@ def _normalize_base64(descriptor: Any, message: dict[str, Any]) -> None:
             continue
         if field.type == field.TYPE_BYTES:  # No request has a repeated bytes field.
             if isinstance(value, str):
-                value = message[name] = value.replace("\n", "").replace("\r", "")
+                value = value.replace("\n", "").replace("\r", "")
+                message[name] = value
             if not (isinstance(value, str) and _BASE64_PATTERN.fullmatch(value)):
                 raise json_format.ParseError(f"{name} must be base64")
         elif field.message_type is not None:
-            for element in value if isinstance(value, list) else [value]:
+            elements = value if isinstance(value, list) else [value]
+            for element in elements:
                 if isinstance(element, dict):
                     _normalize_base64(field.message_type, element)
 
@@ -184,6 +189,7 @@ class JsonCall:
         self._max_protobuf_bytes = exchange.max_message_bytes
         exchange.max_message_bytes *= JSON_BYTES_PER_PROTOBUF_BYTE
         self._has_sent_headers = False
+
         exchange.on_data = self._receive
         exchange.on_end = self._on_request_end
         if (timeout_ms := exchange.headers.timeout_ms) is not None:
@@ -193,7 +199,8 @@ class JsonCall:
 
     def _receive(self, data: bytes) -> None:
         body_bytes = len(self._body) + len(data)
-        if body_bytes > (max_bytes := self.exchange.max_message_bytes):
+        max_bytes = self.exchange.max_message_bytes
+        if body_bytes > max_bytes:
             self.finish(
                 status=Status.RESOURCE_EXHAUSTED, text=f"the request body is too large: the limit is {max_bytes} bytes"
             )
@@ -208,9 +215,12 @@ class JsonCall:
 
     def _process_body(self, default_text: str) -> None:
         """Process the request body, which may contain several concatenated JSON messages."""
-        decoder, offset = json.JSONDecoder(), 0
-        body, self._body = self._body, bytearray()
+        decoder = json.JSONDecoder()
+        offset = 0
+        body = self._body
+        self._body = bytearray()
         self.exchange.set_partial_bytes(0)
+
         try:
             # Invalid UTF-8 becomes lone surrogates, so that it fails only the message that contains it.
             text = body.decode(errors="surrogateescape").strip() or default_text
@@ -221,7 +231,9 @@ class JsonCall:
                 if may_have_surrogate:
                     _require_unicode(value)
                 message = self._parse_message(value)
-                size_bytes = self.exchange.message_bytes = message.ByteSize()
+
+                size_bytes = message.ByteSize()
+                self.exchange.message_bytes = size_bytes
                 if size_bytes > self._max_protobuf_bytes:
                     error_text = describe_oversized_message(size_bytes, self._max_protobuf_bytes)
                     self.finish(status=Status.RESOURCE_EXHAUSTED, text=error_text)
@@ -256,18 +268,21 @@ class JsonCall:
 
     def finish_with_parts(self, message: LargeMessage, on_progress: Callable[[int], None]) -> None:
         assert isinstance(message, ChunkedMessage)
-        self.on_message = self.on_end = ignore
+        self.on_message = ignore
+        self.on_end = ignore
         self.exchange.send_headers(200, _JSON_HEADERS)
         self.exchange.finish_with_parts(_encode_json_parts(message), on_progress)
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
-        self.on_message = self.on_end = ignore
+        self.on_message = ignore
+        self.on_end = ignore
         if not self._has_sent_headers:
             if status:
                 respond_error(self.exchange, HTTP_STATUS_BY_GRPC_STATUS[status], status, text)
             else:
                 respond_json(self.exchange, 200, {} if message is None else self._to_json(message))
             return
+
         if message is not None:
             self.send(message)
         if status:

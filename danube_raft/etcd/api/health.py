@@ -53,7 +53,8 @@ class Health:
         """Serve Watch: send the current status, and then each change."""
 
         def on_request(request: Any) -> None:
-            call.on_message = call.on_end = ignore
+            call.on_message = ignore
+            call.on_end = ignore
             if not request.service:
                 self._watchers.add(call)
                 call.exchange.on_close = lambda: self._watchers.discard(call)

@@ -66,18 +66,25 @@ def read_range(request: Any) -> Procedure:
     check_sort_options(request)
     consistency = STALE if request.serializable else LINEARIZABLE
     revision = positive_or_none(request.revision)
+
     if is_one_key(request):
-        get_op = GetOp(request.key, revision, revision is not None, turns.SMALL_READ_BYTES)
+        is_watchable = revision is not None
+        get_op = GetOp(request.key, revision, is_watchable, turns.SMALL_READ_BYTES)
         reply = yield from read_in_one_reply(get_op, consistency)
         if has_result(reply):
             return with_header(_get_response(request, GetOp.read_result(reply[REPLY_RESULT:]).record), reply)
         return (yield from read_in_pages(partial(read_range_at, request), consistency, reply))
-    if _selects_queue_end(request) and (queue_end := (yield from _read_queue_end(request, consistency))) is not None:
-        return queue_end
+
+    if _selects_queue_end(request):
+        queue_end = yield from _read_queue_end(request, consistency)
+        if queue_end is not None:
+            return queue_end
+
     range_op = _first_page_op(request, revision, turns.SMALL_READ_BYTES)
     reply = yield NodeRequest(range_op, consistency)
     if has_result(reply):
         return (yield from _encode_list(request, range_op, reply))
+
     ticket = ListTicket(request.SerializeToString(), range_op, reply)
     response = yield from read_short_list(ticket, consistency, partial(_encode_list, request, range_op))
     return response or (yield from read_in_pages(partial(read_range_at, request), consistency, reply, ticket))
@@ -97,9 +104,11 @@ def _selects_queue_end(request: Any) -> bool:
 def _read_queue_end(request: Any, consistency: str) -> Reading[Any]:
     """Read through a transaction, which uses the node's lock index. Returns None unless it is a small read."""
     step = range_step(request)
-    reply = yield NodeRequest(ReadTxnOp((), (step.to_step(),), (), turns.SMALL_READ_BYTES), consistency)
+    read_txn = ReadTxnOp(compare=(), then=(step.to_step(),), else_=(), max_bytes=turns.SMALL_READ_BYTES)
+    reply = yield NodeRequest(read_txn, consistency)
     if not has_result(reply):
         return None
+
     (step_result,) = ReadTxnOp.read_result(reply[REPLY_RESULT:]).step_results or ()
     result = step.read_result(step_result)
     response = messages.RangeResponse(count=result.total, more=result.has_more)
@@ -116,6 +125,7 @@ def range_step(request: Any) -> RangeStep:
     min_create_revision, max_create_revision = _revision_filter(
         request.min_create_revision, request.max_create_revision
     )
+
     return RangeStep(
         prefix=b"",
         start=start,
@@ -168,7 +178,8 @@ def positive_or_none(number: int) -> int | None:
 
 def _passes_filters(request: Any, record: WireRecord) -> bool:
     """Whether a record passes the request's revision filters."""
-    create_revision, mod_revision = record[CREATE_REVISION], record[MOD_REVISION]
+    create_revision = record[CREATE_REVISION]
+    mod_revision = record[MOD_REVISION]
     return bool(
         request.min_mod_revision <= mod_revision
         and request.min_create_revision <= create_revision
@@ -222,31 +233,41 @@ def read_range_at(request: Any, revision: int, held_bytes: int = 0) -> Reading[C
 def _collect_pages(request: Any, range_op: RangeOp, reply: WireReply, held_bytes: int = 0) -> Reading[ChunkedMessage]:
     """Build the response from the first page of a range and its later pages. It holds at most `limit` records."""
     response = ChunkedMessage(messages.RangeResponse(), "kvs")
-    limit, is_filtered = positive_or_none(request.limit) or MAX_INTEGER, has_filters(request)
+    limit = positive_or_none(request.limit) or MAX_INTEGER
+    is_filtered = has_filters(request)
+    # With a filter, only one more match shows that more records follow.
+    needed_match_count = limit + 1 if is_filtered else limit
     sorter = _Sorter(request, limit) if request.sort_target else None
+
     page = range_op.read_result(reply[REPLY_RESULT:])
-    total_count, key_count, match_count = page.total, 0, 0
+    total_count = page.total
+    key_count = 0
+    match_count = 0
+
     while True:
         records = [each for each in page.records if _passes_filters(request, each)] if is_filtered else page.records
         if sorter is None:
             response.add_records(records[: limit - match_count])
         else:
             sorter.add(records)
-        key_count, match_count = key_count + page.key_count, match_count + len(records)
-        # With a filter, only one more match shows that more records follow.
-        if page.token is None or (sorter is None and match_count >= limit + is_filtered):
+        key_count += page.key_count
+        match_count += len(records)
+        if page.token is None or (sorter is None and match_count >= needed_match_count):
             break
+
         if not request.count_only:
-            yield TakeTurn(LONG_LANE, held_bytes + (response.record_bytes if sorter is None else sorter.held_bytes))
-        range_op = range_op._replace(
-            token=page.token, limit=range_op.limit and limit - key_count, total=False, watchable=False
-        )
+            collected_bytes = response.record_bytes if sorter is None else sorter.held_bytes
+            yield TakeTurn(LONG_LANE, held_bytes + collected_bytes)
+        remaining_limit = None if range_op.limit is None else limit - key_count
+        range_op = range_op._replace(token=page.token, limit=remaining_limit, total=False, watchable=False)
         # The token has the revision of the first page, which this node has already applied.
         page = range_op.read_result((yield NodeRequest(range_op, STALE))[REPLY_RESULT:])
+
     response.summary.more = page.token is not None or match_count > limit
-    response.summary.count = (
-        key_count if page.token is None else total_count or (yield from _count_keys(request, page.revision))
-    )
+    if page.token is None:
+        response.summary.count = key_count
+    else:
+        response.summary.count = total_count or (yield from _count_keys(request, page.revision))
     if sorter is not None:
         yield from sorter.move_into(response)
     return response
@@ -260,7 +281,8 @@ class _Sorter:
     """The first `limit` of the records so far, in the requested order. Equal records stay in key order."""
 
     def __init__(self, request: Any, limit: int) -> None:
-        self._request, self._limit = request, limit
+        self._request = request
+        self._limit = limit
         self._records: list[WireRecord] = []
         self.held_bytes = 0
 
@@ -294,11 +316,13 @@ class _Sorter:
 def _count_keys(request: Any, revision: int) -> Generator[NodeRequest, WireReply, int]:
     """The number of keys in a range at a revision that is too far back for the node to count in one step."""
     start, end = key_range(request)
-    count, page_token = 0, None
+    count = 0
+    page_token = None
     while True:
         range_op = RangeOp(start=start, end=end, token=page_token, revision=revision, count_only=True)
         page = range_op.read_result((yield NodeRequest(range_op, STALE))[REPLY_RESULT:])
-        count, page_token = count + page.key_count, page.token
+        count += page.key_count
+        page_token = page.token
         if page_token is None:
             return count
 
@@ -315,6 +339,7 @@ def put(request: Any) -> Procedure:
         lease = to_node_lease_id(request.lease)
         reply = yield NodeRequest(PutOp(key=request.key, value=request.value, prev=request.prev_kv, lease=lease))
         result = PutOp.read_result(reply[REPLY_RESULT:])
+
     if result.previous is None:
         return header_only_response(reply)
     response = messages.PutResponse()
@@ -359,6 +384,7 @@ def _run_as_single_step_txn(step: Operation[ResultT]) -> Generator[NodeRequest, 
 def delete(request: Any) -> Procedure:
     """Serve DeleteRange. A prefix may have millions of keys, which the node deletes in several revisions."""
     check_key(request.key)
+
     response = messages.DeleteRangeResponse()
     if is_one_key(request):
         reply = yield NodeRequest(DeleteOp(key=request.key, prev=request.prev_kv))
@@ -385,6 +411,7 @@ def _delete_range(request: Any) -> Procedure:
         if error.code != RequestTooLarge.code or not request.prev_kv:
             raise
         return (yield from _delete_large_range(request))
+
     summary = with_header(messages.DeleteRangeResponse(deleted=result.removed_count), reply)
     if not result.previous_records:
         return summary
@@ -401,11 +428,14 @@ def _delete_large_range(request: Any) -> Reading[ChunkedMessage]:
     range_request = messages.RangeRequest(key=request.key, range_end=request.range_end)
     reply = yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
     previous = yield from read_in_pages(partial(read_range_at, range_request), LINEARIZABLE, reply)
+
     result, reply = yield from _run_as_single_step_txn(delete_range_step(request)._replace(prev=False))
     summary = with_header(messages.DeleteRangeResponse(deleted=result.removed_count), reply)
-    response, revision = ChunkedMessage(summary, "prev_kvs"), reply[REPLY_REVISION]
+    response = ChunkedMessage(summary, "prev_kvs")
+    revision = reply[REPLY_REVISION]
     if not result.removed_count:
         return response
+
     kept_keys: set[bytes] = set()
     try:
         if previous.summary.header.revision != revision - 1:
@@ -415,6 +445,7 @@ def _delete_large_range(request: Any) -> Reading[ChunkedMessage]:
             # A delete skips the reserved keys.
             kept = yield from read_range_at(range_request, revision, previous.record_bytes)
             kept_keys = {each.key for each in messages.RangeResponse.FromString(kept.SerializeToString()).kvs}
+
         for position, chunk in enumerate(previous.take_items(), 1):
             key_values = [each for each in messages.RangeResponse.FromString(chunk).kvs if each.key not in kept_keys]
             if key_values:
@@ -445,15 +476,18 @@ def compact(request: Any) -> Procedure:
     yield from require_admin("use compact")
     reply = yield NodeRequest(StatusOp())
     status = parse_status(reply)
+
     if any(alarm_kind == CORRUPT_ALARM for _, alarm_kind in status["alarms"]):
         raise server_error(Status.DATA_LOSS, "corrupt cluster")
     if request.revision > reply[REPLY_REVISION]:
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
+
     lacks_space = any(kind == NO_SPACE_ALARM for _, kind in find_blocking_alarms(status, status["leader_id"]))
     target_revision = request.revision if lacks_space else request.revision - 1
     compaction_revision = status["compaction_revision"]
     if request.revision < 0 or (compaction_revision and target_revision <= compaction_revision):
         raise server_error(Status.OUT_OF_RANGE, "mvcc: required revision has been compacted")
+
     if request.revision > 1:
         # If several compactions to the same revision are concurrent, only the first succeeds.
         is_strict = status["feature_level"] >= features.ETCD_COMPACTION

@@ -110,8 +110,10 @@ def time_to_live(request: Any) -> Procedure:
         if error.code != LeaseNotFound.code:
             raise
         return with_header(response, (yield _HEADER_ONLY_REQUEST))
+
     result = LeaseTimeToLiveOp.read_result(reply[REPLY_RESULT:])
-    response.grantedTTL, response.TTL = result.ttl_ms // 1_000, result.remaining_ms // 1_000
+    response.grantedTTL = result.ttl_ms // 1_000
+    response.TTL = result.remaining_ms // 1_000
     response.keys.extend(map(key_bytes, result.keys))
     return with_header(response, reply)
 
@@ -121,11 +123,13 @@ def list_leases(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     lease_rows: list[LeaseRow] = []
     while True:
         # The last ID is requested again, because its successor may need a higher feature level.
-        reply = yield NodeRequest(LeaseListOp(first=lease_rows.pop().lease if lease_rows else 0))
+        first_lease = lease_rows.pop().lease if lease_rows else 0
+        reply = yield NodeRequest(LeaseListOp(first=first_lease))
         page = LeaseListOp.read_result(reply[REPLY_RESULT:]).rows
         lease_rows += [as_named_tuple(LeaseRow, lease_row) for lease_row in page]
         if len(page) < LEASE_PAGE_SIZE:
             break
+
     response = messages.LeaseLeasesResponse()
     for lease_row in sorted(lease_rows, key=lambda lease_row: lease_row.remaining_ms):
         response.leases.add(ID=to_etcd_lease_id(lease_row.lease))
@@ -162,26 +166,35 @@ class KeepAliveCalls:
         call.open()
         activity = self._activities.setdefault(call.exchange.connection, ConnectionActivity())
         stream = KeepAlive(call, client, activity, partial(self._schedule_round, client))
-        call.on_message, call.on_end = stream.on_request, stream.on_end
+        call.on_message = stream.on_request
+        call.on_end = stream.on_end
 
     def _schedule_round(self, client: Client, stream: KeepAlive, max_delay_s: float) -> None:
         self._ready_streams.setdefault(client, {})[stream] = None
         now = monotonic()
         delay_s = max(0.0, min(max_delay_s, self._started_at + ROUND_INTERVAL_S - now))
-        if not self._backoff.try_hold(delay_s, now, joins_hold=now < self._starts_at < math.inf):
+        is_hold_running = now < self._starts_at < math.inf
+        if not self._backoff.try_hold(delay_s, now, joins_hold=is_hold_running):
             delay_s = 0.0
+
         if now + delay_s < self._starts_at:
             if self._timer is not None:
                 self._timer.cancel()
-            loop, self._starts_at = asyncio.get_running_loop(), now + delay_s
-            self._timer = (
-                loop.call_later(delay_s, self._start_rounds) if delay_s else loop.call_soon(self._start_rounds)
-            )
+            loop = asyncio.get_running_loop()
+            self._starts_at = now + delay_s
+            if delay_s:
+                self._timer = loop.call_later(delay_s, self._start_rounds)
+            else:
+                self._timer = loop.call_soon(self._start_rounds)
 
     def _start_rounds(self) -> None:
-        ready_streams, self._ready_streams = self._ready_streams, {}
-        now = self._started_at = monotonic()
-        self._starts_at, self._timer = math.inf, None
+        ready_streams = self._ready_streams
+        self._ready_streams = {}
+        now = monotonic()
+        self._started_at = now
+        self._starts_at = math.inf
+        self._timer = None
+
         for client, streams in ready_streams.items():
             batch_by_stream: dict[KeepAlive, list[int]] = {}
             lease_count = 0
@@ -191,9 +204,11 @@ class KeepAliveCalls:
                         # Lease 0 needs neither a permission nor a quorum.
                         stream.renew([batch], now)
                         continue
+
                     if lease_count + len(batch) > MAX_LEASES_PER_COMMAND:
                         _renew_together(client, batch_by_stream, now)
-                        batch_by_stream, lease_count = {}, 0
+                        batch_by_stream = {}
+                        lease_count = 0
                     batch_by_stream[stream] = batch
                     lease_count += len(batch)
             _renew_together(client, batch_by_stream, now)
@@ -258,6 +273,7 @@ class KeepAlive:
         if len(self._round_requests) + len(self._waiting_requests) >= MAX_PENDING_RENEWALS:
             self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
             return
+
         if not self._round_requests and self._can_wait:
             delay_s = self._choose_delay_s(request.ID)
             self._can_wait = delay_s > 0
@@ -284,7 +300,8 @@ class KeepAlive:
         if not self.is_open:
             return []
         self._round_requests, self._waiting_requests = self._waiting_requests, self._round_requests
-        self._round_started_at, self._can_wait = monotonic(), True
+        self._round_started_at = monotonic()
+        self._can_wait = True
         leases = list(dict.fromkeys(self._round_requests))
         offsets = range(0, len(leases), MAX_LEASES_PER_COMMAND)
         return [leases[offset : offset + MAX_LEASES_PER_COMMAND] for offset in offsets]
@@ -317,16 +334,24 @@ class KeepAlive:
     def respond(self, outcomes: Mapping[int, bytes | EtcdError]) -> None:
         """Record these outcomes, and respond to the requests that no longer wait for an earlier request."""
         self._outcomes.update(outcomes)
-        requests, responses = self._round_requests, []
-        while requests and isinstance(outcome := self._outcomes.get(requests[0]), bytes):
+
+        requests = self._round_requests
+        responses = []
+        while requests:
+            outcome = self._outcomes.get(requests[0])
+            if not isinstance(outcome, bytes):
+                break
             requests.popleft()
             responses.append(outcome)
         if responses:
             self._call.send_batch(responses)
+
         if requests:
-            if isinstance(error := self._outcomes.get(requests[0]), EtcdError):
+            error = self._outcomes.get(requests[0])
+            if isinstance(error, EtcdError):
                 self._call.finish(status=error.status, text=error.text)
             return
+
         self._activity.responded_at = monotonic()
         if self._waiting_requests:
             self._schedule_round(self, 0.0)
@@ -349,21 +374,22 @@ def _try_renewal(leases: list[int], requested_at: float) -> Procedure:
     ttl_ms_by_lease: dict[int, int] = {}
     if nonzero_leases := list(filter(None, leases)):
         renewal = LeaseKeepAliveOp(leases=tuple(map(to_node_lease_id, nonzero_leases)))
+        timeout_ms = NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS
         try:
-            reply = yield NodeRequest(renewal, timeout_ms=NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS)
+            reply = yield NodeRequest(renewal, timeout_ms=timeout_ms)
         except EtcdError as error:
-            if (
-                error.code in _TRANSIENT_ERRORS
-                and 1_000 * (monotonic() - requested_at) >= NODE_REQUEST_TIMEOUT_MS - LEADER_WAIT_TIMEOUT_MS
-            ):
+            if error.code in _TRANSIENT_ERRORS and 1_000 * (monotonic() - requested_at) >= timeout_ms:
                 yield from _require_leader()
             raise
         ttl_ms_by_lease = dict(zip(nonzero_leases, renewal.read_result(reply[REPLY_RESULT:]).ttls_ms, strict=True))
     else:
         reply = yield _HEADER_ONLY_REQUEST
-    response, response_by_lease = with_header(messages.LeaseKeepAliveResponse(), reply), {}
+
+    response = with_header(messages.LeaseKeepAliveResponse(), reply)
+    response_by_lease = {}
     for lease in leases:
-        response.ID, response.TTL = lease, ttl_ms_by_lease.get(lease, 0) // 1_000
+        response.ID = lease
+        response.TTL = ttl_ms_by_lease.get(lease, 0) // 1_000
         response_by_lease[lease] = response.SerializeToString()
     return response_by_lease
 

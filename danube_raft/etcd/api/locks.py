@@ -75,6 +75,7 @@ def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRe
     """Join the queue with this lease and wait to reach its head. With `value=None`, an existing key keeps its value."""
     if not lease:
         lease, _ = yield from new_lease(DEFAULT_TTL_MS)
+
     key = waiter_key(name, lease)
     put_step = PutStep(key=key, value=value or b"", lease=to_node_lease_id(lease))
     rejoin_txn = TxnOp(
@@ -86,10 +87,12 @@ def join_queue(name: bytes, lease: int, value: bytes | None) -> Generator[NodeRe
         then=(put_step.to_step(PUT_ARGUMENT_COUNT),),
         else_=(rejoin_txn.to_step(),),
     )
+
     result = enqueue_txn.read_result((yield NodeRequest(enqueue_txn))[REPLY_RESULT:])
     (step_result,) = result.step_results or ()
     if not result.succeeded and not rejoin_txn.read_result(step_result).succeeded:
         raise _key_collision_error()
+
     try:
         record, reply = yield from _await_queue_head(name, key)
     except EtcdError:
@@ -141,12 +144,17 @@ def _await_queue_head(name: bytes, key: bytes) -> Generator[NodeRequest, WireRep
 
 def _await_departure(key: bytes, predecessor_key: bytes, revision: int) -> Generator[NodeRequest, WireReply, None]:
     """Wait until a waiter or its predecessor may have left the queue after this revision, without reading the queue."""
-    while (reply := (yield from await_key_change(predecessor_key, revision))) is not None:
+    while True:
+        reply = yield from await_key_change(predecessor_key, revision)
+        if reply is None:
+            return
+
         changes = WatchPollOp.read_result(reply[REPLY_RESULT:])
         revision = changes.after_revision
         for event in changes.events:
             if event[EVENT_KIND] == DELETE_EVENT and key_bytes(event[EVENT_RECORD][KEY]) == predecessor_key:
                 return
+
         # This read must not need a quorum, because a call that fails without a quorum cannot delete its key, which then
         # blocks the queue. A stale result is safe, because only a linearizable read grants the lock.
         if GetOp.read_result((yield NodeRequest(GetOp(key=key), STALE))[REPLY_RESULT:]).record is None:
@@ -172,7 +180,7 @@ def await_key_change(prefix: bytes, revision: int) -> Generator[NodeRequest, Wir
 
 def lock(request: Any) -> Procedure:
     """Serve Lock."""
-    queue_head = yield from join_queue(request.name, request.lease, None)
+    queue_head = yield from join_queue(request.name, request.lease, value=None)
     return with_header(messages.LockResponse(key=queue_head.key), queue_head.reply)
 
 

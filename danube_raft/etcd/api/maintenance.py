@@ -38,7 +38,9 @@ EMPTY_STORE_HASH: Final = 1
 def read_status_as_admin(user: bytes | None = None) -> Generator[NodeRequest, WireReply, WireReply]:
     """The node's status with its admin-only fields, because etcd shows the size of the store to every user."""
     reply = yield NodeRequest(StatusOp(), user=user)
-    return reply if "state_bytes" in parse_status(reply) else (yield NodeRequest(StatusOp(), user=INTERNAL_SUPERUSER))
+    if "state_bytes" in parse_status(reply):
+        return reply
+    return (yield NodeRequest(StatusOp(), user=INTERNAL_SUPERUSER))
 
 
 def _require_root() -> Generator[NodeRequest, WireReply, None]:
@@ -53,6 +55,7 @@ def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
     reply = yield from read_status_as_admin(OBSERVER)
     node_status = parse_status(reply)
     db_bytes = max(node_status.get("state_bytes", 0), MIN_REPORTED_DB_BYTES)
+
     response = messages.StatusResponse(
         version=ETCD_VERSION,
         storageVersion=ETCD_VERSION,
@@ -65,6 +68,7 @@ def status(request: Any) -> Procedure:  # noqa: ARG001 -- it is empty
         raftAppliedIndex=node_status["applied_index"],
         isLearner=is_learner(reply),
     )
+
     if not response.leader:
         response.errors.append("etcdserver: no leader")
     response.errors.extend(f"memberID:{member} alarm:{kind.upper()}" for member, kind in active_alarms(reply))
@@ -87,10 +91,11 @@ def active_alarms(reply: WireReply) -> list[tuple[int, str]]:
 
 def alarm(request: Any) -> Procedure:
     """Serve Alarm: list, activate or disarm. An alarm that has a cause (`node/alarms.py`) clears only with it."""
-    if request.action not in (ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE) or (
-        request.alarm and request.alarm not in ALARM_NAMES
-    ):
+    is_action_known = request.action in (ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE)
+    is_type_known = not request.alarm or request.alarm in ALARM_NAMES
+    if not (is_action_known and is_type_known):
         raise server_error(Status.INVALID_ARGUMENT, "unknown alarm action or type")
+
     response = messages.AlarmResponse()
     if request.action != ALARM_GET and request.alarm:
         is_active = request.action == ALARM_ACTIVATE
@@ -98,6 +103,7 @@ def alarm(request: Any) -> Procedure:
         if is_active or AlarmOp.read_result(reply[REPLY_RESULT:]).changed:
             response.alarms.add(memberID=request.memberID, alarm=request.alarm)
         return with_header(response, reply)
+
     if request.action != ALARM_GET:
         yield from _require_root()
     reply = yield from read_status_as_admin(OBSERVER)
@@ -123,14 +129,21 @@ def hash_all(request: Any) -> Procedure:  # noqa: ARG001
 def hash_kv(request: Any) -> Procedure:
     """Serve HashKV: a hash of all keys at a revision, the same on each member."""
     yield from _require_root()
-    checksum, page_token, revision = EMPTY_STORE_HASH, None, positive_or_none(request.revision)
+
+    checksum = EMPTY_STORE_HASH
+    page_token = None
+    revision = positive_or_none(request.revision)
     while True:
-        reply = yield NodeRequest(RangeOp(token=page_token, revision=revision), None if page_token is None else STALE)
+        consistency = None if page_token is None else STALE
+        reply = yield NodeRequest(RangeOp(token=page_token, revision=revision), consistency)
         page = RangeOp.read_result(reply[REPLY_RESULT:])
-        checksum, page_token, revision = _update_checksum(page.records, checksum), page.token, page.revision
+        checksum = _update_checksum(page.records, checksum)
+        page_token = page.token
+        revision = page.revision
         del reply, page
         if page_token is None:
             break
+
     status_reply = yield NodeRequest(StatusOp())
     response = messages.HashKVResponse(hash=checksum, hash_revision=revision)
     compaction_revision = parse_status(status_reply).get("compaction_revision")
@@ -140,7 +153,8 @@ def hash_kv(request: Any) -> Procedure:
 
 def _update_checksum(records: Iterable[WireRecord], checksum: int) -> int:
     for record in records:
-        key, value = record[KEY], record[VALUE] or b""
+        key = record[KEY]
+        value = record[VALUE] or b""
         revisions_and_version = record[CREATE_REVISION], record[MOD_REVISION], record[VERSION]
         checksum = crc32(
             b"%d %b %d %b %d %d %d" % (len(key), key_bytes(key), len(value), value, *revisions_and_version), checksum

@@ -38,11 +38,13 @@ def _load_descriptors() -> tuple[dict[str, Any], dict[str, Method]]:
     pool = descriptor_pool.DescriptorPool()
     classes: dict[str, Any] = {}
     methods: dict[str, Method] = {}
+
     for file in FileDescriptorSet.FromString(data).file:
         pool.Add(file)
         for name, descriptor in pool.FindFileByName(file.name).message_types_by_name.items():
             assert name not in classes, f"message {name} is declared in two packages"
             classes[name] = message_factory.GetMessageClass(descriptor)
+
         for service in file.service:
             for method in service.method:
                 methods[f"/{file.package}.{service.name}/{method.name}"] = Method(

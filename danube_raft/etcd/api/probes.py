@@ -62,14 +62,17 @@ def _is_sole_voter(status: NodeStatus) -> bool:
 
 
 def _linearizable_read(has_leader: bool) -> Check:
-    return (yield from _read_if_available((yield NodeRequest(StatusOp())), has_leader, NO_LEADER_ERROR))
+    status_reply = yield NodeRequest(StatusOp())
+    return (yield from _read_if_available(status_reply, has_leader, NO_LEADER_ERROR))
 
 
 def _read_if_available(status_reply: WireReply, has_leader: bool, no_leader_reason: str) -> Check:
-    condition = Condition.from_status(status := parse_status(status_reply))
+    status = parse_status(status_reply)
+    condition = Condition.from_status(status)
     for fault in condition.faults:
         if fault.strands_clients:
             return condition.reason(fault).text
+
     # A sole voter serves linearizable reads even if its disk keeps it from leading.
     if not has_leader and (condition.can_vote or not _is_sole_voter(status)):
         return no_leader_reason
@@ -87,7 +90,8 @@ def _check_no_corruption_alarm(has_leader: bool) -> Check:  # noqa: ARG001
 
 
 def _check_not_learner(has_leader: bool) -> Check:  # noqa: ARG001
-    return "not supported for learner" if is_learner((yield NodeRequest(StatusOp()))) else ""
+    status_reply = yield NodeRequest(StatusOp())
+    return "not supported for learner" if is_learner(status_reply) else ""
 
 
 Checks: TypeAlias = Mapping[str, Callable[[bool], Check]]
@@ -122,7 +126,10 @@ def serve(exchange: Exchange, path: str, client: Client | None, has_leader: bool
     excluded_checks = query.get("exclude", [])
 
     def report_health(reason: str) -> None:
-        respond_json(exchange, 503 if reason else 200, {"health": "false" if reason else "true", "reason": reason})
+        if reason:
+            respond_json(exchange, 503, {"health": "false", "reason": reason})
+        else:
+            respond_json(exchange, 200, {"health": "true", "reason": reason})
 
     def report_checks(failures: Mapping[str, str]) -> None:
         lines = "".join(
@@ -155,13 +162,16 @@ def serve(exchange: Exchange, path: str, client: Client | None, has_leader: bool
 
 def _check_health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
     status_reply = yield NodeRequest(StatusOp())
-    status, node_id = parse_status(status_reply), status_reply[REPLY_NODE_ID]
+    status = parse_status(status_reply)
+    node_id = status_reply[REPLY_NODE_ID]
+
     # A load balancer must keep the members that still accept writes.
     for _, kind in find_blocking_alarms(status, node_id):
         if kind.upper() not in excluded:
             condition = Condition.from_status(status)
             cause = f": {condition.reason(LOST_FILE).text}" if condition.has(LOST_FILE) else ""
             return f"ALARM {kind.upper()}{cause}"
+
     if is_serializable:
         return (yield from _liveness_read(has_leader))
     if has_leader and status.get("etcd_member_pending"):

@@ -64,7 +64,9 @@ def serve(boot: Boot) -> int:
     """Serve etcd clients until the node stops. Returns the exit code."""
     zmq_context = open_context(io_threads=1)
     make_ipc_address = ipc_address(boot.socket_dir, boot.identity.boot_epoch)
-    supervisor_edge = LocalEdge(zmq_context, make_ipc_address(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
+    boot_epoch = boot.identity.boot_epoch
+    supervisor_edge = LocalEdge(zmq_context, make_ipc_address(SUPERVISOR, ETCD), bind=False, boot_epoch=boot_epoch)
+
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     try:
@@ -104,10 +106,12 @@ class _EtcdProcess:
         self._config = boot.config
         self._supervisor_edge = supervisor_edge
         self._certificates = Certificates(provide_certificate(boot.config))
+
         self._node_link = NodeLink(boot.config, internal_client_address(boot.socket_dir), boot.keys)
         selector.on_backlog = self._node_link.poll_soon
         memory = ResponseMemory(self._node_link)
         memory.configure_lanes()
+
         self._router = EtcdRouter(self._node_link, boot.keys is not None, metrics=MetricsFetcher(supervisor_edge).fetch)
         connections_max = max_etcd_connections(read_descriptor_limit(), boot.config.connections_max)
         find_user = partial(certificate_user, prefers_last=boot.config.access_policy.uses_last_common_name)
@@ -115,6 +119,7 @@ class _EtcdProcess:
         self._grpc_port = GrpcPort(self._router.serve, connections_max, find_user, describe_rejection)
         memory.configure_port(self._grpc_port)
         self._monitoring_port = create_monitoring_port(describe_rejection)
+
         self._exit_stack = contextlib.ExitStack()
         self._stop_event = asyncio.Event()
         self._leader_poll_event = asyncio.Event()
@@ -125,6 +130,7 @@ class _EtcdProcess:
         self._start_task(self._report_to_supervisor())
         self._start_task(self._reload_certificates())
         self._start_task(self._poll_auth_enabled())
+
         try:
             await self._listen_for_monitoring()
             if await self._wait_until_servable():
@@ -151,7 +157,8 @@ class _EtcdProcess:
     async def _listen_for_monitoring(self) -> None:
         """Probes are served from the start. They report no leader until clients are served too."""
         self._router.has_leader = False
-        serve, get_tls_context = self._router.serve_only_monitoring, self._certificates.context_for_monitoring
+        serve = self._router.serve_only_monitoring
+        get_tls_context = self._certificates.context_for_monitoring
         if urls := await listen_on_urls(
             self._monitoring_port, self._config, "etcd_metrics_listen", serve, get_tls_context, self._exit_stack
         ):
@@ -159,7 +166,8 @@ class _EtcdProcess:
 
     async def _listen_for_clients(self) -> list[str]:
         """Returns the URLs with their actual ports."""
-        router, get_tls_context = self._router, self._certificates.context_for_connection
+        router = self._router
+        get_tls_context = self._certificates.context_for_connection
         handler_by_setting: dict[str, RequestHandler] = {
             "etcd_listen": router.serve_only_grpc if self._config.etcd_http_listen else router.serve,
             "etcd_http_listen": router.serve_only_http,
@@ -179,6 +187,7 @@ class _EtcdProcess:
                     await client.request(READ_BARRIER._replace(timeout_ms=SERVING_READ_TIMEOUT_MS))
                     break
             await asyncio.sleep(RETRY_DELAY_S)
+
         # Testcontainers matches the JSON field without a space after the colon.
         json_options = {"fields": {"status": "SERVING", "urls": urls}, "separators": (",", ":")}
         log.info("%s at %s", SERVING_MESSAGE, ",".join(urls), extra=json_options)
@@ -221,14 +230,15 @@ class _EtcdProcess:
         while True:
             self._leader_poll_event.clear()
             status = await self._query_node_status()
-            if (
-                status.get("etcd_member_pending", True)
-                or not status.get("serves")
-                or not Condition.from_status(status).can_read
-            ):
-                await asyncio.sleep(RETRY_DELAY_S)
-            else:
+            is_settled = (
+                not status.get("etcd_member_pending", True)
+                and status.get("serves")
+                and Condition.from_status(status).can_read
+            )
+            if is_settled:
                 await self._leader_poll_event.wait()
+            else:
+                await asyncio.sleep(RETRY_DELAY_S)
 
     async def _poll_auth_enabled(self) -> None:
         """With a cluster key and authentication enabled, a password may replace the certificate, unlike in etcd."""

@@ -32,7 +32,9 @@ def scan_queue(prefix: bytes, key: bytes | None) -> WaiterSearch:
     restart_count = 0
     while True:
         try:
-            return (yield from _scan_for_head(prefix) if key is None else _scan_for_predecessor(prefix, key))
+            if key is None:
+                return (yield from _scan_for_head(prefix))
+            return (yield from _scan_for_predecessor(prefix, key))
         except EtcdError as error:
             if error.code != Compacted.code or restart_count == MAX_SCAN_RESTARTS:
                 raise
@@ -43,22 +45,24 @@ def _scan_for_head(prefix: bytes) -> WaiterSearch:
     reply = yield NodeRequest(EMPTY_RANGE_READ, LINEARIZABLE)
     head_key = yield from _select_key(prefix, reply[REPLY_REVISION], lambda waiters: min(waiters, default=None))
     if head_key is None:
-        return LockWaiterResult(None, None), reply
+        return LockWaiterResult(record=None, predecessor_key=None), reply
     head_reply = yield NodeRequest(GetOp(key=head_key, revision=reply[REPLY_REVISION]), STALE)
-    return LockWaiterResult(GetOp.read_result(head_reply[REPLY_RESULT:]).record, None), reply
+    record = GetOp.read_result(head_reply[REPLY_RESULT:]).record
+    return LockWaiterResult(record, predecessor_key=None), reply
 
 
 def _scan_for_predecessor(prefix: bytes, key: bytes) -> WaiterSearch:
     reply = yield NodeRequest(GetOp(key=key), LINEARIZABLE)
     record = GetOp.read_result(reply[REPLY_RESULT:]).record
     if record is None:
-        return LockWaiterResult(None, None), reply
+        return LockWaiterResult(record=None, predecessor_key=None), reply
     own_waiter = (record[CREATE_REVISION], key)
 
     def select_last_ahead(waiters: list[Waiter]) -> Waiter | None:
         return max((waiter for waiter in waiters if waiter < own_waiter), default=None)
 
-    return LockWaiterResult(record, (yield from _select_key(prefix, reply[REPLY_REVISION], select_last_ahead))), reply
+    predecessor_key = yield from _select_key(prefix, reply[REPLY_REVISION], select_last_ahead)
+    return LockWaiterResult(record, predecessor_key), reply
 
 
 def _select_key(

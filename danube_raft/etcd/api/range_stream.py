@@ -39,7 +39,8 @@ def _check_request(request: Any) -> None:
     """Raise EtcdError if the request is invalid, or has an option that etcd does not stream."""
     check_key(request.key)
     kv.check_sort_options(request)
-    sort_order, sort_target = request.sort_order, request.sort_target
+    sort_order = request.sort_order
+    sort_target = request.sort_target
     if sort_order == kv.SORT_DESCENDING or (sort_order and sort_target):
         raise EtcdError(Status.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
     if kv.has_filters(request):
@@ -53,6 +54,7 @@ class RangeStream:
         self._call = call
         self._client = client._replace(deadline=call.exchange.deadline)
         self._request = request
+
         self._header_and_count_response: Any = None
         """A RangeResponse with the header and the count of the whole range."""
         self._page_token: bytes | None = None
@@ -60,6 +62,7 @@ class RangeStream:
         self._sent_record_count = 0
         """Records in the responses so far."""
         self._page_records = FIRST_PAGE_RECORDS
+
         self._running_page_read: Execution | None = None
         self._turn: Turn | None = None
         """The turn of the unsent response, if that is large."""
@@ -69,10 +72,13 @@ class RangeStream:
 
     def start(self) -> None:
         """Read the first page."""
-        call, exchange = self._call, self._call.exchange
-        call.on_message = call.on_end = ignore
+        call = self._call
+        exchange = self._call.exchange
+        call.on_message = ignore
+        call.on_end = ignore
         exchange.is_working = True
-        exchange.on_sent, exchange.on_close = self._on_page_sent, self._on_close
+        exchange.on_sent = self._on_page_sent
+        exchange.on_close = self._on_close
         self._running_page_read = self._client.run(self._read_first_page(), self._send, self._fail, exchange)
 
     def _read_first_page(self) -> Procedure:
@@ -82,20 +88,24 @@ class RangeStream:
             response = yield from kv.read_range(request)
             element = response if isinstance(response, ChunkedMessage) else ChunkedMessage(response)
             return ChunkedMessage(messages.RangeStreamResponse(), "range_response", (element,))
+
         # A Range for one key checks the request, meets its consistency level, and counts the keys.
         count_request = messages.RangeRequest()
         count_request.CopyFrom(request)
-        count_request.limit, count_request.keys_only = 1, True
+        count_request.limit = 1
+        count_request.keys_only = True
         self._header_and_count_response = (yield from kv.read_range(count_request)).summary
         if request.revision <= 0:
             request.revision = self._header_and_count_response.header.revision
         return (yield from self._read_page())
 
     def _read_page(self) -> Procedure:
-        request, header_and_count = self._request, self._header_and_count_response
+        request = self._request
+        header_and_count = self._header_and_count_response
         total_records = min(request.limit, header_and_count.count) if request.limit > 0 else header_and_count.count
         response = messages.RangeStreamResponse()
         range_response = response.range_response
+
         if total_records:
             start, end = key_range(request)
             range_op = RangeOp(
@@ -112,6 +122,7 @@ class RangeStream:
             self._sent_record_count += len(page.records)
             for record in page.records:
                 fill_key_value(range_response.kvs.add(), record)
+
         if self._page_token is None or self._sent_record_count == total_records:
             range_response.header.CopyFrom(header_and_count.header)
             range_response.count = header_and_count.count
@@ -120,16 +131,25 @@ class RangeStream:
 
     def _send(self, result: Any) -> None:
         self._running_page_read = None
-        response, turn = result if type(result) is TurnResult else (result, None)
+        if type(result) is TurnResult:
+            response, turn = result
+        else:
+            response = result
+            turn = None
         is_last = isinstance(response, ChunkedMessage) or response.range_response.HasField("header")
         if is_last or self._call.exchange.is_finished:
             send_response(self._call, result, self._client.link.lanes[LONG_LANE])
             return
+
         assert turn is not None
         data = response.SerializeToString()
-        self._page_records = max(1, len(response.range_response.kvs) * turns.SMALL_READ_BYTES * 3 // 4 // len(data))
+        # The next page should be a small response, which ends its turn at once.
+        record_count = len(response.range_response.kvs)
+        self._page_records = max(1, record_count * turns.SMALL_READ_BYTES * 3 // 4 // len(data))
+
         if len(data) > turns.SMALL_READ_BYTES:
-            self._turn, self._record_progress = turn, turn.lane.start_sending(turn, len(data))
+            self._record_progress = turn.lane.start_sending(turn, len(data))
+            self._turn = turn
         else:
             turn.release()
         self._has_unsent_response = True

@@ -41,7 +41,8 @@ class HeaderIds:
     __slots__ = ("cluster_id", "member_id")
 
     def __init__(self) -> None:
-        self.cluster_id = self.member_id = 0
+        self.cluster_id = 0
+        self.member_id = 0
 
     def update(self, status: NodeStatus) -> None:
         """Take the IDs from an admin's status. A removed node keeps its member ID."""
@@ -146,20 +147,23 @@ _INVALID_ARGUMENT_ERRORS: Final = {
 
 def translate_error(reply: WireReply) -> EtcdError:
     """Translate an error reply from the node into the error for an etcd client."""
-    code, error = reply[REPLY_STATUS], read_error(reply)
-    message, details = error.message, error.details
+    code = reply[REPLY_STATUS]
+    error = read_error(reply)
+    message = error.message
+    details = error.details
+
+    needs_higher_feature_level = (code == errors.Timeout.code and details == UNCONFIRMED_FEATURE_LEVEL) or (
+        code == errors.ProtocolVersion.code and details == LARGE_REQUEST_BELOW_LEVEL
+    )
     status_and_text = _ERRORS_BY_CODE.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
-        status_and_text = (
-            (Status.FAILED_PRECONDITION, message)
-            if details == accounts.MEMBER_ALLOWS_ANONYMOUS_ACCESS
-            else _INVALID_ARGUMENT_ERRORS.get(details)
-        )
+        if details == accounts.MEMBER_ALLOWS_ANONYMOUS_ACCESS:
+            status_and_text = Status.FAILED_PRECONDITION, message
+        else:
+            status_and_text = _INVALID_ARGUMENT_ERRORS.get(details)
     elif code == errors.Unauthenticated.code and isinstance(details, str):
         status_and_text = LOGIN_ERRORS.get(details, status_and_text)
-    elif (code == errors.Timeout.code and details == UNCONFIRMED_FEATURE_LEVEL) or (
-        code == errors.ProtocolVersion.code and details == LARGE_REQUEST_BELOW_LEVEL
-    ):
+    elif needs_higher_feature_level:
         status_and_text = Status.FAILED_PRECONDITION, message
     elif code in (errors.RequestTooLarge.code, errors.TooManyOperations.code):
         # The port has applied etcd's own limits (`request_limits.py`), so the message names one that etcd lacks.
@@ -169,6 +173,7 @@ def translate_error(reply: WireReply) -> EtcdError:
         status_and_text = Status.RESOURCE_EXHAUSTED, message
     elif code == errors.Rejected.code and details == ALARM_ACTIVE:
         status_and_text = Status.DATA_LOSS, "corrupt cluster"
+
     status, text = status_and_text or (Status.INVALID_ARGUMENT, str(message))
     return EtcdError(status, f"etcdserver: {text}", code, details)
 
@@ -178,7 +183,8 @@ def with_header(response: MessageT, reply: WireReply) -> MessageT:
     header: Any = response.header  # type: ignore[attr-defined]
     header.cluster_id = HEADER_IDS.cluster_id or reply[REPLY_CLUSTER_ID]
     header.member_id = HEADER_IDS.member_id or reply[REPLY_NODE_ID]
-    header.raft_term, header.revision = reply[REPLY_TERM], reply[REPLY_REVISION]
+    header.raft_term = reply[REPLY_TERM]
+    header.revision = reply[REPLY_REVISION]
     return response
 
 
@@ -186,14 +192,19 @@ def header_only_response(reply: WireReply) -> Any:
     """The response to a put without a previous record. All puts share this message for speed: serialize it at once."""
     _REUSED_RESPONSE_HEADER.cluster_id = HEADER_IDS.cluster_id or reply[REPLY_CLUSTER_ID]
     _REUSED_RESPONSE_HEADER.member_id = HEADER_IDS.member_id or reply[REPLY_NODE_ID]
-    _REUSED_RESPONSE_HEADER.raft_term, _REUSED_RESPONSE_HEADER.revision = reply[REPLY_TERM], reply[REPLY_REVISION]
+    _REUSED_RESPONSE_HEADER.raft_term = reply[REPLY_TERM]
+    _REUSED_RESPONSE_HEADER.revision = reply[REPLY_REVISION]
     return _HEADER_ONLY_RESPONSE
 
 
 def fill_key_value(key_value: Any, record: WireRecord) -> None:
     """Fill a KeyValue with a record."""
-    key, value, lease = record[KEY], record[VALUE], record[LEASE]
-    key_value.create_revision, key_value.mod_revision = record[CREATE_REVISION], record[MOD_REVISION]
+    key = record[KEY]
+    value = record[VALUE]
+    lease = record[LEASE]
+
+    key_value.create_revision = record[CREATE_REVISION]
+    key_value.mod_revision = record[MOD_REVISION]
     key_value.version = record[VERSION]
     key_value.key = key.encode() if isinstance(key, str) else key
     if value:

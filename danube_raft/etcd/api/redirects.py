@@ -125,24 +125,29 @@ class Redirects:
         self._is_starting = False
         self._condition = Condition()
         self._election_ends_at = 0.0
+
         self._held_calls: dict[Rpc, _HeldCall] = {}
         self._held_bytes = 0
         self._streams_to_end: set[Rpc] = set()
         self._retries = Retries()
+
         self._keep_alive_calls: WeakSet[Rpc] = WeakSet()
         self._watch_streams: WeakSet[WatchStream] = WeakSet()
         """The Go client's streams, which their exchanges keep alive. Finished streams stay until they are collected."""
 
     def leader_changed(self, has_leader: bool, election_ends_at: float) -> None:
         """`election_ends_at` is the monotonic time by which a node that can reach a quorum should have a leader."""
-        self._has_leader, self._election_ends_at = has_leader, 0.0 if has_leader else election_ends_at
+        self._has_leader = has_leader
+        self._election_ends_at = 0.0 if has_leader else election_ends_at
         self._update()
 
     def status_changed(self, status: NodeStatus) -> None:
         """Record the node's status, which is empty if the node does not respond."""
         self._is_starting = not status.get("serves")
-        could_read, self._condition = self._condition.can_read, Condition.from_status(status)
+        could_read = self._condition.can_read
+        self._condition = Condition.from_status(status)
         self._update()
+
         if could_read and self._is_blocked:
             for call in [call for call in self._keep_alive_calls if not call.exchange.is_finished]:
                 _redirect(call)
@@ -188,14 +193,17 @@ class Redirects:
     ) -> None:
         exchange = call.exchange
         size_bytes = exchange.message_bytes + CALL_OVERHEAD_BYTES
-        if (
+        should_hold = (
             self.is_active
             and self._held_bytes + size_bytes <= MAX_HELD_BYTES
             and find_write_size_error(exchange.message_bytes, client.link.config) is None
             and needs_leader(request)
-        ):
-            call.on_message = call.on_end = ignore
-            exchange.is_working, exchange.on_close = True, partial(self._cancel, call)
+        )
+        if should_hold:
+            call.on_message = ignore
+            call.on_end = ignore
+            exchange.is_working = True
+            exchange.on_close = partial(self._cancel, call)
             attempt = self._retries.identify(exchange, request.SerializeToString())
             self._hold(call, partial(serve, request), attempt, size_bytes)
         else:
@@ -228,6 +236,7 @@ class Redirects:
         else:
             serve()  # If the node rejects a read, the client retries it elsewhere.
             return
+
         spare_ms = attempt.timeout_ms - 1_000 * (monotonic() - attempt.arrived_at) - MIN_RETRY_TIME_MS
         if (self._is_starting or self._is_blocked) and spare_ms > MIN_WAIT_MS:
             # Unlike a node that only lacks a leader, this node would reject the call without waiting.
@@ -235,6 +244,7 @@ class Redirects:
         if wait_ms > spare_ms:
             serve()
             return
+
         timer = asyncio.get_running_loop().call_later(wait_ms / 1_000, self._on_wait_end, call)
         self._held_calls[call] = _HeldCall(serve, attempt, size_bytes, timer)
         self._held_bytes += size_bytes
@@ -265,6 +275,7 @@ class Redirects:
         fields = call.exchange.headers.fields
         if not self._is_blocked or not _is_go_client(fields):
             return True
+
         max_redirects, gap_s = STREAM_RETRY_LIMITS.get(fields[":path"], (0, 0))
         attempt = self._retries.identify(call.exchange)
         if attempt.redirect_count >= max_redirects:
@@ -312,7 +323,8 @@ class Redirects:
         self._streams_to_end.discard(call)
         if not self.is_active or call.exchange.is_finished:
             return
-        if (wait_ms := self._election_left_ms) > 0:
+        wait_ms = self._election_left_ms
+        if wait_ms > 0:
             self._streams_to_end.add(call)
             asyncio.get_running_loop().call_later(wait_ms / 1_000, self._end_after_election, call)
         else:

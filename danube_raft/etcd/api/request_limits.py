@@ -31,7 +31,9 @@ def max_message_bytes(config: Config) -> int:
 
 def find_write_size_error(message_bytes: int, config: Config) -> EtcdError | None:
     """The error with which a request of this size fails if it writes."""
-    entry_bytes = ENTRY_HEADER_BYTES + (message_bytes.bit_length() + 6) // 7 + message_bytes
+    # The length is a varint, with seven bits in each byte.
+    length_bytes = (message_bytes.bit_length() + 6) // 7
+    entry_bytes = ENTRY_HEADER_BYTES + length_bytes + message_bytes
     if entry_bytes > config.max_request_bytes:
         return server_error(Status.INVALID_ARGUMENT, "request is too large")
     if entry_bytes > MAX_REQUEST_BYTES:

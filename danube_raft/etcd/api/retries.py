@@ -60,18 +60,22 @@ class Retries:
 
     def identify(self, exchange: Exchange, message: bytes = b"") -> Attempt:
         """Return the attempt that has just arrived. Call this once per exchange."""
-        now, headers = monotonic(), exchange.headers
+        now = monotonic()
+        headers = exchange.headers
         call_key = id(exchange.connection), headers.fields[":path"], hash(message)
         timeout_ms = headers.timeout_ms or math.inf
         if timeout_ms > MAX_EXACT_TIMEOUT_MS:
             timeout_ms = math.inf
+
         candidates = self._expected_by_call.get(call_key, [])
         position = bisect_left(candidates, (timeout_ms,))
         if position == len(candidates):
-            return Attempt(call_key, timeout_ms, now, 0)
+            return Attempt(call_key, timeout_ms, now, redirect_count=0)
         previous = candidates[position].previous
-        if timeout_ms > previous.timeout_ms - 1_000 * (now - previous.arrived_at) + MAX_DELAY_VARIATION_MS:
-            return Attempt(call_key, timeout_ms, now, 0)
+        expected_timeout_ms = previous.timeout_ms - 1_000 * (now - previous.arrived_at)
+        if timeout_ms > expected_timeout_ms + MAX_DELAY_VARIATION_MS:
+            return Attempt(call_key, timeout_ms, now, redirect_count=0)
+
         self._forget(candidates[position])
         return Attempt(call_key, timeout_ms, now, previous.redirect_count + 1)
 
@@ -80,10 +84,12 @@ class Retries:
         held_s = monotonic() - attempt.arrived_at
         retry = _ExpectedRetry(attempt.timeout_ms - 1_000 * held_s + ROUNDING_MS, next(self._serials), attempt)
         insort(self._expected_by_call.setdefault(attempt.call_key, []), retry)
+
         window_s = gap_s + RETRY_WINDOW_HOLDS * held_s
         if attempt.redirect_count and attempt.timeout_ms <= MAX_REQUEST_DURATION_MS:
             # If no node has a leader, a call that is forgotten while the others hold it could use up its attempts.
             window_s = attempt.timeout_ms / 1_000
+
         self._expiry_timers[retry] = asyncio.get_running_loop().call_later(window_s, self._forget, retry)
         if len(self._expiry_timers) > MAX_EXPECTED_RETRIES:
             self._forget(next(iter(self._expiry_timers)))

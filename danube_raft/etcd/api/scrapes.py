@@ -60,11 +60,15 @@ class MetricsFetcher:
         return None
 
     def _poll(self, deadline: float) -> None:
-        loop, text = asyncio.get_running_loop(), self._receive()
+        loop = asyncio.get_running_loop()
+        text = self._receive()
         if text is None and monotonic() < deadline:
             loop.call_later(POLL_INTERVAL_S, self._poll, deadline)
             return
-        self._cached_text, self._cached_until = text, monotonic() + CACHE_TTL_S
-        callbacks, self._waiting_callbacks = self._waiting_callbacks, []
+
+        self._cached_text = text
+        self._cached_until = monotonic() + CACHE_TTL_S
+        callbacks = self._waiting_callbacks
+        self._waiting_callbacks = []
         for on_metrics in callbacks:
             loop.call_soon(on_metrics, text)

@@ -79,7 +79,7 @@ class _AdminRequiredError(EtcdError):
 
     def log_denial(self, host: str) -> None:
         if _denial_limiter.should_log(int(monotonic() * 1_000), f"{host} {self._reason}"):
-            Sender(host, 0, self._user, True).log_denial(log, self._reason)
+            Sender(host, port=0, user=self._user, is_etcd=True).log_denial(log, self._reason)
 
 
 class NodeRequest(NamedTuple):
@@ -212,8 +212,9 @@ class Execution:
     _is_cancelled: bool = False
     """Whether the client has cancelled or disconnected."""
     _last_op_name: str = ""
+    """The operation name of the last request."""
     _request_id: int = 0
-    """The operation name and the ID of the last request."""
+    """The ID of the last request."""
     _retryable_request: NodeRequest | None = None
     """The last request, while it is still eligible for one retry after a denial."""
 
@@ -236,15 +237,14 @@ class Execution:
         if self._is_cancelled and self._last_op_name in _CANCELLABLE_READ_OP_NAMES:
             # Drop the result. Otherwise the procedure could acquire a lock for a client that is gone.
             reply = CONNECTION_LOST_REPLY
-        last_request, self._retryable_request = self._retryable_request, None
-        if (
-            reply is not None
-            and reply[REPLY_STATUS] in ACCESS_DENIED_CODES
-            and last_request is not None
-            and last_request.retries_denial
-        ):
+
+        last_request = self._retryable_request
+        self._retryable_request = None
+        is_denied = reply is not None and reply[REPLY_STATUS] in ACCESS_DENIED_CODES
+        if is_denied and last_request is not None and last_request.retries_denial:
             self._send(READ_BARRIER, partial(self._resend_after_read_barrier, last_request))
             return
+
         try:
             if reply is None:
                 node_request = next(self._procedure) if turn_error is None else self._procedure.throw(turn_error)
@@ -256,7 +256,8 @@ class Execution:
                 node_request = self._procedure.throw(self.write_error)
         except StopIteration as stop:
             self._last_op_name = ""
-            turn, self._turn = self._turn, None
+            turn = self._turn
+            self._turn = None
             self._on_result(stop.value if turn is None else TurnResult(stop.value, turn))
         except EtcdError as error:
             self._fail(error.with_traceback(None))
@@ -287,6 +288,7 @@ class Execution:
         if self._is_cancelled:
             self.step(CONNECTION_LOST_REPLY)
             return
+
         if self._turn is None or self._turn.lane is not lane:
             if self._turn is not None:
                 self._turn.release()
@@ -302,8 +304,12 @@ class Execution:
     def _send(self, node_request: NodeRequest, on_reply: Callable[[WireReply], None]) -> None:
         operation, consistency, timeout_ms, user, _, is_cleanup, logs_denial = node_request
         op_name = operation.declaration.name
-        self._is_cleaning_up |= is_cleanup
-        now, remaining_ms, call_deadline = monotonic(), self._timeout_ms, None
+        if is_cleanup:
+            self._is_cleaning_up = True
+
+        now = monotonic()
+        remaining_ms = self._timeout_ms
+        call_deadline = None
         if self._is_cleaning_up:
             # The node drops a write that expires in its queue, and a lock's key would then block all later waiters.
             timeout_ms = MAX_REQUEST_DURATION_MS
@@ -313,20 +319,28 @@ class Execution:
             if self._is_cancelled or remaining_ms <= 0:
                 on_reply(CONNECTION_LOST_REPLY)
                 return
+
         if timeout_ms is None:
-            timeout_ms, call_deadline = min(remaining_ms, self.node_timeout_ms), now + remaining_ms / 1_000
+            timeout_ms = min(remaining_ms, self.node_timeout_ms)
+            call_deadline = now + remaining_ms / 1_000
         elif timeout_ms == WAIT_UNTIL_CLIENT_DEADLINE:
             timeout_ms = remaining_ms
-        link = self._client.link
+
         if user is OBSERVER:
             user = self._client.observer
+        caller = user or self._client.user
+        if not logs_denial:
+            caller = EXTRA_ATTEMPT + caller
+
         client_id = None
         if self._exchange is not None:
             # A lane counts as a client, or else all of it would wait for the other reads of one connection.
             client_id = assign_client_id(self._exchange.connection if self._turn is None else self._turn.lane)
-        user = (b"" if logs_denial else EXTRA_ATTEMPT) + (user or self._client.user)
-        request_id = link.request(user, op_name, operation, on_reply, consistency, timeout_ms, client_id, call_deadline)
-        self._last_op_name, self._request_id = op_name, request_id
+
+        self._request_id = self._client.link.request(
+            caller, op_name, operation, on_reply, consistency, timeout_ms, client_id, call_deadline
+        )
+        self._last_op_name = op_name
 
 
 def _is_write(node_request: NodeRequest | TakeTurn) -> bool:
@@ -345,11 +359,15 @@ def _read_identity() -> Generator[NodeRequest, WireReply, dict[str, Any]]:
 
 def require_admin(action: str) -> Generator[NodeRequest, WireReply, None]:
     """Raise EtcdError unless the client is an admin or has the role root. The log names the denied `action`."""
-    if not (yield from _read_identity())["admin"]:
-        yield READ_BARRIER
-        identity = yield from _read_identity()
-        if not identity["admin"]:
-            raise _AdminRequiredError(identity["user"], action)
+    identity = yield from _read_identity()
+    if identity["admin"]:
+        return
+
+    # This node may not have applied a new role yet.
+    yield READ_BARRIER
+    identity = yield from _read_identity()
+    if not identity["admin"]:
+        raise _AdminRequiredError(identity["user"], action)
 
 
 def serve_unary(service: Service, call: Rpc, client: Client) -> None:
@@ -357,7 +375,8 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
 
     def on_request(request: Any) -> None:
         # A unary call has one message. Once work has started, later input must cause neither more work nor an error.
-        call.on_message = call.on_end = ignore
+        call.on_message = ignore
+        call.on_end = ignore
         exchange = call.exchange
         exchange.is_working = True
         try:
@@ -366,6 +385,7 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
         except EtcdError as error:
             on_error(error)
             return
+
         execution.deadline = exchange.deadline
         execution.node_timeout_ms += exchange.message_bytes // REQUEST_BYTES_PER_ADDED_MS
         execution.write_error = find_write_size_error(exchange.message_bytes, client.link.config)
@@ -384,14 +404,16 @@ def serve_unary(service: Service, call: Rpc, client: Client) -> None:
     def on_end() -> None:
         call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
 
-    call.on_message, call.on_end = on_request, on_end
+    call.on_message = on_request
+    call.on_end = on_end
 
 
 def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc, client: Client) -> None:
     """Like `serve_unary`, for a service that awaits more than node replies. It is cancelled if the client goes away."""
 
     def on_request(request: Any) -> None:
-        call.on_message = call.on_end = ignore
+        call.on_message = ignore
+        call.on_end = ignore
         call.exchange.is_working = True
         task = asyncio.ensure_future(service(request, client._replace(deadline=call.exchange.deadline)))
         task.add_done_callback(finish)

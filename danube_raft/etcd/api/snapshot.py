@@ -95,24 +95,27 @@ class SnapshotCalls:
         index = (await _request_snapshot(client, 0)).requested_index
         if self._call_count >= MAX_SNAPSHOT_CALLS:
             raise server_error(Status.RESOURCE_EXHAUSTED, "too many requests")
+
         if not has_quorum:
             log.warning(
                 "the snapshot for etcd client %s may lack acknowledged writes, because this node has no leader",
                 client.host,
             )
+
         self._call_count += 1
         try:
             async with self._take_export_turn(client):
-                return messages.SnapshotResponse(
-                    blob=await _export_and_send(await _await_snapshot_file(client, index), call)
-                )
+                file = await _await_snapshot_file(client, index)
+                sha256 = await _export_and_send(file, call)
+                return messages.SnapshotResponse(blob=sha256)
         finally:
             self._call_count -= 1
 
     @asynccontextmanager
     async def _take_export_turn(self, client: Client) -> AsyncIterator[None]:
         """Hold the export lock, or proceed without it once the spare memory suffices for all further calls."""
-        has_lock = has_memory = False
+        has_lock = False
+        has_memory = False
         while not (has_lock or has_memory):
             try:
                 async with asyncio.timeout(EXPORT_WAIT_S):
@@ -121,6 +124,7 @@ class SnapshotCalls:
                 export_bytes = EXPORTER_BYTES + (await _read_status(client)).get("state_memory_bytes", 0)
                 spare_bytes = client.link.lanes[LONG_LANE].measure_spare_bytes(0)
                 has_memory = (self._call_count - 1) * export_bytes <= spare_bytes
+
         try:
             yield
         finally:
@@ -135,7 +139,9 @@ async def _catch_up_with_leader(client: Client) -> bool:
     """
     failover_wait_ms = round(FAILOVER_WAIT_FACTOR * client.link.config.election_max_ms)
     barrier = READ_BARRIER._replace(timeout_ms=failover_wait_ms)
-    started_at = leader_seen_at = monotonic()
+    started_at = monotonic()
+    leader_seen_at = started_at
+
     while True:
         try:
             await client.request(barrier)
@@ -145,7 +151,8 @@ async def _catch_up_with_leader(client: Client) -> bool:
             if error.code == Timeout.code or await _has_leader(client):
                 if error.code == Timeout.code and not Condition.from_status(await _read_status(client)).can_vote:
                     raise server_error(Status.RESOURCE_EXHAUSTED, _READ_ONLY_MESSAGE) from None
-                barrier, leader_seen_at = READ_BARRIER, monotonic()
+                barrier = READ_BARRIER
+                leader_seen_at = monotonic()
                 if leader_seen_at - started_at >= NODE_REQUEST_TIMEOUT_MS / 1_000:
                     raise
             elif monotonic() - leader_seen_at >= failover_wait_ms / 1_000:
@@ -180,6 +187,7 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
     state_bytes = (await _read_status(client)).get("state_memory_bytes", 0)
     # The snapshot may have to wait for one that is already being taken.
     timeout_s = 2 * client.link.config.snapshot_timeout_ms(state_bytes) / 1_000
+
     with suppress(TimeoutError):
         # Unlike the poll's own timeout, this one also cancels a request in flight.
         async with asyncio.timeout(timeout_s):
@@ -191,6 +199,7 @@ async def _await_snapshot_file(client: Client, index: int) -> Path:
             directory = locate_store(client.link.config.data_dir) / SNAPSHOTS_DIR
             meta = SnapshotMeta(snapshot.last_index, snapshot.last_term, 0)
             return locate_snapshot(directory, meta, await _read_status(client))
+
     raise server_error(
         Status.UNAVAILABLE, f"timed out after {timeout_s:.0f} s waiting for a snapshot; see the node's log"
     )
@@ -204,6 +213,7 @@ async def _export_and_send(file: Path, call: Rpc) -> bytes:
         *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe, limit=MAX_BATCH_BYTES
     )
     assert exporter.stdout is not None
+
     try:
         await _relay_to_client(exporter.stdout, call)
         return await exporter.stdout.readexactly(SHA256_BYTES)
@@ -223,6 +233,7 @@ async def _relay_to_client(exporter_output: asyncio.StreamReader, call: Rpc) -> 
     chunk_sent_event = asyncio.Event()
     call.exchange.on_sent = chunk_sent_event.set
     remaining_bytes = int.from_bytes(await exporter_output.readexactly(8))
+
     while remaining_bytes:
         batch = await exporter_output.readexactly(min(remaining_bytes, MAX_BATCH_BYTES))
         for offset in range(0, len(batch), RESPONSE_CHUNK_BYTES):
@@ -230,6 +241,7 @@ async def _relay_to_client(exporter_output: asyncio.StreamReader, call: Rpc) -> 
             remaining_bytes -= len(blob)
             chunk_sent_event.clear()
             call.send(messages.SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob).SerializeToString())
+
         try:
             async with asyncio.timeout(STALLED_CLIENT_TIMEOUT_S):
                 await chunk_sent_event.wait()

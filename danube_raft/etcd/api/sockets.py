@@ -37,11 +37,13 @@ async def listen_on_urls(
     urls_by_socket: dict[tuple[bool, str], list[EtcdUrl]] = {}
     for url in config.parse_etcd_urls(setting_name):
         urls_by_socket.setdefault((url.is_unix, url.address), []).append(url)
+
     bound_urls = []
     for (is_unix, address), urls in urls_by_socket.items():
         uses_tls = any(url.uses_tls for url in urls)
         if uses_tls and get_tls_context() is None:
             raise ConfigInvalid(f"{setting_name} = {urls[0].text!r} uses TLS, but there is no certificate")
+
         try:
             if is_unix:
                 bound_socket = exit_stack.enter_context(_bind_unix_socket(Path(address), config.etcd_socket_mode))
@@ -57,6 +59,7 @@ async def listen_on_urls(
         except OSError as error:
             remedy = "; free the port" if error.errno == errno.EADDRINUSE else f"; check {setting_name}"
             raise PortInUse(f"cannot listen on {urls[0].text} for etcd clients: {error.strerror}{remedy}") from None
+
         bound_urls += [
             url.text if is_unix else f"{url.advertised_form.rpartition(':')[0]}:{bound_socket.getsockname()[1]}"
             for url in urls

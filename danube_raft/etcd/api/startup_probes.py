@@ -21,7 +21,8 @@ from danube_raft.node.system.child_process import read_request
 
 
 async def _serve(config: Config) -> None:
-    certificates, stop_event = Certificates(config), asyncio.Event()
+    certificates = Certificates(config)
+    stop_event = asyncio.Event()
     port = create_monitoring_port(certificates.describe_rejection)
     asyncio.get_running_loop().add_reader(sys.stdin.fileno(), stop_event.set)
     with ExitStack() as exit_stack:

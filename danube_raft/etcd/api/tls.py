@@ -38,6 +38,7 @@ class Certificates:
         """Whether a client may connect without a certificate although there is a client CA."""
         self.report: CertificateStatus = {}
         """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
+
         self._revoked_serials: frozenset[int] | None = read_revoked_serials(config, "etcd_client_crl_file")
         """None while the revocation list cannot be read."""
         self._last_crl_content: bytes | None = None
@@ -69,6 +70,7 @@ class Certificates:
         certificate = session.getpeercert()
         if not certificate:
             return ""
+
         if (revoked_serials := self._revoked_serials) is None:
             return "etcd_client_crl_file cannot be used"
         # The public method exists only since Python 3.13, and returns undecoded certificates.
@@ -94,12 +96,15 @@ class Certificates:
         if not (path := self._config.etcd_client_crl_file):
             return
         try:
-            if (content := Path(path).read_bytes()) != self._last_crl_content:
-                self._revoked_serials, self._last_crl_content = parse_revoked_serials(content), content
+            content = Path(path).read_bytes()
+            if content != self._last_crl_content:
+                self._revoked_serials = parse_revoked_serials(content)
+                self._last_crl_content = content
         except (OSError, ValueError) as error:
             if self._revoked_serials is not None:
                 log.warning("the etcd port rejects all client certificates, because %s cannot be used: %s", path, error)
-            self._revoked_serials = self._last_crl_content = None
+            self._revoked_serials = None
+            self._last_crl_content = None
 
     def _read_files(self) -> tuple[bytes, ...]:
         config = self._config
@@ -117,6 +122,7 @@ class Certificates:
         if self._read_files() != contents:
             self._last_file_contents = ()
             return False
+
         chain_pem, _, client_ca_pem = contents
         self.context = context
         self.report = {

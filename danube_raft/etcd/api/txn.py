@@ -84,18 +84,24 @@ MAX_BATCHED_RANGES: Final = 256
 
 def txn(request: Any, max_txn_ops: int = DEFAULT_MAX_TXN_STEPS) -> Procedure:
     """Serve Txn."""
-    if (swap := _translate_swap(request)) is None:
+    swap = _translate_swap(request)
+    if swap is None:
         return _run_transaction(request, max_txn_ops)
     return _run_swap(swap, reads_on_failure=bool(request.failure))
 
 
 def _translate_swap(request: Any) -> CompareAndSwapOp | None:
     """Return the compare-and-swap that does exactly what a transaction does, or None."""
-    compares, success, failure = request.compare, request.success, request.failure
+    compares = request.compare
+    success = request.success
+    failure = request.failure
     if len(compares) != 1 or len(success) != 1 or len(failure) > 1:
         return None
-    compare, put = compares[0], success[0].request_put
-    key, expected = compare.key, compare.mod_revision
+
+    compare = compares[0]
+    put = success[0].request_put
+    key = compare.key
+    expected = compare.mod_revision
     if (compare.target, compare.result) != _MOD_REVISION_EQUALS or compare.range_end or put.key != key:
         return None
     if put.lease or put.prev_kv or put.ignore_value or put.ignore_lease:
@@ -103,14 +109,18 @@ def _translate_swap(request: Any) -> CompareAndSwapOp | None:
     # A swap rejects a reserved key even if the comparison fails.
     if not 0 < len(key) <= MAX_KEY_BYTES or may_be_reserved(key) or not 0 <= expected <= MAX_INTEGER:
         return None
-    if failure and not ((read := failure[0].request_range).key == key and _is_plain_get(read)):
-        return None
+
+    if failure:
+        read = failure[0].request_range
+        if read.key != key or not _is_plain_get(read):
+            return None
     return CompareAndSwapOp(key, expected or None, put.value)
 
 
 def _run_swap(swap: CompareAndSwapOp, reads_on_failure: bool) -> Procedure:
     reply = yield NodeRequest(swap)
-    result, response = swap.read_result(reply[REPLY_RESULT:]), messages.TxnResponse()
+    result = swap.read_result(reply[REPLY_RESULT:])
+    response = messages.TxnResponse()
     if result.succeeded:
         response.succeeded = True
         response.responses.add().response_put.header.revision = reply[REPLY_REVISION]
@@ -125,8 +135,10 @@ def _run_swap(swap: CompareAndSwapOp, reads_on_failure: bool) -> Procedure:
 
 def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
     contents = _Contents()
-    transaction, steps = _translate_txn(request, max_txn_ops, contents), contents.steps
+    transaction = _translate_txn(request, max_txn_ops, contents)
+    steps = contents.steps
     read_steps = [step for step in steps if isinstance(step, (GetStep, RangeStep))]
+
     if len(read_steps) == len(steps):
         operations = (*request.success, *request.failure)
         # etcd serves a transaction without operations as a serializable read. Here it is linearizable, because it may
@@ -146,6 +158,7 @@ def _run_transaction(request: Any, max_txn_ops: int) -> Procedure:
                 transaction = _mark_watchable(transaction)
         yield from take_turn_for_write(steps)
         reply = yield NodeRequest(transaction)
+
     txn_response = messages.TxnResponse()
     result = TxnOp.read_result(reply[REPLY_RESULT:])
     chunked = _ResponseBuilder(reply[REPLY_REVISION]).fill(txn_response, request, result)
@@ -161,8 +174,10 @@ class _ReadAhead:
     """
 
     def __init__(self, items: Sequence[Any], to_step: Callable[[Any], WireStep | None]) -> None:
-        self._items, self._to_step = items, to_step
-        self._position, self._batch_size = 0, MAX_BATCHED_RANGES
+        self._items = items
+        self._to_step = to_step
+        self._position = 0
+        self._batch_size = MAX_BATCHED_RANGES
         self._results: deque[WireArray] = deque()
 
     def read_next(self) -> Reading[RangeStepResult | None]:
@@ -171,11 +186,13 @@ class _ReadAhead:
             items = self._items[self._position : self._position + self._batch_size]
             steps: tuple[Any, ...] = tuple(takewhile(bool, map(self._to_step, items)))
             while steps and not self._results:
-                reply = yield NodeRequest(ReadTxnOp((), steps, (), turns.SHORT_READ_BYTES), STALE)
+                read_txn = ReadTxnOp(compare=(), then=steps, else_=(), max_bytes=turns.SHORT_READ_BYTES)
+                reply = yield NodeRequest(read_txn, STALE)
                 if has_result(reply):
                     self._results += ReadTxnOp.read_result(reply[REPLY_RESULT:]).step_results or ()
                 steps = steps[: len(steps) // 2]
             self._batch_size = min(2 * len(self._results) or 1, MAX_BATCHED_RANGES)
+
         self._position += 1
         return RangeStep.read_result(self._results.popleft()) if self._results else None
 
@@ -186,20 +203,27 @@ def _read_txn_at(request: Any, revision: int, held_bytes: int = 0) -> Reading[Ch
     response = ChunkedMessage(messages.TxnResponse(header={}, succeeded=succeeded), "responses")
     operations = request.success if succeeded else request.failure
     read_ahead = _ReadAhead(operations, partial(_operation_step_at, revision))
+
     for operation in operations:
         total_bytes = held_bytes + response.record_bytes
         yield TakeTurn(LONG_LANE, total_bytes)
-        kind, range_request = "response_range", operation.request_range
-        if (result := (yield from read_ahead.read_next())) is not None:
+
+        range_request = operation.request_range
+        result = yield from read_ahead.read_next()
+        if result is not None:
+            kind = "response_range"
             has_more = result.has_more and not range_request.count_only
             summary = messages.RangeResponse(header={"revision": revision}, count=result.total, more=has_more)
             element = ChunkedMessage(summary, "kvs")
             element.add_records(() if range_request.count_only else result.records)
         elif operation.HasField("request_txn"):
-            kind, element = "response_txn", (yield from _read_txn_at(operation.request_txn, revision, total_bytes))
+            kind = "response_txn"
+            element = yield from _read_txn_at(operation.request_txn, revision, total_bytes)
         else:
+            kind = "response_range"
             element = yield from read_range_at(range_request, revision, total_bytes)
             element.summary.header.revision = revision
+
         response.add_element(ChunkedMessage(messages.ResponseOp(), kind, (element,)))
     return response
 
@@ -223,7 +247,8 @@ def _compare_all_at(compares: Sequence[Any], revision: int) -> Reading[bool]:
     for compare in compares:
         field, relation, _, _, expected = parse_condition(_translate_compare(compare))
         holds = partial(record_satisfies_condition, field=field, relation=relation, expected=expected)
-        if (result := (yield from read_ahead.read_next())) is not None:
+        result = yield from read_ahead.read_next()
+        if result is not None:
             is_satisfied = all(map(holds, result.records)) if result.records else holds(None)
         else:
             start, end = key_range(compare)
@@ -266,6 +291,7 @@ def _translate_txn(request: Any, operations_left: int, contents: _Contents) -> T
     lengths = len(request.compare), len(request.success), len(request.failure)
     operations_left -= max(lengths)
     contents.item_count += sum(lengths)
+
     if operations_left < 0:
         raise server_error(Status.INVALID_ARGUMENT, "too many operations in txn request")
     # The node checks the items of each branch. This bound spares the translation of millions.
@@ -275,6 +301,7 @@ def _translate_txn(request: Any, operations_left: int, contents: _Contents) -> T
             f"too many operations in txn request: the limit is {MAX_TXN_STEPS}, and {MAX_NESTED_TXN_STEPS} in a branch "
             "with its nested transactions",
         )
+
     return TxnOp(
         compare=tuple(map(_translate_compare, request.compare)),
         then=tuple([_translate_operation(operation, operations_left, contents) for operation in request.success]),
@@ -291,7 +318,8 @@ def _mark_watchable(transaction: TxnOp) -> TxnOp:
             return _mark_watchable(step).to_step()
         return step._replace(watchable=True).to_step() if isinstance(step, RangeStep) else wire_step
 
-    then, else_ = tuple(map(mark_step, transaction.then)), tuple(map(mark_step, transaction.else_))
+    then = tuple(map(mark_step, transaction.then))
+    else_ = tuple(map(mark_step, transaction.else_))
     return transaction._replace(then=then, else_=else_)
 
 
@@ -299,15 +327,20 @@ def _translate_compare(compare: Any) -> WireCondition:
     check_key(compare.key)
     if not 0 <= compare.target < len(COMPARE_FIELDS) or not 0 <= compare.result < len(COMPARE_OPERATORS):
         raise server_error(Status.INVALID_ARGUMENT, "invalid comparison")
-    field, relation = COMPARE_FIELDS[compare.target], COMPARE_OPERATORS[compare.result]
+
+    field = COMPARE_FIELDS[compare.target]
+    relation = COMPARE_OPERATORS[compare.result]
     expected = getattr(compare, field)
     if field == "lease":
         expected = to_node_lease_id(expected)
     elif field != "value":
         if expected < 0:
             # Every version and revision is greater, so the comparison is always true or always false.
-            relation, expected = "<", MAX_INTEGER if relation in (">", "!=") else 0
+            is_always_true = relation in (">", "!=")
+            relation = "<"
+            expected = MAX_INTEGER if is_always_true else 0
         expected = clamp_to_supported_int_range(expected)
+
     if is_one_key(compare):
         if relation == EQUAL:
             return short_condition(field=field, key=compare.key, expected=expected)
@@ -323,6 +356,7 @@ def _translate_operation(operation: Any, operations_left: int, contents: _Conten
     request = getattr(operation, kind)
     if kind == "request_txn":
         return _translate_txn(request, operations_left, contents).to_step()
+
     check_key(request.key)
     step: Operation[Any]
     if kind == "request_put":
@@ -370,15 +404,18 @@ class _ResponseBuilder:
         txn_response.succeeded = result.succeeded
         txn_response.header.SetInParent()
         branch = request.success if result.succeeded else request.failure
+
         for operation, step_result in zip(branch, result.step_results or (), strict=True):
             kind = operation.WhichOneof("request")
-            op_request, response = getattr(operation, kind), txn_response.responses.add()
+            op_request = getattr(operation, kind)
+            response = txn_response.responses.add()
             chunked = None
             if kind == "request_txn":
                 chunked = self.fill(response.response_txn, op_request, TxnOp.read_result(step_result))
             elif kind == "request_put":
-                self._set_revision(response.response_put.header, True)
-                if (previous_record := PutStep.read_result(step_result).previous) is not None:
+                self._set_revision(response.response_put.header, has_changed_key=True)
+                previous_record = PutStep.read_result(step_result).previous
+                if previous_record is not None:
                     fill_key_value(response.response_put.prev_kv, previous_record)
             elif kind == "request_delete_range":
                 chunked = self._fill_delete(response.response_delete_range, op_request, step_result)
@@ -388,9 +425,11 @@ class _ResponseBuilder:
                 self._fill_range(response.response_range, op_request, RangeStepResult(records, False, len(records)))
             else:
                 chunked = self._fill_range(response.response_range, op_request, RangeStep.read_result(step_result))
+
             if chunked is not None:
                 element = ChunkedMessage(messages.ResponseOp(), response.WhichOneof("response"), (chunked,))
                 chunked_by_position[len(txn_response.responses) - 1] = element
+
         if not chunked_by_position:
             return None
         elements = [
@@ -410,12 +449,13 @@ class _ResponseBuilder:
             range_result = DeleteRangeStep.read_result(step_result)
             response.deleted = range_result.removed_count
             chunked = _fill_records(response, "prev_kvs", range_result.previous_records or ())
-        self._set_revision(response.header, response.deleted > 0)
+        self._set_revision(response.header, has_changed_key=response.deleted > 0)
         return chunked
 
     def _fill_range(self, response: Any, request: Any, result: RangeStepResult) -> ChunkedMessage | None:
-        self._set_revision(response.header, False)
-        response.count, response.more = result.total, result.has_more and not request.count_only
+        self._set_revision(response.header, has_changed_key=False)
+        response.count = result.total
+        response.more = result.has_more and not request.count_only
         return _fill_records(response, "kvs", () if request.count_only else result.records)
 
     def _set_revision(self, header: Any, has_changed_key: bool) -> None:

@@ -29,10 +29,12 @@ MAX_PATH_CHARACTERS: Final = 200
 def explain_method(path: str) -> str:
     """Why the gRPC method at this path is not served."""
     service, _, method = path[1:MAX_PATH_CHARACTERS].rpartition("/")
-    default_reason = (
-        f"unknown method {method} for service {service}" if service in _KNOWN_SERVICES else f"unknown service {service}"
-    )
-    return next((reason for prefix, reason in _REASONS_BY_METHOD.items() if path.startswith(prefix)), default_reason)
+    for prefix, reason in _REASONS_BY_METHOD.items():
+        if path.startswith(prefix):
+            return reason
+    if service in _KNOWN_SERVICES:
+        return f"unknown method {method} for service {service}"
+    return f"unknown service {service}"
 
 
 def explain_route(path: str) -> str | None:

@@ -26,12 +26,16 @@ def serve_websocket(request: Exchange, serve: RequestHandler) -> None:
     except ModuleNotFoundError:
         respond_error(request, 501, Status.UNIMPLEMENTED, "WebSocket requires wsproto: pip install 'danube-raft[etcd]'")
         return
+
     fields = request.headers.fields
     subprotocol, _, token = fields.get("sec-websocket-protocol", "").partition(",")
     if subprotocol.strip() != BEARER_SUBPROTOCOL:
-        subprotocol = token = ""
-    if token := _token_in_cookie(fields) or token.strip():
+        subprotocol = ""
+        token = ""
+    token = _token_in_cookie(fields) or token.strip()
+    if token:
         fields = {**fields, "token": token}
+
     try:
         accept_websocket(request, serve, subprotocol.strip(), fields)
     except HandshakeError as error:

@@ -31,7 +31,9 @@ def _parse_token(header: str | None) -> bytes:
     if header is None:
         return b""
     token = header.removeprefix("Bearer ")
-    return token.encode() if token.isascii() and token.replace(".", "").isalnum() else MALFORMED_TOKEN
+    if token.isascii() and token.replace(".", "").isalnum():
+        return token.encode()
+    return MALFORMED_TOKEN
 
 
 class Callers:
@@ -63,13 +65,13 @@ class Callers:
         )
         if token_header is not None and len(token_header) > MAX_TOKEN_CHARACTERS:
             token_header = ""
+
         client = self._client_cache.get((exchange.caller, token_header))
         if client is None:
             if len(self._client_cache) >= MAX_CACHED_CLIENTS:
                 self._client_cache.clear()
-            client = self._client_cache[exchange.caller, token_header] = self._new_client(
-                exchange.caller, _parse_token(token_header)
-            )
+            client = self._new_client(exchange.caller, _parse_token(token_header))
+            self._client_cache[exchange.caller, token_header] = client
         return client
 
     def _new_client(self, caller: Caller, token: bytes) -> Client:
@@ -78,11 +80,14 @@ class Callers:
             has_open_access = self._is_open_to_all or (caller.is_local and not config.etcd_client_ca_file)
         else:
             has_open_access = self._is_open_to_all or config.etcd_certificates_admin
+
         accepts_passwords = caller.is_local or caller.uses_tls or self.policy.accepts_plaintext_passwords
         is_token_ignored = bool(token) and not accepts_passwords
         name = caller.user if caller.user and config.etcd_certificate_users else ""
         credentials = Credentials(has_open_access, b"" if is_token_ignored else token, name.encode())
         user = pack_caller(credentials.pack(), caller.host.encode())
+
         password_error = None if accepts_passwords else plaintext_credentials_error
-        observer = INTERNAL_SUPERUSER if name and not token and self.policy.shows_status_to_any_certificate else None
+        may_see_status = name and not token and self.policy.shows_status_to_any_certificate
+        observer = INTERNAL_SUPERUSER if may_see_status else None
         return Client(self._link, user, credentials, caller.host, password_error, is_token_ignored, observer=observer)

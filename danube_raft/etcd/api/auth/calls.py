@@ -147,7 +147,9 @@ async def _require_user_and_role_names(
     if not role:
         await client.result(require_admin("change users or roles"))
         listing, _ = await _read_users(client, user)
-        raise server_error(*(empty_role_error if user in listing.users else _USER_NOT_FOUND_ERROR))
+        if user not in listing.users:
+            raise server_error(*_USER_NOT_FOUND_ERROR)
+        raise server_error(*empty_role_error)
 
 
 async def _user_grant_role(request: Any, client: Client) -> Any:
@@ -172,8 +174,10 @@ async def _role_get(request: Any, client: Client) -> Any:
     listing, reply = await _read_roles(client, request.role)
     if request.role not in listing.roles:
         raise server_error(*_ROLE_NOT_FOUND_ERROR)
+
     response = messages.AuthRoleGetResponse()
-    for permission_row in (_ROOT_PERMISSION,) if request.role == accounts.ROOT else listing.roles[request.role]:
+    permission_rows = (_ROOT_PERMISSION,) if request.role == accounts.ROOT else listing.roles[request.role]
+    for permission_row in permission_rows:
         permission = as_named_tuple(PermissionRow, permission_row)
         perm_type = ACCESS_TYPES.index(permission.access)
         response.perm.add(permType=perm_type, key=permission.key, range_end=permission.range_end)
@@ -197,6 +201,7 @@ async def _role_grant_permission(request: Any, client: Client) -> Any:
         client, 0 <= perm.permType < len(ACCESS_TYPES), (Status.INVALID_ARGUMENT, "unknown permType")
     )
     await _require_valid_argument(client, request.name, _ROLE_NOT_FOUND_ERROR)
+
     grant_op = RoleGrantOp(
         role=request.name, key=perm.key, range_end=perm.range_end, access=ACCESS_TYPES[perm.permType]
     )
@@ -285,18 +290,21 @@ class AuthService:
     async def _authenticate(self, request: Any, client: Client) -> Any:
         if request.ByteSize() > MAX_LOGIN_REQUEST_BYTES:
             raise server_error(*_LOGIN_FAILED_ERROR)
+
         name = request.name if len(request.name.encode()) <= MAX_ETCD_NAME_BYTES else ""
         reply = await client.request(NodeRequest(UserLoginOp(name=name), LINEARIZABLE, user=INTERNAL_SUPERUSER))
         login = UserLoginOp.read_result(reply[REPLY_RESULT:])
         credentials = client.credentials
         if not login.auth_enabled and (credentials.has_open_access or credentials.name):
             raise server_error(Status.FAILED_PRECONDITION, "authentication is not enabled")
+
         if client.password_error is not None:
             raise client.password_error()
         has_token = login.token is not None and await _has_token_of_same_login(client, login.token)
-        if not await self._password_verifier.verify(
+        is_verified = await self._password_verifier.verify(
             client.host, name, request.password.encode(), login.password_hash, has_token
-        ):
+        )
+        if not is_verified:
             raise server_error(*_LOGIN_FAILED_ERROR)
         return with_header(messages.AuthenticateResponse(token=login.token), reply)
 
@@ -322,6 +330,7 @@ class AuthService:
         password = request.password.encode()
         if len(password) > MAX_PASSWORD_BYTES:
             raise EtcdError(Status.UNKNOWN, f"bcrypt: password length exceeds {MAX_PASSWORD_BYTES} bytes")
+
         await client.result(require_admin("change users or roles"))
         if password or not request.hashedPassword:
             return await self._password_verifier.hash(client.host, password)

@@ -102,17 +102,20 @@ class Logins:
         cache_key = hashlib.blake2b(
             repr((user, password_hash, password)).encode(), key=self._result_cache_secret
         ).digest()
+
         async with self._login_queues.wait_until_first_in_queue(throttle_key):
             if self._failure_counts[throttle_key] >= FAILURES_BEFORE_THROTTLING:
                 await asyncio.sleep(GUESS_INTERVAL_S)
             if cache_key in self._result_cache:
                 self._result_cache.move_to_end(cache_key)
                 return self._result_cache[cache_key]
+
             self._count_failure(throttle_key)
             is_match = await self._run_in_thread(host, partial(verify_password, password, password_hash))
             self._result_cache[cache_key] = is_match
             if len(self._result_cache) > MAX_CACHED_RESULTS:
                 self._result_cache.popitem(last=False)
+
         if not is_match and self._log_rate_limiter.should_log(int(monotonic() * 1_000)):
             # An unknown name may be a password that was typed into the wrong field.
             user_description = f"user {user!a}" if password_hash else "a user that is unknown or has no password"

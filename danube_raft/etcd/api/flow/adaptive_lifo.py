@@ -30,7 +30,12 @@ class AdaptiveLifo:
     def record_loss(self, client: Hashable) -> None:
         """Record a lost request of this client."""
         requests = self._requests_by_client.get(client)
-        key, length = (client, len(requests)) if requests else (_NEW_CLIENTS, len(self._requests_by_client))
+        if requests:
+            key = client
+            length = len(requests)
+        else:
+            key = _NEW_CLIENTS
+            length = len(self._requests_by_client)
         if length:
             self._overtakes_left[key] = min(self._overtakes_left[key], length) + OVERTAKES_PER_LOSS
 

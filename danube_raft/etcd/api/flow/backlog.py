@@ -59,9 +59,13 @@ class _WaitingRequests:
         if request_id in self._urgent_ids:
             del self._urgent_ids[request_id]
             return
+
         ranks = self._ranks_by_client[client_id]
+        # The rank is negative only if the request has overtaken.
         position = bisect_left(ranks, -request_id)
-        del ranks[position if ranks[position] == -request_id else bisect_left(ranks, request_id)]
+        if ranks[position] != -request_id:
+            position = bisect_left(ranks, request_id)
+        del ranks[position]
         if not ranks:
             del self._ranks_by_client[client_id]
             self.lifo.forget(client_id)

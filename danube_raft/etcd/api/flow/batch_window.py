@@ -61,7 +61,8 @@ class BatchWindow:
     def record_latency(self, latency_s: float, term: int, was_alone: bool = False) -> None:
         """Record the time from sending a batch to the response to one of its requests."""
         if latency_s < self._base_latency_s or was_alone or term != self._base_latency_term:
-            self._base_latency_s, self._base_latency_term = latency_s, term
+            self._base_latency_s = latency_s
+            self._base_latency_term = term
 
     def record_in_flight(self, in_flight_count: int) -> None:
         """Record the number of requests in flight. The maximum between two batches is used."""
@@ -69,15 +70,16 @@ class BatchWindow:
 
     def record_batch(self, batch_size: int, now: float) -> None:
         """Record that a batch of `batch_size` requests was sent, and open the window for the next batch."""
-        client_count, self._client_count = min(self._client_count, 2 * batch_size - 1), 0
+        client_count = min(self._client_count, 2 * batch_size - 1)
+        self._client_count = 0
+
         wait_s = 0.0
         if client_count > 1:
-            wait_s = min(
-                self._max_wait_s,
-                WAIT_PER_CLIENT_S * (client_count - 1) * (self._measure_cpu_contention(now) - CPU_CONTENTION_THRESHOLD),
-            )
+            excess_contention = self._measure_cpu_contention(now) - CPU_CONTENTION_THRESHOLD
+            wait_s = min(self._max_wait_s, WAIT_PER_CLIENT_S * (client_count - 1) * excess_contention)
             if self._base_latency_s > FAST_NETWORK_LATENCY_S:
                 wait_s = min(wait_s, self._slow_network_wait_fraction * self._base_latency_s)
+
         self.target_size = math.ceil(CLIENT_FRACTION_TO_WAIT_FOR * client_count) if wait_s > 0 else 0
         self.closes_at = now + wait_s
 
@@ -86,7 +88,9 @@ class BatchWindow:
         if now >= self._next_measurement_at:
             self._next_measurement_at = now + CPU_SAMPLE_INTERVAL_S
             last_run_ns, last_wait_ns = self._last_cpu_times
-            total_run_ns, total_wait_ns = self._last_cpu_times = self._read_cpu_times()
-            run_ns, wait_ns = total_run_ns - last_run_ns, total_wait_ns - last_wait_ns
+            self._last_cpu_times = self._read_cpu_times()
+            total_run_ns, total_wait_ns = self._last_cpu_times
+            run_ns = total_run_ns - last_run_ns
+            wait_ns = total_wait_ns - last_wait_ns
             self._cpu_contention = wait_ns / (run_ns + wait_ns) if min(run_ns, wait_ns) > 0 else 0.0
         return self._cpu_contention

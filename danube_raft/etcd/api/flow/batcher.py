@@ -37,11 +37,16 @@ class Batcher:
         """Open the next window, and remove and return the held requests."""
         if self.timer is not None:
             self.timer.cancel()
-        requests, self.held, self.timer = list(self.held.values()), {}, None
+        requests = list(self.held.values())
+        self.held = {}
+        self.timer = None
+
         self.window.record_in_flight(len(self.pending_ids))
         self.window.record_batch(len(requests), now)
         if requests and self.timed_request is None:
-            self.timed_request, self._timed_since, self._was_timed_alone = requests[0], now, len(self.pending_ids) == 1
+            self.timed_request = requests[0]
+            self._timed_since = now
+            self._was_timed_alone = len(self.pending_ids) == 1
         return requests
 
     def finish_timing(self, reply: WireReply, term: int, now: float) -> None:

@@ -27,6 +27,7 @@ class BoundedSelector(selectors.EpollSelector):
             # The next poll reports a socket whose registration has changed, if it is still ready.
             keys = self.get_map()
             return [(key, mask) for key, mask in self._pop_events() if keys.get(key.fd) is key]
+
         events = super().select(timeout)
         if len(events) <= MAX_SOCKETS_PER_ITERATION:
             return events

@@ -36,22 +36,30 @@ class ChunkedMessage:
 
     def add_records(self, records: Iterable[WireRecord]) -> None:
         """Append records to a field of KeyValue messages."""
-        message_type, chunk_bytes = type(self.summary), 0
-        add_key_value = getattr(chunk := message_type(), self.field_name).add
+        message_type = type(self.summary)
+        chunk = message_type()
+        add_key_value = getattr(chunk, self.field_name).add
+        chunk_bytes = 0
+
         for record in records:
             fill_key_value(add_key_value(), record)
             chunk_bytes += len(record[KEY]) + len(record[VALUE] or b"")
             if chunk_bytes >= CHUNK_BYTES:
                 self._add_chunk(chunk)
-                add_key_value, chunk_bytes = getattr(chunk := message_type(), self.field_name).add, 0
+                chunk = message_type()
+                add_key_value = getattr(chunk, self.field_name).add
+                chunk_bytes = 0
+
         if chunk_bytes:
             self._add_chunk(chunk)
 
     def add_element(self, element: ChunkedMessage) -> None:
         """Append a complete element. A small one is serialized, because its objects take kilobytes."""
         self.record_bytes += element.size_bytes
-        is_small = element.size_bytes < CHUNK_BYTES
-        self.items.append(self._tag(element) + element.SerializeToString() if is_small else element)
+        if element.size_bytes < CHUNK_BYTES:
+            self.items.append(self._tag(element) + element.SerializeToString())
+        else:
+            self.items.append(element)
 
     def copy(self) -> ChunkedMessage:
         """Return a message with the same chunks, which can be sent independently."""
@@ -62,7 +70,8 @@ class ChunkedMessage:
         return message
 
     def _add_chunk(self, chunk: Any) -> None:
-        self.items.append(data := chunk.SerializeToString())
+        data = chunk.SerializeToString()
+        self.items.append(data)
         self.record_bytes += len(data)
 
     @cached_property
@@ -80,15 +89,19 @@ class ChunkedMessage:
     def take_items(self) -> Iterator[bytes | ChunkedMessage]:
         """Remove and yield the items."""
         while self.items:
-            item = self._current_item = self.items.popleft()
+            item = self.items.popleft()
+            self._current_item = item
             item_bytes = len(item) if isinstance(item, bytes) else item.size_bytes
             yield item
-            self._current_item, self._taken_bytes = b"", self._taken_bytes + item_bytes
+            self._current_item = b""
+            self._taken_bytes += item_bytes
 
     @property
     def freed_bytes(self) -> int:
         """The size of the items, at any depth, that the consumer of `take_items` has finished."""
-        return self._taken_bytes + (0 if isinstance(self._current_item, bytes) else self._current_item.freed_bytes)
+        if isinstance(self._current_item, bytes):
+            return self._taken_bytes
+        return self._taken_bytes + self._current_item.freed_bytes
 
     def take_parts(self) -> Iterator[bytes]:
         """Yield the serialized message. This consumes the items."""

@@ -56,7 +56,8 @@ def read_short_list(
     yield TakeTurn(SHORT_LANE, ticket=ticket)
     if (outcome := ticket.find_outcome()) is not None:
         yield from _check_permission(ticket, outcome, consistency)
-        return outcome.response and outcome.response.copy()
+        return None if outcome.response is None else outcome.response.copy()
+
     operation = ticket.operation._replace(max_bytes=turns.SHORT_READ_BYTES)
     reply = yield from _read_again(operation, consistency, ticket.first_reply)
     response = (yield from encode(reply)) if has_result(reply) else None
@@ -77,7 +78,8 @@ def take_turn_for_write(steps: Iterable[Operation[Any]]) -> Reading[None]:
     ranges = tuple([read.to_step() for step in steps if (read := _returned_range(step)) is not None])
     if not ranges:
         return
-    size_estimate = ReadTxnOp((), ranges, (), turns.SMALL_READ_BYTES)
+
+    size_estimate = ReadTxnOp(compare=(), then=ranges, else_=(), max_bytes=turns.SMALL_READ_BYTES)
     try:
         reply = yield NodeRequest(size_estimate, STALE, retries_denial=False, logs_denial=False)
     except EtcdError as error:
@@ -125,6 +127,7 @@ def read_in_pages(
             assert outcome.response is not None
             yield from _check_permission(ticket, outcome, consistency)
             return outcome.response.copy()
+
         reply = yield from _read_again(EMPTY_RANGE_READ, consistency, earlier_reply)
         try:
             response = yield from read_at(reply[REPLY_REVISION])

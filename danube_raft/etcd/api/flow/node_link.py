@@ -105,12 +105,17 @@ class NodeLink:
     """Sends requests and delivers the responses to callbacks."""
 
     def __init__(self, config: Config, address: str, keys: NodeKeys | None) -> None:
-        self.cluster_id = self.node_id = self.term = self.revision = 0
-        """Taken from the newest response."""
+        # These four are taken from the newest response.
+        self.cluster_id = 0
+        self.node_id = 0
+        self.term = 0
+        self.revision = 0
+
         self.config = config
         self.lanes = create_lanes()
         """Where large reads wait before they use this link."""
         self._loop = asyncio.get_running_loop()
+
         self._request_ids = itertools.count(1)
         self._pending_requests: dict[int, PendingRequest] = {}
         """In the order of their IDs."""
@@ -121,12 +126,14 @@ class NodeLink:
         self._send_queue = SendQueue()
         self._queued_bytes = 0
         """The size of the requests that are in a queue."""
+
         max_wait_s = config.etcd_batch_max_ms / 1_000
         self._writes = Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_WRITE_WAIT_FRACTION, cpu_times))
         self._reads = Batcher(BatchWindow(max_wait_s, SLOW_NETWORK_READ_WAIT_FRACTION, cpu_times))
         self._batchers = self._writes, self._reads
         self._is_send_scheduled = False
         """Whether the next batch is sent in this event-loop iteration."""
+
         self._decoder = ReplyDecoder(self._watches, self._try_defer)
         self._pack = codec.packer()
         self._timeout_sweep_timer = self._loop.call_later(TIMEOUT_SWEEP_INTERVAL_S, self._sweep_timeouts)
@@ -155,8 +162,14 @@ class NodeLink:
         if user and (len(self._pending_requests) >= MAX_PENDING_REQUESTS or self._queued_bytes >= MAX_QUEUE_BYTES):
             self._loop.call_soon(_invoke_reply_callback, callback, OVERLOADED_REPLY)
             return request_id
+
         # A client ID needs a serial, which the node ignores in a read, but would use to deduplicate a write.
-        reader_id, serial = (client_id, 1) if client_id and op in _READ_OPERATIONS else (None, None)
+        if client_id and op in _READ_OPERATIONS:
+            reader_id = client_id
+            serial = 1
+        else:
+            reader_id = None
+            serial = None
         fields = (VERSION, op, request_id, timeout_ms, consistency, None, reader_id, serial, None, *arguments)
         packed = self._pack(fields)
         if len(packed) > GUARANTEED_FRAME_BYTES:
@@ -164,6 +177,7 @@ class NodeLink:
             if len(packed) > MAX_COMMAND_BYTES:
                 self._loop.call_soon(_invoke_reply_callback, callback, TOO_LARGE_REPLY)
                 return request_id
+
         deadline = monotonic() + min(timeout_ms, MAX_REQUEST_DURATION_MS) / 1_000
         size = len(packed) + REQUEST_OVERHEAD_BYTES
         request = PendingRequest(request_id, user, fields, packed, size, callback, deadline, client_id, call_deadline)
@@ -171,7 +185,13 @@ class NodeLink:
         if self._reply_queue.is_full and self._reply_queue.has_replies_for(reader_id):
             self._add_to_backlog(request)
             return request_id
-        batcher = self._writes if op in _WRITE_OPERATIONS else self._reads if consistency == LINEARIZABLE else None
+
+        if op in _WRITE_OPERATIONS:
+            batcher = self._writes
+        elif consistency == LINEARIZABLE:
+            batcher = self._reads
+        else:
+            batcher = None
         self._move(request, batcher or self._send_queue)
         if batcher is None or len(batcher.held) >= batcher.window.target_size:
             self.poll_soon()
@@ -211,6 +231,7 @@ class NodeLink:
             self._move(request, None)
         if request.timer is not None:
             request.timer.cancel()
+
         for batcher in self._batchers:
             batcher.pending_ids.discard(request.id)
             if batcher.timed_request is request:
@@ -231,6 +252,7 @@ class NodeLink:
             expires_at = request.deadline - half_timeout_s
         else:
             expires_at = request.call_deadline - min(half_timeout_s, MAX_RESERVED_TIME_S)
+
         wait_s = 0 if request.is_cancelled else max(0, expires_at - monotonic())
         request.set_timer(self._loop.call_later(wait_s, self._expire, request))
         self._stop_batching_with(request)
@@ -305,6 +327,7 @@ class NodeLink:
                 for request in batcher.close_window(monotonic()):
                     request.queue = self._send_queue
                     self._send_queue.add(request)
+
         if not self._socket.is_blocked or self._socket.is_writable():
             self._send_frames()
         self._socket.receive()
@@ -337,12 +360,15 @@ class NodeLink:
         return True
 
     def _dispatch_deferred_reply(self, reply: bytes) -> None:
-        if (request := self._pending_requests.get(read_request_id(memoryview(reply)))) is None:
+        request = self._pending_requests.get(read_request_id(memoryview(reply)))
+        if request is None:
             return
         if request.is_cancelled and request.kind == READ:
             self.abandon(request.id)
             self._backlog.release(READ)
             return
+
+        # A deferred reply may be older than those that were dispatched in the meantime.
         newest_term = self.term
         self._dispatch_replies((msgpack.unpackb(reply, use_list=False, max_ext_len=0),))
         self.term = max(self.term, newest_term)
@@ -352,6 +378,7 @@ class NodeLink:
             _, request_id, status, self.cluster_id, self.node_id, self.term, revision = reply[:REPLY_RESULT]
             if revision > self.revision:  # noqa: PLR1730 -- without a call
                 self.revision = revision
+
             if (request := self._pending_requests.get(request_id)) is None:
                 if (callback := self._watches.get(request_id)) is not None:
                     _invoke_reply_callback(callback, reply)
@@ -370,7 +397,8 @@ class NodeLink:
 
     def _fail_all(self) -> None:
         """Fail the requests and watches of a lost connection, but not those that their callbacks start."""
-        request_ids, watch_ids = list(self._pending_requests), list(self._watches)
+        request_ids = list(self._pending_requests)
+        watch_ids = list(self._watches)
         while self._send_queue.requests_by_user:
             self._queued_bytes -= self._send_queue.remove_frame(self._send_queue.select_frame())
         for request_id in request_ids:

@@ -21,7 +21,8 @@ from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 
-_SNDMORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
+_SNDMORE = int(zmq.SNDMORE)
+_NOBLOCK = int(zmq.NOBLOCK)
 SOCKET_QUEUE_FRAMES = 32
 """Frames that ZeroMQ holds for a node that is connected but does not read."""
 RECONNECT_INTERVAL_MS = 20
@@ -43,7 +44,10 @@ class NodeSocket:
     """A connection that reconnects automatically."""
 
     def __init__(self, config: Config, address: str, keys: NodeKeys | None, callbacks: SocketCallbacks) -> None:
-        self._config, self._address, self._node_keys, self._callbacks = config, address, keys, callbacks
+        self._config = config
+        self._address = address
+        self._node_keys = keys
+        self._callbacks = callbacks
         self.is_closed = False
         self.is_blocked = False
         """Whether a frame was rejected. The owner clears this when it has nothing left to send."""
@@ -56,14 +60,17 @@ class NodeSocket:
     def _open_socket(self) -> None:
         socket = self._context.socket(zmq.DEALER)
         socket.linger = 0
-        socket.rcvhwm, socket.sndhwm = 0, SOCKET_QUEUE_FRAMES
+        socket.rcvhwm = 0
+        socket.sndhwm = SOCKET_QUEUE_FRAMES
         # Without a connection, a send fails. What ZeroMQ holds is dropped with the connection.
         socket.immediate = True
         socket.reconnect_ivl = RECONNECT_INTERVAL_MS
         if (keys := self._node_keys) is not None:
             set_credentials(socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
+
         self._monitor_socket = retry_on_eintr(socket.get_monitor_socket, zmq.EVENT_DISCONNECTED)
-        self._socket, self._poll_items = socket, [(socket, zmq.POLLIN)]
+        self._socket = socket
+        self._poll_items = [(socket, zmq.POLLIN)]
         self._loop.add_reader(int(socket.getsockopt(zmq.FD)), self.receive)
         self._loop.add_reader(int(self._monitor_socket.getsockopt(zmq.FD)), self._handle_disconnects)
         # A ZeroMQ descriptor signals nothing until its socket has been found empty.
@@ -102,6 +109,7 @@ class NodeSocket:
         """Receive for up to `drain_max_ms`, so that a stream of large events cannot block the port."""
         if self._is_receive_deferred:
             return
+
         deadline = None
         while zmq.zmq_poll(self._poll_items, 0):
             if deadline is None:
@@ -110,6 +118,7 @@ class NodeSocket:
                 self._is_receive_deferred = True
                 self._loop.call_soon(self._resume_receive)
                 return
+
             frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             # The parts of a message arrive together, and each poll costs three system calls.
             while frame.more:
@@ -117,6 +126,7 @@ class NodeSocket:
             body = frame.bytes
             del frame
             self._callbacks.on_message(body)
+
         if self.is_blocked and self._socket.getsockopt(zmq.EVENTS):
             # The socket is writable again, or this query consumed a message notification. The next batch handles both.
             self._callbacks.on_writable()

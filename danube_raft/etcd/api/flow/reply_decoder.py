@@ -39,44 +39,63 @@ class ReplyDecoder:
     """A large reply is first offered to `try_defer`, and is not decoded if that takes it."""
 
     def __init__(self, watch_ids: Container[int], try_defer: Callable[[memoryview], bool]) -> None:
-        self._watch_ids, self._try_defer = watch_ids, try_defer
-        self._head = self._tail = b""
+        self._watch_ids = watch_ids
+        self._try_defer = try_defer
+        self._head = b""
+        self._tail = b""
         self._last_frame: WireReply | None = None
         """The previous reply, if it was for a watch."""
 
     def decode(self, body: bytes) -> Iterator[WireReply]:
         """Yield the replies in a message."""
-        offset, body_length, view, unpacker = 0, len(body), memoryview(body), None
+        offset = 0
+        body_length = len(body)
+        view = memoryview(body)
+        unpacker = None
+
         while offset < body_length:
             if self._last_frame is not None:
-                start_offset, offset = offset, (yield from self._repeat_frame(self._last_frame, body, offset))
+                copies_offset = offset
+                offset = yield from self._repeat_frame(self._last_frame, body, offset)
                 if offset == body_length:
                     return
-                self._head, self._tail, self._last_frame = b"", b"", None
+                self._head = b""
+                self._tail = b""
+                self._last_frame = None
                 unpacker = unpacker or _create_unpacker(body)
-                unpacker.read_bytes(offset - start_offset)
+                # The unpacker has not seen the copies, and must skip them.
+                unpacker.read_bytes(offset - copies_offset)
+
             unpacker = unpacker or _create_unpacker(body)
             unpacker.skip()
-            start_offset, offset = offset, unpacker.tell()
+            start_offset = offset
+            offset = unpacker.tell()
+
             if offset - start_offset > MAX_IMMEDIATE_REPLY_BYTES and self._try_defer(view[start_offset:offset]):
                 continue
             reply = msgpack.unpackb(view[start_offset:offset], use_list=False, max_ext_len=0)
+
             if reply[REPLY_REQUEST_ID] in self._watch_ids:
                 id_offset = start_offset + _REPLY_HEADER_BYTES
-                self._head, self._last_frame = body[start_offset:id_offset], reply
-                self._tail = body[id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]] : offset]
+                self._head = body[start_offset:id_offset]
+                self._last_frame = reply
+                tail_offset = id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]]
+                self._tail = body[tail_offset:offset]
             yield reply
 
     def _repeat_frame(self, frame: WireReply, body: bytes, offset: int) -> Generator[WireReply, None, int]:
         """Yield the copies of the last frame that start at `offset`, and return the offset after them."""
-        head_fields, tail_fields = frame[:REPLY_REQUEST_ID], frame[REPLY_STATUS:]
+        head_fields = frame[:REPLY_REQUEST_ID]
+        tail_fields = frame[REPLY_STATUS:]
         while body.startswith(self._head, offset):
             id_offset = offset + _REPLY_HEADER_BYTES
             id_end = id_offset + _UINT_SIZE_BY_FIRST_BYTE[body[id_offset]]
             if not body.startswith(self._tail, id_end):
                 break
             offset = id_end + len(self._tail)
-            request_id = body[id_offset] if id_end == id_offset + 1 else int.from_bytes(body[id_offset + 1 : id_end])
+            # MessagePack stores an integer below 128 without a type byte.
+            has_type_byte = id_end > id_offset + 1
+            request_id = int.from_bytes(body[id_offset + 1 : id_end]) if has_type_byte else body[id_offset]
             yield (*head_fields, request_id, *tail_fields)
         return offset
 

@@ -68,10 +68,13 @@ class ReplyQueue:
             client_id, reply = self._replies.pop()
             self._count_bytes(-len(reply))
             self._deliver(reply)
-            started_at, now = now, thread_time()
+
+            started_at = now
+            now = thread_time()
             self._replies.charge(now - started_at)
             if client_id not in self._replies.items_by_client:
                 self._lifo.forget(client_id)
+
         self._next_slice = None
         self._schedule_slice()
 

@@ -31,7 +31,8 @@ class ResponseMemory:
 
     def __init__(self, link: NodeLink) -> None:
         self._link = link
-        self._store_bytes = self._delete_reserve_bytes = 0
+        self._store_bytes = 0
+        self._delete_reserve_bytes = 0
 
     def configure_port(self, port: GrpcPort) -> None:
         """Fit the buffers of a port to the memory limit."""
@@ -69,8 +70,12 @@ class ResponseMemory:
         """Return how much memory the slow clients of a lane may hold, if they hold `held_bytes` now."""
         # The reply serves the next call.
         self._link.request(INTERNAL_SUPERUSER, StatusOp.declaration.name, StatusOp(), self._on_status)
-        if not self._store_bytes or (limit := apply_limit_setting(self._link.config, read_memory_limit())) is None:
+        if not self._store_bytes:
             return 0
+        limit = apply_limit_setting(self._link.config, read_memory_limit())
+        if limit is None:
+            return 0
+
         spare_bytes = limit.limit_bytes - required_memory_bytes(self._store_bytes)
         if limit.free_bytes is not None:
             free_bytes = limit.free_bytes - self._delete_reserve_bytes

@@ -54,7 +54,8 @@ class SendQueue:
             requests = self.requests_by_user.pop(user)
             for request in sent_requests:
                 del requests[request.id]
-                request.queue, request.packed = None, b""
+                request.queue = None
+                request.packed = b""
                 size_bytes += request.size_bytes
             if requests:
                 self.requests_by_user[user] = requests
@@ -67,4 +68,6 @@ def pack_frame(frame: list[PendingRequest]) -> tuple[bytes, bytes]:
         (user, b"".join([request.packed for request in requests]))
         for user, requests in itertools.groupby(frame, _get_user)
     ]
-    return parts[0] if len(parts) == 1 else (SEVERAL_CALLERS, codec.pack(parts))
+    if len(parts) == 1:
+        return parts[0]
+    return SEVERAL_CALLERS, codec.pack(parts)

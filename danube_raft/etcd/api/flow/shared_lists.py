@@ -58,8 +58,10 @@ class SharedLists:
         size_bytes = 0 if response is None else response.record_bytes
         if self.counts[request] < 2 or size_bytes > self._get_max_bytes():
             return
+
         self._drop(request)
-        self.outcomes[request] = ListOutcome(reply[:REPLY_RESULT], response and response.copy(), size_bytes)
+        kept_response = None if response is None else response.copy()
+        self.outcomes[request] = ListOutcome(reply[:REPLY_RESULT], kept_response, size_bytes)
         self._kept_bytes += size_bytes
         while self._kept_bytes > self._get_max_bytes():
             self._drop(next(iter(self.outcomes)))
@@ -73,15 +75,21 @@ class ListTicket:
     """The access of one list to the `SharedLists` of its current lane."""
 
     def __init__(self, request: bytes, operation: RangeOp, first_reply: WireReply) -> None:
-        self.request, self.operation, self.first_reply = request, operation, first_reply
+        self.request = request
+        self.operation = operation
+        self.first_reply = first_reply
         self.shared_lists: SharedLists | None = None
 
     def find_outcome(self) -> ListOutcome | None:
         """The outcome of an identical list, if it is recent enough."""
-        outcome = None if self.shared_lists is None else self.shared_lists.outcomes.get(self.request)
+        if self.shared_lists is None:
+            return None
+        outcome = self.shared_lists.outcomes.get(self.request)
         if outcome is None or outcome.reply[REPLY_CLUSTER_ID] != self.first_reply[REPLY_CLUSTER_ID]:
             return None
-        return outcome if outcome.reply[REPLY_REVISION] >= self.first_reply[REPLY_REVISION] else None
+        if outcome.reply[REPLY_REVISION] < self.first_reply[REPLY_REVISION]:
+            return None
+        return outcome
 
     def share(self, reply: WireReply, response: ChunkedMessage | None) -> None:
         """Offer the outcome of this list, as of the revision of `reply`."""

@@ -64,8 +64,9 @@ BUDGET_DIVISOR: Final = 16
 """The budget of a lane is at most this fraction of the node's memory limit."""
 CONNECTION_SHARE_DIVISOR: Final = 4
 MAX_WAITING_BYTES = 128 * MIB
+"""The limit on the requests that wait in a lane."""
 WAITING_OVERHEAD_BYTES: Final = 4_096
-"""The limit on the requests that wait in a lane, and what each counts in addition to its size."""
+"""What each waiting request counts in addition to its size."""
 MAX_RESPONSE_BYTES: Final = 2**31 - 1
 """The limit of protobuf, and of etcd."""
 STALL_TIMEOUT_S = 3.0
@@ -123,7 +124,9 @@ class _Delivery:
         self.turns: dict[Turn, None] = {}
         self.stalled_s = 0.0
         """How long the client has been reading less than `MIN_PROGRESS_BYTES`."""
-        self._progress_bytes = self._bytes_since_check = self._lag_count = 0
+        self._progress_bytes = 0
+        self._bytes_since_check = 0
+        self._lag_count = 0
 
     @property
     def held_bytes(self) -> int:
@@ -137,13 +140,16 @@ class _Delivery:
         self._bytes_since_check += size_bytes
         self._progress_bytes += size_bytes
         if self._progress_bytes >= MIN_PROGRESS_BYTES:
-            self.stalled_s, self._progress_bytes = 0.0, 0
+            self.stalled_s = 0.0
+            self._progress_bytes = 0
 
     def check_rate(self) -> None:
         """Time is counted in checks, so that a pause of this process does not count against the client."""
         self.stalled_s += STALL_CHECK_INTERVAL_S
-        bytes_per_s, self._bytes_since_check = self._bytes_since_check / STALL_CHECK_INTERVAL_S, 0
-        if bytes_per_s * STALL_TIMEOUT_S < self.held_bytes and any(turn.exchange.is_blocked for turn in self.turns):
+        bytes_per_s = self._bytes_since_check / STALL_CHECK_INTERVAL_S
+        self._bytes_since_check = 0
+        is_too_slow = bytes_per_s * STALL_TIMEOUT_S < self.held_bytes
+        if is_too_slow and any(turn.exchange.is_blocked for turn in self.turns):
             self._lag_count = min(self._lag_count + 1, 2 * SLOW_CHECK_COUNT)
         else:
             self._lag_count = max(self._lag_count - 1, 0)
@@ -158,16 +164,20 @@ class Lane:
         """Whether a response that holds this many bytes, more than the budget, may grow."""
         self.measure_spare_bytes: Callable[[int], int] = lambda _: 0
         """Returns the memory that slow clients may hold, given what they hold now."""
+
         self._order: WaitingTurns[Turn] = WaitingTurns()
-        self._waiting, self.lifo = self._order.by_connection, self._order.lifo
+        self._waiting = self._order.by_connection
+        self.lifo = self._order.lifo
         self._shared_lists = SharedLists(lambda: self.budget_bytes // CONNECTION_SHARE_DIVISOR)
         self._waiting_bytes = 0
+
         self._started: dict[Turn, None] = {}
         """The turns that are charged to the budget."""
         self._started_bytes = 0
         self._readers: dict[Turn, float] = {}
         """The started turns that do not send yet, each with its weight."""
         self._parked: dict[Turn, None] = {}
+
         self._deliveries: dict[object, _Delivery] = {}
         """By connection, for those with a turn that sends."""
         self._blocked_s = 0.0
@@ -188,6 +198,7 @@ class Lane:
             text = f"the response exceeds {held_bytes // MIB} MiB, and {cause}; use a limit, or RangeStream"
             resume(server_error(Status.RESOURCE_EXHAUSTED, text))
             return
+
         self.set_held_bytes(turn, held_bytes)
         turn.resume = resume
         self._advance()
@@ -212,10 +223,13 @@ class Lane:
         """Make room for a response above the budget. Returns why it may not grow, or an empty string."""
         if held_bytes > MAX_RESPONSE_BYTES:
             return "gRPC cannot carry a larger message"
+
         parked_bytes = sum([other.held_bytes for other in self._parked])
         if held_bytes < turn.granted_bytes or self.has_memory_for(held_bytes + parked_bytes):
             return ""
-        if (slow_turns := self._find_slow_turns()) and self._can_displace(turn.exchange.connection):
+
+        slow_turns = self._find_slow_turns()
+        if slow_turns and self._can_displace(turn.exchange.connection):
             connection = slow_turns[-1].exchange.connection
             turn.granted_bytes = held_bytes + self._deliveries[connection].held_bytes
             if connection is not turn.exchange.connection:
@@ -229,9 +243,11 @@ class Lane:
         self._readers.pop(turn, None)
         self.set_held_bytes(turn, size_bytes)
         self._add_to_budget(turn)
+
         delivery = self._deliveries.setdefault(turn.exchange.connection, _Delivery())
         delivery.turns[turn] = None
         self._aborted_connections.discard(turn.exchange.connection)
+
         if self._stall_timer is None:
             self._schedule_stall_check()
         self._advance()
@@ -239,15 +255,18 @@ class Lane:
 
     def release(self, turn: Turn) -> None:
         """Remove a turn, if it is still in this lane."""
-        connection, turn.resume = turn.exchange.connection, None
+        connection = turn.exchange.connection
+        turn.resume = None
         is_waiting = turn in self._waiting.get(connection, ())
         if not (is_waiting or turn in self._started or turn in self._parked):
             return
+
         if turn.ticket is not None:
             self._shared_lists.remove(turn.ticket)
         if is_waiting:
             self._stop_waiting(turn)
             return
+
         if turn.is_sending:
             self._stop_sending(turn)
         self._readers.pop(turn, None)
@@ -289,7 +308,10 @@ class Lane:
             return
         self._is_advancing = True
         try:
-            while (turn := self._select_next()) is not None and (resume := turn.resume) is not None:
+            while (turn := self._select_next()) is not None:
+                resume = turn.resume
+                if resume is None:
+                    break
                 if turn not in self._started:
                     self._start_reading(turn)
                 turn.resume = None
@@ -315,11 +337,18 @@ class Lane:
         if self.is_full:
             # Two reads of the same range would otherwise take turns at being the largest, and both grow.
             largest = max(self._started, key=lambda turn: turn.held_bytes)
-            return largest if largest in paused and paused == readers else None
-        if paused or sum(self._readers.values()) + 1 > MAX_READERS or not self._waiting:
-            return paused[0] if paused else None
-        if (next_turn := next(filter(self._is_within_share, self._order.iterate_in_order()), None)) is None:
+            may_grow = largest in paused and paused == readers
+            return largest if may_grow else None
+        if paused:
+            return paused[0]
+
+        if sum(self._readers.values()) + 1 > MAX_READERS or not self._waiting:
             return None
+        next_turn = next(filter(self._is_within_share, self._order.iterate_in_order()), None)
+        if next_turn is None:
+            return None
+
+        # While slow clients block the lane, every other turn goes to the newest read.
         self._was_newest_started = self._blocked_s > 0 and not self._was_newest_started
         if self._was_newest_started:
             heads = filter(self._is_within_share, self._order.iterate_newest_first())
@@ -341,9 +370,11 @@ class Lane:
         self._schedule_stall_check()
         for delivery in self._deliveries.values():
             delivery.check_rate()
+
         timeout_s = limits.SLOW_READER_TIMEOUT_S
         stalled = {connection for connection, delivery in self._deliveries.items() if delivery.stalled_s > timeout_s}
         self._abort_reads(stalled, "their clients did not read the responses")
+
         unparked_turns = self._park_slow_turns()
         paused_connections = [turn.exchange.connection for turn in self._readers if turn.resume is not None]
         if not any(map(self._can_displace, itertools.chain(paused_connections, self._waiting))):
@@ -352,6 +383,7 @@ class Lane:
             self._blocked_s += STALL_CHECK_INTERVAL_S
             if self._blocked_s > STALL_TIMEOUT_S:
                 self._abort_reads({turn.exchange.connection for turn in unparked_turns}, _DISPLACED_CAUSE)
+
         self._advance()
 
     def _find_slow_turns(self) -> list[Turn]:
@@ -401,8 +433,13 @@ def send_response(call: Rpc, result: Any, long_lane: Lane) -> None:
 
     An unexpectedly large response to a write gets a turn at once, or else falls under the limits of the port.
     """
-    response, turn = result if type(result) is TurnResult else (result, None)
+    if type(result) is TurnResult:
+        response, turn = result
+    else:
+        response = result
+        turn = None
     message = response if type(response) is ChunkedMessage else ChunkedMessage(response)
+
     if call.exchange.is_finished:
         call.finish()
     elif message.size_bytes <= SMALL_READ_BYTES or (turn is None and long_lane.is_full):
@@ -410,6 +447,7 @@ def send_response(call: Rpc, result: Any, long_lane: Lane) -> None:
     else:
         _send_in_parts(call, message, turn or Turn(long_lane, call.exchange))
         return
+
     if turn is not None:
         turn.release()
 

@@ -43,7 +43,8 @@ class WaitingTurns(Generic[TurnT]):
 
     def add(self, connection: object, turn: TurnT, identical_count: int) -> None:
         """Add a turn that may share its response with `identical_count` turns."""
-        position, overtakes = next(self._positions), self.lifo.try_overtake(connection)
+        position = next(self._positions)
+        overtakes = self.lifo.try_overtake(connection)
         if connection in self.by_connection:
             finish_tag = self._remove_head(connection)
         elif overtakes and identical_count < COHORT_DIVISOR:
@@ -52,6 +53,7 @@ class WaitingTurns(Generic[TurnT]):
             finish_tag, _ = self._clock.assign_tags(assign_client_id(connection))
             if overtakes:
                 self._join_cohort(connection, position, identical_count // COHORT_DIVISOR)
+
         queue = self.by_connection.setdefault(connection, OrderedDict())
         queue[turn] = position
         queue.move_to_end(turn, last=not overtakes)
@@ -78,9 +80,14 @@ class WaitingTurns(Generic[TurnT]):
 
     def charge_page(self, connection: object) -> None:
         """Record that a connection reads a page."""
-        client_id, is_waiting = assign_client_id(connection), connection in self.by_connection
+        client_id = assign_client_id(connection)
+        is_waiting = connection in self.by_connection
         _, start_tag = self._clock.assign_tags(client_id)
-        self._clock.charge(client_id, start_tag, 1, len(self.by_connection) + (not is_waiting))
+        client_count = len(self.by_connection)
+        if not is_waiting:
+            client_count += 1
+        self._clock.charge(client_id, start_tag, 1, client_count)
+
         if is_waiting:
             finish_tag, _ = self._clock.assign_tags(client_id)
             self._remove_head(connection)
@@ -96,12 +103,14 @@ class WaitingTurns(Generic[TurnT]):
 
     def _add_head(self, connection: object, finish_tag: float) -> None:
         turn, position = next(iter(self.by_connection[connection].items()))
-        head = self._heads[connection] = finish_tag, position, turn
+        head = finish_tag, position, turn
+        self._heads[connection] = head
         self._heads_by_tag.add(head)
         self._heads_by_position.add((position, turn))
 
     def _remove_head(self, connection: object) -> float:
-        finish_tag, position, turn = head = self._heads.pop(connection)
+        head = self._heads.pop(connection)
+        finish_tag, position, turn = head
         self._heads_by_tag.remove(head)
         self._heads_by_position.remove((position, turn))
         return finish_tag

@@ -42,7 +42,9 @@ def _cache_last_result(function: Callable[..., T]) -> Callable[..., T]:
     def cached_function(*arguments: object) -> T:
         nonlocal last_arguments, last_result
         if arguments != last_arguments:
-            last_arguments, last_result = arguments, function(*arguments)
+            # The arguments are stored last, so that a call that raises leaves the cache consistent.
+            last_result = function(*arguments)
+            last_arguments = arguments
         return last_result
 
     return cached_function
@@ -53,8 +55,10 @@ def encode_header(cluster_id: int, member_id: int, term: int, revision: int) -> 
     """The header of a response."""
     response = messages.WatchResponse()
     header = response.header
-    header.cluster_id, header.member_id = cluster_id, member_id
-    header.raft_term, header.revision = term, revision
+    header.cluster_id = cluster_id
+    header.member_id = member_id
+    header.raft_term = term
+    header.revision = revision
     return bytes(response.SerializeToString())
 
 
@@ -74,17 +78,23 @@ def encode_events(events: Sequence[WireEvent], oldest_revision: int, earlier_par
     """The events of a response, after `earlier_parts`. The events of `oldest_revision` get no previous records."""
     response = messages.WatchResponse()
     for event in events:
-        kind, record, previous_record = event[EVENT_KIND], event[EVENT_RECORD], event[EVENT_PREVIOUS]
+        kind = event[EVENT_KIND]
+        record = event[EVENT_RECORD]
+        previous_record = event[EVENT_PREVIOUS]
         event_message = response.events.add()
         if kind == DELETE_EVENT:
             event_message.type = kind
-            event_message.kv.key, event_message.kv.mod_revision = key_bytes(record[KEY]), record[MOD_REVISION]
+            event_message.kv.key = key_bytes(record[KEY])
+            event_message.kv.mod_revision = record[MOD_REVISION]
         else:
             fill_key_value(event_message.kv, record)
         if previous_record is not None and event_revision(event) != oldest_revision:
             fill_key_value(event_message.prev_kv, previous_record)
+
     encoded_events = bytes(response.SerializeToString())
-    return b"".join([*(part.data for part in earlier_parts), encoded_events]) if earlier_parts else encoded_events
+    if not earlier_parts:
+        return encoded_events
+    return b"".join([*(part.data for part in earlier_parts), encoded_events])
 
 
 @_cache_last_result
@@ -94,14 +104,17 @@ def split_into_fragments(encoded_events: bytes, max_bytes: int) -> list[bytes]:
     All but the last are marked as fragments.
     """
     fragments: list[bytes] = []
-    fragment_start = event_start = 0
+    fragment_start = 0
+    event_start = 0
     while event_start < len(encoded_events):
         # An event is a tag of one byte, a length, and that many bytes.
         event_size, offset = decode_varint(encoded_events, event_start + 1)
-        if offset + event_size - fragment_start > max_bytes - ENVELOPE_OVERHEAD_BYTES and event_start > fragment_start:
+        event_end = offset + event_size
+        would_overflow = event_end - fragment_start > max_bytes - ENVELOPE_OVERHEAD_BYTES
+        if would_overflow and event_start > fragment_start:
             fragments.append(_ENCODED_FRAGMENT_FLAG + encoded_events[fragment_start:event_start])
             fragment_start = event_start
-        event_start = offset + event_size
+        event_start = event_end
     return [*fragments, encoded_events[fragment_start:]]
 
 
@@ -117,7 +130,8 @@ def share_events(events: Sequence[WireEvent]) -> SharedEvents:
 
     A watch buffers the last frame of an incomplete revision. Otherwise each watch would hold its own copy.
     """
-    candidate, last_event = SharedEvents(events), events[-1]
+    candidate = SharedEvents(events)
+    last_event = events[-1]
     key = event_revision(last_event), last_event[EVENT_RECORD][KEY], len(events), last_event[EVENT_PREVIOUS] is None
     if _shared_events.get(key) != candidate:
         _shared_events[key] = candidate

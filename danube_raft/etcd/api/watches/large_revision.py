@@ -30,9 +30,12 @@ class LargeRevision:
     def __init__(self, link: NodeLink, is_json: bool, allows_fragments: bool) -> None:
         self.parts: list[SharedPart] = []
         self._memory = ResponseMemory(link)
-        self._copies = (_JSON_COPIES if is_json else _GRPC_COPIES) + allows_fragments * _FRAGMENT_COPIES
+        self._copies = _JSON_COPIES if is_json else _GRPC_COPIES
+        if allows_fragments:
+            self._copies += _FRAGMENT_COPIES
         self._bytes_per_event = _JSON_BYTES_PER_EVENT if is_json else 0
-        self._held_bytes = self._planned_bytes = 0
+        self._held_bytes = 0
+        self._planned_bytes = 0
 
     def add(self, encoded_events: bytes, event_count: int) -> None:
         """Append the next events."""
@@ -42,10 +45,11 @@ class LargeRevision:
 
     def can_be_sent(self) -> bool:
         """Whether the node has the memory to build a response from the parts, and the port to buffer it."""
-        held_bytes, planned_bytes = self._held_bytes, self._planned_bytes
+        held_bytes = self._held_bytes
+        planned_bytes = self._planned_bytes
         if held_bytes > limits.MAX_PORT_BUFFER_BYTES:
             # The port would close the connection, and the client would request the same revision again.
             return False
-        return held_bytes + planned_bytes <= MAX_UNCHECKED_BYTES or self._memory.has_memory_for(
-            held_bytes, planned_bytes
-        )
+        if held_bytes + planned_bytes <= MAX_UNCHECKED_BYTES:
+            return True
+        return self._memory.has_memory_for(held_bytes, planned_bytes)

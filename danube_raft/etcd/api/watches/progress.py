@@ -52,6 +52,7 @@ class _WatchProgressQuery:
         for watch in watches:
             if watch.node_watch_id:
                 watches_by_user[watch.user].append(watch)
+
         for user, user_watches in watches_by_user.items():
             for start_index in range(0, len(user_watches), MAX_WATCH_POSITIONS):
                 batch = user_watches[start_index : start_index + MAX_WATCH_POSITIONS]
@@ -64,14 +65,12 @@ class _WatchProgressQuery:
         if not reply[REPLY_STATUS]:
             revision = reply[REPLY_REVISION]
             positions = zip(batch, query.watches, query.read_result(reply[REPLY_RESULT:]).revisions, strict=True)
-            self._on_synced(
-                [
-                    watch
-                    for watch, node_watch_id, position in positions
-                    if position == revision and watch.node_watch_id == node_watch_id
-                ],
-                revision,
-            )
+            synced_watches = [
+                watch
+                for watch, node_watch_id, position in positions
+                if position == revision and watch.node_watch_id == node_watch_id
+            ]
+            self._on_synced(synced_watches, revision)
         if not self._in_flight_count:
             self._on_done()
 
@@ -82,15 +81,15 @@ class ProgressNotifier:
     def __init__(self, stream: WatchOwner) -> None:
         self._stream = stream
         self._on_demand_query = _WatchProgressQuery(self._record_synced_watches, self._respond)
-        self._waiting_request_count = self._active_request_count = 0
-        """The numbers of requests for the next query and for the running one.
-
-        A response is never older than its request.
-        """
+        self._waiting_request_count = 0
+        """The requests that wait for the next query, because a response is never older than its request."""
+        self._active_request_count = 0
+        """The requests that the running query serves."""
         self._query_attempts = 0
         self._queried_watches: list[RangeWatch] = []
         self._synced_revisions: dict[RangeWatch, int] = {}
         """The results of the running query."""
+
         self._periodic_query = _WatchProgressQuery(self._notify, self.notify_if_due)
         self._subscribed_watches: dict[RangeWatch, None] = {}
         """An ordered set."""
@@ -107,7 +106,8 @@ class ProgressNotifier:
 
     def _serve_waiting_requests(self) -> None:
         self._active_request_count = self._waiting_request_count
-        self._waiting_request_count = self._query_attempts = 0
+        self._waiting_request_count = 0
+        self._query_attempts = 0
         if self._active_request_count:
             self._query_watch_progress()
 
@@ -125,19 +125,24 @@ class ProgressNotifier:
         self._synced_revisions.update(dict.fromkeys(watches, revision))
 
     def _respond(self) -> None:
-        watches_by_id, synced_revisions = self._stream.watches_by_id, self._synced_revisions
+        watches_by_id = self._stream.watches_by_id
+        synced_revisions = self._synced_revisions
         queried_watches = [watch for watch in self._queried_watches if watches_by_id.get(watch.id) is watch]
-        self._queried_watches, self._synced_revisions = [], {}
-        if queried_watches and all(
+        self._queried_watches = []
+        self._synced_revisions = {}
+
+        have_all_caught_up = queried_watches and all(
             watch in synced_revisions and synced_revisions[watch] >= watch.start_revision for watch in queried_watches
-        ):
+        )
+        if have_all_caught_up:
             revision = min(synced_revisions[watch] for watch in queried_watches)
             # Clients apply the response to every watch whose `created` they have received.
-            if all(
+            can_all_report = all(
                 watch in synced_revisions and watch.can_report_progress(revision)
                 for watch in watches_by_id.values()
                 if watch.was_create_response_sent
-            ):
+            )
+            if can_all_report:
                 for _ in range(self._active_request_count):
                     self._stream.send(revision)
                 for watch in queried_watches:
@@ -145,6 +150,7 @@ class ProgressNotifier:
                     watch.resume_revision = revision + 1
             elif self._query_attempts < MAX_QUERY_ATTEMPTS:
                 self._query_watch_progress()
+
         if not self._on_demand_query.is_running:
             self._serve_waiting_requests()
 
@@ -161,7 +167,8 @@ class ProgressNotifier:
         self._subscribed_watches.pop(watch, None)
         if not self._subscribed_watches and self._timer is not None:
             self._timer.cancel()
-            self._timer, self._is_notification_due = None, False
+            self._timer = None
+            self._is_notification_due = False
 
     def _schedule_next_tick(self, last_due_at: float) -> None:
         """Set the timer to the next multiple of the interval after `last_due_at`, so that delays do not add up."""
@@ -191,5 +198,6 @@ class ProgressNotifier:
     def _notify(self, watches: list[RangeWatch], revision: int) -> None:
         for watch in watches:
             if watch in self._subscribed_watches and watch.can_report_progress(revision):
-                watch.min_progress_revision, watch.resume_revision = revision, revision + 1
+                watch.min_progress_revision = revision
+                watch.resume_revision = revision + 1
                 self._stream.write(revision, watch.encoded_id)

@@ -51,8 +51,9 @@ RESTART_DELAY_S = 0.2
 """Pause before a watch restarts."""
 CREDIT_RETURN_THRESHOLD_BYTES: Final = WATCH_CREDIT_BYTES // 4
 NO_WATCH_ID: Final = -1
-FILTER_NO_PUT, FILTER_NO_DELETE = 0, 1
-"""The filters. As in etcd, other numbers are ignored."""
+# The filters of a create request. As in etcd, other numbers are ignored.
+FILTER_NO_PUT = 0
+FILTER_NO_DELETE = 1
 
 
 def rejection_fields(reason: str) -> dict[str, Any]:
@@ -107,11 +108,13 @@ class RangeWatch:
         """Whether the response to its create request was sent."""
         self.is_idle = True
         """Whether it has sent no events in this interval of the progress notifications."""
+
         self.start_revision: int = request.start_revision
         self.min_progress_revision: int = request.start_revision
         """No progress response may be below this revision, because the client would resume too early."""
         self.resume_revision: int = request.start_revision
         """Where the Go client would resume. 0: at the revision of `created`, whose events precede the watch."""
+
         self._stream = stream
         # The request is not kept, because its keys may have megabytes.
         self._allows_fragments = request.fragment
@@ -125,9 +128,11 @@ class RangeWatch:
         records, because those count as compacted. Kubernetes depends on that."""
         self._is_replaying = False
         """Whether events up to `_store_revision_at_open` may still arrive."""
+
         self._is_closed = False
         self._has_passed_read_barrier = False
         """Whether the node has passed a barrier since the create request, so that a denial is final."""
+
         self._frames_awaiting_create_response: list[WireReply] = []
         """Frames that wait for `created`. The credit limits them."""
         self._unsent_events: list[WireEvent] = []
@@ -154,7 +159,8 @@ class RangeWatch:
         """See Startable."""
         client = self._stream.client
         operation = self._operation._replace(from_revision=self._next_revision or None)
-        self._pending_window_update_bytes = self._store_revision_at_open = 0
+        self._pending_window_update_bytes = 0
+        self._store_revision_at_open = 0
         self.user = client.user_for_watch(is_resumed=self.was_create_response_sent)
         if self._has_passed_read_barrier and not self.was_create_response_sent:
             self.user = EXTRA_ATTEMPT + self.user
@@ -170,7 +176,8 @@ class RangeWatch:
                 self._has_passed_read_barrier = True
                 self.start()
 
-        read, consistency = READ_BARRIER.operation, READ_BARRIER.consistency
+        read = READ_BARRIER.operation
+        consistency = READ_BARRIER.consistency
         self.link.request(
             INTERNAL_SUPERUSER, read.declaration.name, read, on_barrier, consistency, NODE_REQUEST_TIMEOUT_MS
         )
@@ -192,7 +199,8 @@ class RangeWatch:
         """Return credit after the client has read all events. It is batched, because a request per frame would cost as
         much as the frame."""
         if self._pending_window_update_bytes >= CREDIT_RETURN_THRESHOLD_BYTES:
-            credit_bytes, self._pending_window_update_bytes = self._pending_window_update_bytes, 0
+            credit_bytes = self._pending_window_update_bytes
+            self._pending_window_update_bytes = 0
             self._send_one_way(WatchCreditOp(watch=self.node_watch_id, credit_bytes=credit_bytes))
 
     def _send_one_way(self, operation: WatchCancelOp | WatchCreditOp) -> None:
@@ -208,16 +216,19 @@ class RangeWatch:
 
     def send_create_response(self) -> None:
         """Send the response to the create request, then the frames that have waited for it."""
-        buffered_frames, self._frames_awaiting_create_response = self._frames_awaiting_create_response, []
+        buffered_frames = self._frames_awaiting_create_response
+        self._frames_awaiting_create_response = []
         self.was_create_response_sent = True
         if self._is_closed:
             self._stream.send(watch_id=self.id, created=True)
             return
+
         first_frame = buffered_frames[0]
         if reason := self._cancel_reason(first_frame):
             self._stream.remove(self)
             self._stream.send(**rejection_fields(reason))
             return
+
         self._stream.were_credentials_accepted = True
         self._stream.write(first_frame[REPLY_REVISION], self.encoded_id, encoding.CREATED_RESPONSE)
         for reply in buffered_frames:
@@ -234,19 +245,15 @@ class RangeWatch:
             if self._needs_new_login(reply):
                 self._stream.close_to_force_login(translate_error(reply).text)
                 return
+
         if self.was_create_response_sent:
             self._process_frame(reply)
-        elif (
-            reply[REPLY_STATUS] in ACCESS_DENIED_CODES
-            and not self._frames_awaiting_create_response
-            and not self._has_passed_read_barrier
-        ):
+            return
+
+        is_first_frame = not self._frames_awaiting_create_response
+        if is_first_frame and reply[REPLY_STATUS] in ACCESS_DENIED_CODES and not self._has_passed_read_barrier:
             self._restart_after_read_barrier()
-        elif (
-            not self._frames_awaiting_create_response
-            and reply[REPLY_STATUS] not in (0, Compacted.code)
-            and not self._cancel_reason(reply)
-        ):
+        elif is_first_frame and reply[REPLY_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply):
             self._restart_later()
         else:
             self._frames_awaiting_create_response.append(reply)
@@ -268,13 +275,16 @@ class RangeWatch:
     def _process_frame(self, reply: WireReply) -> None:
         if reply[REPLY_STATUS]:
             self._cancel_or_restart(reply)
-        elif isinstance(frame := read_watch_frame(reply[REPLY_RESULT:]), EventsFrame):
+            return
+        frame = read_watch_frame(reply[REPLY_RESULT:])
+        if isinstance(frame, EventsFrame):
             self._on_events(frame)
         else:
             self._on_progress_frame(frame, reply[REPLY_REVISION])
 
     def _on_progress_frame(self, progress_frame: ProgressFrame, store_revision: int) -> None:
-        revision, compaction_revision = progress_frame.revision, progress_frame.compaction_revision
+        revision = progress_frame.revision
+        compaction_revision = progress_frame.compaction_revision
         if not self._store_revision_at_open:
             self._store_revision_at_open = store_revision
             self._oldest_revision = compaction_revision + 1 if compaction_revision < store_revision else 0
@@ -289,14 +299,17 @@ class RangeWatch:
         # the mark.
         if self._is_replaying:
             self._send_events(self._next_revision - 1)
+
         if self._unsent_events and not self._serialize_unsent_events().can_be_sent():
             self._cancel_for_lack_of_memory()
             return
+
         self._shared_frame = encoding.share_events(frame.events) if frame.has_more else None
         self._unsent_events += self._shared_frame or frame.events
         self._next_revision = frame.revision if frame.has_more else frame.revision + 1
         if not self._is_replaying:
             self._send_events(self._next_revision - 1)
+
         if self._stream.has_unread_responses:
             self._stream.watches_awaiting_credit.add(self)
         else:
@@ -304,7 +317,8 @@ class RangeWatch:
 
     def _serialize_unsent_events(self) -> LargeRevision:
         """Move the unsent events, which all have the incomplete revision, to `_large_revision`."""
-        events, self._unsent_events = self._unsent_events, []
+        events = self._unsent_events
+        self._unsent_events = []
         if self._large_revision is None:
             is_json = not isinstance(self._stream.call, GrpcCall)
             self._large_revision = LargeRevision(self._stream.client.link, is_json, self._allows_fragments)
@@ -314,7 +328,8 @@ class RangeWatch:
 
     def _cancel_for_lack_of_memory(self) -> None:
         """Report the incomplete revision as compacted, after which clients read their keys again."""
-        self._shared_frame = self._large_revision = None
+        self._shared_frame = None
+        self._large_revision = None
         self.close()
         reason = f"this node lacks the memory to send the events of revision {self._next_revision}"
         self._stream.send(
@@ -329,28 +344,39 @@ class RangeWatch:
 
     def _send_events(self, revision: int) -> None:
         """Send the events up to this revision, which must be complete."""
-        events, self._unsent_events = self._unsent_events, []
+        events = self._unsent_events
+        self._unsent_events = []
         if events and event_revision(events[-1]) > revision:
             sendable_event_count = bisect_right(events, revision, key=event_revision)
-            events, self._unsent_events = events[:sendable_event_count], events[sendable_event_count:]
+            self._unsent_events = events[sendable_event_count:]
+            events = events[:sendable_event_count]
         if not events:
             return
-        self.min_progress_revision, self.is_idle = revision, False
+
+        self.min_progress_revision = revision
+        self.is_idle = False
         self.resume_revision = event_revision(events[-1]) + 1
+
         # Watches that were opened at different times share their events, unless these include the oldest revision.
         oldest_revision = self._oldest_revision if self._oldest_revision >= event_revision(events[0]) else 0
-        large_revision, self._large_revision = self._large_revision, None
-        encoded_events = encoding.encode_events(events, oldest_revision, large_revision.parts if large_revision else ())
+        large_revision = self._large_revision
+        self._large_revision = None
+        earlier_parts = large_revision.parts if large_revision else ()
+        encoded_events = encoding.encode_events(events, oldest_revision, earlier_parts)
+
         # As in etcd, a fragment with several events is smaller than this.
         max_bytes = self.link.config.max_request_bytes + GRPC_OVERHEAD_BYTES
         needs_fragments = self._allows_fragments and len(encoded_events) > max_bytes - encoding.ENVELOPE_OVERHEAD_BYTES
-        for part in encoding.split_into_fragments(encoded_events, max_bytes) if needs_fragments else (encoded_events,):
+        parts = encoding.split_into_fragments(encoded_events, max_bytes) if needs_fragments else (encoded_events,)
+        for part in parts:
             self._stream.write(revision, self.encoded_id, part)
 
     def _cancel_or_restart(self, reply: WireReply) -> None:
         """Cancel the watch, or restart it if a retry may succeed."""
         self._send_events(self._next_revision - 1)
-        self._unsent_events, self._shared_frame, self._large_revision = [], None, None
+        self._unsent_events = []
+        self._shared_frame = None
+        self._large_revision = None
         if reply[REPLY_STATUS] == Compacted.code:
             # etcd's header has no revision here.
             oldest_revision = translate_error(reply).details + 1

@@ -50,6 +50,7 @@ class WatchStream:
         """Whether the node has accepted the credentials of this call for a watch."""
         self.can_client_resume = GO_CLIENT_HEADER in call.exchange.headers.fields
         """Whether the client is known to log in again and resume its watches when the call fails."""
+
         self._next_id = 0
         self._response_queue: deque[RangeWatch | dict[str, Any]] = deque()
         """In the order of the requests: watches that have not sent `created`, and the fields of other responses."""
@@ -115,8 +116,9 @@ class WatchStream:
     def _allocate_id(self) -> int:
         while self._next_id in self.watches_by_id:
             self._next_id += 1
+        watch_id = self._next_id
         self._next_id += 1
-        return self._next_id - 1
+        return watch_id
 
     def _cancel(self, watch_id: int) -> None:
         watch = self.watches_by_id.get(watch_id)
@@ -147,7 +149,8 @@ class WatchStream:
         """Send a response that consists of a header with `revision`, and of these serialized parts."""
         link = self.client.link
         self.has_unread_responses = True
-        cluster_id, member_id = HEADER_IDS.cluster_id or link.cluster_id, HEADER_IDS.member_id or link.node_id
+        cluster_id = HEADER_IDS.cluster_id or link.cluster_id
+        member_id = HEADER_IDS.member_id or link.node_id
         parts = encode_header(cluster_id, member_id, link.term, revision), *parts
         if len(parts[-1]) > LARGE_EVENT_BYTES and isinstance(self.call, GrpcCall):
             self.call.send_shared(b"".join(parts[:-1]), parts[-1])
