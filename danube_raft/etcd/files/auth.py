@@ -51,7 +51,10 @@ def _merge_permissions(permissions: Iterable[Permission]) -> tuple[Permission, .
     """Sorted, with one permission for each range."""
     access_by_key_range: dict[tuple[bytes, bytes], str] = {}
     for key, end, access in permissions:
-        access_by_key_range[key, end] = access if access_by_key_range.get((key, end), access) == access else FULL_ACCESS
+        if access_by_key_range.get((key, end), access) == access:
+            access_by_key_range[key, end] = access
+        else:
+            access_by_key_range[key, end] = FULL_ACCESS
     return tuple(sorted(Permission(*key_range, access) for key_range, access in access_by_key_range.items()))
 
 
@@ -59,7 +62,8 @@ def _path_permissions(user: User) -> tuple[Permission, ...]:
     permissions = []
     for paths, access in ((user.read, READ_ACCESS), (user.write, FULL_ACCESS)):
         for start, end in PathSet(paths).spans():
-            key, range_end = key_bytes(start), UNBOUNDED_END if end is None else key_bytes(end)
+            key = key_bytes(start)
+            range_end = UNBOUNDED_END if end is None else key_bytes(end)
             is_single_key_range = key and range_end == key + b"\0"
             permissions.append(Permission(key or b"\0", b"" if is_single_key_range else range_end, access))
     return _merge_permissions(permissions)
@@ -70,22 +74,29 @@ def _path_permissions(user: User) -> tuple[Permission, ...]:
 
 def convert_paths_to_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
     """Return accounts whose roles include all paths and admin flags, and the records that reverse the conversion."""
-    accounts, conversion_records = Accounts(), []
-    accounts.by_name, accounts.roles = dict(users.accounts.by_name), dict(users.accounts.roles)
-    accounts.is_enabled, accounts.revision = users.accounts.is_enabled, users.accounts.revision
+    accounts = Accounts()
+    conversion_records = []
+    accounts.by_name = dict(users.accounts.by_name)
+    accounts.roles = dict(users.accounts.roles)
+    accounts.is_enabled = users.accounts.is_enabled
+    accounts.revision = users.accounts.revision
+
     for name, user in sorted(users.by_name.items()):
         # An empty hash matches no password. Unlike etcd's option `no_password`, it allows setting a password later.
         account = accounts.by_name.get(name, Account(b""))
-        roles, paths_role = set(account.roles), ""
+        roles = set(account.roles)
+        paths_role = ""
         if user.read or user.write:
             paths_role = GENERATED_ROLE_PREFIX + name
             while paths_role in accounts.roles:
                 paths_role += "+"
             accounts.roles[paths_role] = _path_permissions(user)
             roles.add(paths_role)
+
         added_root = user.admin and ROOT not in roles
         if added_root:
             roles.add(ROOT)
+
         conversion_records.append(RecordedUser(name, user.to_json(), name in accounts.by_name, added_root, paths_role))
         accounts.by_name[name] = account._replace(roles=tuple(sorted(roles)))
     return accounts, conversion_records
@@ -117,16 +128,19 @@ def encode_roles(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
 
 def read_accounts(file: BoltReader, omissions: list[str]) -> Accounts:
     """Read users, roles and the enabled flag. Appends what is left out to `omissions`. Raises Corrupt."""
-    accounts, auth_bucket = Accounts(), dict(file.items(buckets.AUTH))
+    accounts = Accounts()
+    auth_bucket = dict(file.items(buckets.AUTH))
     enabled_flag = auth_bucket.get(buckets.AUTH_ENABLED_KEY, b"\0")
     accounts.is_enabled = enabled_flag == b"\1"
     accounts.revision = max(1, int.from_bytes(auth_bucket.get(buckets.AUTH_REVISION_KEY, b"")))
     if enabled_flag not in (b"\0", b"\1") or accounts.revision > MAX_INTEGER:
         raise Corrupt("the authentication flag or revision is invalid")
+
     for name, data in _iter_importable(file.items(buckets.ROLES), "role", limits.MAX_ROLES, omissions):
         accounts.roles[name] = _decode_permissions(name, data, omissions)
     for name, data in _iter_importable(file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, omissions):
         accounts.by_name[name] = _decode_account(name, data, accounts.roles, omissions)
+
     if accounts.is_enabled and ROOT not in accounts.by_name.get(ROOT, Account()).roles:
         raise Corrupt("authentication is enabled, but there is no user root with the role root")
     return accounts
@@ -157,7 +171,8 @@ def _truncate_to_limit(items: list[T], limit: int, description: str, omissions: 
 
 
 def _decode_permissions(role: str, data: bytes, omissions: list[str]) -> tuple[Permission, ...]:
-    of_role_text, permissions = f"of role {quote_name(role.encode())}", []
+    of_role_text = f"of role {quote_name(role.encode())}"
+    permissions = []
     _, packed_permissions = protobuf.decode(data, b"", [])
     for packed_permission in packed_permissions:
         access_type, key, end = protobuf.decode(packed_permission, 0, b"", b"")
@@ -169,7 +184,10 @@ def _decode_permissions(role: str, data: bytes, omissions: list[str]) -> tuple[P
             )
         else:
             # Older versions of etcd accept a range that starts at the empty key. The first possible key is equivalent.
-            permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESS_TYPES[access_type]))
+            if end and not key:
+                key = b"\0"
+            permissions.append(Permission(key, end, ACCESS_TYPES[access_type]))
+
     merged = list(_merge_permissions(permissions))
     return tuple(_truncate_to_limit(merged, limits.MAX_PERMISSIONS_PER_ROLE, f"permissions {of_role_text}", omissions))
 
@@ -180,6 +198,7 @@ def _decode_account(name: str, data: bytes, known_roles: Mapping[str, object], o
     if len(password_hash) > MAX_PASSWORD_HASH_BYTES:
         omissions.append(f"the password {of_user_text}: it is not a bcrypt hash")
         password_hash = b""
+
     roles = []
     for raw_name in sorted(set(role_names), key=lambda raw_name: (raw_name != ROOT.encode(), raw_name)):
         role = to_key(raw_name)
@@ -188,6 +207,7 @@ def _decode_account(name: str, data: bytes, known_roles: Mapping[str, object], o
         else:
             omissions.append(f"role {quote_name(raw_name)} {of_user_text}: the role is missing")
     roles = _truncate_to_limit(roles, limits.MAX_USER_ROLES, f"roles {of_user_text}", omissions)
+
     (has_no_password,) = protobuf.decode(options, 0)
     token_secret = secrets.token_bytes(TOKEN_SECRET_BYTES)
     return Account(None if has_no_password else password_hash, token_secret, tuple(sorted(roles)))
@@ -200,26 +220,31 @@ def restore_paths_from_roles(accounts: Accounts, conversion_records: Iterable[Re
     """
     users: dict[str, User | None] = {}
     generated_roles = set()
+
     for name, record, had_account, added_root, paths_role in conversion_records:
-        user, account = User.from_json(record), accounts.by_name.get(name)
+        user = User.from_json(record)
+        account = accounts.by_name.get(name)
         is_role_unchanged = accounts.roles.get(paths_role) == _path_permissions(user)
         if is_role_unchanged:
             generated_roles.add(paths_role)
         if account is None:
             users[name] = None
             continue
+
         roles = set(account.roles)
         if is_role_unchanged and paths_role in roles:
             roles.remove(paths_role)
         else:
             user = user._replace(read=(), write=())
         users[name] = user._replace(admin=user.admin and ROOT in roles)
+
         if added_root and not (name == ROOT and accounts.is_enabled):
             roles.discard(ROOT)
         if had_account or roles or account.password_hash:
             accounts.by_name[name] = account._replace(roles=tuple(sorted(roles)))
         else:
             del accounts.by_name[name]
+
     for role in generated_roles.difference(*[account.roles for account in accounts.by_name.values()]):
         del accounts.roles[role]
     return users

@@ -62,7 +62,9 @@ class BoltMeta(NamedTuple):
         if len(data) != META_BYTES:
             return None
         meta = cls(*_META_STRUCT.unpack_from(data))
-        return meta if (meta.magic, meta.version) == (MAGIC, VERSION) and meta.pack() == data else None
+        if (meta.magic, meta.version) != (MAGIC, VERSION) or meta.pack() != data:
+            return None
+        return meta
 
 
 def _fnv1a(data: bytes) -> int:

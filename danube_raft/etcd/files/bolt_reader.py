@@ -52,13 +52,16 @@ class BoltReader:
         meta_pages = self._read_meta_pages()
         self.has_both_meta_pages = len(meta_pages) == 2
         self.meta = max(meta_pages, key=lambda meta: meta.transaction_id)
-        min_file_bytes, trailing_bytes = self.meta.page_count * self.meta.page_bytes, self.size % self.meta.page_bytes
+
+        min_file_bytes = self.meta.page_count * self.meta.page_bytes
+        trailing_bytes = self.size % self.meta.page_bytes
         if self.size < min_file_bytes:
             raise Corrupt(f"the file is truncated: it has {self.size} of at least {min_file_bytes} bytes")
         if trailing_bytes not in (0, bolt.SHA256_BYTES):
             raise Corrupt(f"the file is truncated or has trailing data: {trailing_bytes} bytes follow its last page")
         self.sha256 = self._verify_file_sha256() if trailing_bytes else b""
         """Empty: the file has no checksum."""
+
         self._visited_pages = bytearray(self.meta.page_count)
         self._pages_read = 0
         self._bucket_headers = {
@@ -78,7 +81,8 @@ class BoltReader:
         return metas
 
     def _verify_file_sha256(self) -> bytes:
-        hash_offset, digest = self.size - bolt.SHA256_BYTES, hashlib.sha256()
+        hash_offset = self.size - bolt.SHA256_BYTES
+        digest = hashlib.sha256()
         for offset in range(0, hash_offset, READ_CHUNK_BYTES):
             digest.update(self._read(offset, min(READ_CHUNK_BYTES, hash_offset - offset)))
         if digest.digest() != self._read(hash_offset, bolt.SHA256_BYTES):
@@ -105,6 +109,7 @@ class BoltReader:
             return
         if len(header) < bolt.BUCKET_HEADER.size:
             raise Corrupt(f"the header of bucket {bucket!r} is truncated")
+
         root_page, _ = bolt.BUCKET_HEADER.unpack_from(header)
         previous_key = b""
         items = self._walk_tree(root_page, after_key) if root_page else _leaf_items(header[bolt.BUCKET_HEADER.size :])
@@ -121,11 +126,14 @@ class BoltReader:
         if len(header) < bolt.BUCKET_HEADER.size:
             raise Corrupt(f"bucket {bucket!r} is missing or its header is truncated")
         root_page, _ = bolt.BUCKET_HEADER.unpack_from(header)
-        visited_pages, pages_read = self._visited_pages.copy(), self._pages_read
+
+        visited_pages = self._visited_pages.copy()
+        pages_read = self._pages_read
         page = self._read_page(root_page) if root_page else header[bolt.BUCKET_HEADER.size :]
         while root_page and _page_kind(page) == bolt.BRANCH_PAGE:
             page = self._read_page(_child_pages(page)[-1])
-        self._visited_pages, self._pages_read = visited_pages, pages_read
+        self._visited_pages = visited_pages
+        self._pages_read = pages_read
         return max((key for _, key, _ in _leaf_items(page)), default=b"")
 
     def _walk_tree(self, root_page: int, start_key: bytes = b"") -> Iterator[tuple[int, bytes, bytes]]:
@@ -139,9 +147,11 @@ class BoltReader:
 
     def _read_page(self, page_number: int) -> bytes:
         """Read a page with its overflow pages."""
-        page_bytes, page_count = self.meta.page_bytes, self.meta.page_count
+        page_bytes = self.meta.page_bytes
+        page_count = self.meta.page_count
         if not 2 <= page_number < page_count:
             raise Corrupt(f"a reference to page {page_number} is outside the {page_count} pages of the file")
+
         page = self._read(page_number * page_bytes, page_bytes)
         stored_page_number, _, _, overflow_pages = bolt.PAGE_HEADER.unpack_from(page)
         end_page = page_number + 1 + overflow_pages
@@ -149,12 +159,14 @@ class BoltReader:
             raise Corrupt(f"page {page_number} has an invalid header")
         if any(self._visited_pages[page_number:end_page]):
             raise Corrupt(f"page {page_number} is referenced twice")
+
         self._visited_pages[page_number:end_page] = b"\1" * (end_page - page_number)
         self._pages_read += end_page - page_number
         self._on_progress(100 * self._pages_read // page_count)
-        return (
-            page + self._read((page_number + 1) * page_bytes, overflow_pages * page_bytes) if overflow_pages else page
-        )
+
+        if overflow_pages:
+            return page + self._read((page_number + 1) * page_bytes, overflow_pages * page_bytes)
+        return page
 
 
 def _page_kind(page: bytes) -> int:
@@ -193,11 +205,13 @@ def _leaf_items(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
     if len(page) < bolt.PAGE_HEADER.size or _page_kind(page) != bolt.LEAF_PAGE:
         raise Corrupt("a page of a bucket is neither a branch nor a leaf")
     elements = _packed_element_headers(page)
-    element_offset, end_offset = bolt.PAGE_HEADER.size, bolt.PAGE_HEADER.size + len(elements)
+    element_offset = bolt.PAGE_HEADER.size
+    end_offset = bolt.PAGE_HEADER.size + len(elements)
     for flags, relative_offset, key_length, value_length in bolt.LEAF_ELEMENT.iter_unpack(elements):
         key_offset = element_offset + relative_offset
         value_offset = key_offset + key_length
         if key_offset < end_offset or value_offset + value_length > len(page):
             raise Corrupt("an element overlaps another element or exceeds its page")
-        element_offset, end_offset = element_offset + bolt.ELEMENT_BYTES, value_offset + value_length
+        element_offset += bolt.ELEMENT_BYTES
+        end_offset = value_offset + value_length
         yield flags, page[key_offset:value_offset], page[value_offset:end_offset]

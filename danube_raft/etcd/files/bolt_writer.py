@@ -32,13 +32,23 @@ def write_bolt(buckets: Buckets, placeholders: Buckets | None = None) -> tuple[i
     dry_run = _PageGenerator(is_dry_run=True)
     deque(dry_run.bucket_pages({**buckets, **(placeholders or {})}), maxlen=0)
     page_count = dry_run.next_page_number
+
     meta = bolt.BoltMeta(
-        bolt.MAGIC, bolt.VERSION, PAGE_BYTES, 0, dry_run.root_page, 0, _FREELIST_PAGE_NUMBER, page_count, 0
+        magic=bolt.MAGIC,
+        version=bolt.VERSION,
+        page_bytes=PAGE_BYTES,
+        flags=0,
+        root_page=dry_run.root_page,
+        bucket_sequence=0,
+        freelist_page=_FREELIST_PAGE_NUMBER,
+        page_count=page_count,
+        transaction_id=0,
     )
+    second_meta = meta._replace(transaction_id=bolt.INITIAL_TRANSACTION_ID)
     first_pages = [
-        _pack_page(0, bolt.META_PAGE, 0, meta.pack()),
-        _pack_page(1, bolt.META_PAGE, 0, meta._replace(transaction_id=bolt.INITIAL_TRANSACTION_ID).pack()),
-        _pack_page(_FREELIST_PAGE_NUMBER, bolt.FREELIST_PAGE, 0, b""),
+        _pack_page(0, bolt.META_PAGE, element_count=0, body=meta.pack()),
+        _pack_page(1, bolt.META_PAGE, element_count=0, body=second_meta.pack()),
+        _pack_page(_FREELIST_PAGE_NUMBER, bolt.FREELIST_PAGE, element_count=0, body=b""),
     ]
     return page_count * PAGE_BYTES, _append_sha256(chain(first_pages, _PageGenerator().bucket_pages(buckets)))
 
@@ -76,9 +86,12 @@ def _split_into_pages(items: Iterable[Item]) -> Iterator[list[Item]]:
         if used_bytes + size > PAGE_BYTES and len(page_items) >= 2:
             if previous_page_items:
                 yield previous_page_items
-            previous_page_items, page_items, used_bytes = page_items, [], bolt.PAGE_HEADER.size
+            previous_page_items = page_items
+            page_items = []
+            used_bytes = bolt.PAGE_HEADER.size
         page_items.append(item)
         used_bytes += size
+
     if previous_page_items and len(page_items) >= 2:
         yield from (previous_page_items, page_items)
     else:
@@ -96,7 +109,7 @@ class _PageGenerator:
     def bucket_pages(self, buckets: Buckets) -> Iterator[bytes]:
         bucket_headers = []
         for name in sorted(buckets):
-            root_page = yield from self._tree_pages(buckets[name](), 0)
+            root_page = yield from self._tree_pages(buckets[name](), flags=0)
             bucket_headers.append((name, bolt.BUCKET_HEADER.pack(root_page, 0)))
         self.root_page = yield from self._tree_pages(bucket_headers, bolt.BUCKET_FLAG)
 
@@ -106,7 +119,8 @@ class _PageGenerator:
         for page_items in _split_into_pages(items):
             first_key, _ = page_items[0] if page_items else (b"", b"")
             tree_level_pages.append((first_key, self.next_page_number))
-            elements, offset = [], bolt.ELEMENT_BYTES * len(page_items)
+            elements = []
+            offset = bolt.ELEMENT_BYTES * len(page_items)
             if self._is_dry_run:
                 self.next_page_number += _count_pages(offset + sum(map(len, chain.from_iterable(page_items))))
                 continue
@@ -114,16 +128,20 @@ class _PageGenerator:
                 elements.append(bolt.LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
                 offset += len(key) + len(value) - bolt.ELEMENT_BYTES
             yield self._pack_next_page(bolt.LEAF_PAGE, elements, chain.from_iterable(page_items))
+
         while len(tree_level_pages) > 1:
-            children, tree_level_pages = dict(tree_level_pages), []
+            children = dict(tree_level_pages)
+            tree_level_pages = []
             for page_items in _split_into_pages((key, b"") for key in children):
                 first_key, _ = page_items[0]
                 tree_level_pages.append((first_key, self.next_page_number))
-                elements, offset = [], bolt.ELEMENT_BYTES * len(page_items)
+                elements = []
+                offset = bolt.ELEMENT_BYTES * len(page_items)
                 for key, _ in page_items:
                     elements.append(bolt.BRANCH_ELEMENT.pack(offset, len(key), children[key]))
                     offset += len(key) - bolt.ELEMENT_BYTES
                 yield self._pack_next_page(bolt.BRANCH_PAGE, elements, chain.from_iterable(page_items))
+
         _, root_page = tree_level_pages[0]
         return root_page
 

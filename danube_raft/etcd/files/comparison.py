@@ -30,7 +30,8 @@ HashByMember: TypeAlias = dict[MemberDirReport, bytes]
 
 
 def _find_shared_range(one: MemberDirReport, other: MemberDirReport) -> RevisionRange | None:
-    start, end = max(one.compaction_revision, other.compaction_revision), min(one.revision, other.revision)
+    start = max(one.compaction_revision, other.compaction_revision)
+    end = min(one.revision, other.revision)
     return RevisionRange(start, end) if start <= end else None
 
 
@@ -61,12 +62,14 @@ def compare_databases(hashes: Mapping[MemberDirReport, DatabaseHashes], complete
     ]
     if not differences:
         return ""
+
     subject_by_diverged_member: dict[MemberDirReport, str] = {}
     for subject, digests in differences:
         ((common_digest, count),) = Counter(digests.values()).most_common(1)
         for report, digest in digests.items():
             if digest != common_digest and 2 * count > len(digests):
                 subject_by_diverged_member.setdefault(report, subject)
+
     for subject, digests in differences:
         others = {report: digest for report, digest in digests.items() if report not in subject_by_diverged_member}
         if not others or _has_conflict(others):
@@ -75,6 +78,7 @@ def compare_databases(hashes: Mapping[MemberDirReport, DatabaseHashes], complete
                 f"members {labels} have different {subject}, and no majority shows which database is corrupt. Find out "
                 f"which member has the correct data, and {_describe_restore('that member')}"
             )
+
     causes = [
         f"the database of member {report.label} is corrupt: its {subject} differ from those of the majority"
         for report, subject in subject_by_diverged_member.items()
@@ -87,7 +91,8 @@ def describe_repair(corrupt_reports: Collection[MemberDirReport], reports: Seque
     intact_reports = [report for report in reports if report not in corrupt_reports]
     newest_report = max(intact_reports, key=lambda report: report.applied_index)
     voter_ids = {member.member_id for member in newest_report.members if not member.is_learner}
-    if 2 * sum(report.member_id in voter_ids for report in intact_reports) <= len(voter_ids):
+    intact_voter_count = len([report for report in intact_reports if report.member_id in voter_ids])
+    if 2 * intact_voter_count <= len(voter_ids):
         restore = _describe_restore(f"member {newest_report.label}", newest_report.database_name)
         return f"The other members have no quorum, so {restore}. That file ends at revision {newest_report.revision}"
     labels = " and ".join(report.label for report in corrupt_reports)
@@ -117,6 +122,7 @@ def _list_subjects(
             digests_by_range.setdefault(shared_range, {})[report] = own.keys[shared_range]
     for shared_range, digests in sorted(digests_by_range.items()):
         yield f"keys up to revision {shared_range.last_revision}", digests
+
     complete = {report: own for report, own in hashes.items() if report.applied_index >= complete_index}
     yield "leases", {report: own.leases for report, own in complete.items()}
     yield "users or roles", {report: own.accounts for report, own in complete.items()}

@@ -66,10 +66,11 @@ def decide_completeness(reports: Iterable[MemberDirReport]) -> Completeness:
     if not ranked:
         return Completeness(refusal="no member has a data directory of etcd")
     if refusal := _find_mismatch(ranked) or find_unconvertible_state(ranked):
-        return Completeness((), ranked[0].members, refusal)
+        return Completeness(members=ranked[0].members, refusal=refusal)
+
     complete = [candidate for candidate in ranked if _is_complete(candidate, ranked)]
     if not complete:
-        return Completeness((), ranked[0].members, _explain_incompleteness(ranked[0], ranked))
+        return Completeness(members=ranked[0].members, refusal=_explain_incompleteness(ranked[0], ranked))
     return Completeness(tuple(report.member_id for report in complete), complete[0].members)
 
 
@@ -106,15 +107,17 @@ def _is_complete(candidate: MemberDirReport, reports: Sequence[MemberDirReport])
 
 def _find_mismatch(reports: Sequence[MemberDirReport]) -> str:
     """Why the reports cannot stem from one cluster; empty if they can."""
-    member_id, count = Counter(report.member_id for report in reports).most_common(1)[0]
     for one, other in permutations(reports, 2):
         if one.cluster_id != other.cluster_id:
             return (
                 f"member {one.label} belongs to etcd cluster {one.cluster_id:x}, but member {other.label} to cluster "
                 f"{other.cluster_id:x}. Check the data directory of each member"
             )
+
+    member_id, count = Counter(report.member_id for report in reports).most_common(1)[0]
     if count > 1:
         return f"{count} data directories belong to etcd member {member_id:x}. Give each member its own directory"
+
     for one, other in permutations(reports, 2):
         if other.member_id in one.removed_ids:
             return f"member {other.label} was removed from the etcd cluster. Stop its node, and start only the others"
@@ -128,11 +131,12 @@ def _find_mismatch(reports: Sequence[MemberDirReport]) -> str:
 
 def _describe_diverged_minority(reports: Sequence[MemberDirReport]) -> str:
     """Name the members that contradict a majority, with the remedy; empty if no majority agrees."""
-    minority = [
-        one
-        for one in reports
-        if 2 * sum(_has_diverged(one, other) or _has_diverged(other, one) for other in reports) > len(reports)
-    ]
+    minority = []
+    for one in reports:
+        opponents = [other for other in reports if _has_diverged(one, other) or _has_diverged(other, one)]
+        if 2 * len(opponents) > len(reports):
+            minority.append(one)
+
     # After restores of different snapshots, the majority may be the members with the wrong snapshot.
     if not 0 < 2 * len(minority) < len(reports) or any(report.initial_data_sha256 for report in reports):
         return ""

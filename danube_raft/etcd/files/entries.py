@@ -119,6 +119,7 @@ def classify_entry(entry_type: int, data: bytes) -> EntryEffect:
         raise Corrupt(f"an entry has the unknown type {entry_type}")
     if not data:
         return PlainEffect.NONE
+
     fields = dict(protobuf.iter_fields(data))
     # A request of the v2 API is not wrapped, and has its method where the wrapper has its field `v2`.
     if fields.get(_V2) in _V2_METHODS:
@@ -142,10 +143,13 @@ def _classify_request(field_number: int, request: bytes) -> EntryEffect:
     if field_number == _LEASE_REVOKE:
         return LeaseRevokeEffect(_integer_field(request, 1))
     if field_number == _ALARM:
-        action, alarm = _integer_field(request, 1), _integer_field(request, 3)
+        action = _integer_field(request, 1)
+        alarm = _integer_field(request, 3)
         return PlainEffect.WRITE if (action, alarm) == (_ACTIVATE_ALARM, CORRUPT_ALARM) else PlainEffect.NONE
+
     if field_number == _LEASE_CHECKPOINT:
-        checkpoints = [protobuf.decode(checkpoint, 0, 0) for checkpoint in protobuf.decode(request, [])[0]]
+        (packed_checkpoints,) = protobuf.decode(request, [])
+        checkpoints = [protobuf.decode(checkpoint, 0, 0) for checkpoint in packed_checkpoints]
         renewed_ids = tuple(lease_id for lease_id, remaining_s in checkpoints if not remaining_s)
         return LeaseRenewalEffect(renewed_ids) if renewed_ids else PlainEffect.NONE
     if field_number == _MEMBER_ATTRIBUTES:

@@ -72,11 +72,11 @@ def hash_database(file: BoltReader, revision_ranges: Collection[RevisionRange]) 
     user_rows = [(name, user.roles, user.password_hash is None) for name, user in users]
     leases = ((key, *protobuf.decode(data, 0, 0, 0)) for key, data in file.items(buckets.LEASES))
     return DatabaseHashes(
-        _hash_keys(file.items(buckets.KEYS), revision_ranges),
-        _hash_items((key, lease_id, max(ttl_s, HIGHEST_MINIMUM_TTL_S)) for key, lease_id, ttl_s, _ in leases),
-        _hash_items((accounts.is_enabled, sorted(accounts.roles.items()), user_rows)),
-        _hash_items((user.password_hash or b"")[:BCRYPT_SALT_END] for _, user in users),
-        _hash_items(user.password_hash for _, user in users),
+        keys=_hash_keys(file.items(buckets.KEYS), revision_ranges),
+        leases=_hash_items((key, lease_id, max(ttl_s, HIGHEST_MINIMUM_TTL_S)) for key, lease_id, ttl_s, _ in leases),
+        accounts=_hash_items((accounts.is_enabled, sorted(accounts.roles.items()), user_rows)),
+        password_salts=_hash_items((user.password_hash or b"")[:BCRYPT_SALT_END] for _, user in users),
+        passwords=_hash_items(user.password_hash for _, user in users),
     )
 
 
@@ -97,17 +97,21 @@ def _hash_keys(
     pending_bounds = sorted({bound for revision_range in revision_ranges for bound in revision_range}, reverse=True)
     last_compaction_revision = max((start for start, _ in revision_ranges), default=0)
     version_hash_by_key_hash: dict[int, int] = {}
-    existing_keys_sum = all_versions_sum = 0
+    existing_keys_sum = 0
+    all_versions_sum = 0
     existing_keys_sum_at: dict[int, int] = {}
     all_versions_sum_at: dict[int, int] = {}
+
     for revision_key, data in items:
         revision = int.from_bytes(revision_key[:8])
         while pending_bounds and pending_bounds[-1] < revision:
             bound = pending_bounds.pop()
-            existing_keys_sum_at[bound], all_versions_sum_at[bound] = existing_keys_sum, all_versions_sum
+            existing_keys_sum_at[bound] = existing_keys_sum
+            all_versions_sum_at[bound] = all_versions_sum
         # An empty item only raises the revision, after a restore.
         if not data:
             continue
+
         version_hash = _hash_to_integer(len(revision_key).to_bytes(4) + revision_key + data)
         all_versions_sum += version_hash
         if revision <= last_compaction_revision:
@@ -116,8 +120,11 @@ def _hash_keys(
             if revision_key[buckets.REVISION_STRUCT.size :] != buckets.TOMBSTONE_SUFFIX:
                 version_hash_by_key_hash[key_hash] = version_hash
                 existing_keys_sum += version_hash
+
     for bound in pending_bounds:
-        existing_keys_sum_at[bound], all_versions_sum_at[bound] = existing_keys_sum, all_versions_sum
+        existing_keys_sum_at[bound] = existing_keys_sum
+        all_versions_sum_at[bound] = all_versions_sum
+
     hashes = {}
     for start, end in revision_ranges:
         range_sum = existing_keys_sum_at[start] + all_versions_sum_at[end] - all_versions_sum_at[start]

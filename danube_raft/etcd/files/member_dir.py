@@ -121,7 +121,20 @@ class MemberDirReport(NamedTuple):
 
 
 _SAMPLE_REPORT: Final = MemberDirReport(
-    0, 0, 0, (StoredMember(0, "", ("",), ("",)),), (0,), 0, 0, 0, EtcdLogPosition(), EtcdLogPosition(), 0, 0, 0, b""
+    cluster_id=0,
+    member_id=0,
+    term=0,
+    members=(StoredMember(member_id=0, name="", peer_urls=("",), client_urls=("",)),),
+    removed_ids=(0,),
+    members_index=0,
+    applied_index=0,
+    applied_term=0,
+    last_write=EtcdLogPosition(),
+    last_membership_change=EtcdLogPosition(),
+    committed_write_index=0,
+    committed_membership_index=0,
+    revision=0,
+    initial_data_sha256=b"",
 )
 
 
@@ -129,7 +142,9 @@ def _has_types_of(value: object, sample: object) -> bool:
     if type(value) is not type(sample):
         return False
     if isinstance(value, tuple) and isinstance(sample, tuple):
-        return all(map(_has_types_of, value, sample * len(value) if type(sample) is tuple else sample))
+        # A plain tuple has one sample for all of its items, and a named tuple has one for each field.
+        item_samples = sample * len(value) if type(sample) is tuple else sample
+        return all(map(_has_types_of, value, item_samples))
     return True
 
 
@@ -150,13 +165,15 @@ def inspect_member_dir(member_dir: Path, wal_dir: Path | None = None, *, is_live
 
     Raises DataDirInUse if etcd is running, Corrupt, NewerFormat, ConfigInvalid or OSError.
     """
-    found_dir, snap_dir = _locate_wal(member_dir, wal_dir), member_dir / "snap"
+    found_dir = _locate_wal(member_dir, wal_dir)
+    snap_dir = member_dir / "snap"
     with _open_database(snap_dir / DATABASE_NAME, is_live):
         if not is_live:
             _check_wal_is_unused(found_dir)
         report = _replay_from_newest_snapshot(
             snap_dir, found_dir, partial(_inspect_from_snapshot, snap_dir, is_live=is_live)
         )
+
     is_unused_restore = report.initial_data_sha256 and not report.is_log_behind_database
     if wal_dir not in (None, found_dir) and not is_unused_restore:
         raise Corrupt(
@@ -169,7 +186,9 @@ def inspect_member_dir(member_dir: Path, wal_dir: Path | None = None, *, is_live
 def _locate_wal(member_dir: Path, wal_dir: Path | None) -> Path:
     """A restore writes the WAL to `member/wal` unless it is given `--wal-dir` too."""
     default_dir = member_dir / "wal"
-    return wal_dir if wal_dir and (wal.list_segments(wal_dir) or not wal.list_segments(default_dir)) else default_dir
+    if wal_dir and (wal.list_segments(wal_dir) or not wal.list_segments(default_dir)):
+        return wal_dir
+    return default_dir
 
 
 def _check_wal_is_unused(wal_dir: Path) -> None:
@@ -197,7 +216,9 @@ def _read_members_from_snapshot(
     for entry in log.committed_entries():
         if isinstance(entry.effect, EtcdConfChange):
             membership.apply_change(entry.effect)
-    return (log.member_id, tuple(membership.members.values())) if log.is_snapshot_in_effect else None
+    if not log.is_snapshot_in_effect:
+        return None
+    return log.member_id, tuple(membership.members.values())
 
 
 def _replay_from_newest_snapshot(
@@ -207,11 +228,13 @@ def _replay_from_newest_snapshot(
     segments = wal.list_segments(wal_dir)
     if not segments:
         raise Corrupt(f"{wal_dir} has no WAL; specify etcd's --wal-dir, and check that its volume is mounted")
+
     # Like etcd, fall back to an older snapshot. That is safe, because a gap in the log raises Corrupt.
     first_error = None
     for path in (*list_raft_snapshots(snap_dir), None):
         try:
-            if result := replay(segments, EtcdRaftSnapshot() if path is None else read_raft_snapshot(path)):
+            snapshot = EtcdRaftSnapshot() if path is None else read_raft_snapshot(path)
+            if result := replay(segments, snapshot):
                 return result
         except Corrupt as error:
             first_error = first_error or error
@@ -237,7 +260,8 @@ class _Database:
     """The facts that the inspection needs from a database. None of them requires reading the keys."""
 
     def __init__(self, path: Path, is_live: bool) -> None:
-        self.path, self._is_live = path, is_live
+        self.path = path
+        self._is_live = is_live
         self._create_reader = LiveBoltReader if is_live else BoltReader
         with _open_database(path, is_live) as file:
             try:
@@ -252,8 +276,10 @@ class _Database:
         self.has_term = buckets.TERM_KEY in meta
         self.compaction_revision = read_compaction_revision(meta)
         self.revision = max(1, self.compaction_revision, int.from_bytes(file.last_key(buckets.KEYS)[:8]))
+
         leases = (protobuf.decode(data, 0, 0, 0) for _, data in file.items(buckets.LEASES))
         self.remaining_s_by_lease: dict[int, int] = {lease_id: remaining_s for lease_id, _, remaining_s in leases}
+
         self.is_auth_enabled = dict(file.items(buckets.AUTH)).get(buckets.AUTH_ENABLED_KEY) == b"\1"
         self.has_corrupt_alarm = any(
             protobuf.decode(alarm, 0, 0)[1] == entries.CORRUPT_ALARM for alarm, _ in file.items(buckets.ALARMS)
@@ -281,15 +307,20 @@ def _inspect_from_snapshot(
         database = _Database(snap_dir / f"{snapshot.last_index:016x}.snap.db", is_live)
     if database.consistent_index < snapshot.last_index:
         raise Corrupt(f"database {database.path.name} is older than the Raft snapshot at index {snapshot.last_index}")
-    log, replay = RaftLogReader(segments, snapshot, is_live), _Replay(snapshot, database)
+
+    log = RaftLogReader(segments, snapshot, is_live)
+    replay = _Replay(snapshot, database)
     for entry in log.committed_entries():
         replay.note(entry)
         replay.apply_committed(entry)
     if not log.is_snapshot_in_effect:
         return None
-    committed_write, committed_membership_change = replay.last_write, replay.last_membership_change
+
+    committed_write = replay.last_write
+    committed_membership_change = replay.last_membership_change
     for entry in log.uncommitted_entries:
         replay.note(entry)
+
     return MemberDirReport(
         cluster_id=log.cluster_id,
         member_id=log.member_id,
@@ -324,7 +355,8 @@ class _Replay:
         self._missing_lease_ids: set[int] = set()
         """Granted leases that the database lacks. It matches the log again once they are revoked."""
         self.position = EtcdLogPosition(snapshot.last_index, snapshot.last_term)
-        self.last_write = self.last_membership_change = self.position
+        self.last_write = self.position
+        self.last_membership_change = self.position
         self.has_v2_keys = snapshot.has_v2_keys
         self.has_only_initial_entries = snapshot.last_term <= FIRST_TERM
         self._publish_members()
@@ -340,8 +372,10 @@ class _Replay:
             self.last_write = EtcdLogPosition(entry.entry_index, entry.term)
         elif isinstance(entry.effect, EtcdConfChange):
             self.last_membership_change = EtcdLogPosition(entry.entry_index, entry.term)
-        self.has_v2_keys |= entry.effect is entries.PlainEffect.V2_WRITE
-        self.has_only_initial_entries &= entry.term <= FIRST_TERM
+        if entry.effect is entries.PlainEffect.V2_WRITE:
+            self.has_v2_keys = True
+        if entry.term > FIRST_TERM:
+            self.has_only_initial_entries = False
 
     def apply_committed(self, entry: entries.EtcdEntry) -> None:
         """Advance `position` and the members to this entry, if the database holds the result of all entries so far."""
@@ -349,6 +383,7 @@ class _Replay:
             self._is_beyond_database = not self._can_extend_over(entry)
         if self._is_beyond_database:
             return
+
         effect = entry.effect
         if isinstance(effect, MemberAttributes):
             self._membership.apply_attributes(effect)
@@ -356,6 +391,7 @@ class _Replay:
         elif isinstance(effect, EtcdConfChange) and not self._may_exceed_learner_limit(effect):
             self._membership.apply_change(effect)
             self._has_unpublished_members = True
+
         if not self._missing_lease_ids:
             self.position = EtcdLogPosition(entry.entry_index, entry.term)
             if self._has_unpublished_members:

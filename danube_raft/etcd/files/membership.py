@@ -65,7 +65,9 @@ def parse_json_object(data: bytes | str) -> dict[str, Any]:
 
 def parse_member(member_id: int, fields: dict[str, Any]) -> StoredMember:
     """Convert the fields of etcd's JSON form. Raises Corrupt."""
-    name, peer_urls, client_urls = fields.get("name", ""), fields.get("peerURLs") or [], fields.get("clientURLs") or []
+    name = fields.get("name", "")
+    peer_urls = fields.get("peerURLs") or []
+    client_urls = fields.get("clientURLs") or []
     if not (
         isinstance(peer_urls, list)
         and isinstance(client_urls, list)
@@ -107,6 +109,7 @@ class EtcdMembership:
         existing_member = self.members.get(member_id)
         other_urls = {url for other in self.members.values() if other is not existing_member for url in other.peer_urls}
         has_unique_urls = other_urls.isdisjoint(member.peer_urls)
+
         if existing_member is None:
             is_addition = change_type in (ADD_VOTER, ADD_LEARNER) and not is_promotion
             if is_addition and has_unique_urls and member_id not in self.removed_ids:

@@ -25,17 +25,22 @@ def decode(data: bytes, *field_defaults: int | bytes | list[bytes]) -> list[Any]
     Raises Corrupt, also for an unknown field: its meaning would be lost.
     """
     fields: list[Any] = list(field_defaults)
-    offset, size = 0, len(data)
+    offset = 0
+    size = len(data)
+
     try:
         while offset < size:
-            tag, varint = data[offset], data[offset + 1]
+            tag = data[offset]
+            varint = data[offset + 1]
             offset += 2
             if varint > 0x7F:
                 varint, offset = _decode_long_varint(data, offset, varint)
             field_index = (tag >> 3) - 1
             field_type = type(fields[field_index])
-            if field_index < 0 or tag & 7 != (_WIRE_TYPE_VARINT if field_type is int else WIRE_TYPE_BYTES):
+            expected_wire_type = _WIRE_TYPE_VARINT if field_type is int else WIRE_TYPE_BYTES
+            if field_index < 0 or tag & 7 != expected_wire_type:
                 raise Corrupt("a protobuf field has the wrong type")
+
             if field_type is int:
                 fields[field_index] = varint
                 continue
@@ -47,6 +52,7 @@ def decode(data: bytes, *field_defaults: int | bytes | list[bytes]) -> list[Any]
                 fields[field_index] = value
     except IndexError:
         raise Corrupt("a protobuf message is truncated or has an unknown field") from None
+
     if offset != size:
         raise Corrupt("a protobuf message is truncated")
     return fields
@@ -71,7 +77,9 @@ def decode_varint(data: bytes, offset: int) -> tuple[int, int]:
     """The varint at `offset`, and the offset after it. Raises Corrupt."""
     try:
         first_byte = data[offset]
-        return (first_byte, offset + 1) if first_byte < 0x80 else _decode_long_varint(data, offset + 1, first_byte)
+        if first_byte < 0x80:
+            return first_byte, offset + 1
+        return _decode_long_varint(data, offset + 1, first_byte)
     except IndexError:
         raise Corrupt("a protobuf message is truncated") from None
 
@@ -98,7 +106,8 @@ def encode(*fields: int | bytes | list[bytes]) -> bytes:
         if isinstance(field, int):
             parts.append(encode_varint(tag | _WIRE_TYPE_VARINT, field))
             continue
-        for item in field if isinstance(field, list) else (field,):
+        items = field if isinstance(field, list) else (field,)
+        for item in items:
             parts += encode_varint(tag | WIRE_TYPE_BYTES, len(item)), item
     return b"".join(parts)
 

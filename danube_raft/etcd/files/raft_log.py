@@ -63,6 +63,7 @@ class RaftLogReader:
                 self._note_snapshot(data)
             else:
                 self._set_identity(data)
+
         if self.commit_index > self._last_final_index:
             raise Corrupt(f"the WAL has commit index {self.commit_index}, but lacks entry {self._last_final_index + 1}")
         if not (self.cluster_id and self.member_id):
@@ -80,11 +81,13 @@ class RaftLogReader:
         # The CRC does not cover the type of a record, and one flipped bit turns a hard state into such an entry.
         if entry_type != NORMAL_ENTRY and not entry_data:
             raise Corrupt(f"entry {index} has type {entry_type}, but no data")
+
         pending = self.uncommitted_entries
         if index <= self._last_final_index and self._last_final_index > self._snapshot.last_index:
             raise Corrupt(f"the WAL overwrites the committed entry {index}")
         while pending and pending[-1].entry_index >= index:
             pending.pop()
+
         # An entry with a lower term than the snapshot belongs to a suffix that the snapshot has replaced.
         if index <= self._snapshot.last_index or term < self._snapshot.last_term:
             return
@@ -96,15 +99,18 @@ class RaftLogReader:
         term, _, commit_index = protobuf.decode(data, 0, 0, 0)
         if term < max(1, self.term):
             raise Corrupt(f"the term in the WAL falls from {self.term} to {term}")
-        self.term, self.commit_index = term, max(self.commit_index, commit_index)
+        self.term = term
+        self.commit_index = max(self.commit_index, commit_index)
 
     def _note_snapshot(self, data: bytes) -> None:
         index, term, _ = protobuf.decode(data, 0, 0, b"")
         self._terms_by_snapshot_index[index] = term
-        self._has_snapshot_record |= (index, term) == (self._snapshot.last_index, self._snapshot.last_term)
+        if (index, term) == (self._snapshot.last_index, self._snapshot.last_term):
+            self._has_snapshot_record = True
 
     def _set_identity(self, data: bytes) -> None:
         member_id, cluster_id = protobuf.decode(data, 0, 0)
         if self.member_id and (member_id, cluster_id) != (self.member_id, self.cluster_id):
             raise Corrupt("the WAL has segments of different members")
-        self.member_id, self.cluster_id = member_id, cluster_id
+        self.member_id = member_id
+        self.cluster_id = cluster_id

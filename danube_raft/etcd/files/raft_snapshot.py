@@ -50,11 +50,13 @@ def _decode_snapshot(content: bytes) -> EtcdRaftSnapshot:
     crc, data = protobuf.decode(content, 0, b"")
     if not data or crc != load_crc32c()(0, data):
         raise Corrupt("checksum mismatch")
+
     v2_store, metadata = protobuf.decode(data, b"", b"")
     conf_state, index, term = protobuf.decode(metadata, b"", 0, 0)
     directories = _children(parse_json_object(v2_store).get("Root"))
     cluster = _children(directories.get("0"))
     member_nodes = {parse_member_id(name): node for name, node in _children(cluster.get("members")).items()}
+
     members = []
     # Raft's own list decides who votes. The v2 store only adds the names and URLs.
     for field_number, member_id in protobuf.iter_fields(conf_state):
@@ -65,12 +67,15 @@ def _decode_snapshot(content: bytes) -> EtcdRaftSnapshot:
             for node in _children(member_nodes[member_id]).values():
                 fields |= parse_json_object(node.get("Value", ""))
             members.append(parse_member(member_id, fields)._replace(is_learner=field_number == _LEARNERS_FIELD))
+
     removed_ids = tuple(map(parse_member_id, _children(cluster.get("removed_members"))))
     return EtcdRaftSnapshot(index, term, tuple(members), removed_ids, _has_keys(directories.get("1")))
 
 
 def _children(node: dict[str, Any] | None) -> dict[str, dict[str, Any]]:
-    children = (node.get("Children") if isinstance(node, dict) else None) or {}
+    if not isinstance(node, dict):
+        return {}
+    children = node.get("Children") or {}
     if not isinstance(children, dict) or not all(isinstance(child, dict) for child in children.values()):
         raise Corrupt("a directory of the v2 store is invalid")
     return children

@@ -102,12 +102,14 @@ def measure_etcd_file(file: BoltReader, max_state_bytes: int) -> EtcdFile:
 
 def list_large_value_warnings(machine: Machine, max_request_bytes: int) -> list[str]:
     """Name the keys whose present value a put under this limit cannot write."""
-    oversized_keys = sorted(
-        (key_bytes(key), len(value), put_bytes)
-        for key, record in machine.history.records.items()
-        if (put_bytes := len(value := record[VALUE] or b"") + len(key_bytes(key)) + PUT_OVERHEAD_BYTES)
-        > max_request_bytes
-    )
+    oversized_keys = []
+    for key, record in machine.history.records.items():
+        value_bytes = len(record[VALUE] or b"")
+        put_bytes = value_bytes + len(key_bytes(key)) + PUT_OVERHEAD_BYTES
+        if put_bytes > max_request_bytes:
+            oversized_keys.append((key_bytes(key), value_bytes, put_bytes))
+    oversized_keys.sort()
+
     suffix = (
         "can be read and deleted, but not rewritten unless `max_request_bytes` (etcd's `--max-request-bytes`) is "
         "at least"
@@ -160,57 +162,69 @@ class _MachineBuilder:
     def __init__(self, file: BoltReader, max_state_bytes: int, keeps_values: bool = True) -> None:
         if not (file.has_bucket(buckets.KEYS) and file.has_bucket(buckets.META)):
             raise Corrupt("it is a bbolt file without etcd's buckets")
+
         self._file = file
         self._keeps_values = keeps_values
         has_supplement = file.has_bucket(supplement.BUCKET)
         self._supplement = read_supplement(file.items(supplement.BUCKET)) if has_supplement else Supplement()
         self._is_untouched_by_etcd = has_supplement and file.meta.transaction_id <= INITIAL_TRANSACTION_ID
+
         self._machine = Machine()
         # etcd has ignored the quota in the file, and may have grown to its own default.
         if self._is_untouched_by_etcd or self._supplement.stored_quota_bytes > limits.DEFAULT_QUOTA_BYTES:
             self._machine.stored_quota_bytes = self._supplement.stored_quota_bytes
         self._max_state_bytes = MAX_INTEGER if self._is_untouched_by_etcd else max_state_bytes
+
         self._unsupported_reasons: list[str] = []
         self._unsupported_keys: frozenset[bytes] = frozenset()
         self._warnings: list[str] = []
 
     def build(self, feature_level: int) -> EtcdFile:
-        file, machine, saved_state = self._file, self._machine, self._supplement
+        file = self._file
+        machine = self._machine
+        saved_state = self._supplement
         self._warn_about_file_integrity()
+
         meta = dict(file.items(buckets.META))
         check_storage_version(meta)
         machine.applied_index = max(1, read_meta_integer(meta, buckets.CONSISTENT_INDEX_KEY))
         machine.applied_term = max(1, read_meta_integer(meta, buckets.TERM_KEY))
         machine.cluster_ms = saved_state.cluster_ms
         machine.set_feature_level(feature_level)
+
         etcd_compact_revision = read_compaction_revision(meta)
-        compaction_revision = (
-            saved_state.compaction_revision if self._is_untouched_by_etcd else max(0, etcd_compact_revision - 1)
-        )
+        if self._is_untouched_by_etcd:
+            compaction_revision = saved_state.compaction_revision
+        else:
+            compaction_revision = max(0, etcd_compact_revision - 1)
         machine.history = self._read_history(compaction_revision)
         self._apply_etcd_compact_revision(etcd_compact_revision)
-        accounts, leases = auth.read_accounts(file, self._unsupported_reasons), self._read_leases()
+
+        accounts = auth.read_accounts(file, self._unsupported_reasons)
+        leases = self._read_leases()
         self._warn_about_unusable_passwords(accounts)
         self._repair_reserved_and_leased_keys(auth.restore_paths_from_roles(accounts, saved_state.users), leases)
         machine.users = Users.from_history(machine.history, USERS_PREFIX)
         machine.users.attach_accounts(accounts)
         self._attach_keys_to_leases(leases)
+
         if self._is_untouched_by_etcd:
             machine.sessions = Sessions.restore(
                 (session.id, session.used_ms, session.low_water, dict(session.results))
                 for session in saved_state.sessions
             )
+
         self._shrink_history_to_memory(compaction_revision)
         cluster_id = saved_state.cluster_id if self._is_untouched_by_etcd else 0
         return EtcdFile(
-            machine,
-            cluster_id,
-            file.size,
-            file.sha256,
-            tuple(self._unsupported_reasons),
-            tuple(self._warnings),
-            self._unsupported_keys,
-            file.has_bucket(supplement.BUCKET),
+            machine=machine,
+            cluster_id=cluster_id,
+            size=file.size,
+            sha256=file.sha256,
+            unsupported=tuple(self._unsupported_reasons),
+            warnings=tuple(self._warnings),
+            unsupported_keys=self._unsupported_keys,
+            has_native_origin=file.has_bucket(supplement.BUCKET),
         )
 
     def _warn_about_file_integrity(self) -> None:
@@ -238,7 +252,8 @@ class _MachineBuilder:
             f"key {quote_name(key)}: {reason}" for key, reason in reader.unsupported_reasons.items()
         ]
         self._unsupported_keys = frozenset(reader.unsupported_reasons)
-        if skipped_count := reader.skipped_version_count - len(reader.unsupported_reasons):
+        skipped_count = reader.skipped_version_count - len(reader.unsupported_reasons)
+        if skipped_count:
             self._warnings.append(
                 f"the history lacks past versions of oversized or reserved keys: {skipped_count} in all"
             )
@@ -250,23 +265,27 @@ class _MachineBuilder:
         For a node's file, this reverses `etcd_compaction_revision`.
         """
         history = self._machine.history
-        history.revision = (
-            self._supplement.revision if self._is_untouched_by_etcd else max(history.revision, etcd_compact_revision)
-        )
+        if self._is_untouched_by_etcd:
+            history.revision = self._supplement.revision
+        else:
+            history.revision = max(history.revision, etcd_compact_revision)
         if self._is_untouched_by_etcd and etcd_compact_revision > history.events_complete_after + 1:
             history.gap_revision = max(history.gap_revision, min(etcd_compact_revision, history.revision))
 
     def _read_leases(self) -> dict[int, LeaseState]:
         saved_leases = {saved_details.id: saved_details for saved_details in self._supplement.leases}
-        now_ms, leases = self._machine.cluster_ms, {}
+        now_ms = self._machine.cluster_ms
+        leases = {}
         for key, data in self._file.items(buckets.LEASES):
             lease_id, ttl_s, remaining_s = protobuf.decode(data, 0, 0, 0)
             if not lease_id or key != lease_id.to_bytes(8) or not 0 < ttl_s <= MAX_ETCD_TTL_S:
                 raise Corrupt(f"lease {key[:8].hex()} has an invalid ID or TTL")
-            lease = LeaseState(lease_id, ttl_s * 1_000, 0, private=False)
+
+            lease = LeaseState(lease_id, ttl_ms=ttl_s * 1_000, deadline_ms=0, private=False)
             saved_lease = saved_leases.get(lease_id)
             if saved_lease is not None and ttl_seconds(saved_lease.ttl_ms) == ttl_s:
-                lease.ttl_ms, lease.owner = saved_lease.ttl_ms, saved_lease.owner
+                lease.ttl_ms = saved_lease.ttl_ms
+                lease.owner = saved_lease.owner
             lease.deadline_ms = now_ms + min(remaining_s * 1_000 or lease.ttl_ms, lease.ttl_ms)
             if saved_lease is not None and self._is_untouched_by_etcd:
                 lease.deadline_ms = saved_lease.deadline_ms
@@ -293,6 +312,7 @@ class _MachineBuilder:
             if record[LEASE] and record[LEASE] not in leases:
                 repaired_values[key] = record[VALUE]
                 self._warnings.append(f"key {quote_name(key_bytes(key))} {LOST_LEASE_WARNING}")
+
         for name, last_id in self._supplement.counters:
             counter = history.records.get(COUNTERS_PREFIX + name)
             value = b"" if counter is None else counter[VALUE] or b""
@@ -303,13 +323,14 @@ class _MachineBuilder:
             for key in user_record_keys_to_write(history, name):
                 repaired_values[key] = None if user is None else user.to_json()
         self._reject_orphaned_reserved_keys(repaired_values)
+
         revision = history.revision + 1
         for key, new_value in repaired_values.items():
             old_record = history.records.get(key)
             if new_value is None:
                 history.delete(() if old_record is None else (key,), revision)
             elif old_record is None or (old_record[VALUE], old_record[LEASE]) != (new_value, 0):
-                history.put(old_record, next_version(old_record, key, new_value, revision, 0, 0))
+                history.put(old_record, next_version(old_record, key, new_value, revision, lease=0, wall_ms=0))
 
     def _reject_orphaned_reserved_keys(self, expected_keys: Mapping[AnyKey, object]) -> None:
         for prefix in (USERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX):
@@ -318,7 +339,8 @@ class _MachineBuilder:
                     raise Corrupt(f"the reserved key {quote_name(key_bytes(key))} belongs to no user or counter")
 
     def _shrink_history_to_memory(self, compaction_revision: int) -> None:
-        machine, history = self._machine, self._machine.history
+        machine = self._machine
+        history = self._machine.history
         shrink_history(history, self._max_state_bytes - (machine.memory_bytes - history.state_bytes))
         if history.compaction_revision > compaction_revision:
             self._warnings.append(

@@ -39,7 +39,8 @@ def etcd_compaction_revision(history: History) -> int:
     etcd would otherwise accept a watch from the last revision, although the file lacks the deletes of that revision.
     A gap in an imported history counts as compacted too.
     """
-    return max(history.events_complete_after and history.events_complete_after + 1, history.gap_revision)
+    oldest_event_revision = history.events_complete_after + 1 if history.events_complete_after else 0
+    return max(oldest_event_revision, history.gap_revision)
 
 
 def encode_version(record: Record) -> bytes:
@@ -54,7 +55,9 @@ def encoded_version_bytes(record: Record) -> int:
     """The length of `encode_version(record)`."""
     key, value, create_revision, revision, version, lease, _ = record
     if value is None:
-        return protobuf.key_value_bytes(key_size(key), 0, 0, 0, 0, 0)
+        return protobuf.key_value_bytes(
+            key_size(key), create_revision=0, revision=0, version=0, value_length=0, lease=0
+        )
     return protobuf.key_value_bytes(key_size(key), create_revision, revision, version, len(value), lease)
 
 
@@ -62,12 +65,15 @@ def encode_revisions(
     versions: Iterable[tuple[int, bool, bytes]], newest_revision: int
 ) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket, for (revision, is a tombstone, encoded version) in revision order."""
-    last_revision = sub_revision = 0
+    last_revision = 0
+    sub_revision = 0
     for revision, is_tombstone, data in versions:
         sub_revision = sub_revision + 1 if revision == last_revision else 0
         last_revision = revision
         revision_key = pack_revision(revision, sub_revision)
-        yield revision_key + TOMBSTONE_SUFFIX if is_tombstone else revision_key, data
+        if is_tombstone:
+            revision_key += TOMBSTONE_SUFFIX
+        yield revision_key, data
     if newest_revision > max(last_revision, 1):
         # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty
         # item.
@@ -119,18 +125,22 @@ class RevisionReader:
                 records.pop(version[KEY], None)
             else:
                 records[version[KEY]] = version
+
         version_chains = {key: [records.pop(key)] for key in oldest_events if key in records}
         for key, event in oldest_events.items():
             if event[VALUE] is None:
                 version_chains.setdefault(key, []).append(event)
             else:
                 records[key] = event
-        revision = max(1, compaction_revision + bool(oldest_events))
+
+        last_known_revision = compaction_revision + 1 if oldest_events else compaction_revision
+        revision = max(1, last_known_revision)
         history = History.restore(
             revision, compaction_revision, records, {**version_chains}, list(oldest_events.values())
         )
         _replay_versions(history, versions, self._max_state_bytes)
         history.revision = max(history.revision, self._last_revision)
+
         # A key without a creation time shows that danube-raft has itself imported that revision from etcd.
         was_previously_imported = any(
             event[VERSION] == 1 and not event[CREATED_AT_MS] for event in oldest_events.values()
@@ -151,9 +161,11 @@ class RevisionReader:
             self._last_revision = revision
             if not data:
                 continue
+
             key, create_revision, mod_revision, version, value, lease = protobuf.decode(data, b"", 0, 0, 0, b"", 0)
             if self.unsupported_reasons and self.unsupported_reasons.pop(key, None) == _value_too_large_message():
                 self._history_gap_end_revision = revision
+
             if suffix:
                 yield tombstone(to_key(key), revision)
             elif not (key and 0 < create_revision <= mod_revision == revision and 0 < version <= MAX_INTEGER):
@@ -186,13 +198,15 @@ def _replay_versions(history: History, versions: Iterable[Record], max_state_byt
     changed_keys: set[AnyKey] = set()
     has_duplicate_key = False
     for version in versions:
-        key, revision = version[KEY], version[MOD_REVISION]
+        key = version[KEY]
+        revision = version[MOD_REVISION]
         if revision > history.revision:
             if has_duplicate_key:
                 history.compact(history.revision)
             shrink_history(history, max_state_bytes)
             changed_keys.clear()
             has_duplicate_key = False
+
         old_record = history.records.get(key)
         if version[VALUE] is not None:
             history.put(old_record, version if old_record is None else (old_record[KEY], *version[1:]))
@@ -200,7 +214,9 @@ def _replay_versions(history: History, versions: Iterable[Record], max_state_byt
             history.delete((key,), revision)
         else:
             continue
-        has_duplicate_key |= key in changed_keys
+
+        if key in changed_keys:
+            has_duplicate_key = True
         changed_keys.add(key)
     if has_duplicate_key:
         history.compact(history.revision)

@@ -91,7 +91,8 @@ class Supplement(NamedTuple):
         for section_number, items in enumerate(sections):
             remaining_items = iter(items)
             for block_number in count():
-                if not (block := list(islice(remaining_items, ITEMS_PER_BLOCK))):
+                block = list(islice(remaining_items, ITEMS_PER_BLOCK))
+                if not block:
                     break
                 data = codec.pack(block)
                 yield bytes((section_number,)) + block_number.to_bytes(4), crc32(data).to_bytes(4) + data
@@ -111,15 +112,23 @@ def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
                     f"its bucket {BUCKET.decode()} has format {sections[0][0]}, but this release reads only up to "
                     f"{FORMAT_VERSION}"
                 )
+
         header, created_ms, counters, leases, users, sessions = sections
         if header[0] == 1:
             header.append(0)
         _, cluster_id, revision, compaction_revision, cluster_ms, next_lease_id, stored_quota_bytes = header
         return Supplement(
-            cluster_id, revision, compaction_revision, cluster_ms, next_lease_id, stored_quota_bytes,
-            list(dict(created_ms).items()), list(dict(counters).items()),
-            list(starmap(LeaseDetails, leases)), list(starmap(RecordedUser, users)),
-            list(starmap(SavedSession, sessions)),
-        )  # fmt: skip
+            cluster_id=cluster_id,
+            revision=revision,
+            compaction_revision=compaction_revision,
+            cluster_ms=cluster_ms,
+            next_lease_id=next_lease_id,
+            stored_quota_bytes=stored_quota_bytes,
+            created_ms=list(dict(created_ms).items()),
+            counters=list(dict(counters).items()),
+            leases=list(starmap(LeaseDetails, leases)),
+            users=list(starmap(RecordedUser, users)),
+            sessions=list(starmap(SavedSession, sessions)),
+        )
     except (ValueError, TypeError, LookupError) as error:
         raise Corrupt(f"the bucket {BUCKET.decode()} is corrupt: {error}") from None

@@ -45,6 +45,7 @@ class VersionIndex:
         self._compaction_revision = snapshot.header.compaction_revision
         self._rows = PackedRows()
         self._unsorted_rows = RowSorter()
+
         self._recent_revisions: Iterator[tuple[int, Iterator[WireArray]]] | None = None
         """The rows of the current records that no event has taken yet, by revision. None until the rows are sorted."""
         self._rows_by_key: dict[Any, WireArray] = {}
@@ -71,7 +72,8 @@ class VersionIndex:
         self._chains.extend(map(_chain_row, versions, self._positions))
 
     def add_events(self, items: WireArray, locations: Iterable[Location]) -> None:
-        rows, chain_rows = [], []
+        rows = []
+        chain_rows = []
         for item, location in zip(items, locations, strict=True):
             if type(item) is tuple:
                 event = _decode_version(item)
@@ -79,6 +81,7 @@ class VersionIndex:
                 chain_rows.append(_chain_row(event, next(self._positions)))
             else:
                 rows.append(self._take_current_row(item))
+
         self._sort_rows()
         self._rows.extend(rows)
         self._chains.extend(chain_rows)
@@ -88,8 +91,10 @@ class VersionIndex:
         """Complete the index. Returns a history that has no keys, but the revisions of the snapshot's history."""
         has_remaining_rows = bool(self._rows_by_key) or any(self._sort_rows())
         assert not has_remaining_rows, "a current record above the compaction revision has no event"
+
         history = History()
-        history.revision, history.compaction_revision = self._snapshot.header.revision, self._compaction_revision
+        history.revision = self._snapshot.header.revision
+        history.compaction_revision = self._compaction_revision
         history.gap_revision = max(recorded_gap_revision, self._walk_chains())
         history.events = [tombstone("", self._oldest_event_revision)] if self._oldest_event_revision else []
         return history
@@ -111,7 +116,8 @@ class VersionIndex:
     def _sort_rows(self) -> Iterator[tuple[int, Iterator[WireArray]]]:
         """On the first call, index the versions up to the compaction revision. Returns `_recent_revisions`."""
         if self._recent_revisions is None:
-            rows, first_recent_row = self._unsorted_rows.drain(), []
+            rows = self._unsorted_rows.drain()
+            first_recent_row = []
 
             def compacted_rows() -> Iterator[WireArray]:
                 for row in rows:
@@ -142,7 +148,8 @@ class VersionIndex:
         gap_revision = 0
         creation_times = RowSorter()
         for _, rows in groupby(self._chains.drain(), itemgetter(0)):
-            chain_position = previous_create_revision = None
+            chain_position = None
+            previous_create_revision = None
             for _, revision, position, version, create_revision, created_ms in rows:
                 # The create revision of a tombstone is 0.
                 if version != 1 and not previous_create_revision and revision > self._compaction_revision:
@@ -179,13 +186,15 @@ class _RevisionSet:
         self._arrays: defaultdict[int, array[int]] = defaultdict(lambda: array("H"))
 
     def __contains__(self, revision: int) -> bool:
-        members, low_bits = self._arrays[revision >> 14], revision & 0x3FFF
+        members = self._arrays[revision >> 14]
+        low_bits = revision & 0x3FFF
         index = bisect_left(members, low_bits)
         return index < len(members) and members[index] == low_bits
 
     def add(self, revision: int) -> bool:
         """Add a revision, and return whether it is new."""
-        members, low_bits = self._arrays[revision >> 14], revision & 0x3FFF
+        members = self._arrays[revision >> 14]
+        low_bits = revision & 0x3FFF
         index = bisect_left(members, low_bits)
         if index < len(members) and members[index] == low_bits:
             return False

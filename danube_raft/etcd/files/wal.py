@@ -89,6 +89,7 @@ def read_records(segments: list[WalSegment], snapshot_index: int, is_live: bool 
     for previous, segment in pairwise(segments[start:]):
         if segment.sequence != previous.sequence + 1:
             raise Corrupt(f"the WAL segment between {previous.path.name} and {segment.path.name} is missing")
+
     reader = _SegmentReader()
     for segment in segments[start:]:
         with segment.path.open("rb") as file:
@@ -112,13 +113,16 @@ class _SegmentReader:
         """The start of the current frame."""
 
     def read(self, file: BinaryIO, is_last: bool) -> Iterator[tuple[int, bytes]]:
-        self.offset, file_bytes = 0, os.fstat(file.fileno()).st_size
+        self.offset = 0
+        file_bytes = os.fstat(file.fileno()).st_size
         while length_field := int.from_bytes(file.read(LENGTH_FIELD_BYTES), "little"):
             record_bytes = length_field & (1 << 56) - 1
             padding_bytes = -record_bytes % 8
-            if length_field >> 56 != (padding_bytes and 0x80 | padding_bytes):
+            padding_marker = 0x80 | padding_bytes if padding_bytes else 0
+            if length_field >> 56 != padding_marker:
                 raise Corrupt("the length of a record is invalid")
             end_offset = self.offset + LENGTH_FIELD_BYTES + record_bytes + padding_bytes
+
             try:
                 if end_offset > file_bytes:
                     raise Corrupt("a record exceeds the file")  # noqa: TRY301 -- one of the forms of a torn tail
@@ -130,6 +134,7 @@ class _SegmentReader:
             if record_type != CRC_RECORD:
                 yield record_type, data
             self.offset = end_offset
+
         if not self.offset:
             raise Corrupt("the segment has no records")
         if not _has_only_zeros_from(file, self.offset):
@@ -148,7 +153,10 @@ class _SegmentReader:
 
     def _verify_record(self, record: bytes) -> tuple[int, bytes]:
         record_type, crc, data = protobuf.decode(record, 0, 0, b"")
-        if not METADATA_RECORD <= record_type <= SNAPSHOT_RECORD or (record_type == CRC_RECORD) != (self.offset == 0):
+        is_type_known = METADATA_RECORD <= record_type <= SNAPSHOT_RECORD
+        is_first_record = self.offset == 0
+        # A segment starts with a CRC record, and has no other.
+        if not is_type_known or (record_type == CRC_RECORD) != is_first_record:
             raise Corrupt(f"a record has the unexpected type {record_type}")
         if crc >> 32 or (self._crc is not None and crc != self._extend_crc(self._crc, data)):
             raise Corrupt("checksum mismatch")
@@ -161,10 +169,12 @@ class _SegmentReader:
         is_truncated = end_offset > os.fstat(file.fileno()).st_size
         if not is_truncated and not _has_only_zeros_from(file, max(record_offset, last_sector_offset)):
             return False
+
         # A corrupt length can reach over valid records into the zeros. The record's own header reveals that.
         if _has_only_zeros_from(file, record_offset + MAX_RECORD_HEADER_BYTES):
             return True
-        header, offset = os.pread(file.fileno(), MAX_RECORD_HEADER_BYTES, record_offset), 0
+        header = os.pread(file.fileno(), MAX_RECORD_HEADER_BYTES, record_offset)
+        offset = 0
         for _ in ("tag", "type", "tag", "CRC", "tag", "length of the data"):
             varint, offset = protobuf.decode_varint(header, offset)
         return offset + varint == record_bytes

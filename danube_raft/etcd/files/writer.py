@@ -47,12 +47,16 @@ def write_etcd_file(snapshot: SnapshotReader, cluster_id: int) -> tuple[int, Ite
     header = snapshot.header
     index, reserved_records = _scan(snapshot)
     users = reserved_records.users
-    oldest_revision = stored_quota_bytes = 0
+
+    oldest_revision = 0
+    stored_quota_bytes = 0
     if header.feature_level >= features.CLUSTER_SECTION:
         cluster = ClusterSection(*snapshot.read_section(sections.CLUSTER_SECTION))
-        oldest_revision, stored_quota_bytes = cluster.oldest_revision, cluster.stored_quota_bytes
+        oldest_revision = cluster.oldest_revision
+        stored_quota_bytes = cluster.stored_quota_bytes
         account_items, role_items = map(snapshot.read_section, (sections.ACCOUNTS_SECTION, sections.ROLES_SECTION))
         users.attach_accounts(restore_accounts(account_items, role_items, cluster))
+
     accounts, recorded_users = auth.convert_paths_to_roles(users)
     compaction_revision = etcd_compaction_revision(index.finish(oldest_revision))
     newest_revision = max(header.revision, compaction_revision)
@@ -99,7 +103,8 @@ class _ReservedRecords:
     def add(self, records: WireArray, locations: Iterable[Location]) -> None:
         user_prefix = self._reserved_keys.user_prefix
         prefixes = user_prefix, COUNTERS_PREFIX, COUNTER_MARKER_KEYS_PREFIX
-        counters, mark_keys = [], []
+        counters = []
+        mark_keys = []
         for record, location in zip(records, locations, strict=True):
             key = record[KEY]
             if type(key) is not str or not key.startswith(prefixes):
@@ -126,7 +131,8 @@ class _ReservedRecords:
 
 
 def _scan(snapshot: SnapshotReader) -> tuple[VersionIndex, _ReservedRecords]:
-    index, reserved_records = VersionIndex(snapshot), _ReservedRecords(snapshot)
+    index = VersionIndex(snapshot)
+    reserved_records = _ReservedRecords(snapshot)
     for section, items, locations in snapshot.scan():
         if section == sections.CURRENT_RECORDS_SECTION:
             index.add_current_records(items, locations)
