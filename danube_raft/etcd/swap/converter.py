@@ -80,17 +80,20 @@ def convert(task: ConversionTask, report: ReportEvent) -> int:
         raise error
     for warning in list_warnings(task, etcd_file):
         report(WARNING, warning)
+
     report(PROGRESS, f"writing {len(machine.history.records)} keys")
     if quota_warning := apply_quota(task, machine):
         report(WARNING, quota_warning)
     machine.applied_term = max(machine.applied_term, task.term)
     position = LogPosition(machine.applied_index, machine.applied_term)
+
     state = SurvivingState(
         machine, position, StateTime(), continues_revisions=True, has_native_origin=etcd_file.has_native_origin
     )
     wall_ms = time.time_ns() // 1_000_000
     for warning in state.list_clock_warnings(wall_ms):
         report(WARNING, warning)
+
     store_path = Path(task.store_path)
     with convert_os_errors(store_path, "write the converted data to"):
         with suppress(FileNotFoundError):
@@ -133,7 +136,8 @@ def list_warnings(task: ConversionTask, etcd_file: EtcdFile) -> list[str]:
 
 def list_serving_obstacles(task: ConversionTask, etcd_file: EtcdFile) -> Iterator[Fatal]:
     """Yield each reason why the state is incomplete, or why a member cannot serve it."""
-    machine, unsupported = etcd_file.machine, etcd_file.unsupported
+    machine = etcd_file.machine
+    unsupported = etcd_file.unsupported
     if unsupported:
         yield ConfigInvalid(
             f"danube-raft cannot store {len(unsupported)} of etcd's items: "
@@ -141,11 +145,13 @@ def list_serving_obstacles(task: ConversionTask, etcd_file: EtcdFile) -> Iterato
             f"Remove {'it' if len(unsupported) == 1 else 'them'} while etcd runs"
             f"{shortened_key_hint(etcd_file.unsupported_keys)}"
         )
+
     if machine.users.accounts.is_enabled and task.exposed_member_name:
         yield ConfigInvalid(
             f"etcd has authentication enabled, but other hosts could reach member {task.exposed_member_name} without a "
             "credential. Set cluster_key_file on all nodes (see `danube-raft key new`), and remove `insecure`"
         )
+
     limit_bytes, member_name = task.memory_limit
     if machine.memory_bytes >= largest_store_bytes(limit_bytes):
         yield OutOfMemory(
@@ -153,6 +159,7 @@ def list_serving_obstacles(task: ConversionTask, etcd_file: EtcdFile) -> Iterato
             f"{member_name} has a limit of {limit_bytes // MIB} MiB. Give every node that much memory, or delete keys "
             "in etcd"
         )
+
     spare_bytes, member_name = task.spare_disk
     if machine.quota_used_bytes > spare_bytes:
         yield DiskFull(

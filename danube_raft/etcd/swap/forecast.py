@@ -61,7 +61,8 @@ def check_report(report: MemberDirReport, is_etcd_running: bool, guard: Guard) -
         if report.member_id in report.removed_ids:
             raise ConfigInvalid(f"member {report.label} was removed from the etcd cluster: swap only the other members")
         is_final = len(report.members) == 1 and not is_etcd_running
-        if refusal := decide_completeness([report]).refusal if is_final else find_unconvertible_state([report]):
+        refusal = decide_completeness([report]).refusal if is_final else find_unconvertible_state([report])
+        if refusal:
             raise ConfigInvalid(refusal)
 
 
@@ -70,20 +71,22 @@ def forecast_data(
 ) -> DataForecast:
     """Read the database, and compare its state with the limits of this member. Raises Fatal."""
     path = member_dir / "snap" / report.database_name
-    offer, name = create_offer(config, path, report, memory_limit), report.label
+    offer = create_offer(config, path, report, memory_limit)
+    name = report.label
     task = ConversionTask(
-        0,
-        0,
-        b"",
-        (offer.memory_limit_bytes, name),
-        (offer.spare_disk_bytes, name),
-        "" if offer.can_enable_auth else name,
-        report.term,
-        limits.FEATURE_LEVEL,
-        config.quota_bytes,
-        str(path),
+        node_id=0,
+        cluster_id=0,
+        configuration=b"",
+        memory_limit=(offer.memory_limit_bytes, name),
+        spare_disk=(offer.spare_disk_bytes, name),
+        exposed_member_name="" if offer.can_enable_auth else name,
+        term=report.term,
+        feature_level=limits.FEATURE_LEVEL,
+        quota_bytes=config.quota_bytes,
+        database_path=str(path),
         max_request_bytes=config.max_request_bytes,
     )
+
     with _cap_memory() as cap_bytes, suppress(MemoryError):
         return _confirm(
             lambda: _measure(task, memory_limit, is_etcd_running), lambda it: not (is_etcd_running and it.obstacles)
@@ -103,19 +106,25 @@ def _measure(task: ConversionTask, limit: MemoryLimit | None, is_etcd_running: b
         raise Corrupt(
             f"cannot read {path}: {error.message}. Replace this member of etcd, or restore a snapshot"
         ) from None
-    machine, obstacles = etcd_file.machine, list(list_serving_obstacles(task, etcd_file))
+
+    machine = etcd_file.machine
+    obstacles = list(list_serving_obstacles(task, etcd_file))
     if quota_warning := apply_quota(task, machine):
         obstacles.append(ConfigInvalid(quota_warning))
+
     # A running etcd revokes leases between the reading of the keys and the reading of the leases.
     warnings = [
         warning
         for warning in list_warnings(task, etcd_file)
         if not (is_etcd_running and warning.endswith(LOST_LEASE_WARNING))
     ]
-    quota_bytes, store_bytes = machine.quota_bytes, machine.memory_bytes
+
+    quota_bytes = machine.quota_bytes
+    store_bytes = machine.memory_bytes
     if limit and (found := describe_oversized_quota(quota_bytes, store_bytes, limit.limit_bytes, limit.source)):
         # The node's own remedy names a command that works only after the swap.
         warnings.append(f"{found[0]}. A full quota needs {required_memory_bytes(quota_bytes) // MIB} MiB of memory")
+
     summary = (
         f"{len(machine.history.records)} keys at revision {machine.revision} take {machine.quota_used_bytes // MIB} "
         f"MiB of the quota of {machine.quota_bytes // MIB} MiB and of {max(task.spare_disk[0], 0) // MIB} MiB of spare "
@@ -127,7 +136,8 @@ def _measure(task: ConversionTask, limit: MemoryLimit | None, is_etcd_running: b
 def _confirm(read: Callable[[], _Result], is_conclusive: Callable[[_Result], bool]) -> _Result:
     for _ in range(MAX_READINGS - 1):
         with suppress(Fatal):
-            if is_conclusive(result := read()):
+            result = read()
+            if is_conclusive(result):
                 return result
         gc.collect()
     return read()
@@ -136,7 +146,8 @@ def _confirm(read: Callable[[], _Result], is_conclusive: Callable[[_Result], boo
 @contextmanager
 def _cap_memory() -> Iterator[int]:
     """Make an allocation fail once this process has grown by half of the free memory. Yields that amount."""
-    limit, (soft_limit, hard_limit) = read_memory_limit(), resource.getrlimit(resource.RLIMIT_DATA)
+    limit = read_memory_limit()
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
     if limit is None or limit.free_bytes is None:
         yield 0
         return

@@ -108,18 +108,22 @@ class ConversionBootstrap(Bootstrap):
         self.error: Fatal | None = None
         self._staging_dir = staging_dir
         self._offer = offer
+
         self._start_hasher = start_hasher
         self._hasher: Hasher | None = None
         self._hashed_ranges: list[RevisionRange] = []
         """The ranges for which the last hasher was started."""
         self._warnings: set[str] = set()
+
         self._start_converter = start_converter
         self._plan: Plan | None = None
         self._source_id = 0
         """The node whose plan this node accepts, because it has converted a complete database; 0 if there is none."""
+
         self._exit_at = 0
         self._member_wait_started_at = 0
-        self._restore_grace_ends_at = self._leader_seen_at = NEVER
+        self._restore_grace_ends_at = NEVER
+        self._leader_seen_at = NEVER
         self._stale_leader_ms = 2 * config.election_max_ms
         """For this long after its quorum has stopped, a node may still report a leader."""
         self._abandon_plan()
@@ -172,13 +176,16 @@ class ConversionBootstrap(Bootstrap):
         bootstrap_record = self._record
         if bootstrap_record is not None and bootstrap_record.initialiser != self._own_member.node_id:
             return [self._describe_initialiser_wait(bootstrap_record, now)]
-        participants, running_nodes = self._select_participants(now), self._seeds.running_nodes(now)
+
+        participants = self._select_participants(now)
+        running_nodes = self._seeds.running_nodes(now)
         reports = [participant.report for participant in participants]
         has_restored_majority = restores.is_restored_on_majority(self._report, reports)
         if has_restored_majority:
             self._restore_grace_ends_at = min(self._restore_grace_ends_at, now + RESTORE_GRACE_MS)
             addresses = [participant.member.raft_addr for participant in participants]
             running_nodes = [info for info in running_nodes if not restores.has_lost_quorum(info, addresses)]
+
         if running_nodes:
             self._abandon_plan()
             return self._join_converted_cluster(running_nodes, now)
@@ -188,6 +195,7 @@ class ConversionBootstrap(Bootstrap):
         if not has_restored_majority and any(restores.is_restored_on_majority(each, reports) for each in reports):
             self._abandon_plan()
             return ["waiting for the other members to start the cluster from the snapshot that they have restored"]
+
         needs_all_members = not has_restored_majority or now < self._restore_grace_ends_at
         return self._advance_conversion(participants, needs_all_members, now)
 
@@ -197,6 +205,7 @@ class ConversionBootstrap(Bootstrap):
         if self._report.member_id in removed_ids:
             return self._give_up(ConfigInvalid(f"member {self._report.label} was removed from the etcd cluster"), now)
         participants = [participant for participant in participants if participant.report.member_id not in removed_ids]
+
         try:
             self._check_members(etcd_members, participants)
             if needs_all_members and (wait_reason := self._describe_missing_members(etcd_members, participants, now)):
@@ -204,15 +213,18 @@ class ConversionBootstrap(Bootstrap):
             source = _choose_source(participants)
         except ConfigInvalid as error:
             return self._fail(error, now)
+
         if not source.report.is_comparable:
             self._warn_once(f"etcd's databases are not compared, because the source {source.name} runs release 0.4.0")
         if hash_error := self._advance_hasher(participants):
             return self._fail(hash_error, now)
+
         if source.member == self._own_member:
             return self._advance_plan(participants, now)
         self._abandon_plan()
         if source.offer.revision:
-            self._source_id, self._staging_dir.converted_revision = source.member.node_id, source.offer.revision
+            self._source_id = source.member.node_id
+            self._staging_dir.converted_revision = source.offer.revision
         return [f"member {source.name} is converting etcd's data: {source.offer.progress or 'starting'}"]
 
     def _list_participants(self, now: int) -> list[Participant]:
@@ -233,8 +245,11 @@ class ConversionBootstrap(Bootstrap):
         """Only the nodes with this node's restore, as long as they can become a majority. Otherwise all."""
         participants = self._list_participants(now)
         restored = [each for each in participants if restores.is_same_restore(self._report, each.report)]
-        other_count = 1 + sum(seed.has_recent_reply(now) for seed in self._seeds.others) - len(restored)
-        return restored if restored and other_count <= restores.count_optional_members(self._report) else participants
+        responding_count = 1 + len([seed for seed in self._seeds.others if seed.has_recent_reply(now)])
+        other_count = responding_count - len(restored)
+        if restored and other_count <= restores.count_optional_members(self._report):
+            return restored
+        return participants
 
     def _check_members(self, etcd_members: tuple[StoredMember, ...], participants: list[Participant]) -> None:
         """Raise ConfigInvalid if waiting cannot lead to reports from the members of one cluster."""
@@ -251,6 +266,7 @@ class ConversionBootstrap(Bootstrap):
                     f"{participant.name} is not. Restore the snapshot on all members. To keep the data of the others "
                     "instead, move `member` out of the restored directory"
                 )
+
         members = expected_members(etcd_members, self._report)
         known_ids = {member.member_id for member in expected_members(self._report.members, self._report)}
         check_member_count(members)
@@ -259,6 +275,7 @@ class ConversionBootstrap(Bootstrap):
                 f"the database at {self._own_member.raft_addr} is from before member {unknown_members[0].label} "
                 f"joined: {_RESTART_ETCD}"
             )
+
         known_addresses = {member.member_id: first_peer_address(member.peer_urls) for member in self._report.members}
         present_ids = {participant.report.member_id for participant in participants}
         for member in members:
@@ -274,15 +291,19 @@ class ConversionBootstrap(Bootstrap):
         ranges = comparison.list_ranges_to_hash(self._report, _list_comparable_reports(participants))
         if ranges != self._hashed_ranges:
             self._close_hasher()
-            self._hashed_ranges, self._hasher = ranges, self._start_hasher(ranges)
-        if (hasher := self._hasher) is None:
+            self._hasher = self._start_hasher(ranges)
+            self._hashed_ranges = ranges
+        hasher = self._hasher
+        if hasher is None:
             return None
+
         hasher.poll()
         if hasher.packed_hashes:
             self._offer = self._offer._replace(packed_hashes=hasher.packed_hashes)
             self._close_hasher()
         if hasher.error is None:
             return None
+
         message = f"cannot hash the database of member {self._report.label}: {hasher.error.message}"
         if isinstance(hasher.error, Corrupt):
             reports = [participant.report for participant in participants]
@@ -292,7 +313,8 @@ class ConversionBootstrap(Bootstrap):
     def _compare_databases(self, participants: list[Participant]) -> str:
         """Return whose hashes are missing; empty if the databases agree. Raises Corrupt if they differ."""
         reports = _list_comparable_reports(participants)
-        hashes, pending_names = {}, []
+        hashes = {}
+        pending_names = []
         for participant in participants:
             report = participant.report
             if not report.is_comparable:
@@ -304,10 +326,12 @@ class ConversionBootstrap(Bootstrap):
                     pending_names.append(participant.name)
         if pending_names:
             return f"comparing etcd's databases: waiting for the hashes of {', '.join(pending_names)}"
+
         complete_ids = decide_completeness(participant.report for participant in participants).complete_ids
         complete_index = min(report.applied_index for report in reports if report.member_id in complete_ids)
         if difference := comparison.compare_databases(hashes, complete_index):
             raise Corrupt(difference)
+
         confirmed_revision = comparison.find_confirmed_revision(self._report, reports)
         if len(reports) > 1 and confirmed_revision < self._report.revision:
             self._warn_once(
@@ -328,6 +352,7 @@ class ConversionBootstrap(Bootstrap):
             tuple(participant.member for participant in participants),
             _list_rows_with_several_urls(self._report, participants),
         )
+
         if self._plan is None or self._plan.bootstrap_record.configuration != planned_members:
             self._abandon_plan()
             try:
@@ -335,11 +360,13 @@ class ConversionBootstrap(Bootstrap):
                     return [wait_reason]
             except Corrupt as error:
                 return self._fail(error, now)
-            cluster_id, node_id = 1 + self._random_below(NODE_ID_LIMIT - 1), self._own_member.node_id
+            cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
+            node_id = self._own_member.node_id
             self._plan = Plan(
                 BootstrapRecord(cluster_id, node_id, planned_members, self._wall_clock_ms()),
                 self._start_converter(_create_task(node_id, cluster_id, self._report, participants)),
             )
+
         bootstrap_record, converter = self._plan
         if self._record is None:
             converter.poll()
@@ -347,6 +374,7 @@ class ConversionBootstrap(Bootstrap):
                 return self._fail(converter.error, now)
             if not converter.revision:
                 return [f"converting etcd's data: {converter.progress}"]
+
             log.info("converted etcd's data at revision %d", converter.revision)
             if self._report.initial_data_sha256 and len(participants) < len(self._report.members):
                 log.warning(
@@ -359,12 +387,14 @@ class ConversionBootstrap(Bootstrap):
         return self._collect_prepare_init_acks(now)
 
     def _close_hasher(self) -> None:
-        hasher, self._hasher = self._hasher, None
+        hasher = self._hasher
+        self._hasher = None
         if hasher is not None:
             hasher.close()
 
     def _close_converter(self) -> None:
-        plan, self._plan = self._plan, None
+        plan = self._plan
+        self._plan = None
         if plan is not None:
             plan.converter.close()
 
@@ -375,7 +405,8 @@ class ConversionBootstrap(Bootstrap):
 
     def _discard_bootstrap_record(self) -> None:
         self._staging_dir.discard_bootstrap_record()
-        self._record, self._members = None, ()
+        self._record = None
+        self._members = ()
 
     def _join_converted_cluster(self, running_nodes: list[peer.NodeInfo], now: int) -> list[str]:
         """Join a cluster that already runs, if that cannot discard newer data of etcd.
@@ -390,9 +421,13 @@ class ConversionBootstrap(Bootstrap):
                 f"were returned to etcd, that node's store is outdated: return it to etcd too (see {GUIDE})"
             )
             return [reason]
-        configuration, report = unpack_configuration(info.configuration), self._report
+
+        configuration = unpack_configuration(info.configuration)
+        report = self._report
         has_placeholder = configuration.member(restores.derive_placeholder_id(report, report.member_id)) is not None
-        if configuration.etcd_cluster_id != report.cluster_id or (report.initial_data_sha256 and not has_placeholder):
+        is_other_cluster = configuration.etcd_cluster_id != report.cluster_id
+        is_other_restore = report.initial_data_sha256 and not has_placeholder
+        if is_other_cluster or is_other_restore:
             self._leader_seen_at = min(self._leader_seen_at, now)
             if restores.count_optional_members(report) and now < self._leader_seen_at + self._stale_leader_ms:
                 return [f"checking whether the cluster that already runs at {info.raft_addr} still has a quorum"]
@@ -413,7 +448,8 @@ class ConversionBootstrap(Bootstrap):
     def _give_up(self, error: Fatal, now: int) -> list[str]:
         self._abandon_plan()
         self._offer = self._offer._replace(is_exiting=True)
-        self.error, self._exit_at = error, now + MAX_EXIT_DELAY_MS
+        self.error = error
+        self._exit_at = now + MAX_EXIT_DELAY_MS
         return self._await_exits(now)
 
     def _await_exits(self, now: int) -> list[str]:
@@ -444,6 +480,7 @@ class ConversionBootstrap(Bootstrap):
         ]
         if not missing_members:
             return ""
+
         names = ", ".join(
             f"{member.name or 'a member'} at {first_peer_address(member.peer_urls)}" for member in missing_members
         )
@@ -469,7 +506,9 @@ class ConversionBootstrap(Bootstrap):
         reason_with_advice = f"{reason}. {advice} (see {GUIDE})"
         if self.wait_reason not in (reason, reason_with_advice):
             self._member_wait_started_at = now
-        return reason_with_advice if now - self._member_wait_started_at >= LOST_MEMBER_ADVICE_DELAY_MS else reason
+        if now - self._member_wait_started_at >= LOST_MEMBER_ADVICE_DELAY_MS:
+            return reason_with_advice
+        return reason
 
 
 def list_member_urls(report: MemberDirReport) -> MemberUrls:
@@ -520,23 +559,27 @@ def _create_task(
     nodes = {participant.report.member_id: participant.member for participant in participants}
     if report.initial_data_sha256:
         nodes = {member.member_id: restores.create_placeholder(report, member) for member in report.members} | nodes
-    members, rows = [], []
+
+    members = []
+    rows = []
     for member in report.members:
         row = EtcdMember(member.member_id, 0, member.name, member.peer_urls, member.client_urls)
-        if (node := nodes.get(member.member_id)) is None:
+        node = nodes.get(member.member_id)
+        if node is None:
             rows.append(row._replace(joins_as_learner=member.is_learner))
         else:
             rows.append(row._replace(node_id=node.node_id))
             members.append(node._replace(kind=LEARNER if member.is_learner else VOTER))
     configuration = Configuration(tuple(members), etcd_members=tuple(rows), etcd_cluster_id=report.cluster_id)
+
     exposed_names = [participant.name for participant in participants if not participant.offer.can_enable_auth]
     return ConversionTask(
-        node_id,
-        cluster_id,
-        pack_configuration(configuration),
-        min((participant.offer.memory_limit_bytes, participant.name) for participant in participants),
-        min((participant.offer.spare_disk_bytes, participant.name) for participant in participants),
-        exposed_names[0] if exposed_names else "",
-        max(participant.report.term for participant in participants),
-        min(participant.feature_level for participant in participants),
+        node_id=node_id,
+        cluster_id=cluster_id,
+        configuration=pack_configuration(configuration),
+        memory_limit=min((participant.offer.memory_limit_bytes, participant.name) for participant in participants),
+        spare_disk=min((participant.offer.spare_disk_bytes, participant.name) for participant in participants),
+        exposed_member_name=exposed_names[0] if exposed_names else "",
+        term=max(participant.report.term for participant in participants),
+        feature_level=min(participant.feature_level for participant in participants),
     )

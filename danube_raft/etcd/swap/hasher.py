@@ -26,7 +26,8 @@ class Hasher(DatabaseJob):
 
 
 def _hash_file(task: Any, report: ReportEvent) -> str:
-    path, revision_ranges = Path(task[0]), [RevisionRange(*bounds) for bounds in task[1]]
+    path = Path(task[0])
+    revision_ranges = [RevisionRange(*bounds) for bounds in task[1]]
     try:
         with convert_os_errors(path, "read"), path.open("rb") as file:
             reader = BoltReader(file.fileno(), partial(report_percent_read, report))

@@ -94,7 +94,8 @@ def serve_job(process_name: str, run_task: Callable[[Any, ReportEvent], int | st
 
     child_process.prepare_child(process_name, int(sys.argv[1]), is_expendable=True)
     try:
-        child_process.send_message(RESULT, run_task(codec.unpack(bytes.fromhex(child_process.read_request())), report))
+        task = codec.unpack(bytes.fromhex(child_process.read_request()))
+        child_process.send_message(RESULT, run_task(task, report))
     except Fatal as error:
         child_process.send_message(ERROR, (error.code, error.message))
     except MemoryError:

@@ -70,14 +70,14 @@ def convert_data_dir(config: Config, data_dir: ConvertedDir, context: StartConte
                     data_dir.roll_back()
                     return False
     except Fatal as error:
-        outcome = (
-            "Nothing was changed, and etcd can start on the directory"
-            if data_dir.roll_back()
-            else f"etcd's files are intact; {GUIDE} shows how to return to etcd"
-        )
+        if data_dir.roll_back():
+            outcome = "Nothing was changed, and etcd can start on the directory"
+        else:
+            outcome = f"etcd's files are intact; {GUIDE} shows how to return to etcd"
         raise type(error)(
             f"cannot convert etcd's data in {data_dir.path}: {error.message.removesuffix('.')}. {outcome}"
         ) from None
+
     if data_dir.store.has_log():
         log.warning(
             "etcd's data replaces the store %s, which is kept under a numbered name; its later writes are not served",
@@ -96,10 +96,12 @@ def _join_converted_cluster(
     config = replace(
         config, data_dir=str(staging_dir.path), seed_nodes=(config.raft_address, *other_addresses), may_bootstrap=True
     )
+
     staging_dir.load_or_create_identity(secrets.randbelow)
     member_urls = list_member_urls(report)
     dial_addresses = [each for address in other_addresses for each in list_dial_addresses(address, member_urls)]
     optional_count = count_optional_members(report)
+
     with closing(EtcdDetector(dial_addresses, partial(is_etcd_running, config), optional_count)) as detector:
         context = context._replace(stop_descriptors=(*context.stop_descriptors, detector.descriptor))
         with context.provide_cluster_keys(
@@ -121,10 +123,12 @@ def list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, 
     own_urls = [url for member in report.members if member.member_id == report.member_id for url in member.peer_urls]
     # With etcd's flags, the scheme of a member's URLs decides whether its node uses TLS.
     own_schemes = _list_schemes(own_urls) if config.etcd_peer_urls and not config.cluster_key_file else set()
+
     addresses = []
     for member in expected_members(report.members, report):
         if member.member_id != report.member_id:
-            if not is_address(address := first_peer_address(member.peer_urls)):
+            address = first_peer_address(member.peer_urls)
+            if not is_address(address):
                 raise ConfigInvalid(
                     f"member {member.label} has no usable peer URL ({', '.join(member.peer_urls)}): start etcd, and "
                     "set a URL with its host and port with `etcdctl member update`"
@@ -136,6 +140,7 @@ def list_other_addresses(config: Config, report: MemberDirReport) -> tuple[str, 
                     "`etcdctl member update`, and restart that member with matching listen URLs"
                 )
             addresses.append(address)
+
     is_routable = is_address(config.raft_address) and not is_loopback(split_address("", config.raft_address)[0])
     if addresses and own_urls and not is_routable and not has_peer_url(own_urls, config.raft_address):
         raise ConfigInvalid(
@@ -168,6 +173,7 @@ def _bootstrap(
         secrets.randbelow,
         lambda: time.time_ns() // 1_000_000,
     )
+
     context.show_wait_reason(lambda: handler.wait_reason)
     node_keys = read_node_keys(keys, staging_dir)
     with closing(handler), bootstrap_endpoints(config, node_keys, list_member_urls(report)) as endpoints:
@@ -184,9 +190,9 @@ def create_offer(
     with convert_os_errors(database_path, "read"):
         database_bytes = database_path.stat().st_size
     return Offer(
-        report.pack(),
-        database_bytes,
-        NEVER if memory_limit is None else memory_limit.limit_bytes,
-        free_bytes(database_path.parent) - config.low_space_bytes,
-        not config.is_exposed,
+        packed_report=report.pack(),
+        database_bytes=database_bytes,
+        memory_limit_bytes=NEVER if memory_limit is None else memory_limit.limit_bytes,
+        spare_disk_bytes=free_bytes(database_path.parent) - config.low_space_bytes,
+        can_enable_auth=not config.is_exposed,
     )

@@ -44,7 +44,8 @@ def has_lost_quorum(info: NodeInfo, restored_addresses: Iterable[str]) -> bool:
     """Whether the cluster of a running node cannot elect a leader without the members that were restored."""
     if info.leader_id or not info.configuration_index:
         return False
-    configuration, addresses = unpack_configuration(info.configuration), normalize_addresses(restored_addresses)
+    configuration = unpack_configuration(info.configuration)
+    addresses = normalize_addresses(restored_addresses)
     remaining_ids = {
         each.node_id for each in configuration.members if normalize_address(each.raft_addr) not in addresses
     }
