@@ -107,7 +107,8 @@ class Accounts:
         """Remove the account of a user. Returns whether there was one."""
         _require(not (self.is_enabled and name == ROOT), ROOT_REQUIRED)
         account_existed = self.by_name.pop(name, None) is not None
-        self.revision += account_existed
+        if account_existed:
+            self.revision += 1
         return account_existed
 
     def _grant_role(self, name: str, role: str) -> AffectedUsers:
@@ -150,7 +151,8 @@ class Accounts:
         ]
 
     def _grant_permission(self, role: str, key: bytes, range_end: bytes, access: str) -> AffectedUsers:
-        _require(key and (range_end in (b"", UNBOUNDED_END) or key < range_end), EMPTY_RANGE)
+        is_end_valid = range_end in (b"", UNBOUNDED_END) or key < range_end
+        _require(key and is_end_valid, EMPTY_RANGE)
         other_permissions = self._permissions_except_range(role, key, range_end)
         _require(len(other_permissions) < limits.MAX_PERMISSIONS_PER_ROLE, ACCOUNT_LIMIT_REACHED)
         return self._store_role(role, (*other_permissions, Permission(key, range_end, access)))
@@ -169,7 +171,8 @@ class Accounts:
         return ()
 
     def _disable_auth(self) -> AffectedUsers:
-        self.revision += self.is_enabled
+        if self.is_enabled:
+            self.revision += 1
         self.is_enabled = False
         return ()
 

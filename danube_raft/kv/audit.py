@@ -91,9 +91,9 @@ class Audit:
 
     def __init__(self, blocks: Iterable[WireArray] = ()) -> None:
         self._blocks = [Block(*fields) for fields in blocks]
-        expect(
-            not any(len(block.packed_runs) % _PACKED_RUN.size for block in self._blocks), "an audit run is truncated"
-        )
+        has_truncated_run = any(len(block.packed_runs) % _PACKED_RUN.size for block in self._blocks)
+        expect(not has_truncated_run, "an audit run is truncated")
+
         self._newest_runs = self._blocks.pop().unpack() if self._blocks else []
         """Empty only if `_blocks` is empty too."""
         self._block_bytes = sum(block.memory_bytes for block in self._blocks)
@@ -123,6 +123,7 @@ class Audit:
         position = bisect_left(blocks, revision, key=_get_last_revision)
         self._block_bytes -= sum(block.memory_bytes for block in blocks[: position + 1])
         del blocks[:position]
+
         if blocks:
             blocks[0] = Block.pack(_trim_runs(blocks[0].unpack(), revision))
             self._block_bytes += blocks[0].memory_bytes
@@ -139,7 +140,8 @@ class Audit:
 
     def find_all(self, revisions: Iterable[int]) -> list[AuditRow]:
         """Return the records of those revisions that have one."""
-        blocks, rows = self.export(), []
+        blocks = self.export()
+        rows = []
         for revision in revisions:
             position = bisect_left(blocks, revision, key=_get_last_revision)
             if position < len(blocks):
@@ -156,6 +158,7 @@ class Audit:
         blocks = self.export()
         older_runs = (run for block in reversed(blocks) if block.min_time_ms < time_ms for run in block.unpack()[::-1])
         latest = next((last for _, last, run_time_ms, _, _ in older_runs if run_time_ms < time_ms), None)
+
         earliest = None
         for block in blocks:
             if block.max_time_ms >= time_ms:

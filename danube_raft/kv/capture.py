@@ -35,13 +35,15 @@ class Capture(Generic[V]):
         """Call this before these distinct keys are added, changed or removed."""
         if self._is_finished:
             return
-        saved_values, cursor = self._saved_values, self._cursor
+        saved_values = self._saved_values
+        cursor = self._cursor
         new_values = {
             key: self._read(key) for key in keys if key not in saved_values and (cursor is None or key > cursor)
         }
         if new_values:
             saved_values.update(new_values)
-            self._saved_keys.add_sorted(sorted(filter(new_values.__getitem__, new_values)))
+            existing_keys = filter(new_values.__getitem__, new_values)
+            self._saved_keys.add_sorted(sorted(existing_keys))
 
     def get(self, key: Any) -> V | None:
         """Return the value of a key at the start. Call this only before `slices`."""
@@ -51,7 +53,10 @@ class Capture(Generic[V]):
         """Yield the values at the start in key order, visiting at most `key_count` keys for each slice."""
         while keys := self._next_keys(key_count):
             self._cursor = keys[-1]
-            yield list(filter(None, map(self._saved_values.pop, keys, map(self._read, keys))))
+            live_values = map(self._read, keys)
+            start_values = map(self._saved_values.pop, keys, live_values)
+            yield list(filter(None, start_values))
+
         self._is_finished = True
         self._saved_values.clear()
         self._saved_keys.clear()

@@ -34,7 +34,8 @@ class Deletion:
     __slots__ = ("_old_records", "_tombstones")
 
     def __init__(self, old_records: list[Record], tombstones: list[Record]) -> None:
-        self._old_records, self._tombstones = old_records, tombstones
+        self._old_records = old_records
+        self._tombstones = tombstones
 
     def build_chain(self, key: AnyKey) -> list[Record]:
         """Return the chain of one of the keys as a new list."""

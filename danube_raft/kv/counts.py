@@ -32,14 +32,17 @@ def count_keys_at(history: History, span: Span, revision: int, max_keys: int) ->
     current_count = history.count(start, end)
     if revision == history.revision:
         return current_count, 0
+
     first_event_position = history.event_position(revision + 1)
     event_scan_cost = (len(history.events) - first_event_position) // EVENT_CHECKS_PER_KEY_LOOKUP
-    max_scanned_keys, work_units = min(event_scan_cost, max_keys), 0
+    max_scanned_keys = min(event_scan_cost, max_keys)
+    work_units = 0
     if current_count < max_scanned_keys:
         keys = list(islice(history.retained_keys(start, end), max_scanned_keys + 1))
         work_units = len(keys)
         if work_units <= max_scanned_keys:
             return sum(history.record_at(key, revision) is not None for key in keys), work_units
+
     if event_scan_cost > max_keys:
         return None, work_units
     version_numbers = [
@@ -47,4 +50,5 @@ def count_keys_at(history: History, span: Span, revision: int, max_keys: int) ->
         for event in history.events[first_event_position:]
         if event[VERSION] <= 1 and start <= event[KEY] and (end is None or event[KEY] < end)
     ]
-    return current_count - version_numbers.count(1) + version_numbers.count(0), work_units + event_scan_cost
+    count = current_count - version_numbers.count(1) + version_numbers.count(0)
+    return count, work_units + event_scan_cost

@@ -44,9 +44,9 @@ def max_deleted_keys(history: History, reserved_keys: ReservedKeys, steps: Branc
         elif isinstance(op, DeleteRangeStep):
             count += reserved_keys.count_unreserved(history, op.start, op.end)
         elif isinstance(op, TxnOp):
-            count += max(
-                max_deleted_keys(history, reserved_keys, op.then), max_deleted_keys(history, reserved_keys, op.else_)
-            )
+            then_count = max_deleted_keys(history, reserved_keys, op.then)
+            else_count = max_deleted_keys(history, reserved_keys, op.else_)
+            count += max(then_count, else_count)
     return count
 
 
@@ -65,7 +65,8 @@ def next_delete_chunk(
         """Return the first unreserved key under the prefix that is at or after `start`."""
         return next((key for key in history.keys(start, range_end) if not reserved.covers(history, key)), None)
 
-    key = last_key = first_key_from(prefix)
+    key = first_key_from(prefix)
+    last_key = key
     steps: list[WireStep] = []
     remaining_key_budget = max_keys
     while key is not None and remaining_key_budget > 0 and len(steps) < MAX_CHUNK_STEPS:
@@ -83,6 +84,7 @@ def next_delete_chunk(
                 key for key in history.keys(subprefix, subprefix_end, True) if not reserved.covers(history, key)
             )
             key = None if subprefix_end is None else first_key_from(subprefix_end)
+
     assert last_key is not None, "the prefix must contain a key"
     create_revision = history.records[last_key][CREATE_REVISION]
     return short_condition(field="create_revision", key=last_key, expected=create_revision), tuple(steps)
@@ -103,4 +105,6 @@ def _shortest_prefix_within_limit(
 
     if len(key) < min_length or not is_within_limit(len(key)):
         return None
-    return key[: bisect_left(range(len(key)), True, min_length, key=is_within_limit)]
+    # A longer prefix never has more keys, so the lengths can be bisected.
+    shortest_length = bisect_left(range(len(key)), True, lo=min_length, key=is_within_limit)
+    return key[:shortest_length]

@@ -99,7 +99,8 @@ class Digests:
 
     def pop_indexes_with_new_reports(self) -> list[int]:
         """The indexes that have new reports since the last call."""
-        indexes, self._indexes_with_new_reports = list(self._indexes_with_new_reports), {}
+        indexes = list(self._indexes_with_new_reports)
+        self._indexes_with_new_reports = {}
         return indexes
 
 
@@ -109,16 +110,24 @@ def compare_reports(reports: Mapping[int, Report], voters: Collection[int]) -> V
     majority_hashes = {
         report.format: report.sha256 for report, count in voter_count_by_report.items() if count > len(voters) // 2
     }
-    distinct_reports = set(reports.values())
+
     diverged_node_ids = [
         node_id
         for node_id, (hash_format, sha256) in reports.items()
         if majority_hashes.get(hash_format, sha256) != sha256
     ]
+
+    distinct_reports = set(reports.values())
     has_mismatch = len({report.format for report in distinct_reports}) < len(distinct_reports)
+
     unreported_voter_count = sum(node_id not in reports for node_id in voters)
     is_majority_possible = (
         not majority_hashes
         and max(voter_count_by_report.values(), default=0) + unreported_voter_count > len(voters) // 2
     )
-    return Verdict(bool(majority_hashes), is_majority_possible, has_mismatch, tuple(sorted(diverged_node_ids)))
+    return Verdict(
+        has_majority=bool(majority_hashes),
+        is_majority_possible=is_majority_possible,
+        has_mismatch=has_mismatch,
+        diverged=tuple(sorted(diverged_node_ids)),
+    )

@@ -55,7 +55,9 @@ class EventIndex:
 
     def drop_oldest(self, count: int) -> None:
         """Drop the oldest `count` events, which are about to be compacted."""
-        for run_number in range(self._dropped_count // EVENTS_PER_RUN, (self._dropped_count + count) // EVENTS_PER_RUN):
+        first_run_number = self._dropped_count // EVENTS_PER_RUN
+        first_retained_run_number = (self._dropped_count + count) // EVENTS_PER_RUN
+        for run_number in range(first_run_number, first_retained_run_number):
             self._sorted_runs.pop(run_number, None)
         self._dropped_count += count
 
@@ -67,10 +69,14 @@ class EventIndex:
         dropped_count = self._dropped_count
         run_number = (start_position + dropped_count) // EVENTS_PER_RUN
         stop_position = min(stop_position, (run_number + 1) * EVENTS_PER_RUN - dropped_count)
-        sorted_run, work_units = self._sorted_runs.get(run_number), len(spans)
+
+        sorted_run = self._sorted_runs.get(run_number)
+        work_units = len(spans)
         if sorted_run is None or sorted_run.end_event_number < stop_position + dropped_count:
-            sorted_run = self._sorted_runs[run_number] = self._build_sorted_run(run_number)
+            sorted_run = self._build_sorted_run(run_number)
+            self._sorted_runs[run_number] = sorted_run
             work_units += len(sorted_run.keys)
+
         offsets: list[int] = []
         for span_start, span_end in spans:
             first = bisect_left(sorted_run.keys, span_start)
@@ -78,6 +84,7 @@ class EventIndex:
             offsets += sorted_run.event_offsets[first:end]
         if not offsets:
             return [], stop_position, work_units
+
         run_start_position = sorted_run.first_event_number - dropped_count
         positions = [
             run_start_position + offset
@@ -88,9 +95,11 @@ class EventIndex:
 
     def _build_sorted_run(self, run_number: int) -> _SortedRun:
         start_position = max(0, run_number * EVENTS_PER_RUN - self._dropped_count)
-        events = self.history.events[start_position : (run_number + 1) * EVENTS_PER_RUN - self._dropped_count]
+        end_position = (run_number + 1) * EVENTS_PER_RUN - self._dropped_count
+        events = self.history.events[start_position:end_position]
         keys = [normalize_key(event[KEY]) for event in events]
         offsets = sorted(range(len(keys)), key=keys.__getitem__)
+
         first_event_number = start_position + self._dropped_count
         sorted_keys = [events[offset][KEY] for offset in offsets]
         return _SortedRun(first_event_number, first_event_number + len(keys), sorted_keys, array("H", offsets))

@@ -83,6 +83,7 @@ class Selection:
             self.prefixes: tuple[AnyKey, ...] = (prefixes,)
             self.has_only_text_prefixes = True
             return
+
         disjoint_prefixes: list[AnyKey] = []
         for prefix in sorted(prefixes) if isinstance(prefixes, tuple) else (prefixes,):
             if not disjoint_prefixes or not has_prefix(prefix, disjoint_prefixes[-1]):
@@ -112,7 +113,8 @@ class Selection:
 
     def spans(self) -> list[Span]:
         """Disjoint spans that contain exactly the selected keys."""
-        exact, span = self.options.exact, self.options.span
+        exact = self.options.exact
+        span = self.options.span
         spans = [(prefix, next_key(prefix)) if exact else prefix_range(prefix) for prefix in self.prefixes]
         return spans if span is None else intersect(spans, span)
 
@@ -161,19 +163,24 @@ def scan(event_index: EventIndex, selection: Selection, position: int, work_budg
 
     Visits about `work_budget` events, and then the rest of the revision that it has reached.
     """
-    history, is_selected = event_index.history, selection.matches
+    history = event_index.history
+    is_selected = selection.matches
     events = history.events
     selected_events: list[WireEvent] = []
-    stop_position, work_units = len(events), 0
+    stop_position = len(events)
+    work_units = 0
     spans = selection.spans() if stop_position - position > MAX_LINEAR_SCAN_EVENTS else []
+
     candidate_positions: Sequence[int]
     while position < stop_position:
         if stop_position - position > MAX_LINEAR_SCAN_EVENTS:
             candidate_positions, position, step_work_units = event_index.find(spans, position, stop_position)
         else:
             step_work_units = min(stop_position - position, max(work_budget, 1))
-            candidate_positions, position = range(position, position + step_work_units), position + step_work_units
+            candidate_positions = range(position, position + step_work_units)
+            position = position + step_work_units
         work_units += step_work_units
+
         for candidate_position in candidate_positions:
             event = events[candidate_position]
             if is_selected(history, event):
@@ -183,6 +190,7 @@ def scan(event_index: EventIndex, selection: Selection, position: int, work_budg
                     is_revision_split = event_revision(selected_events[-1]) == event[MOD_REVISION]
                     return ScanResult(selected_events, candidate_position, is_revision_split, work_units)
                 selected_events.append(wire_event)
+
         if work_units >= work_budget:
             stop_position = history.event_position(events[position - 1][MOD_REVISION] + 1)
     return ScanResult(selected_events, position, False, work_units)
@@ -206,12 +214,14 @@ def poll(
     check_events_retained(history, selection.options, after_revision)
     if after_revision >= history.revision:
         return [], after_revision, False, 0
+
     start_position = history.event_position(after_revision + 1)
     selected_events, position, is_revision_split, work_units = scan(
         event_index, selection, start_position, MAX_SCANNED_EVENTS, max_bytes
     )
     if is_revision_split:
         position = _align_to_revision_boundary(history, selection, selected_events, position, spare_bytes)
+
     if position == len(history.events):
         return selected_events, history.revision, False, work_units
     return selected_events, history.events[position][MOD_REVISION] - 1, True, work_units
@@ -233,12 +243,14 @@ def _align_to_revision_boundary(
         while event_revision(selected_events[-1]) == revision:
             selected_events.pop()
         return history.event_position(revision)
+
     end_position = history.event_position(revision + 1)
     remaining_bytes = spare_bytes() // MEMORY_PER_POLL_BYTE
     for event_position in range(position, end_position):
         if not event_position % PROGRESS_INTERVAL_KEYS:
             history.report_progress()
-        if selection.matches(history, event := history.events[event_position]):
+        event = history.events[event_position]
+        if selection.matches(history, event):
             selected_events.append(selection.to_wire_event(history, event))
             remaining_bytes -= event_bytes(selected_events[-1])
             if remaining_bytes < 0:

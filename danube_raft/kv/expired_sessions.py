@@ -56,6 +56,7 @@ class ExpiredSessions:
             # The session got this mark when it resumed, so the client may still retry a lower serial.
             low_water = previous_low_water
         self._by_id[session_id] = session_id, low_water, next_serial, revision
+
         if len(self._by_id) > limits.MAX_EXPIRED_SESSIONS:
             _, _, _, expiry_revision = self._by_id.pop(next(iter(self._by_id)))
             self.horizon = max(self.horizon, expiry_revision + 1)

@@ -22,6 +22,7 @@ class FrozenHistory:
     def __init__(self, history: History) -> None:
         self._history = history
         self._revision = history.revision
+
         live_keys, deleted_keys = history.key_indexes
         self.records: Capture[Record] = Capture((live_keys,), history.records.get)
         """The current records."""
@@ -29,12 +30,15 @@ class FrozenHistory:
         self.past_versions: Capture[Record] = Capture((live_keys, deleted_keys), self._read_past_version)
         """The superseded versions at or below the compaction revision. Nothing adds to them, and a compaction drops
         them."""
+
         self._dropped_events: list[Record] = []
         """The unread events that a compaction has dropped."""
-        self._event_start, self._event_end = 0, len(history.events)
-        """The positions of the other unread events in `history.events`."""
+        self._event_start = 0
+        self._event_end = len(history.events)
+        """The other unread events are `history.events[_event_start:_event_end]`."""
         self.dropped_bytes = 0
         """The size of the frozen versions that compactions have dropped from the history."""
+
         history.observers.append(self)
 
     def close(self) -> None:
@@ -48,7 +52,8 @@ class FrozenHistory:
             if events := self._dropped_events[:event_count]:
                 del self._dropped_events[:event_count]
             else:
-                events = self._history.events[self._event_start : min(self._event_start + event_count, self._event_end)]
+                slice_end = min(self._event_start + event_count, self._event_end)
+                events = self._history.events[self._event_start : slice_end]
                 self._event_start += len(events)
             yield events
 

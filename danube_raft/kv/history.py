@@ -111,6 +111,7 @@ class History:
         self.records: dict[AnyKey, Record] = GcTrackedDict()
         self._chains: ChainTable = GcTrackedDict()
         self.events: list[Record] = []
+
         self.event_bytes = 0
         """Size of all events, as `record.record_state_bytes` counts it."""
         self.state_bytes = 0
@@ -123,11 +124,13 @@ class History:
         """Size of the versions in `chains`, which a compaction to the current revision would free."""
         self.gap_revision = 0
         """Versions that reads below this revision need may be missing. Only an etcd import leaves such a gap."""
+
         self.before_compaction: Callable[[int], None] | None = None
         """Called with the target revision before a compaction, so that watches can take their events first."""
         self.report_progress: Callable[[], None] = lambda: None
         """Called periodically during a long change, so that the supervisor does not consider the process stuck."""
         self.observers: list[HistoryObserver] = []
+
         self._cached_oldest_revision_stats = (0, 0, 0)
         """The revision of the oldest event, the number of its events, and their size."""
         self._live_keys = KeyIndex()
@@ -155,6 +158,7 @@ class History:
         history.records = records
         history._chains = chains
         history.events = events
+
         history.event_bytes = total_state_bytes(events)
         history.base_version_count = len(records) - len(events)
         for chain_count, chain in enumerate(filter(None, map(history.find_chain, chains)), 1):
@@ -164,8 +168,11 @@ class History:
             history.base_version_count += len(chain)
         history.state_bytes = total_state_bytes(records.values()) + history.reclaimable_bytes
         history.wide_key_bytes = _total_wide_key_bytes(records) + _total_wide_key_bytes(_keys_of_tombstones(events))
+
         history._live_keys = KeyIndex(records)
         history._deleted_keys = KeyIndex(key for key in chains if key not in records)
+
+        # An event that replaced a version whose record is missing reveals a gap.
         for event_count, event in enumerate(events, 1):
             if not event_count % PROGRESS_INTERVAL_KEYS:
                 report_progress()
@@ -181,6 +188,7 @@ class History:
         assert value is not None
         for observer in self.observers:
             observer.before_keys_change((key,))
+
         chain = self._chains.get(key)
         if old_record is None:
             if chain is not None:
@@ -196,6 +204,7 @@ class History:
                 self._chains[key] = [old_record]
             else:
                 chain.append(old_record)  # type: ignore[union-attr]  # the chain of a live key is a list
+
         self.records[key] = record
         self.events.append(record)
         record_bytes = RECORD_OVERHEAD_BYTES + len(key) + len(value)
@@ -207,11 +216,13 @@ class History:
         """Delete sorted, existing keys at `revision` and return their last records. An empty list is a no-op."""
         if not keys:
             return []
+
         old_records: list[Record] = []
         for chunk_start in range(0, len(keys), PROGRESS_INTERVAL_KEYS):
             if chunk_start:
                 self.report_progress()
             old_records += self._write_tombstones(keys[chunk_start : chunk_start + PROGRESS_INTERVAL_KEYS], revision)
+
         self._live_keys.remove_sorted(keys)
         self._deleted_keys.add_sorted(list(map(_get_key, old_records)))
         self.revision = revision
@@ -225,6 +236,7 @@ class History:
         tombstones = [tombstone(old_record[KEY], revision) for old_record in old_records]
         add_tombstones(self._chains, old_records, tombstones)
         self.events += tombstones
+
         tombstone_bytes = RECORD_OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
         self.event_bytes += tombstone_bytes
         self.state_bytes += tombstone_bytes
@@ -247,18 +259,22 @@ class History:
         `OVERSIZED_REVISION_FACTOR`.
         """
         events = self.events
-        excess_events, excess_bytes = len(events) - max_events, self.event_bytes - max_bytes
+        excess_events = len(events) - max_events
+        excess_bytes = self.event_bytes - max_bytes
         if excess_events * 4 <= max_events and excess_bytes * 4 <= max_bytes:
             return None
+
         oldest_revision, drop_count, dropped_bytes = self._oldest_revision_stats()
-        if drop_count == len(events) or (
+        must_retain_oldest_revision = drop_count == len(events) or (
             drop_count > excess_events and dropped_bytes - record_state_bytes(events[drop_count - 1]) >= excess_bytes
-        ):
+        )
+        if must_retain_oldest_revision:
             factor = OVERSIZED_REVISION_FACTOR
-            return oldest_revision if drop_count > factor * max_events or dropped_bytes > factor * max_bytes else None
-        while drop_count < min(MAX_EVENTS_PER_COMPACTION, len(events) - 1) and (
-            drop_count < excess_events or dropped_bytes < excess_bytes
-        ):
+            is_oversized = drop_count > factor * max_events or dropped_bytes > factor * max_bytes
+            return oldest_revision if is_oversized else None
+
+        max_drop_count = min(MAX_EVENTS_PER_COMPACTION, len(events) - 1)
+        while drop_count < max_drop_count and (drop_count < excess_events or dropped_bytes < excess_bytes):
             dropped_bytes += record_state_bytes(events[drop_count])
             drop_count += 1
         return events[drop_count][MOD_REVISION] - 1
@@ -270,7 +286,10 @@ class History:
             return None
         if len(events) <= MAX_EVENTS_PER_COMPACTION:
             return target_revision
-        return min(target_revision, max(events[0][MOD_REVISION], events[MAX_EVENTS_PER_COMPACTION][MOD_REVISION] - 1))
+
+        # A step drops at least the oldest revision, however many events that has.
+        step_revision = max(events[0][MOD_REVISION], events[MAX_EVENTS_PER_COMPACTION][MOD_REVISION] - 1)
+        return min(target_revision, step_revision)
 
     def _oldest_revision_stats(self) -> tuple[int, int, int]:
         """Return the oldest revision's statistics, cached because a large revision can stay the oldest for long."""
@@ -286,14 +305,15 @@ class History:
         assert self.compaction_revision <= revision <= self.revision
         if self.before_compaction is not None:
             self.before_compaction(revision)
+
         drop_count = self.event_position(revision + 1)
         purged_keys: list[AnyKey] = []
         for chunk_start in range(0, drop_count, PROGRESS_INTERVAL_KEYS):
             if chunk_start:
                 self.report_progress()
-            self._drop_superseded_versions(
-                self.events[chunk_start : min(drop_count, chunk_start + PROGRESS_INTERVAL_KEYS)], purged_keys
-            )
+            chunk_end = min(drop_count, chunk_start + PROGRESS_INTERVAL_KEYS)
+            self._drop_superseded_versions(self.events[chunk_start:chunk_end], purged_keys)
+
         for observer in self.observers:
             observer.before_events_are_dropped(drop_count)
         del self.events[:drop_count]
@@ -318,6 +338,7 @@ class History:
         self.event_bytes -= total_state_bytes(dropped_events)
         if self.wide_key_bytes:
             self.wide_key_bytes -= _total_wide_key_bytes(_keys_of_tombstones(dropped_events))
+
         freed_versions: list[Record] = []
         # Each key is trimmed once, regardless of how many events it has.
         version_by_key = dict(zip(map(_get_key, dropped_events), dropped_events, strict=True))
@@ -340,6 +361,7 @@ class History:
                 del chains[key]
                 if key not in self.records:
                     purged_keys.append(key)
+
         freed_bytes = total_state_bytes(freed_versions)
         self.state_bytes -= freed_bytes
         self.reclaimable_bytes -= freed_bytes
@@ -402,7 +424,8 @@ class History:
         self._check_revision_range(self.compaction_revision, revision, watchable)
 
     def _check_revision_range(self, oldest_revision: int, revision: int, watchable: bool) -> None:
-        if revision < oldest_revision or (watchable and revision == self.compaction_revision < self.revision):
+        lacks_required_events = watchable and revision == self.compaction_revision < self.revision
+        if revision < oldest_revision or lacks_required_events:
             raise Compacted(
                 f"revision {revision} is compacted; the oldest readable revision is {oldest_revision}", oldest_revision
             )
@@ -451,7 +474,10 @@ class History:
         if chain is None:
             return None
         position = bisect_left(chain, revision, key=_get_mod_revision)
-        return chain[position - 1] if position and chain[position - 1][VALUE] is not None else None
+        if not position:
+            return None
+        version = chain[position - 1]
+        return None if version[VALUE] is None else version
 
     def event_position(self, revision: int) -> int:
         """Return the index in `events` of the first event at or above `revision`."""

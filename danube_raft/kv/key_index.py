@@ -46,13 +46,17 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
         self, keys: Sequence[AnyKey], edit_block: Callable[[list[AnyKey], Sequence[AnyKey]], None]
     ) -> None:
         """Call `edit_block` with each affected block and the keys that belong in it."""
-        blocks, block_max_keys, start = self._lists, self._maxes, 0
+        blocks = self._lists
+        block_max_keys = self._maxes
+        start = 0
         while start < len(keys):
             last_block_index = len(blocks) - 1
             block_index = bisect_left(block_max_keys, keys[start], 0, last_block_index)
-            end = (
-                len(keys) if block_index == last_block_index else bisect_right(keys, block_max_keys[block_index], start)
-            )
+            if block_index == last_block_index:
+                end = len(keys)
+            else:
+                end = bisect_right(keys, block_max_keys[block_index], start)
+
             self._len -= len(blocks[block_index])
             edit_block(blocks[block_index], keys[start:end])
             self._len += len(blocks[block_index])
@@ -62,11 +66,14 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
 
     def _rebalance(self, block_index: int) -> None:
         """Merge or split a block, so that all but the last hold between half and twice the load factor."""
-        blocks, load_factor, end_block_index = self._lists, self._load, block_index + 1
+        blocks = self._lists
+        load_factor = self._load
+        end_block_index = block_index + 1
         block = blocks[block_index]
         if 0 < len(block) < load_factor // 2 and end_block_index < len(blocks):
             block += blocks[end_block_index]
             end_block_index += 1
+
         parts = [block] if block else []
         if len(block) > 2 * load_factor:
             part_count = len(block) // load_factor
@@ -74,6 +81,7 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
                 block[len(block) * part_index // part_count : len(block) * (part_index + 1) // part_count]
                 for part_index in range(part_count)
             ]
+
         blocks[block_index:end_block_index] = parts
         self._maxes[block_index:end_block_index] = [part[-1] for part in parts]
 

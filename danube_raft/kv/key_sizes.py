@@ -37,12 +37,14 @@ def total_history_bytes(machine: Machine) -> int:
 
 def read_key_sizes(machine: Machine, op: KeySizesOp) -> tuple[KeySizesResult, int]:
     """Return one page, and its cost in work units."""
-    history, uncounted_bytes = machine.history, _uncounted_bytes_per_version(machine)
+    history = machine.history
+    uncounted_bytes = _uncounted_bytes_per_version(machine)
     work_units = 0
     rows: list[tuple[str | bytes, int, int]] = []
     for key in history.retained_keys(op.start, None):
         if work_units >= MAX_PAGE_WORK_UNITS:
-            return KeySizesResult(rows, key, 0), work_units
+            return KeySizesResult(rows, next_start=key, next_start_revision=0), work_units
+
         history_bytes = 0
         if chain := history.find_chain(key):
             first = bisect_left(chain, op.start_revision, key=itemgetter(MOD_REVISION)) if key == op.start else 0
@@ -52,8 +54,10 @@ def read_key_sizes(machine: Machine, op: KeySizesOp) -> tuple[KeySizesResult, in
             work_units += len(versions)
             if end < len(chain):
                 rows.append((key, 0, history_bytes))
-                return KeySizesResult(rows, key, chain[end][MOD_REVISION]), work_units
+                return KeySizesResult(rows, next_start=key, next_start_revision=chain[end][MOD_REVISION]), work_units
+
         record = history.records.get(key)
-        rows.append((key, 0 if record is None else record_state_bytes(record) - uncounted_bytes, history_bytes))
+        live_bytes = 0 if record is None else record_state_bytes(record) - uncounted_bytes
+        rows.append((key, live_bytes, history_bytes))
         work_units += 1 + len(key) // KEY_CHARS_PER_WORK_UNIT
-    return KeySizesResult(rows, None, 0), work_units
+    return KeySizesResult(rows, next_start=None, next_start_revision=0), work_units

@@ -39,10 +39,10 @@ class LeaseAccess:
         self._should_check_keys_of_own_leases = feature_level >= features.LEASE_KEY_PERMISSIONS
         self._report_progress = report_progress
         self._leases = leases
+
         credential = users.by_key[session[SESSION_PUBLIC_KEY]] if isinstance(session, tuple) else None
-        self._credential: UserCredential | None = (
-            None if credential is None or credential.permissions.admin else credential
-        )
+        is_admin = credential is None or credential.permissions.admin
+        self._credential: UserCredential | None = None if is_admin else credential
         """None for an admin."""
 
     @property
@@ -56,12 +56,15 @@ class LeaseAccess:
         Raises PermissionDenied unless the sender has the permission `access` on all of the lease's keys. A `access` of
         None skips that check.
         """
-        lease, credential = self._leases.get(lease_id), self._credential
+        lease = self._leases.get(lease_id)
+        credential = self._credential
         if lease is None or credential is None:
             return lease
+
         is_own_lease = lease.owner == credential.user
         if not (is_own_lease or credential.has_etcd_lease_rules):
             return None
+
         should_skip_key_permissions = (
             is_own_lease
             and not self._should_check_keys_of_own_leases
@@ -110,11 +113,11 @@ class LeaseAccess:
         """Check a permission on all keys of a lease. WRITE is cached, or attaching n keys would take O(n²) time."""
         if access == WRITE and lease.verified_write_permissions is credential.permissions:
             return
+
         # A lease may have a million keys, and one entry may check many leases.
         self._report_progress()
         if credential.permissions.find_missing(RequiredPermission(access, key) for key in lease.keys) is not None:
-            raise PermissionDenied(
-                LEASE_DENIED_MESSAGE, LEASE_KEYS_DENIED if self._should_check_keys_of_own_leases else None
-            )
+            details = LEASE_KEYS_DENIED if self._should_check_keys_of_own_leases else None
+            raise PermissionDenied(LEASE_DENIED_MESSAGE, details)
         if access == WRITE:
             lease.verified_write_permissions = credential.permissions

@@ -79,8 +79,10 @@ class LeaseState:
         """Add a key that the lease does not have."""
         if isinstance(self.keys, dict):
             self.keys[key] = None
+        elif self.keys:
+            self.keys = dict.fromkeys((*self.keys, key))
         else:
-            self.keys = dict.fromkeys((*self.keys, key)) if self.keys else (key,)
+            self.keys = (key,)
 
     def remove_key(self, key: AnyKey) -> None:
         """Remove a key that the lease has."""
@@ -89,6 +91,7 @@ class LeaseState:
             assert keys == (key,)
             self.keys = ()
             return
+
         del keys[key]
         if len(keys) == 1:
             self.keys = tuple(keys)
@@ -172,6 +175,7 @@ class Leases:
                 self.next_id += 1
             lease_id = self.next_id
             self.next_id += 1
+
         self._save_for_captures(lease_id)
         lease = LeaseState(lease_id, ttl_ms, now_ms + ttl_ms, private, owner)
         self._by_id[lease.id] = lease
@@ -193,6 +197,7 @@ class Leases:
         if lease is not None and lease.private:
             self.renew(lease, ttl_ms, now_ms)
             return lease_id
+
         if lease_id:
             self.detach(lease_id, key)
         lease = self._create(ttl_ms, now_ms, private=True)
@@ -249,7 +254,8 @@ class Leases:
         expired_leases: dict[int, LeaseState] = {}
         deadline = self.next_deadline()
         while deadline is not None and deadline <= now_ms and len(expired_leases) < limit:
-            lease = self._by_id[self._deadline_heap[0][1]]
+            _, lease_id = self._deadline_heap[0]
+            lease = self._by_id[lease_id]
             if lease.id not in expired_leases:
                 max_keys -= len(lease.keys)
                 if expired_leases and max_keys < 0:
@@ -257,6 +263,8 @@ class Leases:
             heappop(self._deadline_heap)
             expired_leases[lease.id] = lease
             deadline = self.next_deadline()
+
+        # The leases stay in the index until their expiry is applied.
         for lease in expired_leases.values():
             heappush(self._deadline_heap, (lease.heap_deadline_ms, lease.id))
         return [(lease.id, lease.generation) for lease in expired_leases.values()]

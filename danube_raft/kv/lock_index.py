@@ -75,7 +75,8 @@ class LockQueue:
         if not count:
             return set()
         last_revision, last_key = self._waiters[count - 1]
-        return {self[0], last_key, self[self._waiters.bisect_left((last_revision,))]}
+        first_of_last_revision = self[self._waiters.bisect_left((last_revision,))]
+        return {self[0], last_key, first_of_last_revision}
 
     def update(self, key: AnyKey, record: Record | None) -> None:
         """Place `key` according to its current record, or remove it if `record` is None."""
@@ -133,6 +134,7 @@ class LockIndex:
         if queue is None:
             queue = LockQueue(history, queue_id)
             self.sorted_key_count += key_count
+
         if key_count > MAX_UNINDEXED_KEYS:
             self._used_queue_ids.add(queue_id)
             if queue_id not in self._queues:
@@ -141,14 +143,17 @@ class LockIndex:
 
     def follow(self, history: History) -> None:
         """Apply the new events to the queues. Call this regularly, because a compaction of such events drops all."""
-        revision, self._revision = self._revision, history.revision
+        revision = self._revision
+        self._revision = history.revision
         if revision == history.revision or not self._queues:
             return
+
         first_event_position = history.event_position(revision + 1)
         work_units = len(history.events) - first_event_position
         if revision < history.compaction_revision or work_units > MAX_FOLLOW_WORK_UNITS:
             self.clear()
             return
+
         for event in history.events[first_event_position:]:
             for queue_id in self._queue_ids_by_prefix.find(event[KEY]):
                 work_units += 1
@@ -178,7 +183,8 @@ class LockIndex:
     def _update(self, queue_id: QueueId, key: AnyKey, record: Record | None) -> None:
         queue = self._queues[queue_id]
         self._size -= len(queue)
-        queue.update(key, record if record is not None and queue_id.includes(record) else None)
+        is_waiting = record is not None and queue_id.includes(record)
+        queue.update(key, record if is_waiting else None)
         self._size += len(queue)
 
     def _drop(self, queue_id: QueueId) -> None:

@@ -48,13 +48,15 @@ def list_held_locks(history: History, leases: Leases, prefix: AnyKey, now_ms: in
     If that number exceeds `MAX_LOCK_LIST_WORK_UNITS`, the list may be incomplete, but each listed lock is accurate.
     """
     names, work_units = _find_lock_names(history, leases, prefix)
-    held_locks, keys_visited = [], 0
+    held_locks = []
+    keys_visited = 0
     for name in sorted(names):
         # Read the whole queue, not only the entries found through leases, because the holder's key may have no lease.
         keys = list(islice(history.keys(*prefix_range(name + "/")), MAX_LOCK_LIST_WORK_UNITS + 1 - keys_visited))
         keys_visited += len(keys)
         if keys_visited > MAX_LOCK_LIST_WORK_UNITS:
             break
+
         records = [history.records[key] for key in keys]
         waiters = [record for record in records if is_waiter(name + "/", record[KEY], record[LEASE])]
         if waiters:
@@ -70,7 +72,8 @@ def _find_lock_names(history: History, leases: Leases, prefix: AnyKey) -> tuple[
 
     Lock names are not indexed. A lock is found by a waiter whose key ends with the ID of its own lease.
     """
-    names, work_units = set(), 0
+    names = set()
+    work_units = 0
     for key, lease in islice(_iter_leased_keys(history, leases, prefix), MAX_LOCK_LIST_WORK_UNITS + 1):
         work_units += 1
         if lease and isinstance(key, str) and ends_with_lease_id(key, lease):
@@ -85,8 +88,12 @@ def _iter_leased_keys(history: History, leases: Leases, prefix: AnyKey) -> Itera
     if history.count(*prefix_range(prefix)) <= len(leases):
         for key in history.keys(*prefix_range(prefix)):
             key_lease = leases.get(history.records[key][LEASE])
-            yield key, 0 if key_lease is None or key_lease.private else key_lease.id
+            if key_lease is None or key_lease.private:
+                yield key, 0
+            else:
+                yield key, key_lease.id
         return
+
     for lease in leases.iter_from(0, ""):
         if lease.private or not lease.keys:
             yield "", 0

@@ -101,8 +101,9 @@ class Machine(ReplicatedState):
         super().__init__()
         self._origin_node_id = 0
         self._current_session_id: SessionId = NO_SESSION
+        """The session of the current command."""
         self._current_sender = NO_SENDER
-        """The session and the sender of the current command."""
+        """The sender of the current command."""
         self._audited_revision = 0
         """The later revisions of the current entry have yet to get their audit records."""
         self._is_store_full = False
@@ -120,20 +121,24 @@ class Machine(ReplicatedState):
         self.cluster_ms = max(self.cluster_ms, entry.stamp_ms)
         self.wall_ms = entry.wall_ms
         self._origin_node_id = entry.origin[ORIGIN_NODE_ID]
+
         keeps_expired_sessions = self.feature_level >= features.EXPIRED_SESSIONS
         self.sessions.drop_idle(self.cluster_ms, self.history.revision if keeps_expired_sessions else None)
+
         if entry.kind == KIND_BATCH:
             if entry.origin != NO_ORIGIN:
                 node, boot_epoch, batch_sequence_number = entry.origin
                 if (boot_epoch, batch_sequence_number) <= self.origins.get(node, (0, 0)):
                     return None
                 self.origins[node] = (boot_epoch, batch_sequence_number)
+
             # This is `is_full`, inlined to save two calls per entry.
             self._is_store_full = self.quota_used_bytes >= (self.stored_quota_bytes or limits.DEFAULT_QUOTA_BYTES)
             if not items and len(entry.payload) >= MIN_LARGE_TXN_BYTES:
                 with reporting_validation_progress(self.history.report_progress):
                     items = unpack_batch(entry.payload)
             return self._apply_batch(items or unpack_batch(entry.payload))
+
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
             # The leader rejects batches from non-members, so no batch from a removed node can follow.
@@ -145,7 +150,9 @@ class Machine(ReplicatedState):
         return []
 
     def _apply_batch(self, items: Sequence[BatchItem | None]) -> list[Result]:
-        self._current_sender, self._audited_revision = NO_SENDER, self.history.revision
+        self._current_sender = NO_SENDER
+        self._audited_revision = self.history.revision
+
         results: list[Result] = []
         for item in items:
             if isinstance(item, bytes):
@@ -167,14 +174,18 @@ class Machine(ReplicatedState):
     def _apply_command(self, command: Command | None) -> Result:
         if command is None:
             return rejection_result(InvalidArgument(), self.history.revision)
-        op_name, session, request_serial, low_water_serial = command[:ARGUMENTS]
-        seen_revision = 0
+        op_name, session, request_serial, low_water_field = command[:ARGUMENTS]
+
+        # A command that returns from this block is not applied, and adds no result to its session.
         try:
-            if isinstance(low_water_serial, tuple):
-                declared_low_water, seen_revision = low_water_serial
+            if isinstance(low_water_field, tuple):
+                declared_low_water, seen_revision = low_water_field
                 low_water_serial = request_serial if declared_low_water is None else declared_low_water
                 if seen_revision < self.sessions.expired.horizon and self.is_behind_horizon(command):
                     return rejection_result(Timeout(details=BEHIND_HORIZON), self.history.revision)
+            else:
+                low_water_serial = low_water_field
+                seen_revision = 0
             if request_serial:
                 cached_result = self.sessions.deduplicate(
                     session, request_serial, low_water_serial, self.cluster_ms, seen_revision
@@ -183,6 +194,7 @@ class Machine(ReplicatedState):
                     return cached_result if isinstance(session, int) else self._redact_result(cached_result, session)
         except (Rejected, StaleSerial) as error:
             return rejection_result(error, self.history.revision)
+
         op = OPERATIONS[op_name].parse(command[ARGUMENTS:])
         self._current_session_id = session
         result: Result
@@ -195,6 +207,7 @@ class Machine(ReplicatedState):
             result = (STATUS_OK, self.history.revision, result_fields)
         except Rejected as error:
             result = rejection_result(error, self.history.revision)
+
         if request_serial:
             self.sessions.cache_result(session, request_serial, result, self.cluster_ms)
         return result
@@ -237,42 +250,55 @@ class Machine(ReplicatedState):
 
     @key_ops.PutOp.handler(_handlers)
     def _put(self, op: key_ops.PutOp) -> key_ops.PutOpResult:
-        key, lease, history = op.key, op.lease, self.history
+        key = op.key
+        lease = op.lease
+        history = self.history
+
         self._check_not_reserved(key)
         self._check_space()
         if lease:
             self._lease_access().check_can_attach_keys(lease)
-        old_record = history.records.get(key)
+
         # For the most frequent command, `_write_record` is inlined and the result's constructor is bypassed.
+        old_record = history.records.get(key)
+        old_lease = 0 if old_record is None else old_record[LEASE]
         record = next_version(old_record, key, op.value, history.revision + 1, lease, self.wall_ms)
-        if lease or (old_record is not None and old_record[LEASE]):
-            self.leases.move_key_between_leases(record[KEY], 0 if old_record is None else old_record[LEASE], lease)
+        if lease or old_lease:
+            self.leases.move_key_between_leases(record[KEY], old_lease, lease)
         history.put(old_record, record)
-        return new_tuple(key_ops.PutOpResult, (record[MOD_REVISION], record[VERSION], old_record if op.prev else None))
+
+        previous_record = old_record if op.prev else None
+        return new_tuple(key_ops.PutOpResult, (record[MOD_REVISION], record[VERSION], previous_record))
 
     @key_ops.PutWithTtlOp.handler(_handlers)
     def _put_with_ttl(self, op: key_ops.PutWithTtlOp) -> key_ops.PutWithTtlResult:
-        key, value, ttl_ms = op.key, op.value, op.ttl_ms
+        key = op.key
+        value = op.value
+        ttl_ms = op.ttl_ms
+
         self._check_not_reserved(key)
         old_record = self.history.records.get(key)
+        previous_record = old_record if op.prev else None
+
         lease = find_lease_renewed_by_put(self.history, self.leases, key, value)
         if old_record is not None and lease is not None:
             self.leases.renew(lease, ttl_ms, self.cluster_ms)
             return key_ops.PutWithTtlResult(
-                old_record[MOD_REVISION], old_record[VERSION], old_record if op.prev else None, renewed=True
+                old_record[MOD_REVISION], old_record[VERSION], previous_record, renewed=True
             )
+
         self._check_space()
         lease_id = self._set_key_ttl(key, old_record, ttl_ms)
         revision, version = self._write_record(key, old_record, value, lease_id)
-        return key_ops.PutWithTtlResult(revision, version, old_record if op.prev else None, renewed=False)
+        return key_ops.PutWithTtlResult(revision, version, previous_record, renewed=False)
 
     @key_ops.DeleteOp.handler(_handlers)
     def _delete(self, op: key_ops.DeleteOp) -> key_ops.DeleteResult:
         self._check_not_reserved(op.key)
         if op.key not in self.history.records:
-            return key_ops.DeleteResult(0, None)
+            return key_ops.DeleteResult(removed_count=0, previous=None)
         (old_record,) = self._delete_keys((op.key,), self.history.revision + 1)
-        return key_ops.DeleteResult(1, old_record if op.prev else None)
+        return key_ops.DeleteResult(removed_count=1, previous=old_record if op.prev else None)
 
     @key_ops.DeletePrefixOp.handler(_handlers)
     def _delete_prefix(self, op: key_ops.DeletePrefixOp) -> RemovedResult:
@@ -282,31 +308,40 @@ class Machine(ReplicatedState):
 
     @key_ops.CompareAndSwapOp.handler(_handlers)
     def _compare_and_swap(self, op: key_ops.CompareAndSwapOp) -> key_ops.CompareAndSwapResult:
-        key, expected, ttl_ms = op.key, op.expected, op.ttl_ms
+        key = op.key
+        expected = op.expected
+        ttl_ms = op.ttl_ms
         self._check_not_reserved(key)
+
         old_record = self.history.records.get(key)
         if old_record is None:
             if expected is not None:
-                return key_ops.CompareAndSwapResult(False, 0, 0, None)
+                return key_ops.CompareAndSwapResult(succeeded=False, mod_revision=0, version=0, current=None)
         elif expected is None or expected != old_record[VALUE if type(expected) is bytes else MOD_REVISION]:
-            return key_ops.CompareAndSwapResult(False, old_record[MOD_REVISION], old_record[VERSION], old_record)
+            return key_ops.CompareAndSwapResult(
+                succeeded=False, mod_revision=old_record[MOD_REVISION], version=old_record[VERSION], current=old_record
+            )
+
         self._check_space()
-        lease_id = 0 if old_record is None else old_record[LEASE]
         if ttl_ms is not None:
             lease_id = self._set_key_ttl(key, old_record, ttl_ms)
-        elif lease_id:
-            self.leases.detach(lease_id, key)
+        else:
             lease_id = 0
+            if old_record is not None and old_record[LEASE]:
+                self.leases.detach(old_record[LEASE], key)
         revision, version = self._write_record(key, old_record, op.new, lease_id)
-        return key_ops.CompareAndSwapResult(True, revision, version, None)
+        return key_ops.CompareAndSwapResult(succeeded=True, mod_revision=revision, version=version, current=None)
 
     @key_ops.AllocateIdOp.handler(_handlers)
     def _allocate_id(self, op: key_ops.AllocateIdOp) -> key_ops.AllocateIdResult:
-        key, counter_mark_key, records = op.key, self.reserved.counter_mark_key(op.counter), self.history.records
+        key = op.key
+        counter_mark_key = self.reserved.counter_mark_key(op.counter)
+        records = self.history.records
         if counter_mark_key is not None and counter_mark_key not in records:
             # A new counter writes two keys: the counter and its mark.
             (step_result,) = self._apply_txn(TxnOp(compare=(), then=(op.to_step(),))).step_results or ()
             return op.read_result(step_result)
+
         self._check_space()
         old_record = records.get(key)
         first_id, value = allocate_id_block(old_record, op.count, self.new_counter_value)
@@ -332,6 +367,7 @@ class Machine(ReplicatedState):
         results = txn_draft.execute_steps(steps)
         for lease in txn_draft.leases:
             self._lease_access().check_can_attach_keys(lease)
+
         # No rejection is possible from here on.
         revision = self.history.revision + 1
         for change_count, (change, record) in enumerate(txn_draft.changes.items(), 1):
@@ -341,27 +377,32 @@ class Machine(ReplicatedState):
                 self._delete_keys(txn_draft.deleted_keys(change), revision)
             else:
                 old_record = self.history.records.get(record[KEY])
-                self.leases.move_key_between_leases(
-                    record[KEY], 0 if old_record is None else old_record[LEASE], record[LEASE]
-                )
+                old_lease = 0 if old_record is None else old_record[LEASE]
+                self.leases.move_key_between_leases(record[KEY], old_lease, record[LEASE])
                 self.history.put(old_record, record)
         return TxnResult(succeeded, results)
 
     @lease_ops.LockOp.handler(_handlers)
     def _enqueue_lock_waiter(self, op: lease_ops.LockOp) -> lease_ops.LockResult:
         """Add this lease's key to the lock's queue unless it is already there. The responding node does the waiting."""
-        name, lease, value, client_seen_revision = op.name, op.lease, op.value, op.seen
+        name = op.name
+        lease = op.lease
+        value = op.value
+        client_seen_revision = op.seen
         self._lease_access().check_can_attach_keys(lease)
+
         key = waiter_key(name, lease)
         if key_size(key) > MAX_KEY_BYTES:
             # The limit on the name's length leaves space only for lease IDs that the store generates.
             raise RequestTooLarge
         self._check_not_reserved(key)
+
         old_record = self.history.records.get(key)
         attached_lease = 0 if old_record is None else old_record[LEASE]
         if self.feature_level >= features.LOCK_KEY_COLLISIONS and is_key_collision(key, attached_lease, lease):
             # After this error, the clients of every release queue again with a new lease.
             raise LeaseNotFound(details=LOCK_KEY_COLLISION)
+
         if old_record is None or attached_lease != lease or old_record[VALUE] != value:
             self._check_space()
             if old_record is None:
@@ -431,14 +472,17 @@ class Machine(ReplicatedState):
 
     @user_ops.UserCopiesOp.handler(_handlers)
     def _set_user_copies(self, op: user_ops.UserCopiesOp) -> user_ops.UserCopiesResult:
-        history, user_names = self.history, self.users.by_name
+        history = self.history
+        user_names = self.users.by_name
         if op.enabled:
             self._check_space()
             self.has_user_copies = True
             return user_ops.UserCopiesResult(create_user_record_copies(history, user_names, self.wall_ms))
+
         copy_keys = find_user_record_copies(history, user_names) if self.has_user_copies else []
         self.has_user_copies = False
-        return user_ops.UserCopiesResult(len(self._delete_keys(copy_keys, history.revision + 1)))
+        deleted_copies = self._delete_keys(copy_keys, history.revision + 1)
+        return user_ops.UserCopiesResult(len(deleted_copies))
 
     @lease_ops.ExpireOp.handler(_handlers)
     def _expire_leases(self, op: lease_ops.ExpireOp) -> lease_ops.ExpireResult:
@@ -485,6 +529,7 @@ class Machine(ReplicatedState):
         _, max_bytes = read_limits(self.feature_level)
         if any(total_key_bytes > max_bytes for total_key_bytes in accumulate(map(key_size, keys))):
             raise RequestTooLarge
+
         _, ttl_ms, remaining_ms, key_count = self._describe_lease(lease)
         return lease_ops.LeaseTimeToLiveResult(ttl_ms, remaining_ms, key_count, tuple(sorted(keys)))
 
@@ -527,6 +572,7 @@ class Machine(ReplicatedState):
         self.etcd_urls.pop(self._origin_node_id, None)
         if op.etcd_url:
             self.etcd_urls[self._origin_node_id] = op.etcd_url
+
         self.users.accounts.exposed_members.discard(self._origin_node_id)
         if op.exposed:
             self.users.accounts.exposed_members.add(self._origin_node_id)
@@ -577,7 +623,10 @@ class Machine(ReplicatedState):
 
     def _set_key_ttl(self, key: AnyKey, old_record: Record | None, ttl_ms: int) -> int:
         """Return the ID of the key's private lease, which shares the key object with the records."""
-        key, lease_id = (key, 0) if old_record is None else (old_record[KEY], old_record[LEASE])
+        lease_id = 0
+        if old_record is not None:
+            key = old_record[KEY]
+            lease_id = old_record[LEASE]
         return self.leases.set_key_ttl(key, lease_id, ttl_ms, self.cluster_ms)
 
     def _write_record(self, key: AnyKey, old_record: Record | None, value: bytes, lease: int) -> tuple[int, int]:
@@ -590,13 +639,14 @@ class Machine(ReplicatedState):
     def _user_record_keys(self, name: str) -> list[AnyKey]:
         if self.feature_level < features.OPTIONAL_USER_COPIES:
             return self.reserved.user_record_keys(self.history, name)
-        return (
-            user_record_keys_to_write(self.history, name) if self.has_user_copies else [arguments.USERS_PREFIX + name]
-        )
+        if self.has_user_copies:
+            return user_record_keys_to_write(self.history, name)
+        return [arguments.USERS_PREFIX + name]
 
     def _write_user(self, name: str, user: User) -> int:
         """Write a user's record and return the revision. A full store allows this, so permissions can be revoked."""
-        history, revision = self.history, self.history.revision + 1
+        history = self.history
+        revision = self.history.revision + 1
         for key in self._user_record_keys(name):
             old_record = history.records.get(key)
             history.put(old_record, next_version(old_record, key, user.to_json(), revision, 0, self.wall_ms))

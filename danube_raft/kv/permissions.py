@@ -35,7 +35,8 @@ class PathSet:
     __slots__ = ("_exact_keys", "_prefixes")
 
     def __init__(self, paths: Iterable[str]) -> None:
-        prefixes, keys = [], []
+        prefixes = []
+        keys = []
         for path in paths:
             if path.endswith("*"):
                 prefixes.append(path[:-1])
@@ -71,7 +72,9 @@ def permission_span(permission: Permission) -> Span:
     start = to_key(permission.key)
     if not permission.range_end:
         return start, next_key(start)
-    return start, None if permission.range_end == UNBOUNDED_END else to_key(permission.range_end)
+    if permission.range_end == UNBOUNDED_END:
+        return start, None
+    return start, to_key(permission.range_end)
 
 
 def _spans_cover(spans: Sequence[Span], requirement: RequiredPermission) -> bool:
@@ -79,13 +82,16 @@ def _spans_cover(spans: Sequence[Span], requirement: RequiredPermission) -> bool
     start: AnyKey = requirement.key
     if requirement.is_prefix:
         start, end = prefix_span(start, *(requirement.span or ()))
+
     next_span_index = bisect_right(spans, start or _SMALLEST_KEY, key=_span_start)
     if not next_span_index:
         return False
-    span_end = spans[next_span_index - 1][1]
+    _, span_end = spans[next_span_index - 1]
     if span_end is None:
         return True
-    return end is not None and end <= span_end if requirement.is_prefix else start < span_end
+    if requirement.is_prefix:
+        return end is not None and end <= span_end
+    return start < span_end
 
 
 class EffectivePermissions:
@@ -135,9 +141,8 @@ class EffectivePermissions:
         With `can_use_leases`, leases need no write permission.
         """
         for requirement in requirements:
-            if not self._is_granted(requirement) and not (
-                can_use_leases and requirement.permission == permissions.ANY_WRITE
-            ):
+            is_waived = can_use_leases and requirement.permission == permissions.ANY_WRITE
+            if not self._is_granted(requirement) and not is_waived:
                 return requirement
         return None
 

@@ -58,7 +58,8 @@ class PrefixTable(Generic[T]):
 
     def find(self, key: AnyKey) -> list[T]:
         """The items under the prefixes of `key`, once for each such prefix."""
-        normalized_key, items = normalize_key(key), self._items_by_prefix
+        normalized_key = normalize_key(key)
+        items = self._items_by_prefix
         key_length = len(normalized_key)
         matches: list[T] = []
         for length in self._sorted_prefix_lengths:

@@ -57,5 +57,7 @@ def txn_steps_consume_quota(steps: Branch) -> bool:
 def find_lease_renewed_by_put(history: History, leases: Leases, key: AnyKey, value: bytes) -> LeaseState | None:
     """Return the private lease that a `put_with_ttl` merely renews because the value is unchanged, or None."""
     old_record = history.records.get(key)
-    lease = None if old_record is None or old_record[VALUE] != value else leases.get(old_record[LEASE])
+    if old_record is None or old_record[VALUE] != value:
+        return None
+    lease = leases.get(old_record[LEASE])
     return lease if lease is not None and lease.private else None

@@ -99,11 +99,14 @@ def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys
     """One page of records. Raises Compacted, FutureRevision, or InvalidArgument for a bad token."""
     revision, keys = _resolve_revision_and_keys(history, query)
     max_records = min(page_limits.max_records, query.limit) if query.limit else page_limits.max_records
-    max_visited_keys, max_bytes = page_limits.max_visited_keys, page_limits.max_bytes
+    max_visited_keys = page_limits.max_visited_keys
+    max_bytes = page_limits.max_bytes
     is_current_revision = revision == history.revision
     live_records = history.records
+
     records: list[Record] = []
-    keys_visited = page_bytes = 0
+    keys_visited = 0
+    page_bytes = 0
     token = None
     for keys_visited, key in enumerate(keys, 1):
         record = live_records[key] if is_current_revision else history.record_at(key, revision)
@@ -112,6 +115,7 @@ def read_page(history: History, query: RangeQuery, page_limits: PageLimits, keys
             break
         if record is None:
             continue
+
         if keys_only:
             record = without_value(record)
         elif not record[VALUE]:
@@ -136,9 +140,11 @@ def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> 
         total, work_units = count_keys_at(history, query.span, revision, page_limits.max_count_keys)
         if total is not None:
             return ReadPage([], None, revision, total, work_units)
+
     revision, keys = _resolve_revision_and_keys(history, query)
     max_count = min(page_limits.max_records, query.limit or page_limits.max_records)
-    keys_visited = count = 0
+    keys_visited = 0
+    count = 0
     for keys_visited, key in enumerate(keys, 1):
         if keys_visited <= page_limits.max_visited_keys and history.record_at(key, revision) is None:
             continue
@@ -150,12 +156,14 @@ def count_page(history: History, query: RangeQuery, page_limits: PageLimits) -> 
 
 def _resolve_revision_and_keys(history: History, query: RangeQuery) -> tuple[int, Iterator[AnyKey]]:
     """The revision of the page, and the keys that it may contain, in order."""
-    start, end = query.start, query.end
+    start = query.start
+    end = query.end
     revision = history.revision if query.revision is None else query.revision
     key = None
     if query.token is not None:
         revision, key = _decode_token(query)
     history.check_revision(revision)
+
     iterate_keys = history.keys if revision == history.revision else history.retained_keys
     if key is None:
         return revision, iterate_keys(start, end, query.reverse)
@@ -181,18 +189,19 @@ def _decode_token(query: RangeQuery) -> tuple[int, AnyKey]:
         fields = codec.unpack(query.token, _TOKEN_FIELD_COUNT)
     except codec.Malformed:
         fields = None
+
     if type(fields) is tuple and len(fields) == _TOKEN_FIELD_COUNT:
         token_format, revision, packed_key, reverse = fields
-        if (
+        is_well_formed = (
             type(token_format) is type(revision) is int
             and token_format == _TOKEN_FORMAT_VERSION
             and revision >= 1
             and isinstance(packed_key, (str, bytes))
-            and reverse is query.reverse
-            and query.revision in (None, revision)
-            and contains(query.span, key := to_key(key_bytes(packed_key)))
-        ):
-            return revision, key
+        )
+        if is_well_formed and reverse is query.reverse and query.revision in (None, revision):
+            key = to_key(key_bytes(packed_key))
+            if contains(query.span, key):
+                return revision, key
     raise InvalidArgument("the continue token is not from an earlier page of this read")
 
 
@@ -224,7 +233,8 @@ def with_continue_token(request: Request, token: bytes) -> Request:
 
 
 def _to_read_outcome(page: ReadPage, op: Operation[ResultT], result: ResultT) -> ReadOutcome:
-    return op.result_to_wire(result), page.keys_visited, page.size_bytes, None if page.count else page.token
+    resume_token = None if page.count else page.token
+    return op.result_to_wire(result), page.keys_visited, page.size_bytes, resume_token
 
 
 def _get(history: History, op: key_ops.GetOp) -> ReadOutcome:
@@ -236,10 +246,12 @@ def _get(history: History, op: key_ops.GetOp) -> ReadOutcome:
         record = get(history, op.key, op.revision)
     if record is None:
         return key_ops.GetResult(None), 1, 0, None
+
     value = record[VALUE]
     if value and op.max_bytes and len(value) > op.max_bytes:
         return NO_RESULT, 1, 0, None
-    return key_ops.GetResult(record if value else client_view(history, record)), 1, len(value or b""), None
+    visible_record = record if value else client_view(history, record)
+    return key_ops.GetResult(visible_record), 1, len(value or b""), None
 
 
 def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits, lock_index: LockIndex | None) -> ReadOutcome:
@@ -250,12 +262,15 @@ def _read_txn(history: History, op: ReadTxnOp, page_limits: PageLimits, lock_ind
         if op.max_bytes is None:
             raise
         return NO_RESULT, txn_draft.records_visited, 0, None
-    return result, txn_draft.records_visited + count_branch_items(op.then + op.else_), txn_draft.bytes_returned, None
+
+    work_units = txn_draft.records_visited + count_branch_items(op.then + op.else_)
+    return result, work_units, txn_draft.bytes_returned, None
 
 
 def _range(history: History, op: key_ops.RangeOp, page_limits: PageLimits) -> ReadOutcome:
     if op.watchable and op.revision is not None:
         history.check_revision(op.revision, op.watchable)
+
     query = RangeQuery(*prefix_span(op.prefix, op.start, op.end), op.limit, op.token, op.revision, op.reverse)
     if op.count_only:
         page = count_page(history, query, page_limits)
@@ -267,15 +282,16 @@ def _range(history: History, op: key_ops.RangeOp, page_limits: PageLimits) -> Re
         if op.max_bytes < page_limits.max_bytes:
             page_limits = page_limits._replace(max_bytes=op.max_bytes)
         page = read_page(history, query, page_limits, op.keys_only)
-        if page.size_bytes > op.max_bytes or (page.token is not None and page.count != op.limit):
+        is_cut_short = page.token is not None and page.count != op.limit
+        if page.size_bytes > op.max_bytes or is_cut_short:
             return NO_RESULT, page.keys_visited, 0, None
+
     total: int | None = page.count
     if op.total and (op.token is not None or page.token is not None):
         total, work_units = count_keys_at(history, query.span, page.revision, page_limits.max_count_keys)
         page = page._replace(keys_visited=page.keys_visited + work_units)
-    return _to_read_outcome(
-        page, op, key_ops.RangePageResult(page.records, page.token, page.revision, page.count, total)
-    )
+    result = key_ops.RangePageResult(page.records, page.token, page.revision, page.count, total)
+    return _to_read_outcome(page, op, result)
 
 
 def _has_too_many_keys(history: History, query: RangeQuery, max_keys: int) -> bool:

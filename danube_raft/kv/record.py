@@ -65,7 +65,8 @@ def wide_key_bytes(key: AnyKey) -> int:
 
 def wire_bytes(record: WireRecord) -> int:
     """Upper bound of the size of `record` in a message."""
-    key, value = record[KEY], record[VALUE]
+    key = record[KEY]
+    value = record[VALUE]
     key_byte_count = len(key) if key.isascii() else key_size(key)
     return WIRE_OVERHEAD_BYTES + key_byte_count + (0 if value is None else len(value))
 

@@ -41,7 +41,8 @@ class RecoveryJump(NamedTuple):
         """The jump at a time since the Unix epoch. A time after 2097 is unusable, because it would leave few IDs."""
         elapsed_ms = wall_ms - FLOOR_ORIGIN_MS
         jump = cls(elapsed_ms * REVISIONS_PER_MS, elapsed_ms * IDS_PER_MS)
-        return jump if jump.revision_floor > FALLBACK_INCREMENT and jump.id_floor <= MAX_ADVANCED_ID else cls()
+        is_clock_usable = jump.revision_floor > FALLBACK_INCREMENT and jump.id_floor <= MAX_ADVANCED_ID
+        return jump if is_clock_usable else cls()
 
     def advance_revision(self, revision: int) -> int:
         """The revision at which the new cluster starts."""

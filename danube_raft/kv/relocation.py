@@ -45,18 +45,22 @@ def relocate(machine: Machine, configuration: bytes, jump: RecoveryJump) -> None
     revision = jump.advance_revision(old_history.revision)
     if max(revision, jump.advance_id(machine.leases.next_id)) > MAX_INTEGER - FALLBACK_INCREMENT:
         raise InvalidArgument("the store has been recovered too often: its revisions or lease IDs are exhausted")
+
     records = {key: old_history.records[key] for key in old_history.keys("", None)}
     for counter in _list_counters(machine):
         records[counter[KEY]] = _advance_counter(counter, revision, jump)
     machine.history = History.restore(revision, revision, records, {}, [])
     machine.audit.compact(revision)
+
     backup_lease = machine.leases.get(BACKUP_LEASE_ID)
     # A lease with this ID that has keys or an owner is in use by a client.
     if backup_lease is not None and not backup_lease.keys and not backup_lease.owner:
         machine.leases.drop(backup_lease)
+
     if not is_feature_level_pinned(machine.history, machine.feature_level):
         machine.upgrade_feature_level(limits.FEATURE_LEVEL)
     _advance_unused_ids(machine, jump)
+
     machine.configuration = configuration
     machine.origins = {}
     machine.alarms = Alarms()
@@ -76,6 +80,7 @@ def continue_etcd_revisions(machine: Machine, configuration: bytes, jump: Recove
         # etcd's clients may have chosen small lease IDs.
         machine.leases.next_id += FALLBACK_INCREMENT
         return
+
     revision = machine.revision + 1
     for counter in _list_counters(machine):
         machine.history.put(counter, _advance_counter(counter, revision, jump))
@@ -87,7 +92,8 @@ def list_numbers_ahead(machine: Machine, jump: RecoveryJump) -> list[str]:
     names = ["the revision"] if machine.revision >= jump.revision_floor else []
     if machine.leases.next_id >= jump.id_floor:
         names.append("the lease IDs")
-    return names + [str(record[KEY]) for record in _list_counters(machine) if int(record[VALUE] or 0) >= jump.id_floor]
+    names += [str(record[KEY]) for record in _list_counters(machine) if int(record[VALUE] or 0) >= jump.id_floor]
+    return names
 
 
 def _advance_unused_ids(machine: Machine, jump: RecoveryJump) -> None:
@@ -106,4 +112,5 @@ def _list_counters(machine: Machine) -> list[Record]:
 def _advance_counter(counter: Record, revision: int, jump: RecoveryJump) -> Record:
     """The version of a counter after the jump."""
     key, value, create_revision, _, version, lease, created_at_ms = counter
-    return key, b"%d" % jump.advance_id(int(value or 0)), create_revision, revision, version + 1, lease, created_at_ms
+    new_value = b"%d" % jump.advance_id(int(value or 0))
+    return key, new_value, create_revision, revision, version + 1, lease, created_at_ms

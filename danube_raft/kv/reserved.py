@@ -58,7 +58,8 @@ class ReservedKeys:
 
     def covers(self, history: History, key: AnyKey) -> bool:
         """Whether this key is reserved."""
-        if not (key.startswith(_RESERVABLE_PREFIXES) if isinstance(key, str) else may_be_reserved(key)):
+        has_reservable_prefix = key.startswith(_RESERVABLE_PREFIXES) if isinstance(key, str) else may_be_reserved(key)
+        if not has_reservable_prefix:
             return False
         if has_prefix(key, self._prefixes):
             return True
@@ -98,8 +99,11 @@ class ReservedKeys:
 
     def user_record_keys(self, history: History, name: str) -> list[AnyKey]:
         """Return a user's record key and the key of its copy, sorted. A copy that a client changed is omitted."""
-        record_key, copy_key = self.user_prefix + name, LEGACY_USERS_PREFIX + name
-        record, copy_record = history.records.get(record_key), history.records.get(copy_key)
+        record_key = self.user_prefix + name
+        copy_key = LEGACY_USERS_PREFIX + name
+        record = history.records.get(record_key)
+        copy_record = history.records.get(copy_key)
+
         if record is None or copy_record is None:
             is_copy_in_sync = record is copy_record
         else:
@@ -114,6 +118,7 @@ class ReservedKeys:
             return
         if count_reserved_prefix_keys(history):
             raise InvalidArgument(details=RESERVED_KEY)
+
         new_values = {
             self.user_prefix + name: history.records[old_reserved_keys.user_prefix + name][VALUE] for name in users
         }
@@ -121,6 +126,7 @@ class ReservedKeys:
             counter_mark_key = self.counter_mark_key(str(key).removeprefix(COUNTERS_PREFIX))
             if counter_mark_key is not None:
                 new_values[counter_mark_key] = b""
+
         revision = history.revision + 1
         for new_key, value in new_values.items():
             history.put(None, next_version(None, new_key, value or b"", revision, 0, wall_ms))
@@ -159,7 +165,8 @@ def _clip_range_to_prefix(prefix: str, start: AnyKey, end: AnyKey | None) -> tup
     """The part of a span that is below `prefix`."""
     upper_bound = prefix_end(prefix)
     assert upper_bound is not None
-    return max(start, prefix), upper_bound if end is None else min(end, upper_bound)
+    clipped_end = upper_bound if end is None else min(end, upper_bound)
+    return max(start, prefix), clipped_end
 
 
 _LEVEL_1_RESERVED_KEYS = ReservedKeys((COUNTERS_PREFIX, LEGACY_USERS_PREFIX), LEGACY_USERS_PREFIX, "")

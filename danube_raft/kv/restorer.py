@@ -92,9 +92,11 @@ def decode_objects(chunks: Iterable[bytes]) -> Iterator[tuple[Any, int]]:
         raise NewerFormat(
             f"the snapshot has format {first_chunk[0]}, but this version reads only up to {snapshot.FORMAT}"
         )
+
     decoder = codec.StreamDecoder(MAX_BLOCK_ITEMS, MAX_ITEM_BYTES)
     try:
-        for decoded_object in chain.from_iterable(map(decoder.feed, chain((first_chunk[1:],), nonempty_chunks))):
+        object_chunks = chain((first_chunk[1:],), nonempty_chunks)
+        for decoded_object in chain.from_iterable(map(decoder.feed, object_chunks)):
             yield decoded_object, decoder.consumed_bytes + 1
         decoder.finish()
     except Malformed as error:
@@ -109,11 +111,13 @@ class _Sections:
 
     def __init__(self, chunks: Iterable[bytes], report_progress: Callable[[int], None]) -> None:
         self._objects: Iterator[Any] = map(itemgetter(0), decode_objects(chunks))
-        self.header = header = SnapshotHeader(*next(self._objects, ()))
+        header = SnapshotHeader(*next(self._objects, ()))
+        self.header = header
         check_feature_level(header.feature_level)
         expect(
             len(header.counts) == snapshot.section_count(header.feature_level), f"it has {len(header.counts)} sections"
         )
+
         self._report_percent = report_progress
         self._read_item_count = 0
         self._decode_next_block()
@@ -125,7 +129,8 @@ class _Sections:
         self._report_percent(100 * self._read_item_count // max(1, sum(self.header.counts)))
 
     def read_blocks(self, section: int) -> Iterator[_Block]:
-        item_count, expected_count = 0, self.header.counts[section]
+        item_count = 0
+        expected_count = self.header.counts[section]
         while self._next_section == section:
             self.report_progress()
             yield self._next_block
@@ -145,23 +150,30 @@ class _Sections:
 
 
 def _restore_machine(sections: _Sections) -> Machine:
-    header, machine = sections.header, Machine()
-    machine.applied_index, machine.applied_term = header.applied_index, header.applied_term
+    header = sections.header
+    machine = Machine()
+    machine.applied_index = header.applied_index
+    machine.applied_term = header.applied_term
     machine.cluster_ms = header.cluster_ms
     machine.configuration = header.configuration
     machine.feature_level = header.feature_level
     machine.etcd_urls = dict(header.etcd_urls)
-    history = machine.history = _restore_history(sections)
+
+    history = _restore_history(sections)
+    machine.history = history
     machine.reserved = reserved_keys_for_level(header.feature_level)
     machine.users = Users.from_history(history, machine.reserved.user_prefix)
     machine.leases = _restore_leases(sections, history.records)
+
     origins = sections.read_items(snapshot.LAST_BATCH_IDS_SECTION)
     machine.origins = {node: (boot_epoch, batch_seq) for node, boot_epoch, batch_seq in origins}
     machine.sessions = _restore_sessions(sections)
+
     if header.feature_level >= features.CLUSTER_SECTION:
         _restore_cluster_sections(machine, sections)
     if header.feature_level >= features.AUDIT:
         machine.audit = Audit(sections.read_items(snapshot.AUDIT_SECTION))
+
     sections.check_end()
     restored_sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.cached_bytes)
     expected_sizes = (header.state_bytes, header.event_bytes, header.cached_result_bytes)
@@ -178,11 +190,10 @@ def _parse_cluster_section(items: list[Any], feature_level: int) -> ClusterSecti
 def _restore_cluster_sections(machine: Machine, sections: _Sections) -> None:
     """Restore the alarms, the accounts, the roles, the items of the cluster section and the expired sessions."""
     machine.alarms = Alarms(sections.read_items(snapshot.ALARMS_SECTION))
-    accounts, roles = (
-        list(sections.read_items(snapshot.ACCOUNTS_SECTION)),
-        list(sections.read_items(snapshot.ROLES_SECTION)),
-    )
+    accounts = list(sections.read_items(snapshot.ACCOUNTS_SECTION))
+    roles = list(sections.read_items(snapshot.ROLES_SECTION))
     cluster_section = _parse_cluster_section(list(sections.read_items(snapshot.CLUSTER_SECTION)), machine.feature_level)
+
     machine.history.gap_revision = max(machine.history.gap_revision, cluster_section.oldest_revision)
     machine.etcd_urls = dict(cluster_section.etcd_urls)
     machine.wall_ms = cluster_section.wall_ms
@@ -191,6 +202,7 @@ def _restore_cluster_sections(machine: Machine, sections: _Sections) -> None:
     machine.stored_quota_bytes = cluster_section.stored_quota_bytes
     machine.new_counter_value = cluster_section.new_counter_value
     machine.users.attach_accounts(restore_accounts(accounts, roles, cluster_section))
+
     if machine.feature_level >= features.EXPIRED_SESSIONS:
         expired_sessions = sections.read_items(snapshot.EXPIRED_SESSIONS_SECTION)
         machine.sessions.expired = ExpiredSessions(expired_sessions, cluster_section.session_horizon)
@@ -224,12 +236,16 @@ def _restore_history(sections: _Sections) -> History:
     def add_to_chain(item: Any) -> Record:
         key = key_from_msgpack_value(item[KEY])
         versions = find_chain(chains, key)
-        if other_version := versions[0] if versions else records.get(key):
-            key = other_version[KEY]
+        other_version = versions[0] if versions else records.get(key)
+        if other_version:
+            key = other_version[KEY]  # all versions of a key share one string
+
         if len(item) == 2:
-            version = tombstone(key, integers.setdefault(item[1], item[1]))
+            _, revision = item
+            version = tombstone(key, integers.setdefault(revision, revision))
         else:
             version = _restore_record(key, item, integers)
+
         if versions:
             versions.append(version)
         chains[key] = versions or [version]
@@ -239,23 +255,28 @@ def _restore_history(sections: _Sections) -> History:
         integers.clear()
         for item in block:
             add_to_chain(item)
+
     for block in sections.read_blocks(snapshot.EVENTS_SECTION):
         integers.clear()
         new_events = [add_to_chain(item) if type(item) is tuple else records[item] for item in block]
         share_chains(chains, [event for event in new_events if event[VALUE] is None and event[KEY] not in records])
         events += new_events
-    revision, compaction_revision = sections.header.revision, sections.header.compaction_revision
+
+    revision = sections.header.revision
+    compaction_revision = sections.header.compaction_revision
     return History.restore(revision, compaction_revision, records, chains, events, sections.report_progress)
 
 
 def _restore_leases(sections: _Sections, records: dict[AnyKey, Record]) -> Leases:
-    leases, key_counts = [], []
+    leases = []
+    key_counts = []
     owners: dict[str, str] = {}
     for *fields, key_count in sections.read_items(snapshot.LEASES_SECTION):
         lease = LeaseState(*fields)
         lease.owner = owners.setdefault(lease.owner, lease.owner)
         leases.append(lease)
         key_counts.append(key_count)
+
     keys = sections.read_items(snapshot.LEASE_KEYS_SECTION)
     for lease, key_count in zip(leases, key_counts, strict=True):
         for key in islice(keys, key_count):
@@ -269,16 +290,15 @@ def restore_accounts(account_items: Iterable[Any], roles: Iterable[Any], cluster
     accounts = Accounts()
     accounts.by_name = {name: Account(*fields) for name, *fields in account_items}
     accounts.roles = {name: tuple(starmap(Permission, permissions)) for name, permissions in roles}
-    accounts.is_enabled, accounts.revision = cluster_section.is_auth_enabled, cluster_section.auth_revision
+    accounts.is_enabled = cluster_section.is_auth_enabled
+    accounts.revision = cluster_section.auth_revision
     accounts.exposed_members = set(cluster_section.exposed_members)
     return accounts
 
 
 def _restore_sessions(sections: _Sections) -> Sessions:
-    session_items, results = (
-        list(sections.read_items(snapshot.SESSIONS_SECTION)),
-        sections.read_items(snapshot.RESULTS_SECTION),
-    )
+    session_items = list(sections.read_items(snapshot.SESSIONS_SECTION))
+    results = sections.read_items(snapshot.RESULTS_SECTION)
     sessions = Sessions.restore(
         (client_id, used_ms, low_water, {serial: tuple(result) for serial, *result in islice(results, result_count)})
         for client_id, used_ms, low_water, result_count in session_items

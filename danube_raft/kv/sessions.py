@@ -153,6 +153,7 @@ class Sessions:
         self._expiry_revision = revision
         if now_ms < self._next_idle_expiry_ms:
             return
+
         idle_ids = []
         for session_id, session in self._by_id.items():
             self._next_idle_expiry_ms = _last_used_ms(session) + limits.SESSION_IDLE_TIMEOUT_MS
@@ -171,19 +172,23 @@ class Sessions:
         """
         existing_session = self._by_id.get(session_id)
         if type(existing_session) is tuple and existing_session[_REQUEST_SERIAL_INDEX] < serial == low_water:
+            # The next write of a compact session. `cache_result` updates the session.
             return None
-        session = (
-            self._create(session_id, serial, seen_revision, now_ms)
-            if existing_session is None
-            else _to_full_session(self._by_id.pop(session_id))
-        )
+
+        if existing_session is None:
+            session = self._create(session_id, serial, seen_revision, now_ms)
+        else:
+            session = _to_full_session(self._by_id.pop(session_id))
         session.last_used_ms = now_ms
         if low_water > session.low_water:
             self._discard_acknowledged_results(session, low_water)
-        cached_result, offset_in_serial_window = session.results.get(serial), serial - session.low_water
+
+        cached_result = session.results.get(serial)
+        offset_in_serial_window = serial - session.low_water
         if cached_result is None and 0 <= offset_in_serial_window < shared.SESSION_SERIAL_WINDOW:
             self._by_id[session_id] = session
             return None
+
         self._by_id[session_id] = _to_compact_session(session)
         if offset_in_serial_window < 0:
             raise StaleSerial(details=session.low_water)
@@ -241,11 +246,13 @@ class Sessions:
         low_water = 0 if is_reused_id else self.expired.next_serial(session_id)
         if serial < low_water:
             raise StaleSerial(details=low_water)
+
         if (
             type(session_id) is tuple
             and self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] >= limits.MAX_SESSIONS_PER_ACCESS_KEY
         ):
             raise Overloaded(details=SESSION_LIMIT_ERROR_DETAILS)
+
         if len(self._by_id) >= limits.MAX_SESSIONS:
             if now_ms < self._earliest_eviction_ms:
                 raise Overloaded
@@ -254,6 +261,7 @@ class Sessions:
             if now_ms < self._earliest_eviction_ms:
                 raise Overloaded
             self._drop(oldest_session_id)
+
         if type(session_id) is tuple:
             self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] += 1
         if is_reused_id:
@@ -261,7 +269,8 @@ class Sessions:
         return SessionState(now_ms, low_water)
 
     def _discard_acknowledged_results(self, session: SessionState, low_water: int) -> None:
-        results, nested_bytes_by_serial = session.results, session.nested_bytes_by_serial
+        results = session.results
+        nested_bytes_by_serial = session.nested_bytes_by_serial
         stale_serials: Collection[int] = range(session.low_water, low_water)
         if len(stale_serials) > len(results):
             stale_serials = [serial for serial in results if serial < low_water]
@@ -275,13 +284,15 @@ class Sessions:
         if self._expiry_revision is not None:
             next_serial = max(session.results) + 1 if session.results else session.low_water
             self.expired.add(session_id, session.low_water, next_serial, self._expiry_revision)
-        self.cached_bytes -= len(session.results) * limits.CACHED_RESULT_OVERHEAD_BYTES + sum(
-            session.nested_bytes_by_serial.values()
-        )
+
+        nested_bytes = sum(session.nested_bytes_by_serial.values())
+        self.cached_bytes -= len(session.results) * limits.CACHED_RESULT_OVERHEAD_BYTES + nested_bytes
+
         if type(session_id) is tuple:
-            self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]] -= 1
-            if not self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]]:
-                del self._session_count_by_access_key[session_id[SESSION_PUBLIC_KEY]]
+            public_key = session_id[SESSION_PUBLIC_KEY]
+            self._session_count_by_access_key[public_key] -= 1
+            if not self._session_count_by_access_key[public_key]:
+                del self._session_count_by_access_key[public_key]
 
 
 def _last_used_ms(session: CompactSession | SessionState) -> int:

@@ -165,7 +165,9 @@ def cluster_section_field_count(feature_level: int) -> int:
         return fields.index("unconfirmed_members")
     if feature_level < features.COUNTER_JUMPS:
         return fields.index("new_counter_value")
-    return fields.index("session_horizon") if feature_level < features.EXPIRED_SESSIONS else len(fields)
+    if feature_level < features.EXPIRED_SESSIONS:
+        return fields.index("session_horizon")
+    return len(fields)
 
 
 def encode(machine: Machine) -> Iterator[bytes]:
@@ -187,11 +189,13 @@ class FrozenState(Iterator[bytes]):
         with gc_paused():
             self._sessions = list(machine.sessions.export())
         self._expired_sessions = machine.sessions.expired.export()
+
         self._header = _build_header(machine)
         self._sections: list[_Section] = [deque() for _ in SECTION_NAMES]
         for section, items in _copy_small_sections(machine).items():
             self._sections[section].append(items)
         self._sections[AUDIT_SECTION].extend(self._slice(machine.audit.export()))
+
         self._unencoded_bytes = machine.history.state_bytes
         """An upper bound of the size of the versions that this object still refers to."""
         self._steps = self._run()
@@ -219,6 +223,7 @@ class FrozenState(Iterator[bytes]):
         with self._captures:
             for _ in self._collect_sections():
                 yield _NO_CHUNK
+
             sections = self._sections[: section_count(self._header.feature_level)]
             header = self._header._replace(counts=tuple(sum(map(len, section)) for section in sections))
             has_urls_in_header = header.etcd_urls and header.feature_level < features.CLUSTER_SECTION
@@ -226,7 +231,9 @@ class FrozenState(Iterator[bytes]):
             yield from self._encode_chunks(preamble, sections)
 
     def _collect_sections(self) -> Iterator[None]:
-        history, slice_items = self._history, self._slice_items
+        history = self._history
+        slice_items = self._slice_items
+
         # The events come first, because they look up the records.
         events = (
             [_collect_event(event, history.records) for event in events] for events in history.event_slices(slice_items)
@@ -234,7 +241,9 @@ class FrozenState(Iterator[bytes]):
         yield from self._collect(EVENTS_SECTION, events)
         yield from self._collect(CURRENT_RECORDS_SECTION, history.records.slices(slice_items))
         yield from self._collect(PAST_VERSIONS_SECTION, history.past_versions.slices(slice_items))
+
         yield from self._collect(LEASE_KEYS_SECTION, self._split_leases(self._leases.slices(slice_items)))
+
         sessions = ((*fields, len(results)) for *fields, results in self._sessions)
         yield from self._collect(SESSIONS_SECTION, self._slice(sessions))
         results = ((serial, *result) for *_, results in self._sessions for serial, result in sorted(results.items()))
@@ -259,8 +268,11 @@ class FrozenState(Iterator[bytes]):
                 if len(sorted_keys) + len(keys) <= self._slice_items:
                     sorted_keys += sorted(keys)
                     continue
+
+                # Keys that exceed a slice are sorted in runs and merged, so that each step stays short.
                 yield sorted_keys
-                sorted_keys, runs = [], []
+                sorted_keys = []
+                runs = []
                 for run in self._slice(keys):
                     runs.append(sorted(run))
                     yield []
@@ -268,14 +280,16 @@ class FrozenState(Iterator[bytes]):
             yield sorted_keys
 
     def _encode_chunks(self, preamble: bytes, sections: list[_Section]) -> Iterator[bytes]:
-        chunk, size = [preamble], len(preamble)
+        chunk = [preamble]
+        size = len(preamble)
         for section, slices in enumerate(sections):
             for block in self._encode_blocks(section, slices):
                 chunk.append(block)
                 size += len(block)
                 if size >= CHUNK_BYTES:
                     yield b"".join(chunk)
-                    chunk, size = [], 0
+                    chunk = []
+                    size = 0
                 elif not block:
                     yield _NO_CHUNK
         if size:
@@ -284,7 +298,8 @@ class FrozenState(Iterator[bytes]):
     def _encode_blocks(self, section: int, slices: _Section) -> Iterator[bytes]:
         """Yield the packed blocks of a section, and no bytes at the end of each step."""
         pack = codec.packer()
-        size = step_items = 0
+        size = 0
+        step_items = 0
         block: list[bytes] = []
         while slices:
             items = slices.popleft()
@@ -293,9 +308,11 @@ class FrozenState(Iterator[bytes]):
             for packed_item in map(pack, items):
                 if block and (size + len(packed_item) > MAX_BLOCK_BYTES or len(block) == MAX_BLOCK_ITEMS):
                     yield _pack_block(section, block)
-                    block, size = [], 0
+                    block = []
+                    size = 0
                 block.append(packed_item)
                 size += len(packed_item)
+
             if section == CURRENT_RECORDS_SECTION:
                 self._unencoded_bytes -= total_state_bytes(items)
             step_items += len(items)
@@ -310,19 +327,19 @@ def _build_header(machine: Machine) -> SnapshotHeader:
     """Return the header, without its counts."""
     history = machine.history
     return SnapshotHeader(
-        machine.applied_index,
-        machine.applied_term,
-        machine.cluster_ms,
-        machine.configuration,
-        history.revision,
-        history.compaction_revision,
-        machine.leases.next_id,
-        history.state_bytes,
-        history.event_bytes,
-        machine.sessions.cached_bytes,
-        machine.feature_level,
-        (),
-        tuple(sorted(machine.etcd_urls.items())),
+        applied_index=machine.applied_index,
+        applied_term=machine.applied_term,
+        cluster_ms=machine.cluster_ms,
+        configuration=machine.configuration,
+        revision=history.revision,
+        compaction_revision=history.compaction_revision,
+        next_lease_id=machine.leases.next_id,
+        state_bytes=history.state_bytes,
+        event_bytes=history.event_bytes,
+        cached_result_bytes=machine.sessions.cached_bytes,
+        feature_level=machine.feature_level,
+        counts=(),
+        etcd_urls=tuple(sorted(machine.etcd_urls.items())),
     )
 
 
@@ -357,12 +374,15 @@ def section_count(feature_level: int) -> int:
         return ALARMS_SECTION
     if feature_level < features.EXPIRED_SESSIONS:
         return EXPIRED_SESSIONS_SECTION
-    return AUDIT_SECTION if feature_level < features.AUDIT else len(SECTION_NAMES)
+    if feature_level < features.AUDIT:
+        return AUDIT_SECTION
+    return len(SECTION_NAMES)
 
 
 def _collect_event(event: Record, records: Capture[Record]) -> AnyKey | Record:
     """Return an object that exists already, because the items of all events are held at once."""
-    return event[KEY] if event[VALUE] is not None and records.get(event[KEY]) is event else event
+    is_current_record = event[VALUE] is not None and records.get(event[KEY]) is event
+    return event[KEY] if is_current_record else event
 
 
 def _shorten_tombstone(item: AnyKey | Record) -> AnyKey | tuple[AnyKey, int] | Record:

@@ -47,11 +47,13 @@ class SnapshotReader:
             lengths = list(map(len, packed_items))
             offset = end_offset - sum(lengths)
             item_counts[section] += len(items)
+
             if section > EVENTS_SECTION:
                 block_location = offset, end_offset - offset, crc32(b"".join(packed_items))
                 self._blocks[section].append((len(items), block_location))
             offsets = accumulate(lengths[:-1], initial=offset)
             yield section, items, list(zip(offsets, lengths, map(crc32, packed_items), strict=True))
+
         for name, item_count, expected_count in zip(SECTION_NAMES, item_counts, self.header.counts, strict=False):
             if item_count != expected_count:
                 raise Corrupt(f"section '{name}' of the snapshot has {item_count} items, not {expected_count}")

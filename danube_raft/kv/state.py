@@ -58,11 +58,13 @@ class ReplicatedState:
         """The highest applied (boot epoch, batch seq) by node ID."""
         self.etcd_urls: dict[int, str] = {}
         """The etcd client URL by node ID."""
+
         self.applied_index = 0
         self.applied_term = 0
         self.cluster_ms = 0
         self.configuration = b""
         """Payload of the last configuration entry."""
+
         self.feature_level: int = features.BASE
         """The level that all members can apply (see `limits.FEATURE_LEVEL`). It never decreases."""
         self.unconfirmed_members: set[int] = set()
@@ -73,6 +75,7 @@ class ReplicatedState:
         """The quota that an admin or a member's setting has stored, or 0 if none has. Always 0 below level 4."""
         self.new_counter_value = 0
         """The IDs of a new counter follow this one. Only a recovery raises it, from level 6 on (`relocation.py`)."""
+
         self.digests = Digests()
         """Not part of the state: the digests and reports that were applied since this state was loaded."""
         self.lock_index = LockIndex()
@@ -149,7 +152,9 @@ class ReplicatedState:
         """Free the parts that can be large, even if others still refer to this state. It is unusable afterwards."""
         self.history.release_memory()
         self.lock_index.clear()
-        self.leases, self.sessions, self.audit = Leases(), Sessions(), Audit()
+        self.leases = Leases()
+        self.sessions = Sessions()
+        self.audit = Audit()
 
     def upgrade_feature_level(self, level: int) -> None:
         """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
@@ -164,6 +169,7 @@ class ReplicatedState:
 
     def set_feature_level(self, level: int) -> None:
         """Switch to the rules of a feature level. The records that it requires must already exist."""
-        self.reserved, self.feature_level = reserved_keys_for_level(level), level
+        self.reserved = reserved_keys_for_level(level)
+        self.feature_level = level
         if level >= features.ACCOUNTS:
             self.users.attach_accounts(self.users.accounts)

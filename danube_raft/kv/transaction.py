@@ -101,8 +101,10 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
     conditions = list(txn.compare)
     record_estimates = []
     step_count = len(txn.then) + len(txn.else_)
+
     if any(step[STEP_NAME] not in SINGLE_KEY_STEPS for step in txn.then + txn.else_):
-        step_count = deleted_span_count = 0
+        step_count = 0
+        deleted_span_count = 0
         for step in walk_steps(txn.then, txn.else_):
             step_count += 1
             if isinstance(step, TxnOp):
@@ -118,11 +120,13 @@ def estimate_visited_records(history: History, txn: TxnOp) -> int | None:
                 deleted_span_count += 1
                 if isinstance(step, DeleteRangeStep) and step.prev:
                     record_estimates.append(history.count(step.start, step.end))
+
     for wire_condition in conditions:
         if len(wire_condition) == LONG_CONDITION_LENGTH:
             condition = parse_condition(wire_condition)
             if condition.end is not None:
                 record_estimates.append(history.count(condition.key, condition.end or None))
+
     if step_count > _MAX_CHEAP_TXN_STEPS:
         record_estimates.append(step_count)
     return min(sum(record_estimates), MAX_READ_RECORDS) if record_estimates else None
@@ -157,7 +161,8 @@ def record_satisfies_condition(record: WireRecord | None, field: str, relation: 
     actual: Any = 0 if record is None else record[RECORD_FIELDS[field]]
     if field == "lease":
         # Flipping the sign bit orders the IDs as etcd's signed ones.
-        actual, expected = actual ^ FIRST_NEGATIVE_LEASE_ID, expected ^ FIRST_NEGATIVE_LEASE_ID
+        actual = actual ^ FIRST_NEGATIVE_LEASE_ID
+        expected = expected ^ FIRST_NEGATIVE_LEASE_ID
     return RELATIONS[relation](actual, expected)
 
 
@@ -182,10 +187,12 @@ class _KeySet:
         return index.irange(*span, (True, False), reverse) if index else ()
 
     def count(self, span: Span) -> int:
-        index, (start, end) = self._sorted(), span
+        index = self._sorted()
+        start, end = span
         if not index:
             return 0
-        count: int = (len(index) if end is None else index.bisect_left(end)) - index.bisect_left(start)
+        end_position = len(index) if end is None else index.bisect_left(end)
+        count: int = end_position - index.bisect_left(start)
         return max(0, count)
 
     def remove(self, span: Span) -> None:
@@ -218,6 +225,7 @@ class TxnDraft:
         self._created_keys = _KeySet()
         self._deleted_keys = _KeySet()
         """The keys that were deleted one by one, and are in no deleted span."""
+
         self._history = history
         self._lock_index = lock_index
         self._records = history.records
@@ -226,8 +234,10 @@ class TxnDraft:
         self._revision = history.revision + 1
         self._wall_ms = wall_ms
         self._new_counter_value = new_counter_value
+
         self._max_records, self._max_bytes = read_limits(feature_level)
-        self.records_visited = self.bytes_returned = 0
+        self.records_visited = 0
+        self.bytes_returned = 0
         self._has_large_limits = feature_level >= features.LARGE_REQUESTS
         self._step_count = 0
         self._exempt_bytes = 0
@@ -242,20 +252,21 @@ class TxnDraft:
     def _evaluate_condition(self, condition: WireCondition) -> bool:
         field, relation, key, end, expected = parse_condition(condition)
         if field == EMPTY:
-            return (next(self._history.keys(*prefix_range(key)), None) is None) is expected
+            is_empty = next(self._history.keys(*prefix_range(key)), None) is None
+            return is_empty is expected
         if field == EXISTS:
             return (key in self._records) is expected
         if end is None:
             record = self._records.get(key)
-            return record_satisfies_condition(
-                self._to_comparable_record(record) if record else None, field, relation, expected
-            )
+            comparable_record = self._to_comparable_record(record) if record else None
+            return record_satisfies_condition(comparable_record, field, relation, expected)
+
+        # Every key in a range must satisfy the condition. An empty range counts as one absent key.
         key_in_range = None
         for key_in_range in self._history.keys(key, end or None):
             self._consume_read_budget(0)
-            if not record_satisfies_condition(
-                self._to_comparable_record(self._records[key_in_range]), field, relation, expected
-            ):
+            comparable_record = self._to_comparable_record(self._records[key_in_range])
+            if not record_satisfies_condition(comparable_record, field, relation, expected):
                 return False
         return key_in_range is not None or record_satisfies_condition(None, field, relation, expected)
 
@@ -269,6 +280,7 @@ class TxnDraft:
                 self._max_bytes += READ_BYTES_PER_TXN_STEP
                 if not self._step_count % PROGRESS_INTERVAL_KEYS:
                     self._history.report_progress()
+
             op = parse_step(step)
             results.append(op.result_to_wire(self._handlers[step[STEP_NAME]](self, op)))
         return tuple(results)
@@ -290,16 +302,22 @@ class TxnDraft:
 
     @PutStep.handler(_handlers)
     def _put(self, step: PutStep) -> key_ops.PutOpResult:
-        key, value, lease = step.key, step.value, step.lease
+        key = step.key
+        value = step.value
+        lease = step.lease
         self._check_not_reserved(key)
         if lease and not step.keep_lease:
             self.leases.append(lease)
+
         if step.keep_value or step.keep_lease:
             current_record = self._records.get(key)
             if current_record is None or current_record[VALUE] is None:
                 raise InvalidArgument(details=NO_SUCH_KEY)
-            value = current_record[VALUE] if step.keep_value else value
-            lease = current_record[LEASE] if step.keep_lease else lease
+            if step.keep_value:
+                value = current_record[VALUE]
+            if step.keep_lease:
+                lease = current_record[LEASE]
+
         old_record, record = self._write(key, value, lease)
         previous_record = self._prepare_record_for_result(old_record) if step.prev and old_record is not None else None
         return key_ops.PutOpResult(self._revision, record[VERSION], previous_record)
@@ -309,10 +327,12 @@ class TxnDraft:
         self._check_not_reserved(step.key)
         old_record = self._current_record(step.key)
         if old_record is None:
-            return key_ops.DeleteResult(0, None)
+            return key_ops.DeleteResult(removed_count=0, previous=None)
+
         self.changes[step.key] = None
         self._deleted_keys.unsorted_keys.append(step.key)
-        return key_ops.DeleteResult(1, self._prepare_record_for_result(old_record) if step.prev else None)
+        previous_record = self._prepare_record_for_result(old_record) if step.prev else None
+        return key_ops.DeleteResult(removed_count=1, previous=previous_record)
 
     @key_ops.DeletePrefixOp.handler(_handlers)
     def _delete_prefix(self, step: key_ops.DeletePrefixOp) -> RemovedResult:
@@ -337,23 +357,28 @@ class TxnDraft:
         self._add_read_cost_of_prior_writes()
         count = self._reserved_keys.count_unreserved(self._history, *span) - self._count_deleted(span)
         self.changes[span] = None
+
         neighbors = self._find_deleted_spans_near(span)
         # Most transactions delete no span. An insertion into a plain list would move all later spans.
-        spans = self._deleted_spans = self._deleted_spans or SortedKeyList(key=itemgetter(0))
+        self._deleted_spans = self._deleted_spans or SortedKeyList(key=itemgetter(0))
+        spans = self._deleted_spans
         merged_spans = intersect([*neighbors, span], ("", None))
         for replaced_span in {*neighbors}.difference(merged_spans):
             spans.remove(replaced_span)
         for new_span in {*merged_spans}.difference(neighbors):
             spans.add(new_span)
+
         self._deleted_keys.remove(span)
         return count
 
     def _find_deleted_spans_near(self, span: Span) -> list[Span]:
         """Return the deleted spans that overlap or touch `span`, and at most one more."""
-        spans, (start, end) = self._deleted_spans, span
+        spans = self._deleted_spans
         if not spans:
             return []
-        return [*islice(spans.irange_key(None, start, (True, False), reverse=True), 1), *spans.irange_key(start, end)]
+        start, end = span
+        preceding_span = islice(spans.irange_key(None, start, (True, False), reverse=True), 1)
+        return [*preceding_span, *spans.irange_key(start, end)]
 
     def _count_deleted(self, span: Span) -> int:
         """How many keys in this span the earlier steps delete."""
@@ -368,12 +393,14 @@ class TxnDraft:
 
     @key_ops.AllocateIdOp.handler(_handlers)
     def _allocate_id(self, step: key_ops.AllocateIdOp) -> key_ops.AllocateIdResult:
-        key, counter_mark_key = step.key, self._reserved_keys.counter_mark_key(step.counter)
+        key = step.key
+        counter_mark_key = self._reserved_keys.counter_mark_key(step.counter)
         old_record = self._records.get(key)
         if counter_mark_key is not None and counter_mark_key not in self._records:
             if old_record is not None or self.changes.get(key) is not None:
                 raise InvalidArgument(details=KEY_IS_NOT_A_COUNTER)
             self._write(counter_mark_key, b"", 0)
+
         first_id, value = allocate_id_block(old_record, step.count, self._new_counter_value)
         self._write(key, value, 0)
         return key_ops.AllocateIdResult(first_id)
@@ -394,7 +421,8 @@ class TxnDraft:
         old_record = self._records.get(key)
         if old_record is None:
             self._created_keys.unsorted_keys.append(key)
-        record = self.changes[key] = next_version(old_record, key, value, self._revision, lease, self._wall_ms)
+        record = next_version(old_record, key, value, self._revision, lease, self._wall_ms)
+        self.changes[key] = record
         return old_record, record
 
     # ---------------------------------------------------------------- reading
@@ -406,23 +434,32 @@ class TxnDraft:
 
     @RangeStep.handler(_handlers)
     def _range(self, step: RangeStep) -> RangeStepResult:
-        revision, limit, keys_only = step.revision, step.limit, step.keys_only
+        revision = step.revision
+        limit = step.limit
+        keys_only = step.keys_only
+
         if revision is not None and self._feature_level >= features.HISTORY_GAPS:
             self._history.check_revision(revision, step.watchable)
         elif revision is not None:
             # Replicas of release 0.3.0 accept a read in a gap, and all replicas must get the same result.
             self._history.check_revision_not_compacted(revision, step.watchable)
         self._add_read_cost_of_prior_writes()
+
         span = prefix_span(step.prefix, step.start, step.end)
-        is_sorted_by_key, has_more = step.order == "key", False
-        min_mod_revision, max_mod_revision = step.min_mod_revision, step.max_mod_revision or MAX_INTEGER
-        min_create_revision, max_create_revision = step.min_create_revision, step.max_create_revision or MAX_INTEGER
+        is_sorted_by_key = step.order == "key"
+        min_mod_revision = step.min_mod_revision
+        max_mod_revision = step.max_mod_revision or MAX_INTEGER
+        min_create_revision = step.min_create_revision
+        max_create_revision = step.max_create_revision or MAX_INTEGER
+
         records: list[Record] = []
+        has_more = False
         for record in self._iter_candidates(step, span):
-            if not (
+            passes_filters = (
                 min_mod_revision <= record[MOD_REVISION] <= max_mod_revision
                 and min_create_revision <= record[CREATE_REVISION] <= max_create_revision
-            ):
+            )
+            if not passes_filters:
                 self._consume_read_budget(0)
             elif is_sorted_by_key and len(records) == limit:
                 has_more = True
@@ -434,7 +471,8 @@ class TxnDraft:
                 records.append(self._to_comparable_record(record))
                 if limit is not None and len(records) > 2 * limit + _SORT_BATCH_RECORDS:
                     records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
-                    del records[limit + 1 :]
+                    del records[limit + 1 :]  # the extra record shows that there are more
+
         if not is_sorted_by_key:
             records.sort(key=itemgetter(RECORD_FIELDS[step.order]), reverse=step.descending)
             has_more = limit is not None and len(records) > limit
@@ -444,7 +482,9 @@ class TxnDraft:
             ]
             for record in records:
                 self._consume_read_budget(wire_bytes(record), 0)
-        return RangeStepResult(tuple(records), has_more, self._count(span, revision) if step.total else None)
+
+        total = self._count(span, revision) if step.total else None
+        return RangeStepResult(tuple(records), has_more, total)
 
     def _iter_candidates(self, step: RangeStep, span: Span) -> Iterator[Record]:
         """Yield at least the records that decide the result of a range, in the order of a scan.
@@ -453,19 +493,22 @@ class TxnDraft:
         count towards the read limit, because a replica of another release may scan them and must get the same result.
         Otherwise they count only if this step had to index them.
         """
-        if (
+        reads_end_of_unchanged_queue = (
             (step.order, step.limit, step.revision) == ("create_revision", 1, None)
             and not (step.min_mod_revision or step.max_mod_revision or step.min_create_revision)
             and not (self._deleted_spans or self._deleted_keys.count(span))
-            and self._lock_index is not None
-        ):
+        )
+        if reads_end_of_unchanged_queue and self._lock_index is not None:
             sorted_before = self._lock_index.sorted_key_count
-            if (queue := self._lock_index.find_long_queue(self._history, span)) is not None:
+            queue = self._lock_index.find_long_queue(self._history, span)
+            if queue is not None:
                 keys = queue.find_ends(step.max_create_revision or MAX_INTEGER)
                 if self._is_replicated or self._lock_index.sorted_key_count > sorted_before:
                     self._consume_read_budget(0, len(queue) - len(keys))
-                return filter(None, map(self._current_record, merge(sorted(keys), self._created_keys.keys(span))))
-        return self._iter_records(span, step.revision, step.descending and step.order == "key")
+                candidate_keys = merge(sorted(keys), self._created_keys.keys(span))
+                return filter(None, map(self._current_record, candidate_keys))
+
+        return self._iter_records(span, step.revision, reverse=step.descending and step.order == "key")
 
     def _count(self, span: Span, revision: int | None) -> int:
         """Count the keys in a span, after the earlier steps or at a past revision."""
@@ -499,6 +542,7 @@ class TxnDraft:
             records = map(self._current_record, merge(keys, created_keys, reverse=reverse) if created_keys else keys)
         else:
             records = (history.record_at(key, revision) for key in history.retained_keys(*span, reverse))
+
         for record in records:
             if record is None:
                 # Skipping a deleted key counts as work, because an earlier step may have deleted a million of them.
@@ -552,7 +596,8 @@ class ReadTxnDraft(TxnDraft):
         super().__init__(history, FEATURE_LEVEL, 0, lock_index=lock_index)
         if max_bytes is not None:
             self._max_records = min(self._max_records, max_bytes // WIRE_OVERHEAD_BYTES)
-        self._max_count_keys, self._max_result_bytes = max_count_keys, max_bytes or MAX_INTEGER
+        self._max_count_keys = max_count_keys
+        self._max_result_bytes = max_bytes or MAX_INTEGER
 
     def _consume_read_budget(self, size: int, records: int = 1) -> None:
         super()._consume_read_budget(size, records)

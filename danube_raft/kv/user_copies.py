@@ -21,15 +21,18 @@ from danube_raft.wire.records import LEASE, MOD_REVISION, VALUE
 
 def user_record_keys_to_write(history: History, name: str) -> list[AnyKey]:
     """Return the keys that a change of this user writes or deletes while copies are enabled, sorted."""
-    user_key, copy_key = USERS_PREFIX + name, LEGACY_USERS_PREFIX + name
-    should_write_copy = (
-        _has_user_record_copy(history, name) if user_key in history.records else copy_key not in history.records
-    )
+    user_key = USERS_PREFIX + name
+    copy_key = LEGACY_USERS_PREFIX + name
+    if user_key in history.records:
+        should_write_copy = _has_user_record_copy(history, name)
+    else:
+        should_write_copy = copy_key not in history.records
     return [user_key, copy_key] if should_write_copy else [user_key]
 
 
 def _has_user_record_copy(history: History, name: str) -> bool:
-    record, copy = history.records[USERS_PREFIX + name], history.records.get(LEGACY_USERS_PREFIX + name)
+    record = history.records[USERS_PREFIX + name]
+    copy = history.records.get(LEGACY_USERS_PREFIX + name)
     if copy is None or copy[MOD_REVISION] > record[MOD_REVISION]:
         return False
     return (copy[VALUE], copy[LEASE]) == (record[VALUE], 0)

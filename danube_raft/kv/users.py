@@ -93,7 +93,8 @@ class User(NamedTuple):
     def from_json(cls, value: bytes) -> User:
         """Decode the value of a record."""
         fields = json.loads(value)
-        read, write = tuple(fields["read"]), tuple(fields["write"])
+        read = tuple(fields["read"])
+        write = tuple(fields["write"])
         return cls(fields["admin"], fields["keys"], read, write, fields.get("snapshot", False))
 
 
@@ -147,7 +148,8 @@ class Users:
     def attach_accounts(self, accounts: Accounts) -> None:
         """Add accounts and roles, when the state reaches feature level 3 or is loaded at that level."""
         accounts.users_with_record = self.by_name
-        self.accounts, self._supports_roles = accounts, True
+        self.accounts = accounts
+        self._supports_roles = True
         self._reindex_credentials(self.names())
 
     def names(self) -> list[str]:
@@ -172,6 +174,7 @@ class Users:
             self.by_key.pop(ANONYMOUS, None)
         else:
             self.by_key[ANONYMOUS] = UserCredential("", "", EffectivePermissions(admin=True))
+
         for name in names:
             for key in self._public_keys_by_user.pop(name, ()):
                 self._remember_owner(key)
@@ -189,11 +192,13 @@ class Users:
             self.former_owners.popitem(last=False)
 
     def _build_credentials(self, name: str) -> dict[str, UserCredential]:
-        user, account = self.by_name.get(name, User()), self.accounts.by_name.get(name, Account())
+        user = self.by_name.get(name, User())
+        account = self.accounts.by_name.get(name, Account())
         roles = {role: self.accounts.roles.get(role, ()) for role in account.roles}
         effective_permissions = EffectivePermissions(
             user.admin, user.read, user.write, roles if self._supports_roles else None, user.snapshot
         )
+
         credentials = {
             key: UserCredential(name, key_owner, effective_permissions) for key_owner, key in user.keys.items()
         }
@@ -222,6 +227,7 @@ class Users:
             if name not in self.accounts.by_name:
                 raise InvalidArgument(details=NO_SUCH_USER)
             user = self.with_permissions(name, (), (), admin=False)
+
         if key_owner in user.keys:
             raise InvalidArgument(details=OWNER_HAS_ACCESS_KEY)
         if key in self.by_key:
@@ -250,7 +256,7 @@ class Users:
     def can_read(self, public_key: str, key: AnyKey) -> bool:
         """Whether the credential `public_key` currently permits reading `key`."""
         credential = self.by_key.get(public_key)
-        return (
-            credential is not None
-            and credential.permissions.find_missing((RequiredPermission(permissions.READ, key),)) is None
-        )
+        if credential is None:
+            return False
+        requirement = RequiredPermission(permissions.READ, key)
+        return credential.permissions.find_missing((requirement,)) is None

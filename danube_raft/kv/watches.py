@@ -61,9 +61,9 @@ LARGE_EVENT_BYTES = 4 << 20
 MAX_LARGE_EVENT_BYTES_IN_FLIGHT = 64 << 20
 
 Cursor: TypeAlias = tuple[int, int]
+"""(next revision, number of events of that revision that the watch has passed)"""
 _CURSOR_NEXT_REVISION: Final = 0
 _CURSOR_EVENT_OFFSET: Final = 1
-"""(next revision, number of events of that revision that the watch has passed)"""
 
 
 class WatchOutput(NamedTuple):
@@ -108,15 +108,18 @@ class Watches:
         self._last_fanned_out_revision = history.revision
         self._distributed_event_offset = 0
         """Number of events of the revision after `_last_fanned_out_revision` that are already distributed."""
+
         self._watches: dict[Hashable, _Watch] = {}
         self._groups: dict[tuple[tuple[AnyKey, ...], EventOptions], _WatchGroup] = {}
         self._groups_by_prefix: PrefixTable[_WatchGroup] = PrefixTable()
         self._pending_groups: dict[_WatchGroup, None] = {}
+
         self._catch_up_queue: OrderedDict[_WatchGroup, None] = OrderedDict()
         """Round-robin queue of the groups whose unsynced watches may be able to advance."""
         self._stalled_groups: dict[_WatchGroup, None] = {}
         self._stalled_until_revision = MAX_INTEGER
         """The revision at which the stalled groups are queued again."""
+
         self.index = EventIndex(history)
         self.progressed_watch_ids: list[Hashable] = []
         """The watches that were unsynced and have advanced in the last call of `collect`."""
@@ -124,6 +127,7 @@ class Watches:
         """Bytes that this call of `collect` may still send."""
         self.large_event_bytes_in_flight: dict[Hashable, int] = {}
         """By watch: the size of the large event for which it has not returned the credit yet."""
+
         history.before_compaction = self._distribute_before_compaction
 
     def __len__(self) -> int:
@@ -144,7 +148,8 @@ class Watches:
         self._distribute_events()
         self._history.before_compaction = None
         assert history.revision >= self._last_fanned_out_revision
-        self._history, self.index = history, EventIndex(history)
+        self._history = history
+        self.index = EventIndex(history)
         self._stalled_until_revision = 0
         history.before_compaction = self._distribute_before_compaction
 
@@ -169,12 +174,16 @@ class Watches:
         first_revision = history.revision + 1 if from_revision is None else from_revision
         if first_revision <= history.compaction_revision:
             raise compacted_error(history)
+
         selection = Selection(prefixes, options)
         group = self._groups.get((selection.prefixes, options))
         if group is None:
-            group = self._groups[selection.prefixes, options] = _WatchGroup(selection)
+            group = _WatchGroup(selection)
+            self._groups[selection.prefixes, options] = group
             self._groups_by_prefix.add(group, selection.prefixes)
-        watch = self._watches[key] = _Watch(group, credit)
+
+        watch = _Watch(group, credit)
+        self._watches[key] = watch
         is_synced = (
             first_revision == history.revision + 1 and self._are_all_events_distributed() and not group.pending_events
         )
@@ -187,10 +196,12 @@ class Watches:
         if watch is None:
             return False
         self._end_large_event_turn(key)
+
         group = watch.group
         self._remove_from_group(key, watch)
         if not group.synced_watches and not group.unsynced_by_cursor:
-            prefixes, options = group.selection.prefixes, group.selection.options
+            prefixes = group.selection.prefixes
+            options = group.selection.options
             del self._groups[prefixes, options]
             self._pending_groups.pop(group, None)
             self._catch_up_queue.pop(group, None)
@@ -267,16 +278,19 @@ class Watches:
         # Reserve half for unsynced watches, so that a steady stream of events for synced watches cannot starve them.
         self._byte_budget = max_bytes // 2
         self._distribute_events(min(max_events, MAX_EVENTS_PER_FANOUT))
-        output = WatchOutput([], [], False)
+
+        output = WatchOutput(frames=[], compacted=[], has_more=False)
         if not self._distributed_event_offset:
             for group in self._pending_groups:
                 self._send_to_synced_watches(group, max_frame_bytes, output)
             self._pending_groups = {}
+
         self._byte_budget += max_bytes - max_bytes // 2
         has_more = (
             self._catch_up_unsynced_watches(max_frame_bytes, max_events, output)
             or not self._are_all_events_distributed()
         )
+
         for key in output.compacted:
             self.remove(key)
         return output._replace(has_more=has_more)
@@ -297,8 +311,10 @@ class Watches:
     def _distribute_events(self, max_events: int = MAX_INTEGER) -> None:
         """Distribute up to `max_events` events after the frontier to the matching groups with synced watches."""
         history = self._history
-        distributed_revision, event_offset = self._last_fanned_out_revision, self._distributed_event_offset
-        self._last_fanned_out_revision, self._distributed_event_offset = history.revision, 0
+        distributed_revision = self._last_fanned_out_revision
+        event_offset = self._distributed_event_offset
+        self._last_fanned_out_revision = history.revision
+        self._distributed_event_offset = 0
         if distributed_revision == history.revision or not self._groups:
             return
         if distributed_revision < history.compaction_revision:
@@ -308,13 +324,16 @@ class Watches:
                 start = event_revision(group.pending_events[0]) if group.pending_events else distributed_revision + 1
                 self._move_to_cursor(list(group.synced_watches), (start, 0))
             return
+
         start = history.event_position(distributed_revision + 1) + event_offset
         end = start + max_events
         if end < len(history.events):
             revision = history.events[end][MOD_REVISION]
             self._last_fanned_out_revision = revision - 1
             self._distributed_event_offset = end - history.event_position(revision)
-        find_groups_for_key, pending_groups = self._groups_by_prefix.find, self._pending_groups
+
+        find_groups_for_key = self._groups_by_prefix.find
+        pending_groups = self._pending_groups
         for event_count, event in enumerate(history.events[start:end], 1):
             if not event_count % PROGRESS_INTERVAL_KEYS:
                 history.report_progress()
@@ -329,13 +348,17 @@ class Watches:
         group.pending_events = []
         if not group.synced_watches:
             return
+
         event_count, has_more = count_events_fitting_frame(events, max_bytes)
         if event_count == MAX_PENDING_EVENTS:
             # Later events may be missing, so the last one serves as the cursor.
-            event_count, has_more = event_count - 1, event_revision(events[-1]) == event_revision(events[-2])
+            event_count -= 1
+            has_more = event_revision(events[-1]) == event_revision(events[-2])
+
         receivers = [key for key, watch in group.synced_watches.items() if watch.credit > 0 and self._byte_budget > 0]
         if receivers:
             receivers = self._send_frame(receivers, events[:event_count], has_more, output)
+
         if len(receivers) < len(group.synced_watches):
             receiver_set = set(receivers)
             skipped_watch_keys = [key for key in group.synced_watches if key not in receiver_set]
@@ -353,6 +376,7 @@ class Watches:
         is_large = event_bytes(events[0]) > LARGE_EVENT_BYTES
         if is_large and sum(self.large_event_bytes_in_flight.values()) >= MAX_LARGE_EVENT_BYTES_IN_FLIGHT:
             return []
+
         frame = pack_frame(events, has_more)
         size = len(frame)
         keys = keys[: max(1, self._byte_budget // size)]
@@ -367,7 +391,8 @@ class Watches:
     def _cursor_at(self, event: WireEvent) -> Cursor:
         """The cursor of a watch whose next event is `event`."""
         history = self._history
-        revision, key = event_revision(event), event[EVENT_RECORD][KEY]
+        revision = event_revision(event)
+        key = event[EVENT_RECORD][KEY]
         revision_start_position = history.event_position(revision)
         for position in range(revision_start_position, history.event_position(revision + 1)):
             if history.events[position][KEY] == key:
@@ -380,7 +405,9 @@ class Watches:
         self.progressed_watch_ids = []
         if self._history.revision >= self._stalled_until_revision:
             queue.update(self._stalled_groups)
-            self._stalled_groups, self._stalled_until_revision = {}, MAX_INTEGER
+            self._stalled_groups = {}
+            self._stalled_until_revision = MAX_INTEGER
+
         for _ in range(len(queue)):
             if work_budget <= 0 or self._byte_budget <= 0:
                 break
@@ -402,12 +429,13 @@ class Watches:
         history = self._history
         has_more = False
         for cursor in list(group.unsynced_by_cursor):
-            if cursor[_CURSOR_NEXT_REVISION] <= history.compaction_revision:
+            next_revision = cursor[_CURSOR_NEXT_REVISION]
+            if next_revision <= history.compaction_revision:
                 output.compacted.extend(group.unsynced_by_cursor[cursor])
-            elif cursor[_CURSOR_NEXT_REVISION] == history.revision + 1 and self._are_all_events_distributed():
+            elif next_revision == history.revision + 1 and self._are_all_events_distributed():
                 self._move_to_cursor(list(group.unsynced_by_cursor[cursor]), None)
-            elif cursor[_CURSOR_NEXT_REVISION] > history.revision:
-                self._stalled_until_revision = min(self._stalled_until_revision, cursor[_CURSOR_NEXT_REVISION] - 1)
+            elif next_revision > history.revision:
+                self._stalled_until_revision = min(self._stalled_until_revision, next_revision - 1)
             elif work_budget <= 0 or self._byte_budget <= 0:
                 has_more = True
             else:
@@ -420,16 +448,19 @@ class Watches:
         self, group: _WatchGroup, cursor: Cursor, work_budget: int, max_bytes: int, output: WatchOutput
     ) -> tuple[int, bool]:
         """Advance the watches at `cursor`. Returns (work done, whether they can continue immediately)."""
-        history, watches = self._history, group.unsynced_by_cursor[cursor]
+        history = self._history
+        watches = group.unsynced_by_cursor[cursor]
         advancing_watch_keys = [key for key, watch in watches.items() if watch.credit > 0]
         if not advancing_watch_keys:
             return 0, False
-        has_skipped_watches = False
+
         start_position = history.event_position(cursor[_CURSOR_NEXT_REVISION]) + cursor[_CURSOR_EVENT_OFFSET]
         events, position, has_more, work_units = scan(
             self.index, group.selection, start_position, work_budget, max_bytes
         )
         work_units = max(work_units, MIN_WORK_UNITS_PER_CURSOR)
+
+        has_skipped_watches = False
         if events:
             receivers = self._send_frame(advancing_watch_keys, events, has_more, output)
             if not receivers:
@@ -437,12 +468,13 @@ class Watches:
             has_skipped_watches = len(receivers) < len(advancing_watch_keys)
             advancing_watch_keys = receivers
         else:
+            # Nothing matched, so the watches without credit advance too.
             advancing_watch_keys = list(watches)
+
         self.progressed_watch_ids += advancing_watch_keys
         if position == len(history.events):
-            self._move_to_cursor(
-                advancing_watch_keys, None if self._are_all_events_distributed() else (history.revision + 1, 0)
-            )
+            next_cursor = None if self._are_all_events_distributed() else (history.revision + 1, 0)
+            self._move_to_cursor(advancing_watch_keys, next_cursor)
             return work_units, has_skipped_watches or not self._are_all_events_distributed()
         revision = history.events[position][MOD_REVISION]
         self._move_to_cursor(advancing_watch_keys, (revision, position - history.event_position(revision)))
