@@ -66,7 +66,8 @@ def find_backups(files: Iterable[StoredFile], now: float, cluster_id: int | None
     """Return the backups of one cluster or of all clusters, ranked so that the latest comes last."""
     backups = []
     for file in files:
-        if (match := _BACKUP_NAME_PATTERN.fullmatch(file.name)) and cluster_id in (None, int(match[1])):
+        match = _BACKUP_NAME_PATTERN.fullmatch(file.name)
+        if match and cluster_id in (None, int(match[1])):
             with suppress(ValueError):
                 started_at = datetime.strptime(match[2], _TIME_FORMAT).replace(tzinfo=UTC).timestamp()
                 is_future_dated = started_at > now + CLOCK_TOLERANCE_S
@@ -83,9 +84,12 @@ def find_expired_names(
     """
     names = [backup.name for backup in find_backups(files, now, cluster_id)]
     older_names = names[: names.index(new_name)] if new_name in names else []
+    surplus_count = max(0, len(older_names) + 1 - keep_count)
+
     unfinished_pattern = re.compile(rf"{NAME_PREFIX}{cluster_id}-node-\d+{re.escape(TEMP_SUFFIX)}")
-    return older_names[: max(0, len(older_names) + 1 - keep_count)] + [
+    abandoned_names = [
         file.name
         for file in files
         if unfinished_pattern.fullmatch(file.name) and file.modified_at < now - ABANDONED_FILE_AGE_S
     ]
+    return older_names[:surplus_count] + abandoned_names

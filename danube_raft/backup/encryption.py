@@ -53,10 +53,12 @@ def _read_key_lines(path: Path | None, kind: str) -> list[tuple[str, str]]:
         if "AGE-SECRET-KEY-" in name:
             raise InvalidArgument(f"expected the name of the {kind} file, but got a private key") from None
         raise InvalidArgument(f"cannot read the {kind} file {name}: {describe_read_error(error, path or '')}") from None
+
     if len(data) > MAX_KEY_FILE_BYTES:
         raise InvalidArgument(f"the {kind} file {name} is larger than {MAX_KEY_FILE_BYTES} bytes")
     if data.startswith(SIGNATURES):
         raise InvalidArgument(f"the {kind} file {name} is encrypted: decrypt it with `age --decrypt` first")
+
     lines = [
         (f"line {number} of {name}", text)
         for number, line in enumerate(decode_key_file(data).splitlines(), 1)
@@ -77,8 +79,10 @@ def parse_recipient(text: str, label: str) -> AgeKey:
             f"{label} is a private key, which must stay off the nodes: specify its public key, which `age-keygen -y` "
             "prints"
         )
+
     try:
-        return (pyrage.ssh if text.startswith("ssh-") else pyrage.x25519).Recipient.from_str(text)
+        key_kind = pyrage.ssh if text.startswith("ssh-") else pyrage.x25519
+        return key_kind.Recipient.from_str(text)
     except pyrage.RecipientError:
         raise InvalidArgument(
             f"{label} is not a supported public key: expected age1… (X25519), ssh-ed25519 or ssh-rsa"
@@ -99,6 +103,7 @@ def read_identities(path: Path | None) -> list[AgeKey]:
             return [pyrage.ssh.Identity.from_buffer("".join(f"{text}\n" for _, text in lines).encode())]
         except pyrage.IdentityError:
             raise InvalidArgument("the identity file is not an Ed25519 or RSA SSH key without a passphrase") from None
+
     identities = []
     for label, text in lines:
         if text.startswith(_PUBLIC_KEY_PREFIXES):

@@ -69,9 +69,13 @@ class BackupDirectory:
                 raise DiskFailed(
                     f"cannot use backup_dir {self._path}: no such directory; create it or mount its volume"
                 )
+
             for path in self._path.iterdir():
+                if not path.name.startswith(NAME_PREFIX):
+                    continue
                 try:
-                    if path.name.startswith(NAME_PREFIX) and stat.S_ISREG((attributes := path.stat()).st_mode):
+                    attributes = path.stat()
+                    if stat.S_ISREG(attributes.st_mode):
                         files.append(StoredFile(path.name, attributes.st_size, attributes.st_mtime))
                 except OSError as error:
                     # Another node may have deleted the file, and a link may lead anywhere.
@@ -90,7 +94,8 @@ class BackupDirectory:
 
     def write(self, name: str, chunks: Iterable[bytes]) -> None:
         """Create or replace a file durably. After an error, the file may be incomplete."""
-        path, synced_bytes = self._path / name, 0
+        path = self._path / name
+        synced_bytes = 0
         with convert_os_errors(path, "write"):
             # Always create a new file, because an existing file may have other permissions or be a link.
             path.unlink(missing_ok=True)

@@ -20,10 +20,12 @@ def delete_expired_files(
     location: Location, cluster_id: int, new_name: str, keep_count: int, on_progress: ProgressCallback = lambda: None
 ) -> None:
     """Apply retention after the backup `new_name` has been verified. Raises DanubeRaftError."""
-    files, now = location.list_files(), time.time()
+    files = location.list_files()
+    now = time.time()
     # The retention that follows a later backup may have deleted `new_name`.
     if not any(backup.name >= new_name for backup in find_backups(files, now, cluster_id)):
         raise DanubeRaftError(f"the listing of {location.address()} lacks the new backup {new_name}")
+
     expired_names = find_expired_names(files, now, cluster_id, new_name, keep_count)
     error_by_name: dict[str, DanubeRaftError] = {}
     for name in expired_names:
@@ -34,6 +36,11 @@ def delete_expired_files(
             if len(error_by_name) == MAX_FAILED_DELETES:
                 break
         on_progress()
-    if expired_names and (remaining_names := {file.name for file in location.list_files()} & set(expired_names)):
-        name = min(remaining_names & error_by_name.keys() or remaining_names)
+    if not expired_names:
+        return
+
+    remaining_names = {file.name for file in location.list_files()} & set(expired_names)
+    if remaining_names:
+        # Prefer a file whose deletion has failed, because its error names the cause.
+        name = min((remaining_names & error_by_name.keys()) or remaining_names)
         raise error_by_name.get(name) or DanubeRaftError(f"{location.address(name)} still exists after its deletion")

@@ -85,7 +85,9 @@ def parse_url(url: str) -> tuple[str, str]:
 def split_object_url(url: str) -> tuple[str, str]:
     """Return the URL of an object's prefix, and its name. The name is empty if `url` can only be a prefix."""
     bucket, key = parse_url(url)
-    prefix, _, name = (key, "", "") if url.endswith("/") else key.rpartition("/")
+    if url.endswith("/"):
+        return f"s3://{bucket}/{key}", ""
+    prefix, _, name = key.rpartition("/")
     return f"s3://{bucket}/{prefix}", name
 
 
@@ -129,7 +131,8 @@ class S3Prefix:
         return f"{self._prefix}/{name}".strip("/")
 
     def list_files(self) -> list[StoredFile]:
-        return [file for file in self._list_entries()[0] if file.name.startswith(NAME_PREFIX)]
+        files, _ = self._list_entries()
+        return [file for file in files if file.name.startswith(NAME_PREFIX)]
 
     def list_names(self) -> list[str]:
         files, prefixes = self._list_entries()
@@ -146,12 +149,12 @@ class S3Prefix:
                     raise
                 # A policy may deny presigned URLs, and obstore has proxy and TLS settings that urllib lacks.
                 pages = [self._list_with_obstore()]
+
         # An object with the name of the prefix itself is the marker of a folder.
         objects = [file for page in pages for file in page.objects if file.name != directory]
-        return (
-            [file._replace(name=file.name.removeprefix(directory)) for file in objects],
-            [key.removeprefix(directory) for page in pages for key in page.prefixes if key != directory],
-        )
+        files = [file._replace(name=file.name.removeprefix(directory)) for file in objects]
+        prefixes = [key.removeprefix(directory) for page in pages for key in page.prefixes if key != directory]
+        return files, prefixes
 
     def _list_with_obstore(self) -> Page:
         """Return the whole listing as one page. Fails if a key is not a clean path."""
@@ -160,15 +163,18 @@ class S3Prefix:
         # obstore removes the slash at the end of a folder marker.
         items = [item for item in listing["objects"] if item["path"] != self._prefix]
         objects = [StoredFile(item["path"], item["size"], item["last_modified"].timestamp()) for item in items]
-        return Page(objects, [f"{key}/" for key in listing["common_prefixes"]], "")
+        return Page(objects, prefixes=[f"{key}/" for key in listing["common_prefixes"]], next_token="")
 
     def _fetch_pages(self, directory: str) -> Iterator[Page]:
-        query, used_tokens = {"list-type": "2", "encoding-type": "url", "prefix": directory}, set()
+        query = {"list-type": "2", "encoding-type": "url", "prefix": directory}
+        used_tokens = set()
         while True:
             page = _fetch_page_with_retries(_sign_listing_url(self._bucket, query))
             self._on_progress()
             yield page
-            if not (token := page.next_token):
+
+            token = page.next_token
+            if not token:
                 return
             if token in used_tokens:
                 raise S3Failed(f"cannot list {self.address()}: the server repeats a page of the listing")
@@ -221,8 +227,9 @@ class S3Prefix:
                 )
 
         self._upload_id = secrets.token_hex(16)
+        checksum_algorithm = os.environ.get("AWS_CHECKSUM_ALGORITHM", "SHA256")
         try:
-            upload(_create_store(self._bucket, checksum_algorithm=os.environ.get("AWS_CHECKSUM_ALGORITHM", "SHA256")))
+            upload(_create_store(self._bucket, checksum_algorithm=checksum_algorithm))
         except S3Failed as error:
             # A server without checksums rejects the request that starts the upload, or the first parts.
             if not source.can_replay or not re.search("NotImplemented|HTTP 501|checksum", error.message, re.IGNORECASE):
@@ -279,7 +286,8 @@ def _sign_listing_url(bucket: str, query: dict[str, str]) -> str:
 
 
 def _fetch_page_with_retries(url: str) -> Page:
-    deadline, retry_count = time.monotonic() + RETRY_TIMEOUT.total_seconds(), 0
+    deadline = time.monotonic() + RETRY_TIMEOUT.total_seconds()
+    retry_count = 0
     while True:
         try:
             return fetch_page(url, _read_ca_certificates(), LISTING_IDLE_TIMEOUT.total_seconds())
@@ -306,7 +314,9 @@ def _create_store(bucket: str, **config: Any) -> S3Store:
         from obstore.store import S3Store  # noqa: PLC0415
     except ImportError:
         raise InvalidArgument("S3 requires the s3 extra: pip install 'danube-raft[s3]'") from None
+
     _clean_variables()
+
     client_options: ClientConfig = {"timeout": REQUEST_TIMEOUT}
     if endpoint_variable := next(filter(os.environ.get, _ENDPOINT_VARIABLES), None):
         endpoint = os.environ[endpoint_variable]
@@ -315,6 +325,7 @@ def _create_store(bucket: str, **config: Any) -> S3Store:
         client_options["allow_http"] = endpoint.startswith("http://")
     if ca_certificates := _read_ca_certificates():
         client_options["root_certificate"] = ca_certificates
+
     try:
         return S3Store(
             bucket,
@@ -346,17 +357,26 @@ def describe_failure(library_message: str) -> str:
         if value and _SECRET_VARIABLE_PATTERN.fullmatch(variable):
             library_message = re.sub(rf"(?<![\w-]){re.escape(value)}(?![\w-])", f"<{variable}>", library_message)
     summary, _, debug_text = library_message.partition("\n\nDebug source:")
+
     if code := re.search(r"<Code>(\w+)</Code>", summary):
         message = re.search(r"<Message>(.*?)</Message>", summary, re.DOTALL)
-        cause, remedy = code[1] + (f": {message[1].rstrip('.')}" if message else ""), _REMEDY_BY_CODE.get(code[1], "")
+        cause = code[1]
+        if message:
+            cause += f": {message[1].rstrip('.')}"
+        remedy = _REMEDY_BY_CODE.get(code[1], "")
     elif "/latest/api/token" in summary or "/latest/meta-data/" in summary:
         cause = "found no credentials in the environment or in the instance metadata"
         remedy = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (files in ~/.aws are not read)"
     elif status := re.search(r"status code: (\d{3}[\w ]*)", summary):
-        cause, remedy = f"HTTP {status[1].strip()}", _CHECK_CREDENTIALS if status[1].startswith("403") else ""
+        cause = f"HTTP {status[1].strip()}"
+        remedy = _CHECK_CREDENTIALS if status[1].startswith("403") else ""
     else:
         # The summary of a network error lacks the reason, and its query string can contain a token.
         reasons = re.findall(r'message: "([^"]+)"|(InvalidCertificate)\(\s*(\w+)', debug_text)
         cause = re.sub(r"\?\S+| in [\d.]+\w?s\b.*?(?= - )", "", summary.removeprefix("Generic S3 error: "))
-        cause, remedy = ": ".join([cause, *filter(None, reasons[-1] if reasons else ())]), ""
-    return "; ".join(filter(None, (" ".join(cause.split())[:MAX_CAUSE_CHARACTERS], remedy)))
+        if reasons:
+            cause = ": ".join([cause, *filter(None, reasons[-1])])
+        remedy = ""
+
+    short_cause = " ".join(cause.split())[:MAX_CAUSE_CHARACTERS]
+    return "; ".join(filter(None, (short_cause, remedy)))

@@ -55,9 +55,11 @@ def fetch_page(url: str, ca_certificates: bytes | None, timeout_s: float) -> Pag
         except HTTPError as error:
             response = error
         with response:
-            status, body = response.status, response.read(MAX_PAGE_BYTES).decode(errors="replace")
+            status = response.status
+            body = response.read(MAX_PAGE_BYTES).decode(errors="replace")
     except (OSError, HTTPException) as error:
         raise ListingFailed(str(getattr(error, "reason", error)), 0) from None
+
     if status != 200:
         raise ListingFailed(f"status code: {status} {response.reason}: {body}", status)
     try:
@@ -72,6 +74,7 @@ def _parse_page(body: str) -> Page:
     next_token = root.findtext("{*}NextContinuationToken", "") if is_truncated else ""
     if root.tag.rpartition("}")[2] != "ListBucketResult" or (is_truncated and not next_token):
         raise ValueError
+
     decode_key = unquote_plus if root.findtext("{*}EncodingType") == "url" else str
     objects = [
         StoredFile(

@@ -106,7 +106,10 @@ def store_verified(
     """
     if isinstance(location, S3Prefix):
         location.enlarge_parts(snapshot_bytes)
-        return (_replace_object if _has_object(location, name) else _create_object)(location, chunks, name)
+        if _has_object(location, name):
+            return _replace_object(location, chunks, name)
+        return _create_object(location, chunks, name)
+
     try:
         checksum = _write_verified(location, chunks, temporary_name)
         location.rename(temporary_name, name)
@@ -145,14 +148,17 @@ def _undo_create(location: S3Prefix, name: str) -> bool:
 
 def _replace_object(location: S3Prefix, chunks: Iterable[bytes], name: str) -> FileChecksum:
     # Retention ignores this name, and `snapshot list` mentions it.
-    copy_name, previous = f"{name}.previous-{secrets.token_hex(4)}", _read_checksum(location, name)
+    copy_name = f"{name}.previous-{secrets.token_hex(4)}"
+    previous = _read_checksum(location, name)
     location.enlarge_parts(previous.size_bytes)
+
     try:
         location.copy(name, copy_name)
         _verify(location, copy_name, previous)
     except _ABORT_ERRORS:
         _try_delete(location, copy_name)
         raise
+
     try:
         checksum = _write_verified(location, chunks, name)
     except _ABORT_ERRORS as error:

@@ -99,6 +99,7 @@ def extract(source: IO[bytes], name: str, expected_type: ContentType) -> Iterato
     # The keys and values in an uncompressed file could imitate the signature of tar.
     if expected_type.matches_leading_bytes(file_head):
         return None
+
     file_format = _detect_format(file_head)
     if file_format in (GZIP, ZIP):
         return _decompress(source, name, file_format, expected_type)
@@ -127,6 +128,7 @@ def _decompress(source: IO[bytes], name: str, file_format: str, expected_type: C
         file_head = stream.read(CHUNK_BYTES)
         _check_content(file_head, archive_label, expected_type)
         stream.seek(0)
+
         chunks: Iterator[bytes] = iter(partial(stream.read, CHUNK_BYTES), b"")
         if expected_type is DUMP_CONTENT:
             chunks = _limit_size(chunks, declared_bytes, MAX_DUMP_BYTES, archive_label)
@@ -136,6 +138,7 @@ def _decompress(source: IO[bytes], name: str, file_format: str, expected_type: C
             used_bytes = declared_file_bytes(file_head)
             chunks = _limit_size(chunks, declared_bytes, 2 * used_bytes + MAX_BOLT_PREALLOCATION_BYTES, archive_label)
             chunks = _limit_to_free_space(chunks, max(declared_bytes, used_bytes))
+
         yield from chunks
         # This read also verifies the archive's checksum.
         if stream.read(1):
@@ -179,9 +182,9 @@ def _check_content(file_head: bytes, archive_label: str, expected_type: ContentT
                 f"{archive_label} contains {candidate_content_type.name}, not {expected_type.name}: load it with "
                 f"{candidate_content_type.load_command}"
             )
-    raise Corrupt(
-        f"{archive_label} does not contain {expected_type.name}" if file_head else f"{archive_label} has no content"
-    )
+    if not file_head:
+        raise Corrupt(f"{archive_label} has no content")
+    raise Corrupt(f"{archive_label} does not contain {expected_type.name}")
 
 
 @contextmanager
@@ -206,6 +209,7 @@ def _open_only_zip_entry(source: IO[bytes], archive_label: str) -> Iterator[tupl
                 "read first"
             )
         (entry,) = entries
+
         if entry.flag_bits & _ZIP_ENCRYPTED_FLAG:
             raise InvalidArgument(f"{archive_label} is encrypted; unpack it first")
         # Python decompresses the other methods without a bound on the output of one call.

@@ -77,19 +77,25 @@ def read_data_dir(path: Path, identity: SavedIdentity | None) -> SurvivingState:
     """
     if identity is None:
         raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_TRY_OTHER_BACKUP_HINT}")
+
     omissions: list[str] = []
     snapshot = _load_newest_snapshot(path / SNAPSHOTS_DIR, identity.cluster_id, omissions)
-    machine, position, time = snapshot.machine, snapshot.last_position, snapshot.time
+    machine = snapshot.machine
+    position = snapshot.last_position
+    time = snapshot.time
     if is_directory(path / "log"):
         try:
             for entry, entry_position in entries_after(path / "log", position):
                 machine.apply(entry)
-                position, time = entry_position, time.advanced_by_entry(entry.wall_ms)
+                position = entry_position
+                time = time.advanced_by_entry(entry.wall_ms)
         except Corrupt as error:
             omissions.append(f"{error.message}; using the log up to entry {position.index}")
+
     mark = MarkFile(path / durable_mark.FILE_NAME).read_mark()
     if mark is not None and mark.position.index > position.index:
         omissions.append(f"entries up to {mark.position.index}, which this node had stored but has lost")
+
     if not position.index:
         skipped_data_text = "; ".join(["", *omissions])
         raise Corrupt(f"{path} contains no recoverable state{skipped_data_text}. {_TRY_OTHER_BACKUP_HINT}")
@@ -136,14 +142,17 @@ def create_cluster(
         new_dir.acquire()
         try:
             identity = new_dir.load_or_create_identity(random_below)
-            node_id, public_key = identity.node_id, identity.key
+            node_id = identity.node_id
+            public_key = identity.key
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
+
             members = (Member(node_id, VOTER, raft_address, client_address, public_key),)
             configuration = Configuration(members, replaced_cluster_ids=replaced_cluster_ids, recovery_ms=recovery_ms)
             packed_configuration = pack_configuration(configuration)
             new_dir.save_bootstrap_record(
                 BootstrapRecord(cluster_id, node_id, packed_configuration, state.time.wall_ms)
             )
+
             identity = new_dir.join_cluster(cluster_id)
             write_store(path, state, identity, packed_configuration, wall_ms)
         finally:

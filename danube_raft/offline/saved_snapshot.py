@@ -95,12 +95,26 @@ def load_native_or_etcd_snapshot(
                 "it is a copy of member/snap/db from a danube-raft node, which holds no data; take a backup with "
                 "`etcdctl snapshot save`"
             )
+
         if not file_head.startswith(snapshot_file.MAGIC) and is_bolt_file(file_head):
-            machine, cluster_id, size, sha256, unsupported, warnings, unsupported_keys, has_native_origin = (
-                read_etcd_file(file.fileno(), on_progress, max_state_bytes)
+            etcd_file = read_etcd_file(file.fileno(), on_progress, max_state_bytes)
+            machine = etcd_file.machine
+            meta = SnapshotMeta(
+                machine.applied_index,
+                machine.applied_term,
+                etcd_file.cluster_id,
+                size=etcd_file.size,
+                sha256=etcd_file.sha256,
             )
-            meta = SnapshotMeta(machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256)
-            return LoadedSnapshot(meta, machine, True, unsupported, warnings, unsupported_keys, has_native_origin)
+            return LoadedSnapshot(
+                meta,
+                machine,
+                has_etcd_format=True,
+                unsupported=etcd_file.unsupported,
+                warnings=etcd_file.warnings,
+                unsupported_keys=etcd_file.unsupported_keys,
+                has_native_origin=etcd_file.has_native_origin,
+            )
     return LoadedSnapshot(*load_native(path, on_progress=on_progress))
 
 

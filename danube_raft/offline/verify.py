@@ -90,7 +90,9 @@ class _Verifier:
         self._reports: list[PartReport] = []
         self._cluster_id: int | None = None
         self._was_node_started = True
-        self._node_id = self._boot_epoch = self._max_logged_boot_epoch = 0
+        self._node_id = 0
+        self._boot_epoch = 0
+        self._max_logged_boot_epoch = 0
         self._intact_snapshots: list[SnapshotMeta] = []
         self._last_log_term_and_index = (0, 0)
         """(term, index) of the last entry of the log."""
@@ -106,12 +108,13 @@ class _Verifier:
         self._check_identity()
         self._check_snapshots()
         self._check_log()
+
         # Among several nodes, the most up-to-date node has the highest term here, and then the highest index.
-        term, index = max(
-            [self._last_log_term_and_index, *[(meta.term, meta.index) for meta in self._intact_snapshots]]
-        )
+        snapshot_ends = [(meta.term, meta.index) for meta in self._intact_snapshots]
+        term, index = max([self._last_log_term_and_index, *snapshot_ends])
         if index:
             self._report_ok("last entry", f"{index} of term {term}")
+
         # A node increments its boot epoch before it writes anything.
         if 0 < self._boot_epoch < self._max_logged_boot_epoch:
             self._report_error(
@@ -135,13 +138,16 @@ class _Verifier:
             cluster_text = f"of cluster {identity.cluster_id}" if identity.cluster_id else "(not in a cluster yet)"
             self._report_ok("identity", f"node {identity.node_id} {cluster_text}")
             self._node_id = identity.node_id
+
         if identity is not None:
             with self._checking("node key"):
                 self._data_dir.read_secret_key()
                 self._report_ok("node key", "belongs to this node")
+
         with self._checking("boot epoch"):
             self._boot_epoch = self._data_dir.read_boot_epoch()
             self._report_ok("boot epoch", f"starts so far: {self._boot_epoch}")
+
         with self._checking("founding"):
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
@@ -177,9 +183,11 @@ class _Verifier:
             except DiskFailed:
                 self._unreadable_snapshot = self._unreadable_snapshot or path.name
                 raise
+
             boot_epoch, _ = machine.origins.get(self._node_id, (0, 0))
             self._max_logged_boot_epoch = max(self._max_logged_boot_epoch, boot_epoch)
-            key_count, revision = len(machine.history.records), machine.revision
+            key_count = len(machine.history.records)
+            revision = machine.revision
             self._report_ok(
                 part,
                 f"entries up to {meta.index} of term {meta.term}, revision {revision}, {key_count} keys, "
@@ -191,9 +199,12 @@ class _Verifier:
         if not is_directory(self._data_dir.log_path):
             self._check_missing_log()
             return
+
         with closing(InspectedLog(self._data_dir.log_path, self._on_progress)) as log, self._checking("log"):
             summary = log.open()
-            purged, last, (term, vote) = summary.purged, summary.last, summary.hard_state
+            purged = summary.purged
+            last = summary.last
+            term, vote = summary.hard_state
             self._last_log_term_and_index = last.term, last.index
             entries_text = f"entries {purged.index + 1} to {last.index}" if last.index > purged.index else "no entries"
             purged_text = f" after entry {purged.index} of term {purged.term}" if purged.index else ""
@@ -201,6 +212,7 @@ class _Verifier:
                 "log",
                 f"{entries_text}{purged_text}, term {term}, vote {vote or 'none'}; checksums and hash chain verified",
             )
+
             with self._checking("mark"):
                 self._check_durable_mark(summary, log)
             self._scan_boot_epochs(summary, log)
@@ -244,7 +256,8 @@ class _Verifier:
         loss_description = describe_loss(mark, summary, log)
         if loss_description:
             raise Corrupt(loss_description)
-        position, hard_state = mark.position, mark.hard_state
+        position = mark.position
+        hard_state = mark.hard_state
         self._report_ok(
             "mark",
             f"covers entries up to {position.index} of term {position.term}; "
@@ -271,6 +284,7 @@ class _Verifier:
             self._report_error(
                 part, Corrupt(f"does not match the log: its last entry differs from log entry {meta.index}")
             )
+
         if summary.purged.index == 0:
             return f"from an empty store, replaying {summary.last.index} log entries"
         if self._unreadable_snapshot:

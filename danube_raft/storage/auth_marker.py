@@ -15,7 +15,8 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.storage.files import DISK, convert_os_errors
 
 FILE_NAME = "auth"
-_ENABLED, _DISABLED = b"enabled\n", b"disabled\n"
+_ENABLED = b"enabled\n"
+_DISABLED = b"disabled\n"
 
 
 class AuthMarker:

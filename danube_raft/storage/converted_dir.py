@@ -87,14 +87,16 @@ class StagingDir(DataDir):
 
     def is_bound(self) -> bool:
         """Whether a cluster may exist that relies on this node's fence."""
-        identity, bootstrap_record = self.read_identity(), self.read_bootstrap_record()
+        identity = self.read_identity()
+        bootstrap_record = self.read_bootstrap_record()
         if identity is None or bootstrap_record is None:
             return False
         return identity.cluster_id != 0 or bootstrap_record.initialiser != identity.node_id
 
     def take_or_discard_store(self) -> None:
         """Keep the converted state if the cluster is this node's plan. Otherwise it is from an abandoned plan."""
-        identity, bootstrap_record = self.read_identity(), self.read_bootstrap_record()
+        identity = self.read_identity()
+        bootstrap_record = self.read_bootstrap_record()
         assert identity is not None
         assert bootstrap_record is not None
         if is_directory(self.store_path) and bootstrap_record.initialiser == identity.node_id:
@@ -156,9 +158,13 @@ class ConvertedDir(DataDir):
         if self.wal_dir is None:
             return
         fence_path = self.wal_dir / etcd_fence.FENCE_SEGMENT
-        wal, member, fence = (shlex.quote(str(path)) for path in (self.wal_dir, self.member_dir, fence_path))
+        wal = shlex.quote(str(self.wal_dir))
+        member = shlex.quote(str(self.member_dir))
+        fence = shlex.quote(str(fence_path))
         with convert_os_errors(self.wal_dir, "read"):
-            is_fenced, has_wal = is_directory(fence_path), etcd_fence.has_wal_segments(self.wal_dir)
+            is_fenced = is_directory(fence_path)
+            has_wal = etcd_fence.has_wal_segments(self.wal_dir)
+
         with self._convert_errors("open it"):
             if has_wal and self.is_new_member():
                 raise ConfigInvalid(
@@ -185,6 +191,7 @@ class ConvertedDir(DataDir):
     def _check_member_dir(self) -> None:
         member = shlex.quote(str(self.member_dir))
         wipe_remedy = f"For a node that joins a cluster, or for an empty store, run `rm -r {member}/*`"
+
         if has_fence(self.member_dir):
             if not any(exists(self.store.path / name) for name in ("format.json", "identity.json", "log")):
                 raise ConfigInvalid(
@@ -248,12 +255,14 @@ class ConvertedDir(DataDir):
             if not store_migration.has_old_fence(self.path):
                 directories += self.member_dir, self.member_dir / "snap", self.member_dir / "wal"
                 directories += self.staging_dir.path, self.store.path
+
             self._check_lock_link()
             for path in filter(exists, (*directories, self.path / "lock")):
                 if is_directory(path) != (path in directories):
                     code = errno.EISDIR if is_directory(path) else errno.ENOTDIR
                     raise ConfigInvalid(f"cannot use {path}: {os.strerror(code)}; move it away")
-                if not os.access(path, os.W_OK | (os.X_OK if path in directories else 0), effective_ids=True):
+                access_mode = os.W_OK | os.X_OK if path in directories else os.W_OK
+                if not os.access(path, access_mode, effective_ids=True):
                     code = errno.EROFS if os.statvfs(path).f_flag & os.ST_RDONLY else errno.EACCES
                     raise OSError(code, f"{os.strerror(code)}: {path}", path)
 
@@ -268,7 +277,8 @@ class ConvertedDir(DataDir):
                     f"{self.member_dir} is a link to {self.member_dir.readlink()}, which does not exist: mount the "
                     "volume that holds the member's data"
                 )
-            if (etcd_member_dir := self.etcd_member_dir()) not in (None, self.member_dir):
+            etcd_member_dir = self.etcd_member_dir()
+            if etcd_member_dir not in (None, self.member_dir):
                 raise self.etcd_data_error(etcd_member_dir)
 
     def create_store_dir(self) -> None:
@@ -317,7 +327,8 @@ class ConvertedDir(DataDir):
             assert has_fence(self.member_dir), "a node joins only behind the fence"
             self.staging_dir.take_or_discard_store()
             self._install_cluster_key()
-            if exists(text_path := self.staging_dir.path / FENCE_TEXT_FILE):
+            text_path = self.staging_dir.path / FENCE_TEXT_FILE
+            if exists(text_path):
                 etcd_fence.keep_database(self.member_dir)
                 etcd_fence.complete_fence(self.member_dir, text_path.read_bytes())
                 text_path.unlink()
@@ -328,7 +339,8 @@ class ConvertedDir(DataDir):
 
     def _install_cluster_key(self) -> None:
         """Copy the key instead of renaming it, because `member` may be on another file system."""
-        source, target = self.staging_dir.path / cluster_key_file.FILE_NAME, self.path / cluster_key_file.FILE_NAME
+        source = self.staging_dir.path / cluster_key_file.FILE_NAME
+        target = self.path / cluster_key_file.FILE_NAME
         if exists(source):
             if not exists(target) or target.read_bytes() != source.read_bytes():
                 move_aside(target)
@@ -339,7 +351,8 @@ class ConvertedDir(DataDir):
     def release(self) -> None:
         """Release the locks. Idempotent."""
         self.staging_dir.release()
-        descriptor, self._member_lock_fd = self._member_lock_fd, None
+        descriptor = self._member_lock_fd
+        self._member_lock_fd = None
         if descriptor is not None:
             os.close(descriptor)
         super().release()

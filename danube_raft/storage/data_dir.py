@@ -72,14 +72,20 @@ MAX_PREVIOUS_IDS = 16
 MAX_ID_CHANGES = 2
 """A disk that forces more node ID changes than this within `ID_CHANGE_WINDOW_MS` is considered faulty."""
 ID_CHANGE_WINDOW_MS = 3_600_000
-RECOVERY_STAGING_DIR, RECOVERY_TEMP_DIR = "recovered", "recovered.tmp"
-"""Subdirectories that exist while `danube-raft node recover` is in progress."""
+RECOVERY_STAGING_DIR = "recovered"
+"""Holds the complete new files of `danube-raft node recover` while they are moved into place."""
+RECOVERY_TEMP_DIR = "recovered.tmp"
+"""Holds the new files of `danube-raft node recover` while they are written."""
 SNAPSHOTS_DIR = "snapshots"
 """Subdirectory for snapshots, whether written by the kv-server or received from a peer."""
-MEMBER_DIR, MEMBER_STORE_DIR = "member", "danube-raft"
-"""etcd's directory for the data of a member, and its subdirectory for the store."""
-FENCED_MARKER, COLLECTED_DIR = "fenced", "converted"
-"""Both exist while a store is being moved into `member` (`store_migration.py`)."""
+MEMBER_DIR = "member"
+"""etcd's directory for the data of a member."""
+MEMBER_STORE_DIR = "danube-raft"
+"""The subdirectory of `MEMBER_DIR` for the store."""
+FENCED_MARKER = "fenced"
+"""Records that a store beside `member` is outdated unless it is behind a fence (`store_migration.py`)."""
+COLLECTED_DIR = "converted"
+"""Exists together with `FENCED_MARKER` while a store is being moved into `member`."""
 _EXIT_MARKERS: tuple[tuple[type[Fatal], str, str], ...] = (
     (DataDirCopied, "copy.json", "If this host can no longer reach that cluster"),
     (HistoryConflict, "conflict.json", "If you keep this history and have stopped the nodes with the other history"),
@@ -281,7 +287,8 @@ class DataDir(LockedDir):
             if exists(self.log_path) or (boot_epoch_json is not None and boot_epoch_json["boot_epoch"] != 0):
                 raise self._corrupt_error("identity.json", "is missing, but the node was started before")
             return None
-        previous_ids, id_change_times = tuple(fields["replaces"]), tuple(fields["renewed_at"])
+        previous_ids = tuple(fields["replaces"])
+        id_change_times = tuple(fields["renewed_at"])
         return SavedIdentity(fields["node_id"], fields["cluster_id"], previous_ids, id_change_times, fields["key"])
 
     def load_or_create_identity(self, random_below: Callable[[int], int]) -> SavedIdentity:
@@ -302,7 +309,8 @@ class DataDir(LockedDir):
 
     def read_secret_key(self) -> bytes:
         """Read the node's secret key. Requires an identity. Raises Corrupt."""
-        fields, identity = self._read_json("node.key"), self.read_identity()
+        fields = self._read_json("node.key")
+        identity = self.read_identity()
         assert identity is not None, "a node key requires an identity"
         secret = b"" if fields is None else bytes.fromhex(fields["secret"])
         if not secret or public_key(secret) != identity.key:
@@ -348,6 +356,7 @@ class DataDir(LockedDir):
                 f"the disk of {self.path} is faulty: it has lost this node's data {len(recent_id_changes) + 1} times "
                 "within an hour. Start the node with an empty data directory on another disk"
             )
+
         new_identity = SavedIdentity(
             1 + random_below(NODE_ID_LIMIT - 1),
             old_identity.cluster_id,
@@ -360,17 +369,20 @@ class DataDir(LockedDir):
         with suppress(Corrupt):
             old_bootstrap_record = self.read_bootstrap_record()
             is_learner = old_bootstrap_record is not None and old_bootstrap_record.learner
+
         # Save the new ID first, because under the old ID this record would make the node initialize an empty log.
         self._save_identity(new_identity, has_bootstrap_record=True)
         self._write_bootstrap_record(
             BootstrapRecord(old_identity.cluster_id, old_identity.node_id, packed_configuration, wall_ms, is_learner)
         )
+
         # A mark with a previous ID signals to the log-writer that the new ID has not voted or acknowledged anything. If
         # a crash prevents this write, the next start finds no such mark and assigns yet another ID.
         mark = self._mark_file().read_mark()
         if mark is None or mark.node_id not in new_identity.replaces:
             mark = DurableMark(node_id=old_identity.node_id, cluster_id=old_identity.cluster_id)
             self._mark_file().create(durable_mark.initial_slots(mark))
+
         try:
             self.read_boot_epoch()
         except Corrupt:
@@ -379,6 +391,7 @@ class DataDir(LockedDir):
             has_format_file = exists(self.path / "format.json")
         if not has_format_file:
             self._write_json("format.json", {"format": FORMAT})
+
         # Count the change last, because the retry of an interrupted change is not another data loss.
         new_identity = new_identity._replace(renewed_at=(wall_ms, *recent_id_changes))
         self._save_identity(new_identity, has_bootstrap_record=True)
@@ -413,7 +426,8 @@ class DataDir(LockedDir):
         if fields is None:
             # Without this file, the node would assume that it bootstrapped its cluster alone, and could elect itself
             # before it discovers the other members.
-            if (self._read_json("identity.json") or {}).get("promised"):
+            identity_fields = self._read_json("identity.json") or {}
+            if identity_fields.get("promised"):
                 raise self._corrupt_error(
                     "founding.json", "is missing, but this node bootstrapped its cluster with other nodes"
                 )
@@ -484,6 +498,7 @@ class DataDir(LockedDir):
             raise Corrupt(f"`danube-raft node recover` was interrupted in {self.path}: run it again")
         if exists(self.path / FENCED_MARKER) and exists(self.path / COLLECTED_DIR):
             raise ConfigInvalid(f"the store in {self.path} is partly moved: start the node with convert_etcd_data")
+
         try:
             fields = self._read_json("format.json")
         except Corrupt as error:
@@ -496,6 +511,7 @@ class DataDir(LockedDir):
                 )
             self._write_json("format.json", {"format": FORMAT})
             return
+
         version = fields["format"]
         if version < FORMAT:
             raise ConfigInvalid(
@@ -519,6 +535,7 @@ class DataDir(LockedDir):
                 f"data_dir = {str(self.path)!r} contains {min(conflicting_names)!r} but is not a node's data "
                 "directory; choose a dedicated directory"
             )
+
         if names <= _KNOWN_DATA_DIR_ENTRIES and not is_system_or_home_dir(self.path):
             make_private(self.path)
         for name in names & {"log", SNAPSHOTS_DIR, SET_ASIDE}:

@@ -80,12 +80,13 @@ def decode(slot: bytes) -> tuple[int, DurableMark] | None:
         return None
     if body[0] != FORMAT:
         raise newer_format_error("the durable mark", body[0], FORMAT)
+
     _, seq, node_id, cluster_id, index, term, chain, hard_state_term, vote, commit_index = _SLOT_STRUCT.unpack_from(
         body
     )
-    return seq, DurableMark(
-        LogPosition(index, term, chain), HardState(hard_state_term, vote), node_id, cluster_id, commit_index
-    )
+    position = LogPosition(index, term, chain)
+    hard_state = HardState(hard_state_term, vote)
+    return seq, DurableMark(position, hard_state, node_id, cluster_id, commit_index)
 
 
 def initial_slots(mark: DurableMark) -> tuple[bytes, bytes]:
@@ -162,7 +163,8 @@ class MarkFile:
         self._failure_message = ""
 
     def _close_file(self) -> None:
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             file.close()
 
@@ -217,7 +219,8 @@ class ThreadedMarkFile(MarkFile):
                 raise error
 
     def close(self) -> None:
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is not None:
             self._requests.put(None)
             thread.join()

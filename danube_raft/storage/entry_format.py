@@ -59,7 +59,8 @@ def encode(entry: Entry, previous_chain: bytes) -> bytes:
     assert len(previous_chain) == CHAIN_BYTES
     index, term, kind, stamp_ms, wall_ms, origin, payload = entry
     header = _HEADER_STRUCT.pack(FORMAT, term, kind, stamp_ms, wall_ms, *origin, previous_chain)
-    return b"".join((header, payload, _CRC_STRUCT.pack(crc32(payload, crc32(header, index & 0xFFFFFFFF)))))
+    crc = crc32(payload, crc32(header, index & 0xFFFFFFFF))
+    return b"".join((header, payload, _CRC_STRUCT.pack(crc)))
 
 
 def chain_hash(encoded: bytes) -> bytes:
@@ -89,9 +90,12 @@ def verify(index: int, data: bytes) -> EntryHeader:
         raise Corrupt(
             f"log entry {index} is truncated: it has {len(data)} bytes, expected at least {MIN_ENCODED_BYTES}"
         )
+
     body = memoryview(data)[: -_CRC_STRUCT.size]
-    if crc32(body, index & 0xFFFFFFFF) != _CRC_STRUCT.unpack_from(data, len(data) - _CRC_STRUCT.size)[0]:
+    (stored_crc,) = _CRC_STRUCT.unpack_from(data, len(data) - _CRC_STRUCT.size)
+    if crc32(body, index & 0xFFFFFFFF) != stored_crc:
         raise Corrupt(f"log entry {index} does not match its checksum")
+
     _, term, kind, stamp_ms, _, _, _, _, previous_chain = _HEADER_STRUCT.unpack_from(data)
     if kind not in KINDS:
         raise NewerFormat(

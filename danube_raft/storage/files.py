@@ -105,7 +105,8 @@ def open_own_file(path: Path) -> int:
 
 
 def _is_own_file(status: os.stat_result) -> bool:
-    return (status.st_mode & ~0o700, status.st_uid, status.st_nlink) == (stat.S_IFREG, os.geteuid(), 1)
+    is_private_regular_file = status.st_mode & ~0o700 == stat.S_IFREG
+    return is_private_regular_file and status.st_uid == os.geteuid() and status.st_nlink == 1
 
 
 class WritableFile:

@@ -79,7 +79,8 @@ class _InspectedDatabase(RocksDatabase):
     def close(self) -> None:
         """Close the database and delete the links to its files."""
         super().close()
-        symlink_dir, self._symlink_dir = self._symlink_dir, None
+        symlink_dir = self._symlink_dir
+        self._symlink_dir = None
         if symlink_dir is not None:
             symlink_dir.cleanup()
 
@@ -125,6 +126,7 @@ def _create_symlink_dir(files: list[Path], truncated_files: dict[str, bytes]) ->
             filler_file = Path(symlink_dir.name, _ROCKSDICT_CONFIG)
             filler_file.write_bytes(bytes(_REQUIRED_TEMP_BYTES))
             filler_file.unlink()
+
             for file in files:
                 target = Path(symlink_dir.name, file.name)
                 if file.name in truncated_files:

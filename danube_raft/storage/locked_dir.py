@@ -74,7 +74,8 @@ class LockedDir:
 
     def release(self) -> None:
         """Release the lock, unless child processes still hold it. Idempotent."""
-        descriptor, self._lock_fd = self._lock_fd, None
+        descriptor = self._lock_fd
+        self._lock_fd = None
         if descriptor is not None:
             os.close(descriptor)
 
@@ -114,7 +115,8 @@ class LockedDir:
     def read_stopped_boot_epoch(self) -> int:
         """Return the boot epoch of the last `record_planned_stop`, or 0 if it is unknown."""
         with suppress(OSError):
-            if type(boot_epoch := _read_lock_holder(self.lock_fd).get("stopped_boot_epoch")) is int:
+            boot_epoch = _read_lock_holder(self.lock_fd).get("stopped_boot_epoch")
+            if type(boot_epoch) is int:
                 return boot_epoch
         return 0
 
@@ -134,8 +136,10 @@ class LockedDir:
             "raft_address": raft_address,
             "client_address": client_address,
         }
-        if stopped_boot_epoch := stopped_boot_epoch or self.read_stopped_boot_epoch():
+        stopped_boot_epoch = stopped_boot_epoch or self.read_stopped_boot_epoch()
+        if stopped_boot_epoch:
             holder["stopped_boot_epoch"] = stopped_boot_epoch
+
         text = json.dumps(holder).encode() + b"\n"
         # The lock works without the description. Writing it needs free space on a copy-on-write file system.
         with suppress(DiskFull), self._convert_errors("write its lock"):
@@ -161,6 +165,7 @@ class LockedDir:
                     data = file.read(MAX_JSON_FILE_BYTES)
             except FileNotFoundError:
                 return None
+
         try:
             fields = json.loads(data)
         except (ValueError, RecursionError):
@@ -202,7 +207,10 @@ class LockedDir:
         access_denying_path = find_path_denying_access(path) if error.errno in PERMISSION_ERRNOS else None
         if access_denying_path is None:
             return ""
-        cause, user, quoted_path = describe_wrong_owner(path), user_name(os.geteuid()), shlex.quote(str(self.path))
+        cause = describe_wrong_owner(path)
+        user = user_name(os.geteuid())
+        quoted_path = shlex.quote(str(self.path))
+
         if access_denying_path.is_relative_to(self.path) and not is_system_or_home_dir(self.path):
             return (
                 f"{cause}; if the node runs as user {user}, run `chown -R {user} {quoted_path}` as root; otherwise run "
@@ -246,7 +254,8 @@ def _read_lock_holder(descriptor: int) -> dict[str, Any]:
 
 def _is_holder_alive(holder: dict[str, Any]) -> bool:
     """Whether the process that took the lock still runs; true if that cannot be determined."""
-    pid, process_start_time = holder.get("pid"), holder.get("started")
+    pid = holder.get("pid")
+    process_start_time = holder.get("started")
     if type(pid) is not int or pid < 0 or not isinstance(process_start_time, int | float):
         return True
     try:

@@ -33,22 +33,27 @@ def log_options() -> rocksdict.Options:
     options.create_missing_column_families(True)
     # RocksDB's default mode would silently drop everything after a corrupt WAL record.
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.tolerate_corrupted_tail_records())
+
     options.set_max_total_wal_size(MAX_TOTAL_WAL_BYTES)
     options.set_write_buffer_size(WRITE_BUFFER_BYTES)
     options.set_target_file_size_base(TARGET_SST_FILE_BYTES)
     options.set_level_zero_file_num_compaction_trigger(LEVEL_0_COMPACTION_TRIGGER)
     options.set_max_bytes_for_level_base(MAX_LEVEL_1_BYTES)
+
     table_options = rocksdict.BlockBasedOptions()
     table_options.set_block_cache(rocksdict.Cache(BLOCK_CACHE_BYTES))
     options.set_block_based_table_factory(table_options)
+
     options.set_max_background_jobs(2)
     # By default, opening starts 16 threads, whose stacks can exceed a resource limit on memory.
     options.set_max_file_opening_threads(2)
+
     options.set_keep_log_file_num(MAX_INFO_LOG_FILES)
     options.set_max_log_file_size(MAX_INFO_LOG_BYTES)
     options.set_max_manifest_file_size(MAX_MANIFEST_BYTES)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
+
     # Entries are purged within minutes; compressing them costs more than the space is worth.
     options.set_compression_type(rocksdict.DBCompressionType.none())
     return options

@@ -47,16 +47,21 @@ Format 1 did not store the `LogBase` of a purged log.
 KEY_UPPER_BOUND = b"\xff" * 9
 """Sorts after the key of every entry."""
 
-_FORMAT_KEY, _HARD_STATE_KEY, _PURGED_KEY, _SNAPSHOT_KEY = b"format", b"hard_state", b"purged", b"snapshot"
-_LOG_BASE_KEY, _TERM_STARTS_KEY = b"beginning", b"term_starts"
+_FORMAT_KEY = b"format"
+_HARD_STATE_KEY = b"hard_state"
+_PURGED_KEY = b"purged"
+_SNAPSHOT_KEY = b"snapshot"
+_LOG_BASE_KEY = b"beginning"
+_TERM_STARTS_KEY = b"term_starts"
 _POSITION_STRUCT = struct.Struct(f">QQ{CHAIN_BYTES}s")
 _META_LAYOUTS = {
     _FORMAT_KEY: struct.Struct(">I"),
     _HARD_STATE_KEY: struct.Struct(">QQ"),
     _LOG_BASE_KEY: struct.Struct(">Q"),
     _TERM_STARTS_KEY: struct.Struct(">Q"),
+    _PURGED_KEY: _POSITION_STRUCT,
+    _SNAPSHOT_KEY: _POSITION_STRUCT,
 }
-_META_LAYOUTS |= {_PURGED_KEY: _POSITION_STRUCT, _SNAPSHOT_KEY: _POSITION_STRUCT}
 """The fixed fields of each metadata value. In `base` and `term_starts`, variable data follows them."""
 
 
@@ -88,7 +93,8 @@ class LogStore:
         self.database = database
         self.failure: Fatal | None = None
         """The first failure."""
-        self._purged_position = self._last_position = LogPosition()
+        self._purged_position = LogPosition()
+        self._last_position = LogPosition()
         self._hard_state = HardState()
         self._term_starts = [TermStart(0, 0)]
 
@@ -112,7 +118,9 @@ class LogStore:
         except Exception:
             self.close()
             raise
-        self._purged_position, self._last_position, self._hard_state = summary.purged, summary.last, summary.hard_state
+        self._purged_position = summary.purged
+        self._last_position = summary.last
+        self._hard_state = summary.hard_state
         return summary, corruption
 
     def peek_configuration(self) -> bytes:
@@ -129,7 +137,8 @@ class LogStore:
                 for key, data in records:
                     if data[entry_format.KIND_SLICE] == kind:
                         with suppress(Corrupt):
-                            payload = entry_format.decode(int.from_bytes(key), data)[0].payload
+                            entry, _ = entry_format.decode(int.from_bytes(key), data)
+                            payload = entry.payload
             return payload
 
     def repair(self, durable_mark_hard_state: HardState) -> LogSummary:
@@ -143,12 +152,15 @@ class LogStore:
         except Corrupt:
             self.database.set_aside()
             summary, corruption = self.open_intact_prefix()
+
         hard_state = summary.hard_state
         if is_hard_state_older(hard_state, durable_mark_hard_state):
             hard_state = durable_mark_hard_state
         if hard_state.term < summary.last.term:
             hard_state = HardState(summary.last.term)
-        self._discard_suffix(summary.last.index + 1 if corruption else 0, hard_state)
+
+        first_corrupt_index = summary.last.index + 1 if corruption else 0
+        self._discard_suffix(first_corrupt_index, hard_state)
         return summary._replace(hard_state=hard_state)
 
     def _discard_suffix(self, first_index: int, hard_state: HardState) -> None:
@@ -166,7 +178,8 @@ class LogStore:
         """Apply `writes` atomically and in order. Durable on return."""
         with self._convert_errors("write the log"):
             batch = self.database.batch()
-            last_position, hard_state = self._last_position, self._hard_state
+            last_position = self._last_position
+            hard_state = self._hard_state
             positions: dict[int, LogPosition] = {}
             for write in writes:
                 if write.truncate_from:
@@ -177,9 +190,11 @@ class LogStore:
                     hard_state = write.hard_state
                     self._put_meta(batch, _HARD_STATE_KEY, hard_state)
                 assert not write.entries or last_position.term <= hard_state.term
+
             if len(batch):
                 self.database.write(batch, synced=True)
-            self._last_position, self._hard_state = last_position, hard_state
+            self._last_position = last_position
+            self._hard_state = hard_state
 
     @property
     def last(self) -> LogPosition:
@@ -193,9 +208,9 @@ class LogStore:
 
     def chain_at(self, index: int) -> bytes:
         """Return the hash chain at `index`, or nothing if that lies before the purge point or after the last entry."""
-        return (
-            self.position_at(index).chain if self._purged_position.index <= index <= self._last_position.index else b""
-        )
+        if not self._purged_position.index <= index <= self._last_position.index:
+            return b""
+        return self.position_at(index).chain
 
     @property
     def term_starts(self) -> Sequence[TermStart]:
@@ -263,6 +278,7 @@ class LogStore:
             assert len(chain) == CHAIN_BYTES
             position = LogPosition(index, term, chain)
             keeps_suffix = self.check_snapshot(index, term, chain)
+
             batch = self.database.batch()
             self._delete_prefix(batch, index if keeps_suffix else self._last_position.index)
             for key in (_PURGED_KEY, _SNAPSHOT_KEY):
@@ -271,9 +287,9 @@ class LogStore:
             new_term_starts = self._term_starts if keeps_suffix else term_starts
             purged_term_starts = self._put_term_starts(batch, position, new_term_starts)
             self.database.write(batch, synced=True)
-            self._term_starts = purged_term_starts + [
-                start for start in new_term_starts if keeps_suffix and start.index > index
-            ]
+
+            suffix_term_starts = [start for start in new_term_starts if keeps_suffix and start.index > index]
+            self._term_starts = purged_term_starts + suffix_term_starts
             self._purged_position = position
             if not keeps_suffix:
                 self._last_position = position
@@ -309,6 +325,7 @@ class LogStore:
             stored_format = self._read_meta(_FORMAT_KEY, _StoredFormat)
             if stored_format and stored_format.version > FORMAT:
                 raise newer_format_error(f"the log in {self.database.path}", stored_format.version, FORMAT)
+
             hard_state = self._read_meta(_HARD_STATE_KEY, HardState) or HardState()
             purged = self._read_meta(_PURGED_KEY, LogPosition) or LogPosition()
             snapshot = self._read_meta(_SNAPSHOT_KEY, LogPosition) or LogPosition()
@@ -319,6 +336,7 @@ class LogStore:
                     hard_state, purged, snapshot, log_base, stored_entries, self._cached_chain
                 )
             self._term_starts = [*self._purged_term_starts(purged), *summary.term_starts]
+
             if not stored_format and (summary.last.index or hard_state != HardState()):
                 raise Corrupt(f"the log in {self.database.path} is corrupt: it has entries but no format number")
             if stored_format != _StoredFormat(FORMAT):
@@ -372,9 +390,11 @@ class LogStore:
             assert entry.index == last_position.index + 1, "the log has no gaps"
             assert entry.term >= last_position.term, "terms never decrease"
             data = entry_format.encode(entry, last_position.chain)
-            last_position = positions[entry.index] = LogPosition(entry.index, entry.term, entry_format.chain_hash(data))
+            last_position = LogPosition(entry.index, entry.term, entry_format.chain_hash(data))
+            positions[entry.index] = last_position
             if entry.term != self._term_starts[-1].term:
                 self._term_starts.append(TermStart(*last_position))
+
             if len(data) >= chain_cache.MIN_CACHED_ENTRY_BYTES:
                 chain_cache_value = chain_cache.encode(data, last_position.chain)
                 batch.put(chain_cache.key(entry.index), chain_cache_value, self.database.meta_family)
@@ -399,7 +419,8 @@ class LogStore:
         value = self.database.get_meta(key)
         if value is None:
             return None
-        data, size = value[:-4], _META_LAYOUTS[key].size
+        data = value[:-4]
+        size = _META_LAYOUTS[key].size
         if crc32(data).to_bytes(4) != value[-4:] or len(data) < size:
             raise Corrupt(f"the {key.decode()} record in the log database is corrupt")
         fields = _META_LAYOUTS[key].unpack_from(data)

@@ -46,7 +46,8 @@ MARK_UNREADABLE_MESSAGE = "both copies of the durable mark are corrupt, so data 
 
 def describe_loss(mark: DurableMark, summary: LogSummary, store: LogStore) -> str:
     """Describe what the mark records but the log lacks. Returns an empty string if nothing was lost."""
-    position, last_log_position = mark.position, summary.last
+    position = mark.position
+    last_log_position = summary.last
     is_empty = last_log_position == LogPosition() and summary.hard_state == HardState()
     if is_empty and (position, mark.hard_state) != (last_log_position, summary.hard_state):
         return f"the log is empty, but previously held entries up to {position.index} and term {mark.hard_state.term}"
@@ -55,6 +56,7 @@ def describe_loss(mark: DurableMark, summary: LogSummary, store: LogStore) -> st
             f"the log ends at entry {last_log_position.index}, but previously held "
             f"entry {position.index} of term {position.term}"
         )
+
     # If the log was purged beyond the mark, those entries were applied and are in a snapshot.
     if position.index >= summary.purged.index:
         stored_position = store.position_at(position.index)
@@ -64,8 +66,10 @@ def describe_loss(mark: DurableMark, summary: LogSummary, store: LogStore) -> st
                 f"{stored_position.term} and chain {stored_position.chain.hex()[:8]}…, expected term {position.term} "
                 f"and chain {position.chain.hex()[:8]}…"
             )
+
     if is_hard_state_older(summary.hard_state, mark.hard_state):
-        (term, vote), (durable_mark_term, durable_mark_vote) = summary.hard_state, mark.hard_state
+        term, vote = summary.hard_state
+        durable_mark_term, durable_mark_vote = mark.hard_state
         return (
             f"the log has term {term} and vote {vote or 'none'}, but previously had term {durable_mark_term} and vote "
             f"{durable_mark_vote or 'none'}"
@@ -86,7 +90,8 @@ class MarkKeeper:
         self._latest_commit_index = 0
         self._slot_seq = 0
         self._slot_index = 0
-        self._now = self._next_save_at = 0
+        self._now = 0
+        self._next_save_at = 0
         self.tick_at = NEVER
         """Deadline for the next call of `tick`, or NEVER if the mark is up to date."""
 
@@ -103,6 +108,7 @@ class MarkKeeper:
             self._mark = self._mark._replace(commit_index=self._commit_index_from_old_mark(saved_mark, summary))
             self.recreate_mark(summary)
             return summary
+
         summary = self._open_and_verify(saved_mark)
         self._mark = self._mark._replace(
             position=summary.last, hard_state=summary.hard_state, commit_index=saved_mark.commit_index
@@ -128,7 +134,8 @@ class MarkKeeper:
         slot = newest_slot(slots)
         if slot is None:
             raise RaftStateLost(MARK_UNREADABLE_MESSAGE)
-        self._slot_seq, self._slot_index = slot.seq, slot.slot_index
+        self._slot_seq = slot.seq
+        self._slot_index = slot.slot_index
         return slot.mark
 
     def _open_and_verify(self, saved_mark: DurableMark) -> LogSummary:
@@ -148,7 +155,8 @@ class MarkKeeper:
     def recreate_mark(self, summary: LogSummary) -> None:
         """Recreate the mark to match the current log."""
         self._mark = self._mark._replace(position=summary.last, hard_state=summary.hard_state)
-        self._slot_seq, self._slot_index = 1, 0
+        self._slot_seq = 1
+        self._slot_index = 0
         self._mark_file.create(initial_slots(self._mark))
         self._next_save_at = self._now + self._save_interval_ms
 

@@ -53,9 +53,8 @@ def find_path_denying_access(path: Path) -> Path | None:
     existing_ancestor = next(ancestor for ancestor in (path, *path.parents) if os.path.exists(ancestor))  # noqa: PTH110 -- Path.exists raises
     with suppress(OSError):
         access_mode = os.R_OK | os.W_OK | (os.X_OK if existing_ancestor.is_dir() else 0)
-        if existing_ancestor.stat().st_uid != os.geteuid() and not os.access(
-            existing_ancestor, access_mode, effective_ids=True
-        ):
+        is_of_other_user = existing_ancestor.stat().st_uid != os.geteuid()
+        if is_of_other_user and not os.access(existing_ancestor, access_mode, effective_ids=True):
             return existing_ancestor
     return None
 

@@ -47,6 +47,7 @@ class RecoveredDir(DataDir):
             self._check_dir_contents(expect_empty)
             self._reject_symlinks()
             descriptor = self._open_lock_file()
+
         with self._locked(descriptor):
             with self._convert_errors("set the owner of its lock"):
                 inherit_owner(self.path / "lock")
@@ -85,9 +86,8 @@ class RecoveredDir(DataDir):
         if expect_empty and names:
             first_file_names_text = ", ".join(sorted(names)[:3])
             raise ConfigInvalid(
-                f"data directory {self.path} is not empty (it contains {first_file_names_text}): "
-                "restore the snapshot into a "
-                "new or empty directory"
+                f"data directory {self.path} is not empty (it contains {first_file_names_text}): restore the snapshot "
+                "into a new or empty directory"
             )
         if not expect_empty and not names & {"identity.json", durable_mark.FILE_NAME}:
             self._reject_etcd_data()
@@ -110,6 +110,7 @@ class RecoveredDir(DataDir):
                 earlier_names = [set_aside.DIR_NAME] if exists(self.path / set_aside.DIR_NAME) else []
                 set_aside.set_aside(self.path, [*earlier_names, *old_names])
                 inherit_owner(self.path / set_aside.DIR_NAME)
+
             for name in names:
                 move(staging_dir / name, self.path / name)
             staging_dir.rmdir()

@@ -72,12 +72,14 @@ def scan_log(
     `cached_chain` returns the hash of an entry with a verified CRC, or None if it must be computed (`chain_cache.py`).
     Returns a summary of the intact prefix, and the first corruption if there is any. Raises NewerFormat.
     """
-    last_position, last_stamp_ms = purged, log_base.stamp_ms
+    last_position = purged
+    last_stamp_ms = log_base.stamp_ms
     term_runs: list[tuple[int, int]] = []
     term_starts: list[TermStart] = []
     configurations: list[tuple[int, bytes]] = []
     if log_base.configuration:
         configurations.append((purged.index, log_base.configuration))
+
     corruption = None
     try:
         for index, data in stored_entries:
@@ -99,6 +101,7 @@ def scan_log(
             )
     except Corrupt as error:
         corruption = error
+
     summary = LogSummary(
         hard_state,
         purged,

@@ -74,15 +74,18 @@ class RocksDatabase:
                 self._truncate_file(name, offset)
         except OSError as error:
             raise disk_error(error, f"cannot use {self.path} for the log: {describe_os_error(error)}") from None
+
         # Without the file CURRENT, RocksDB would create an empty database over the files of the old one.
         if "CURRENT" not in names and any(name.endswith((".sst", ".log")) for name in names):
             raise Corrupt(f"the log database in {self.path} is corrupt: its CURRENT file is missing")
+
         column_families = {name: log_options() for name in ("default", "log", "meta")}
         self._db = self._open_rocksdb(log_options(), column_families)
         self._log_db = self._db.get_column_family("log")
         self._meta_db = self._db.get_column_family("meta")
         self.log_family = self._db.get_column_family_handle("log")
         self.meta_family = self._db.get_column_family_handle("meta")
+
         with convert_os_errors(self.path, "read"):
             self._files = LogFiles(self.path)
 
@@ -150,7 +153,8 @@ class RocksDatabase:
             cursor.seek(first_key)
             scanned_bytes = 0
             while cursor.valid():
-                key, value = cursor.key(), cursor.value()
+                key = cursor.key()
+                value = cursor.value()
                 yield key, value
                 cursor.next()
                 scanned_bytes += len(value) + SCAN_ENTRY_COST_BYTES
@@ -185,12 +189,14 @@ class RocksDatabase:
         # A missing file counts as corruption, because a restart would not bring it back.
         if text.startswith("Corruption:") or "No such file" in text:
             return Corrupt(f"{message}")
+
         remedy = DISK_ERROR_REMEDY
         if "Permission denied" in text:
             file_match = re.search(r"/([^/]+): Permission denied", text)
-            remedy = permission_remedy(
-                self.path / file_match[1] if file_match and file_match[1] != self.path.name else self.path
-            )
+            if file_match and file_match[1] != self.path.name:
+                remedy = permission_remedy(self.path / file_match[1])
+            else:
+                remedy = permission_remedy(self.path)
         return DiskFailed(f"{message}; {remedy}")
 
     def set_aside(self) -> None:
@@ -204,8 +210,14 @@ class RocksDatabase:
         if self._files is not None and self._files.is_replaced():
             _replaced_databases.extend((database, self._log_db, self._meta_db))
             database = None
-        self._files, self._lost_wal_name = None, ""
+        self._files = None
+        self._lost_wal_name = ""
+
         # The column families keep the database open, so drop them first.
-        self._log_db = self._meta_db = self.log_family = self.meta_family = self._db = None
+        self._log_db = None
+        self._meta_db = None
+        self.log_family = None
+        self.meta_family = None
+        self._db = None
         if database is not None:
             database.close()

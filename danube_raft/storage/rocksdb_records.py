@@ -26,7 +26,8 @@ from danube_raft.errors import Corrupt
 
 BLOCK_BYTES = 32 << 10
 HEADER_BYTES = 7
-_LENGTH_OFFSET, _TYPE_OFFSET = 4, 6
+_LENGTH_OFFSET = 4
+_TYPE_OFFSET = 6
 _ZERO_RECORD_TYPE = 0
 _RECYCLED_RECORD_TYPES = frozenset((5, 6, 7, 8, 11))
 _CRC32C_POLYNOMIAL = 0x82F63B78
@@ -58,7 +59,8 @@ def _torn_tail_offset(path: Path) -> int | None:
 
 def _iter_records(data: bytes) -> Iterator[tuple[int, int, int]]:
     """Yield (type, begin, end) of each record."""
-    offset, size = 0, len(data)
+    offset = 0
+    size = len(data)
     while offset + HEADER_BYTES <= size:
         block_remainder = BLOCK_BYTES - offset % BLOCK_BYTES
         record_type = data[offset + _TYPE_OFFSET] if block_remainder >= HEADER_BYTES else _ZERO_RECORD_TYPE
@@ -66,9 +68,8 @@ def _iter_records(data: bytes) -> Iterator[tuple[int, int, int]]:
             # The rest of this block is unused or zeroed. The next block may hold more records.
             offset += block_remainder
             continue
-        record_end = (
-            offset + HEADER_BYTES + int.from_bytes(data[offset + _LENGTH_OFFSET : offset + _TYPE_OFFSET], "little")
-        )
+        payload_bytes = int.from_bytes(data[offset + _LENGTH_OFFSET : offset + _TYPE_OFFSET], "little")
+        record_end = offset + HEADER_BYTES + payload_bytes
         yield record_type, offset, record_end
         offset = record_end
 
@@ -76,9 +77,8 @@ def _iter_records(data: bytes) -> Iterator[tuple[int, int, int]]:
 def _verify_checksums(path: Path, data: bytes, end_offset: int) -> None:
     """Raise Corrupt if a record before `end_offset` does not match its CRC."""
     for _, offset, record_end in _iter_records(data[:end_offset]):
-        if int.from_bytes(data[offset : offset + _LENGTH_OFFSET], "little") != masked_crc(
-            data[offset + _TYPE_OFFSET : record_end]
-        ):
+        stored_crc = int.from_bytes(data[offset : offset + _LENGTH_OFFSET], "little")
+        if stored_crc != masked_crc(data[offset + _TYPE_OFFSET : record_end]):
             raise Corrupt(f"{path} has a corrupt record at byte {offset}")
 
 

@@ -30,11 +30,13 @@ def repair_secret_files(data_dir: Path, supplied_paths: Iterable[str]) -> list[s
     The caller holds the directory's lock. `supplied_paths` are the paths in the node's settings.
     """
     supplied_files = set(map(os.path.realpath, supplied_paths))
-    real_dir, warnings = Path(os.path.realpath(data_dir)), []
+    real_dir = Path(os.path.realpath(data_dir))
+    warnings = []
     for path in (path for pattern in _SECRET_FILE_PATTERNS for path in sorted(data_dir.glob(pattern))):
         real_path = real_dir / path.relative_to(data_dir)
         if os.path.realpath(path) != str(real_path) or str(real_path) in supplied_files:
             continue
+
         try:
             mode = path.lstat().st_mode
             if stat.S_ISREG(mode) and mode & 0o077:

@@ -28,12 +28,14 @@ def set_aside(data_dir: Path, names: Iterable[str]) -> None:
         remove_link(temp_dir)
         temp_dir.mkdir(mode=0o700, exist_ok=True)
         for name in names:
-            source, target = data_dir / name, temp_dir / name
+            source = data_dir / name
+            target = temp_dir / name
             DISK.make_directory(target.parent)
             _delete(target)
             source.rename(target)
             sync_directory(target.parent)
             sync_directory(source.parent)
+
         _delete(data_dir / DIR_NAME)
         temp_dir.rename(data_dir / DIR_NAME)
         sync_directory(data_dir)

@@ -111,7 +111,8 @@ class TempSnapshotFile:
 
     def release(self) -> None:
         """Close the file and keep what was written. Raises OSError."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             file.close()
 
@@ -152,6 +153,7 @@ class SnapshotWriter(TempSnapshotFile):
         self._hasher = hashlib.sha256()
         self._buffer = bytearray()
         self._frame_count = 0
+
         super().__init__(directory / meta.name, directory / (meta.name + TEMP_SUFFIX), file_system, 0)
         with self._abort_on_error("create"):
             self._append_hashed(header)
@@ -206,6 +208,7 @@ def read_meta(path: ReadableFile, cluster_id: int | None = None) -> SnapshotMeta
         size = file.seek(0, os.SEEK_END)
         file.seek(max(0, size - FOOTER_BYTES))
         footer = file.read(FOOTER_BYTES)
+
     meta = _parse_header(path, header, cluster_id)
     if NAME_PATTERN.fullmatch(path.name) and path.name != meta.name:
         raise _corrupt_error(
@@ -228,7 +231,8 @@ def read(path: ReadableFile, cluster_id: int | None = None) -> Iterator[bytes]:
         header = file.read(HEADER_BYTES)
         crc_seed = crc32(header)
         hasher = hashlib.sha256(header)
-        offset, frame_number = HEADER_BYTES, 0
+        offset = HEADER_BYTES
+        frame_number = 0
         while True:
             frame_header = file.read(_FRAME_HEADER_STRUCT.size)
             if len(frame_header) < _FRAME_HEADER_STRUCT.size:
@@ -236,6 +240,7 @@ def read(path: ReadableFile, cluster_id: int | None = None) -> Iterator[bytes]:
             length, crc = _FRAME_HEADER_STRUCT.unpack(frame_header)
             if length == 0:
                 break
+
             payload = file.read(length) if length <= MAX_FRAME_BYTES else b""
             if len(payload) != length or crc != _frame_crc(payload, frame_number, length, crc_seed):
                 raise _corrupt_error(path, f"has a checksum mismatch in frame {frame_number}, at byte {offset}")
@@ -245,6 +250,7 @@ def read(path: ReadableFile, cluster_id: int | None = None) -> Iterator[bytes]:
             frame_number += 1
             yield payload
         footer = frame_header + file.read(FOOTER_BYTES - len(frame_header))
+
     if len(footer) != FOOTER_BYTES:
         raise _corrupt_error(path, f"is truncated at byte {offset + len(footer)}")
     hasher.update(footer[:-SHA_BYTES])
@@ -314,7 +320,8 @@ class PayloadReader:
     def read(self, offset: int, length: int) -> bytes:
         """Read `length` bytes of the payload, which may span frames. Raises DiskFailed."""
         frame_number, offset_in_frame = divmod(offset, MAX_FRAME_BYTES)
-        if (bytes_in_frame := MAX_FRAME_BYTES - offset_in_frame) < length:
+        bytes_in_frame = MAX_FRAME_BYTES - offset_in_frame
+        if bytes_in_frame < length:
             return self.read(offset, bytes_in_frame) + self.read(offset + bytes_in_frame, length - bytes_in_frame)
         file_offset = HEADER_BYTES + (frame_number + 1) * _FRAME_HEADER_STRUCT.size + offset
         try:
@@ -331,10 +338,12 @@ class PayloadReader:
 def _parse_header(path: ReadableFile | str, header: bytes, cluster_id: int | None) -> SnapshotMeta:
     if len(header) < HEADER_BYTES:
         raise _corrupt_error(path, f"is truncated: it has {len(header)} bytes")
-    if _CRC_STRUCT.unpack_from(header, _HEADER_STRUCT.size)[0] != crc32(header[: _HEADER_STRUCT.size]):
+    (stored_crc,) = _CRC_STRUCT.unpack_from(header, _HEADER_STRUCT.size)
+    if stored_crc != crc32(header[: _HEADER_STRUCT.size]):
         if header.startswith(MAGIC) and header[len(MAGIC)] > FORMAT:
             raise newer_format_error(f"snapshot {path}", header[len(MAGIC)], FORMAT)
         raise _corrupt_error(path, "has a header that does not match its checksum")
+
     magic, version, index, term, header_cluster_id, chain = _HEADER_STRUCT.unpack_from(header)
     if magic != MAGIC or version < 1:
         raise _corrupt_error(path, "is not a snapshot file: its header is invalid")

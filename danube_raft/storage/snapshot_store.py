@@ -120,6 +120,7 @@ class SnapshotDir:
         skipped: list[tuple[str, Fatal]] = []
         with convert_os_errors(self.directory, "read"):
             names = sorted(self._list_names(), reverse=True)
+
         for name in names:
             if name.endswith(TEMP_SUFFIX) or DIVERGED_MARKER_PATTERN.fullmatch(name):
                 continue
@@ -166,10 +167,8 @@ class SnapshotDir:
     def diverged_index(self) -> int:
         """Return the index that `mark_diverged` has recorded, or 0. Raises DiskFailed."""
         with convert_os_errors(self.directory, "read"):
-            return max(
-                (int(match[1]) for match in map(DIVERGED_MARKER_PATTERN.fullmatch, self._list_names()) if match),
-                default=0,
-            )
+            matches = map(DIVERGED_MARKER_PATTERN.fullmatch, self._list_names())
+            return max((int(match[1]) for match in matches if match), default=0)
 
     def replace_diverged(self, replacement: SnapshotMeta) -> None:
         """Set all snapshots except `replacement` aside, then undo `mark_diverged`.
@@ -178,7 +177,8 @@ class SnapshotDir:
         """
         with convert_os_errors(self.directory, "replace the diverged snapshots in"):
             names = sorted(self._list_names())
-            if diverged_names := [name for name in names if NAME_PATTERN.fullmatch(name) and name != replacement.name]:
+            diverged_names = [name for name in names if NAME_PATTERN.fullmatch(name) and name != replacement.name]
+            if diverged_names:
                 self._set_aside(diverged_names)
             self._delete([name for name in names if DIVERGED_MARKER_PATTERN.fullmatch(name)])
 

@@ -61,7 +61,8 @@ class LogFiles:
     def find_lost_wal(self) -> str:
         """Return the name of the current WAL if it is lost or was truncated, else an empty string."""
         try:
-            before, after = self._wal_status, _stat(self._wal_path)
+            before = self._wal_status
+            after = _stat(self._wal_path)
             if before and after and os.path.samestat(before, after) and after.st_size >= before.st_size:
                 self._wal_status = after
                 # RocksDB may have switched to a new WAL, and has yet to delete this one.
@@ -77,9 +78,15 @@ class LogFiles:
         """Track the newest WAL of this database. Returns False if none is newer than the tracked WAL."""
         names = filter(_WAL_NAME.fullmatch, _list_names(self._path))
         number, name = max(((int(name.partition(".")[0]), name) for name in names), default=(-1, ""))
-        if number <= self._wal_number or self.is_replaced() or (status := _stat(self._path / name)) is None:
+        if number <= self._wal_number or self.is_replaced():
             return False
-        self._wal_number, self._wal_path, self._wal_status = number, str(self._path / name), status
+        status = _stat(self._path / name)
+        if status is None:
+            return False
+
+        self._wal_number = number
+        self._wal_path = str(self._path / name)
+        self._wal_status = status
         return True
 
     def find_lost_file(self, list_table_names: Callable[[], Iterable[str]]) -> str:
@@ -91,8 +98,11 @@ class LogFiles:
 
         with suppress(OSError):
             # A compaction replaces files concurrently, so a name must be missing twice.
-            if (names := list_missing_names()) and (names := names & list_missing_names()):
-                return min(names)
+            missing_names = list_missing_names()
+            if missing_names:
+                missing_names &= list_missing_names()
+            if missing_names:
+                return min(missing_names)
         return self.find_lost_wal()
 
 

@@ -53,10 +53,13 @@ STAGING_DIR = "converting"
 FENCE_TEXT_FILE = "fence"
 """The file in the staging directory that holds the future text of the fence."""
 
-_KEPT_MEMBER, _TEMP_FENCE, _REPLACED_DIR = "member.etcd", "member.tmp", "replaced"
+_KEPT_MEMBER = "member.etcd"
+_TEMP_FENCE = "member.tmp"
+_REPLACED_DIR = "replaced"
 _COPIED_DIRS = {name: f"{name}.copied" for name in (STAGING_DIR, MEMBER_STORE_DIR)}
 """The name that a directory gets once its copy on the other file system is durable, by the name of that copy."""
-_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
+_AT_FDCWD = -100
+_RENAME_EXCHANGE = 2
 _NO_EXCHANGE_ERRNOS = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP)
 
 
@@ -73,9 +76,12 @@ def is_interrupted(path: Path) -> bool:
 
 def check_old_layout(data_dir: DataDir) -> None:
     """Raise ConfigInvalid if the store at the top, or the lack of one, may not be the member's current data."""
-    path, member_dir, kept_member = data_dir.path, data_dir.path / MEMBER_DIR, data_dir.path / _KEPT_MEMBER
+    path = data_dir.path
+    member_dir = data_dir.path / MEMBER_DIR
+    kept_member = data_dir.path / _KEPT_MEMBER
     member = shlex.quote(str(member_dir))
     wipe_remedy = "For a node that joins a cluster, or for an empty store, move everything out of the directory"
+
     if data_dir.is_new():
         if is_directory(kept_member) and not is_directory(member_dir):
             raise ConfigInvalid(
@@ -106,11 +112,15 @@ def check_old_layout(data_dir: DataDir) -> None:
 
 def migrate(data_dir: DataDir) -> None:
     """Bring the locked directory into the current layout. Idempotent. Also raises ConfigInvalid."""
-    path, member_dir, kept_member = data_dir.path, data_dir.path / MEMBER_DIR, data_dir.path / _KEPT_MEMBER
+    path = data_dir.path
+    member_dir = data_dir.path / MEMBER_DIR
+    kept_member = data_dir.path / _KEPT_MEMBER
+
     if _is_between_renames(path):
         DISK.rename(path / _TEMP_FENCE, member_dir)
     target = kept_member if has_old_fence(path) else member_dir
     _finish_copies(path, target)
+
     if has_etcd_data(member_dir):
         _retire_store_beside_etcd_data(data_dir)
     elif _is_converting(path):
@@ -125,6 +135,7 @@ def migrate(data_dir: DataDir) -> None:
         _move_store(path, target)
     elif not _has_store(target):
         return
+
     for directory in (target / STAGING_DIR, target / MEMBER_STORE_DIR, path):
         _delete_files(directory, FENCED_MARKER)
     if target == kept_member:

@@ -88,23 +88,27 @@ class LogWriter(Handler):
         self._snapshot_io = snapshot_io
         self._pid = boot.pid
         self._write_group_max_bytes = config.unacked_write_max_bytes // MIN_FSYNCS_PER_UNACKED_WINDOW
+
         self._jobs: deque[_Job] = deque()
         self._reads: list[local.ReadLog | local.ReadChunk] = []
         self._has_just_read = False
         """Whether the last iteration has served only reads."""
         self._stopwatch = stopwatch
         self._fsync_durations = Histogram()
+
         self._measure_free_bytes = free_bytes
         self._read_only = boot.read_only
         self._disk_space_check_interval_ms = config.space_check_ms
         if boot.read_only:
             # The supervisor waits for this measurement before it lets the node write again.
             self._disk_space_check_interval_ms = min(config.space_check_ms, local.FILE_CHECK_INTERVAL_MS)
+
         self._find_lost_file = find_lost_file
         self._lost_file = ""
         self._next_file_check_at = NEVER
         self._next_disk_space_check_at = NEVER
         self._bytes_until_disk_space_check = NEVER
+
         self._last_write_seq = 0
         self._reported_last_term = 0
         """The term of the last entry when an ack last carried the term starts."""
@@ -123,6 +127,7 @@ class LogWriter(Handler):
         self._next_disk_space_check_at = NEVER if self._measure_free_bytes is None else now
         self._next_file_check_at = NEVER if self._find_lost_file is None else now
         self._ready = True
+
         self._send(
             local.Recovered(
                 hard_state=recovered_log.hard_state,
@@ -172,12 +177,14 @@ class LogWriter(Handler):
             self._send(local.FileCheck(self._lost_file))
         if self._lost_file:
             self._measure_free_bytes = None
-            self._next_disk_space_check_at = self._durable_mark_keeper.tick_at = NEVER
+            self._next_disk_space_check_at = NEVER
+            self._durable_mark_keeper.tick_at = NEVER
             self._store.resume_reads()
         return bool(self._lost_file)
 
     def _execute_due_work(self, now: int) -> None:
         self._durable_mark_keeper.tick(now)
+
         processed_bytes = 0
         # Reads get an iteration of their own, so that their results leave before the next fsync starts.
         may_read = not (self._has_just_read and self._jobs)
@@ -194,10 +201,10 @@ class LogWriter(Handler):
             raise  # this log is intact
         except Corrupt as error:
             raise RaftStateLost(error.message) from None
+
         self._bytes_until_disk_space_check -= processed_bytes
-        if self._measure_free_bytes is not None and (
-            now >= self._next_disk_space_check_at or self._bytes_until_disk_space_check < 0
-        ):
+        is_space_check_due = now >= self._next_disk_space_check_at or self._bytes_until_disk_space_check < 0
+        if self._measure_free_bytes is not None and is_space_check_due:
             self._next_disk_space_check_at = now + self._disk_space_check_interval_ms
             self._snapshot_io.tick(now)
             free_bytes = self._measure_free_bytes()
@@ -231,6 +238,7 @@ class LogWriter(Handler):
         """
         if self._lost_file:
             return False
+
         stored = self._store.last
         last_index = stored.index
         for position, job in enumerate(self._jobs):
@@ -249,7 +257,8 @@ class LogWriter(Handler):
     def _execute_next_jobs(self, max_bytes: int) -> int:
         """Execute the first job, or the leading group of writes that can share an fsync. Returns the byte count."""
         write_group: list[local.Write] = []
-        group_bytes = commit_index = 0
+        group_bytes = 0
+        commit_index = 0
         while self._jobs and group_bytes < max_bytes:
             job = self._jobs[0]
             if isinstance(job, local.Write):
@@ -263,11 +272,13 @@ class LogWriter(Handler):
             self._jobs.popleft()
         if not write_group:
             return self._execute_job(self._jobs.popleft())
+
         self._durable_mark_keeper.before_write(write_group)
         started_ns = self._stopwatch()
         self._store.write(write_group)
         self._fsync_durations.observe(self._stopwatch() - started_ns)
         self._durable_mark_keeper.after_write(write_group)
+
         if commit_index:
             self._durable_mark_keeper.record_commit(commit_index)
         self._acknowledge(write_group[-1].seq)
@@ -301,7 +312,8 @@ class LogWriter(Handler):
             self._send(self._read_outline(job, self._store.last.index))
         elif isinstance(job, local.CompareEntry):
             stored_entries = self._store.read(job.entry.index, job.entry.index, 0)
-            self._send(local.EntryCompared(job.id, stored_entries not in ((), (job.entry,))))
+            is_different = stored_entries not in ((), (job.entry,))
+            self._send(local.EntryCompared(job.id, is_different))
         elif isinstance(job, local.ReadChunk):
             chunk = self._snapshot_io.read(job, self._now)
             self._send(chunk)
@@ -325,7 +337,8 @@ class LogWriter(Handler):
 
     def _read_outline(self, job: local.GetOutline, last_index: int) -> local.Outline:
         store = self._store
-        term_starts, chain_hash = pack_term_starts(store.term_starts), store.chain_at(job.index)
+        term_starts = pack_term_starts(store.term_starts)
+        chain_hash = store.chain_at(job.index)
         return local.Outline(job.follower_id, job.id, job.index, term_starts, last_index, chain_hash)
 
     def _advance_write_seq(self, seq: int) -> None:

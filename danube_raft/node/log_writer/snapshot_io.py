@@ -68,6 +68,7 @@ class SnapshotIo:
             else:
                 self._close_snapshot(meta)
                 reader = new_reader
+
         self._open_snapshots[meta] = (reader, now)
         data = reader.read(job.offset, job.max_bytes)
         if not data:
@@ -90,6 +91,7 @@ class SnapshotIo:
         meta = SnapshotMeta(job.index, job.term, self._cluster_id, job.chain, job.size_bytes, job.sha256)
         if meta == self._last_received_snapshot:
             return local.ChunkStaged(meta.index, meta.term, meta.size, complete=True)
+
         try:
             incoming_snapshot = self._open_incoming_snapshot(meta)
             next_offset = incoming_snapshot.receive(job.offset, job.data)

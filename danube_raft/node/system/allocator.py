@@ -27,7 +27,8 @@ TRIM_INTERVAL_MS = 5_000
 _MALLOPT_PARAMETERS = {"MALLOC_TRIM_THRESHOLD_": -1, "MALLOC_MMAP_THRESHOLD_": -3, "MALLOC_ARENA_MAX": -8}
 """The number of each parameter, by the environment variable that also sets it."""
 _libc = ctypes.CDLL(None)
-_mallopt, _malloc_trim = getattr(_libc, "mallopt", None), getattr(_libc, "malloc_trim", None)
+_mallopt = getattr(_libc, "mallopt", None)
+_malloc_trim = getattr(_libc, "malloc_trim", None)
 
 
 def configure_allocator() -> None:

@@ -62,10 +62,13 @@ def find_cgroups(controller: str, pid: int = 0, proc_dir: Path = Path("/proc")) 
     lines = re.findall(r"^\d+:([^:]*):(.*)$", read_kernel_text(process_dir / "cgroup"), re.MULTILINE)
     path_by_controller = {name: PurePosixPath(path) for names, path in lines for name in names.split(",")}
     v1_controller = controller if controller in path_by_controller else ""
-    if (cgroup := path_by_controller.get(v1_controller)) is None:
+    cgroup = path_by_controller.get(v1_controller)
+    if cgroup is None:
         return Cgroups([], Visibility.ALL)
+
     views = [(proc_dir / "self", Path("/"), Visibility.UP_TO_OWN_CONTAINER)]
-    views += [(process_dir, process_dir / "root", Visibility.WITHOUT_ANCESTORS)] if pid else []
+    if pid:
+        views.append((process_dir, process_dir / "root", Visibility.WITHOUT_ANCESTORS))
     for viewer_dir, root_dir, partial_visibility in views:
         for mount_point, relative_path in _list_mounts(viewer_dir, v1_controller, cgroup):
             top = root_dir / mount_point.relative_to("/")
@@ -84,10 +87,10 @@ def _is_visible(path: Path) -> bool:
 
 def _list_mounts(process_dir: Path, v1_controller: str, cgroup: PurePosixPath) -> list[tuple[Path, PurePosixPath]]:
     """Return each mount point that contains the cgroup, with its path there. Those with more ancestors come first."""
-    pattern, mounts = r"^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)$", []
-    for escaped_root, mount_point, file_system, options in re.findall(
-        pattern, read_kernel_text(process_dir / "mountinfo"), re.MULTILINE
-    ):
+    pattern = r"^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)$"
+    mountinfo = read_kernel_text(process_dir / "mountinfo")
+    mounts = []
+    for escaped_root, mount_point, file_system, options in re.findall(pattern, mountinfo, re.MULTILINE):
         root = unescape_mount_path(escaped_root)
         has_controller = v1_controller in options.split(",") if v1_controller else file_system == "cgroup2"
         if has_controller and cgroup.is_relative_to(root) and ".." not in cgroup.relative_to(root).parts:

@@ -57,6 +57,7 @@ def fork_child(work: Callable[[], int]) -> int:
     """Run `work` in a copy of this process, and return its ID. The copy never returns into its parent's code."""
     if pid := os.fork():
         return pid
+
     exit_code = 1
     try:
         exit_code = work()
@@ -104,7 +105,8 @@ class MessageReader:
         with selectors.PollSelector() as selector:
             selector.register(self._output, selectors.EVENT_READ)
             selector.select(wait_s)
-        if (output := self._output.read()) == b"":
+        output = self._output.read()
+        if output == b"":
             raise EOFError
         *lines, self._partial_line = (self._partial_line + (output or b"")).split(b"\n")
         return map(parse_message, lines)
@@ -130,7 +132,10 @@ def prepare_child(name: str, parent_pid: int, *, is_expendable: bool = False) ->
 
 def read_request() -> Any:
     """Wait for the parent's next request. Exits if the parent has closed the pipe."""
-    return json.loads(sys.stdin.buffer.readline() or sys.exit())
+    line = sys.stdin.buffer.readline()
+    if not line:
+        sys.exit()
+    return json.loads(line)
 
 
 def format_message(kind: str, value: object = "") -> str:

@@ -47,6 +47,7 @@ def is_on_container_layer(path: str | Path, pid: int = 0, *, mountinfo: str | No
             path = _resolve(process_dir / "root", absolute_path)
         except OSError:
             return False
+
     root_mount = ""
     for directory, mount_point, file_system in _MOUNT_PATTERN.findall(mountinfo):
         if mount_point == "/":
@@ -58,12 +59,21 @@ def is_on_container_layer(path: str | Path, pid: int = 0, *, mountinfo: str | No
 
 def _resolve(root: Path, path: Path) -> Path:
     """Follow symbolic links as a process with this root directory does. `os.path.realpath` would leave that root."""
-    resolved, remaining_parts, link_count = Path("/"), list(path.parts), 0
+    resolved = Path("/")
+    remaining_parts = list(path.parts)
+    link_count = 0
     while remaining_parts:
         part = remaining_parts.pop(0)
-        resolved = resolved.parent if part == ".." else Path("/") if part[0] == "/" else resolved / part
+        if part == "..":
+            resolved = resolved.parent
+        elif part[0] == "/":
+            resolved = Path("/")
+        else:
+            resolved /= part
+
         with suppress(OSError, ValueError):
             if resolved.name and link_count < MAX_SYMBOLIC_LINKS:
                 remaining_parts[:0] = (root / resolved.relative_to("/")).readlink().parts
-                resolved, link_count = resolved.parent, link_count + 1
+                resolved = resolved.parent
+                link_count = link_count + 1
     return resolved

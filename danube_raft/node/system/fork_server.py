@@ -110,7 +110,9 @@ class ForkServer:
         """Like `child_process.start_child`, for a module whose `main()` returns the exit code. Raises OSError."""
         stdin_reader, stdin_writer = os.pipe()
         stdin = os.fdopen(stdin_writer, "wb", buffering=0)
-        fd_by_number = {0: stdin_reader, 2: 2 if stderr is None else stderr} | {fd: fd for fd in pass_fds}
+        stderr_fd = 2 if stderr is None else stderr
+        fd_by_number = {0: stdin_reader, 2: stderr_fd} | {fd: fd for fd in pass_fds}
+
         try:
             pid = self._request_child([module, *arguments], cwd, fd_by_number)
         except OSError as error:
@@ -119,6 +121,7 @@ class ForkServer:
             pid = 0
         finally:
             os.close(stdin_reader)
+
         if pid:
             return ForkedProcess(pid, stdin)
         stdin.close()
@@ -140,12 +143,14 @@ class ForkServer:
 
     def _receive(self, server_socket: socket.socket) -> bytes:
         """Wait while the server uses CPU time, because its imports can take minutes under a CPU limit."""
-        first_cpu_ms = cpu_ms = read_main_thread_cpu_ms(self._pid)
+        first_cpu_ms = read_main_thread_cpu_ms(self._pid)
+        cpu_ms = first_cpu_ms
         while True:
             try:
                 return server_socket.recv(MAX_REQUEST_BYTES)
             except TimeoutError:
-                previous_cpu_ms, cpu_ms = cpu_ms, read_main_thread_cpu_ms(self._pid)
+                previous_cpu_ms = cpu_ms
+                cpu_ms = read_main_thread_cpu_ms(self._pid)
                 if not previous_cpu_ms < cpu_ms <= first_cpu_ms + 1_000 * RESPONSE_TIMEOUT_S:
                     raise
 
@@ -156,7 +161,8 @@ class ForkServer:
         if self._pid:
             os.kill(self._pid, signal.SIGKILL)
             os.waitpid(self._pid, 0)
-        self._socket, self._pid = None, 0
+        self._socket = None
+        self._pid = 0
 
 
 def _keep_only_descriptors(fd_by_number: dict[int, int]) -> None:
@@ -181,6 +187,7 @@ def _serve(server_socket: socket.socket, parent_pid: int, modules: Sequence[str]
     prctl.set_process_name(b"dr-fork-server")
     prctl.set_command_line(["dr-fork-server"])
     _keep_only_descriptors({server_socket.fileno(): server_socket.fileno()})
+
     gc.disable()
     for module in modules:
         # The child that needs a missing library reports it.
@@ -190,6 +197,7 @@ def _serve(server_socket: socket.socket, parent_pid: int, modules: Sequence[str]
     # A collection would write to every object, and so copy the shared pages. It could also finalize an object of the
     # supervisor, and close a descriptor whose number has been reused.
     gc.freeze()
+
     while True:
         request, fds, _, _ = socket.recv_fds(server_socket, MAX_REQUEST_BYTES, MAX_PASSED_FDS)
         if not request:

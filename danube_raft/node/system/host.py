@@ -46,7 +46,7 @@ def read_host_diagnostics() -> HostDiagnostics:
     return {
         "wall_ms": time.time_ns() // 1_000_000,
         "memory_bytes": read_process_memory_bytes("VmRSS"),
-        "memory_left_bytes": memory_limit and memory_limit.free_bytes,
+        "memory_left_bytes": memory_limit.free_bytes if memory_limit else None,
         "descriptors": count_open_descriptors(),
         "descriptors_max": read_descriptor_limit(),
     }

@@ -60,7 +60,8 @@ def _log_uncaught(kind: type[BaseException], error: BaseException, traceback: Tr
 
 
 def _log_thread_failure(failure: threading.ExceptHookArgs) -> None:
-    name, error = failure.thread and failure.thread.name, failure.exc_value
+    name = failure.thread.name if failure.thread else None
+    error = failure.exc_value
     log.critical("thread %s was terminated by %s: %s", name, failure.exc_type.__name__, error, exc_info=error)
 
 
@@ -73,6 +74,7 @@ def configure(config: Config, process: str, node_id: int = 0) -> None:
     root_logger.handlers[:] = [handler]
     root_logger.propagate = False
     root_logger.setLevel(config.log_level.upper())
+
     threading.excepthook = _log_thread_failure
     if as_json:
         sys.excepthook = _log_uncaught

@@ -85,7 +85,8 @@ class SystemMemory:
     """Reads the memory limits of process `pid`, or of this process. `proc_dir` is the mount point of procfs."""
 
     def __init__(self, proc_dir: Path = Path("/proc"), pid: int = 0) -> None:
-        self._proc_dir, self._pid = proc_dir, pid
+        self._proc_dir = proc_dir
+        self._pid = pid
         self._cgroups = find_cgroups("memory", pid, proc_dir).directories
         cgroup_files = [cgroup / name for cgroup in self._cgroups for name in ("memory.events", "memory.oom_control")]
         self._oom_counter_files = [*cgroup_files, proc_dir / "vmstat"]
@@ -99,6 +100,7 @@ class SystemMemory:
                 MemoryLimit(size, source, size - read_process_memory_bytes(_USAGE_COUNTERS[source], self._pid))
                 for size, source, _ in read_resource_limits(self._pid)
             ]
+
         host_kib = read_counters(self._proc_dir / "meminfo")
         if "MemTotal" in host_kib:
             available_kib = host_kib.get("MemAvailable", host_kib["MemTotal"])
@@ -106,9 +108,11 @@ class SystemMemory:
         elif (self._proc_dir / "self").exists():
             # systemd's `ProcSubset=pid` hides the file. No system call reports the memory that can be reclaimed.
             limits.append(MemoryLimit(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), "RAM"))
+
         for cgroup in self._cgroups:
             if limit := self._read_cgroup_limit(cgroup):
                 limits.append(limit)
+
         if not limits:
             return None
         free_bytes = min((limit.free_bytes for limit in limits if limit.free_bytes is not None), default=None)

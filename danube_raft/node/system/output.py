@@ -84,12 +84,15 @@ class OutputRelay:
     """
 
     def __init__(self, target: TextIO, describe_drops: Callable[[int], str] = lambda _: "") -> None:
-        self.fd = self._target_fd = target.fileno()
+        self._target_fd = target.fileno()
+        self.fd = self._target_fd
         self.drop_counter_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._describe_drops = describe_drops
         self._drops: DroppedLogLines = {"log_lines_dropped": 0, "log_dropped_at_ms": 0}
         self._drops_lock = threading.Lock()
-        self._reported_drop_count = self._copied_line_count = 0
+        self._reported_drop_count = 0
+        self._copied_line_count = 0
+
         if not stat.S_ISREG(os.fstat(self._target_fd).st_mode):
             self._read_fd, self.fd = os.pipe()
             os.set_blocking(self.fd, False)
@@ -100,6 +103,7 @@ class OutputRelay:
             self._thread.start()
             # Exit handlers run after the interpreter has printed the traceback of an uncaught error.
             atexit.register(self._flush_at_exit)
+
         self.stream = open_dropping_stream(self.fd, self.drop_counter_fd, target.encoding, target.errors)
 
     def read_drops(self) -> DroppedLogLines:
@@ -150,7 +154,8 @@ class OutputRelay:
         self.stream.flush()
         # This closes the write end without freeing its number, which other threads may still write to.
         os.dup2(self._read_fd, self.fd, inheritable=False)
-        deadline, previous_line_count = time.monotonic() + EXIT_TIMEOUT_S, -1
+        deadline = time.monotonic() + EXIT_TIMEOUT_S
+        previous_line_count = -1
         while self._thread.is_alive() and self._copied_line_count > previous_line_count and time.monotonic() < deadline:
             previous_line_count = self._copied_line_count
             self._thread.join(EXIT_STALL_TIMEOUT_S)

@@ -41,7 +41,8 @@ def set_command_line(words: Sequence[str]) -> None:
         fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
         start, end = map(int, fields[_STAT_ARGUMENT_AREA_FIELDS])
         if 0 < start < end:
-            text = b"\0".join(map(os.fsencode, words))[: end - start - 1].ljust(end - start, b"\0")
+            area_bytes = end - start
+            text = b"\0".join(map(os.fsencode, words))[: area_bytes - 1].ljust(area_bytes, b"\0")
             # Unlike a direct write, this one cannot crash the process if a sandbox reports wrong addresses.
             with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
                 os.pwrite(memory.fileno(), text, start)

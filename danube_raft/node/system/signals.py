@@ -36,6 +36,7 @@ class StopRequest:
         self.exit_code = 0
         self._parent_app_pipe_fd = application_pipe
         self._application_pid = os.getppid()
+
         self._signal_reader, signal_writer = socket.socketpair()
         signal_writer.setblocking(False)
         signal.set_wakeup_fd(signal_writer.detach(), warn_on_full_buffer=False)
@@ -44,6 +45,7 @@ class StopRequest:
             signal.signal(signum, lambda _number, _frame: None)
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
             signal.signal(signal.SIGHUP, (lambda _number, _frame: None) if _has_terminal() else signal.SIG_IGN)
+
         self._stop_event_read_socket, self._stop_event_write_socket = socket.socketpair()
         self.descriptor = self._stop_event_read_socket.fileno()
         threading.Thread(target=self._wait, name="danube-raft-stop", daemon=True).start()
@@ -59,6 +61,7 @@ class StopRequest:
         if self._parent_app_pipe_fd is not None:
             poller.register(self._parent_app_pipe_fd, select.POLLIN)
         timeout_ms = None if self._parent_app_pipe_fd is None else PARENT_CHECK_INTERVAL_MS
+
         while True:
             ready_descriptors = {descriptor for descriptor, _ in poller.poll(timeout_ms)}
             if self._signal_reader.fileno() in ready_descriptors:

@@ -32,8 +32,11 @@ def check_syscall_filter() -> None:
         return
     with suppress(OSError):
         # musl implements these calls only for threads, as libzmq uses them. It fails here, which skips the check.
-        policy, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
-        if os.waitpid(fork_child(partial(_try_call, policy, parameters)), 0)[1]:
+        policy = os.sched_getscheduler(0)
+        parameters = os.sched_getparam(0)
+        child_pid = fork_child(partial(_try_call, policy, parameters))
+        _, wait_status = os.waitpid(child_pid, 0)
+        if wait_status:
             raise ConfigInvalid(_DENIED_MESSAGE)
 
 
@@ -55,5 +58,7 @@ def check_unit_syscall_filter(pid: int) -> None:
                 command, text=True, stderr=subprocess.DEVNULL, timeout=SYSTEMCTL_TIMEOUT_S
             ).strip()
             # systemd expands the groups. A list that starts with a tilde names the denied calls.
-            if calls and ("sched_setscheduler" in calls) == calls.startswith("~"):
+            is_listed = "sched_setscheduler" in calls
+            is_denied = is_listed if calls.startswith("~") else not is_listed
+            if calls and is_denied:
                 raise ConfigInvalid(f"{unit[1]}: {_DENIED_MESSAGE}")
