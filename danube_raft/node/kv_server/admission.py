@@ -106,34 +106,46 @@ class Admission:
         """Raise an error if the request cannot be admitted, or return a rejection to propose in its place."""
         if self._shutdown.deadline != NEVER:
             raise NoLeader("this node is shutting down; try another node")
-        min_revision, cluster_id = request.fields[MIN_REVISION], self._replica.identity.cluster_id
+
+        min_revision = request.fields[MIN_REVISION]
+        cluster_id = self._replica.identity.cluster_id
         if min_revision is not None and min_revision[MIN_REVISION_CLUSTER_ID] != cluster_id:
             raise ClusterIdMismatch(
                 f"this node belongs to cluster {cluster_id}, but the request is for cluster "
                 f"{min_revision[MIN_REVISION_CLUSTER_ID]}: use endpoints of one cluster only"
             )
+
         op_declaration = OPERATIONS[request.fields[OP]]
         op_kind = READ if op_declaration.name in _OPERATIONS_ADMITTED_AS_READS else op_declaration.kind
-        if not self._replica.role.is_member and op_kind in (READ, WATCH, WRITE):
+        needs_state = op_kind in (READ, WATCH, WRITE)
+        is_write = op_kind == WRITE
+        if needs_state and not self._replica.role.is_member:
             raise NoLeader("this node is not a member of the cluster yet; try another node")
-        if not self._replica.condition.can_read and (
-            op_kind == WRITE or (op_kind == READ and request.fields[CONSISTENCY] != STALE)
-        ):
-            raise self._replica.condition.error(Ability.READ)
+        if not self._replica.condition.can_read:
+            is_current_read = op_kind == READ and request.fields[CONSISTENCY] != STALE
+            if is_write or is_current_read:
+                raise self._replica.condition.error(Ability.READ)
+
         rejection = None
-        if op_declaration.name in _TXN_OPERATIONS or (op_kind == WRITE and request.size > self._max_request_bytes):
-            rejection = self._find_exceeded_limit(request, op_kind == WRITE)
-            if rejection is not None and (op_kind != WRITE or request.fields[SERIAL] is None):
+        if op_declaration.name in _TXN_OPERATIONS or (is_write and request.size > self._max_request_bytes):
+            rejection = self._find_exceeded_limit(request, is_write)
+            # Another node may have admitted an earlier attempt of such a write, so only the log can reject it.
+            may_be_retry = is_write and request.fields[SERIAL] is not None
+            if rejection is not None and not may_be_retry:
                 raise limit_error(rejection)
-        if op_kind == WRITE:
+
+        if is_write:
             if self._replica.machine.feature_level < FEATURE_LEVEL:
                 self._check_feature_level(request)
             if request.fields[OP] == "auth_enable":
-                self._check_can_enable_auth(request.fields[SERIAL] is not None)
-        if self._replica.caught_up or op_kind not in (READ, WATCH, WRITE):
+                self._check_can_enable_auth(has_serial=request.fields[SERIAL] is not None)
+
+        if self._replica.caught_up or not needs_state:
             return rejection
-        if not (self._catch_up.can_serve_stale and op_kind != WRITE and request.fields[CONSISTENCY] == STALE):
+        accepts_stale_state = not is_write and request.fields[CONSISTENCY] == STALE
+        if not (self._catch_up.can_serve_stale and accepts_stale_state):
             raise NoLeader(NOT_CAUGHT_UP_MESSAGE)
+
         return None
 
     def _find_exceeded_limit(self, request: ClientRequest, is_write: bool) -> RejectOp | None:
@@ -154,7 +166,8 @@ class Admission:
         replica = self._replica
         if replica.config.is_exposed and replica.identity.node_id not in replica.machine.users.accounts.exposed_members:
             # A client retries after Timeout, until this node has announced that it is exposed (`etcd_url.py`).
-            raise (Timeout if has_serial else InvalidArgument)(EXPOSED_NODE_MESSAGE, MEMBER_ALLOWS_ANONYMOUS_ACCESS)
+            error_type = Timeout if has_serial else InvalidArgument
+            raise error_type(EXPOSED_NODE_MESSAGE, MEMBER_ALLOWS_ANONYMOUS_ACCESS)
 
     def _check_feature_level(self, request: ClientRequest) -> None:
         """Raise an error if the cluster's feature level does not allow this write yet."""
@@ -184,14 +197,18 @@ class Admission:
         can_grow = self._replica.condition.can_grow and not self._replica.space.leader_low_space
         if (fits_window and can_grow) or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
+
         self.check_can_write()
         machine = self._replica.machine
-        if not needs_space(machine.history, machine.leases, op := parse_operation(request.fields)):
+        op = parse_operation(request.fields)
+        if not needs_space(machine.history, machine.leases, op):
             return
         if not self._replica.condition.can_grow:
             raise self._replica.condition.error(Ability.GROW)
         if not can_grow:
             raise LOW_SPACE.error("")
+
         # At most one backup lease exists, and a store that fills the memory needs its backups.
-        if not (isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID):
+        is_backup_lease = isinstance(op, LeaseGrantOp) and op.id == BACKUP_LEASE_ID
+        if not is_backup_lease:
             self._memory.check_growth(pending_write_bytes, write_bytes)

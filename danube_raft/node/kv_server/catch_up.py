@@ -65,7 +65,8 @@ class CatchUp(Service):
         if reply.id < self._first_valid_read_index_id or self._send_read_index_at == NEVER:
             return
         if reply.index != UNKNOWN_INDEX:
-            self._target_index, self._send_read_index_at = reply.index, NEVER
+            self._target_index = reply.index
+            self._send_read_index_at = NEVER
         else:
             self._send_read_index_at = now + UNCONFIRMED_READ_INDEX_RETRY_MS
         self.wake()
@@ -79,19 +80,23 @@ class CatchUp(Service):
         space_status = self._replica.space
         if space_status.read_only_index >= 0:
             # This node never stores anything after that index.
-            self._target_index, self._send_read_index_at = space_status.read_only_index, NEVER
+            self._target_index = space_status.read_only_index
+            self._send_read_index_at = NEVER
             self.wake()
 
     def tick(self, now: int) -> None:
         if self._replica.caught_up:
             return
+
         if now >= self._send_read_index_at:
             self._send_read_index_at = now + READ_INDEX_RETRY_MS
             self._replica.send(ReadIndex(self._next_read_index_id))
             self._next_read_index_id += 1
+
         if UNKNOWN_INDEX < self._target_index <= self._replica.machine.applied_index:
             self._replica.caught_up = True
             self.subscribe_to_applied_entries(False)
+
         if self._replica.caught_up or now >= self._client_port_open_deadline:
             if self._client_port_open_deadline != NEVER:
                 self._replica.outbox.append((CLIENTS, OpenPort()))

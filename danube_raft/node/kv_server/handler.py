@@ -117,7 +117,8 @@ class KvServer(Handler):
         auth_marker: AuthMarker | None = None,
     ) -> None:
         config = boot.config
-        replica = self.replica = Replica(config, boot.identity, counters)
+        replica = Replica(config, boot.identity, counters)
+        self.replica = replica
         self.outbox = replica.outbox
         self._body_splitter = BodySplitter(config)
         self._default_timeout_ms = config.request_timeout_ms
@@ -134,9 +135,12 @@ class KvServer(Handler):
         """Last index of the snapshot that the state was loaded from."""
         self._is_on_container_layer = host.is_on_container_layer(config.data_dir)
         self._applied_index_reporter = AppliedIndexReporter(config)
+
         self._create_services(boot, files, create_job, host)
         self._auth_guard = None if auth_marker is None else AuthGuard(replica, auth_marker)
-        replica.timers.update(dict.fromkeys(sorted(self._services, key=lambda service: service.stage), NEVER))
+        services_by_stage = sorted(self._services, key=lambda service: service.stage)
+        replica.timers.update(dict.fromkeys(services_by_stage, NEVER))
+
         routes = build_routes(replica, self._services)
         self._request_handlers = {route.operation: route.handler for route in routes}
         assert len(self._request_handlers) == len(routes), "an operation has only one route"
@@ -145,28 +149,35 @@ class KvServer(Handler):
 
     def _create_services(self, boot: Boot, files: SnapshotFiles, create_job: CreateJob, host: Host) -> None:
         replica = self.replica
-        read_queue = self._read_queue = ReadQueue(replica)
-        jobs = self.jobs = JobService(replica, create_job, self._stopwatch, boot.pid)
+        read_queue = ReadQueue(replica)
+        jobs = JobService(replica, create_job, self._stopwatch, boot.pid)
+        self._read_queue = read_queue
+        self.jobs = jobs
         self._memory = MemoryMonitor(replica, host.memory_limit, jobs)
         memory_snapshot = MemorySnapshot(replica, jobs, self._memory.spare_bytes)
         self.snapshots = SnapshotService(
             replica, read_queue, files, jobs, memory_snapshot, self._discard_state, self._replace_state
         )
+
         self.access = Access(replica, boot.keys)
         self._request_log = RequestLog(replica, self.access)
         self.watches = WatchService(replica, self.access, host)
+
         self.writes = WriteService(replica, self.access, read_queue)
-        catch_up, self._shutdown = CatchUp(replica), Shutdown(replica)
+        catch_up = CatchUp(replica)
+        self._shutdown = Shutdown(replica)
         self.admission = Admission(replica, self.access, self._memory, self.writes.batches, catch_up, self._shutdown)
         self.deletes = DeletePacer(replica, self.writes, self._request_log)
         self._housekeeping = Housekeeping(replica, self.writes, self._memory)
         self.reads = ReadService(replica, read_queue)
         self._polls = LongPollService(replica, read_queue, self.reads, self.watches, self._memory.spare_bytes)
         self._dropped_replies = DroppedReplies(replica, self._is_stream)
+
         self._status_service = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage_service = UsageService(replica, read_queue, self.access, self.watches, self._polls, host)
         self._level_raiser = LevelRaiser(replica, self.writes)
         level_confirmation = LevelConfirmation(replica, self.writes)
+
         self._services: tuple[Service, ...] = (
             catch_up,
             self._shutdown,
@@ -247,9 +258,11 @@ class KvServer(Handler):
     def tick(self, now: int) -> None:
         """Run each service that is due, then send the responses."""
         if self._postponed_messages:
-            postponed_messages, self._postponed_messages = self._postponed_messages, []
+            postponed_messages = self._postponed_messages
+            self._postponed_messages = []
             for message in postponed_messages:
                 self._on_client_message(message, now)
+
         replica = self.replica
         wake_time_by_service = replica.timers
         if min(wake_time_by_service.values()) <= now:
@@ -257,16 +270,21 @@ class KvServer(Handler):
                 if wake_at <= now:
                     wake_time_by_service[service] = NEVER
                     service.tick(now)
-        if self._applied_index_reporter.should_report(len(self.outbox) > 0, now):
+
+        can_piggyback = len(self.outbox) > 0
+        if self._applied_index_reporter.should_report(can_piggyback, now):
             replica.send(local.Applied(replica.machine.applied_index, replica.machine.feature_level))
         if replica.slow_log.log_rate_limiter.due_at <= now:
             replica.slow_log.log_rate_limiter.tick(now)
         if replica.replies.usage is not None:
             self._usage_service.finish_iteration(now)
+
         can_respond = self._auth_guard is None or self._auth_guard.can_respond()
         replica.replies.flush(self.outbox if can_respond else [])
+
         replica.iterations += 1
-        replica.apply_ms = replica.iteration_requests = 0
+        replica.apply_ms = 0
+        replica.iteration_requests = 0
 
     def next_timer(self) -> int:
         """The earliest timer of all services."""
@@ -300,14 +318,17 @@ class KvServer(Handler):
         as a result, libzmq aborts this process on the next read (`Assertion failed: !_io_error`).
         """
         postponed_bytes = sum(map(_message_bytes, self._postponed_messages))
-        while postponed_bytes <= self.replica.config.waiting_max_bytes and (messages := receive()) is not None:
+        while postponed_bytes <= self.replica.config.waiting_max_bytes:
+            messages = receive()
+            if messages is None:
+                break
             self._postponed_messages += messages
             postponed_bytes += sum(map(_message_bytes, messages))
 
     def _is_stream(self, envelope: Envelope, request_id: int) -> bool:
-        return self.watches.has_overflowed(envelope, request_id) or self.reads.heartbeats.is_open(
-            envelope[0], request_id
-        )
+        if self.watches.has_overflowed(envelope, request_id):
+            return True
+        return self.reads.heartbeats.is_open(envelope[0], request_id)
 
     def _on_client_message(self, message: FromClient, now: int) -> None:
         envelope, body, key, socket_fd, is_req_socket, host = message
@@ -315,11 +336,13 @@ class KvServer(Handler):
             key = self.access.resolve_sender(envelope, key)
         sender = self.access.identify_for_audit(message, key)
         needs_authentication = self.access.has_cluster_key or key != ""
+
         requests, undecodable = self._body_splitter.split(body)
         replica = self.replica
         replica.requests += len(requests)
         replica.iteration_requests += len(requests)
         replica.received_bytes += len(body)
+
         usage_collector = replica.replies.usage
         for raw_request, size in requests:
             try:
@@ -334,39 +357,63 @@ class KvServer(Handler):
                         "request; use watch_poll instead"
                     )
             except DanubeRaftError as error:
-                self._record_unparsed_request(message, key, size, error)
-                replica.counters["client_requests_refused"] += 1
-                replica.replies.add_error(envelope, raw_request[REQUEST_ID], replica.machine.revision, error)
-                if raw_request[OP] == "watch_cancel" and isinstance(watch_id := raw_request[-1], int):
-                    # A watch can outlive the token in its envelope, and the etcd port's watches never time out.
-                    self.watches.drop_watch((envelope, watch_id))
+                self._reject_unparsed_request(message, key, raw_request, size, error)
             else:
-                if usage_collector is not None and (
-                    (sample_weight := next(usage_collector.request_weights)) or size >= LARGE_MESSAGE_BYTES
-                ):
-                    usage_collector.count_request((envelope, key, socket_fd, fields), size, sample_weight)
+                if usage_collector is not None:
+                    sample_weight = next(usage_collector.request_weights)
+                    if sample_weight or size >= LARGE_MESSAGE_BYTES:
+                        usage_collector.count_request((envelope, key, socket_fd, fields), size, sample_weight)
+
                 timeout_ms = fields[TIMEOUT_MS]
                 if timeout_ms is None:
                     timeout_ms = self._default_timeout_ms
                 elif timeout_ms > MAX_REQUEST_DURATION_MS:
                     timeout_ms = MAX_REQUEST_DURATION_MS
-                deadline = now + timeout_ms
+
                 request = new_tuple(
                     ClientRequest,
-                    (fields, envelope, size, deadline, key, socket_fd, now, None, sender, host, None, False, 0),
+                    (
+                        fields,
+                        envelope,
+                        size,
+                        now + timeout_ms,  # deadline
+                        key,
+                        socket_fd,
+                        now,  # arrived_at
+                        None,  # on_success
+                        sender,
+                        host,
+                        None,  # logged_sender
+                        False,  # is_exempt
+                        0,  # first_chunk_time_ms
+                    ),
                 )
                 self._serve(request, now)
+
         if undecodable:
             replica.counters["client_bodies_malformed"] += 1
             for request_id, reason in undecodable:
                 malformed_request_error = InvalidArgument(f"the request {reason}; see docs/reference/protocol.md")
                 replica.replies.add_error(envelope, request_id, replica.machine.revision, malformed_request_error)
 
-    def _record_unparsed_request(self, message: FromClient, key: str, size: int, error: DanubeRaftError) -> None:
-        if (usage := self.replica.replies.usage) is not None:
-            usage.count_unparsed_request(message.envelope, key, message.descriptor, size)
+    def _reject_unparsed_request(
+        self, message: FromClient, key: str, raw_request: Any, size: int, error: DanubeRaftError
+    ) -> None:
+        """Count and reject a request that is unauthenticated or invalid."""
+        replica = self.replica
+        envelope = message.envelope
+        if (usage := replica.replies.usage) is not None:
+            usage.count_unparsed_request(envelope, key, message.descriptor, size)
         if isinstance(error, Unauthenticated):
-            self._request_log.record_denial(message.envelope, key, message.host, error.message)
+            self._request_log.record_denial(envelope, key, message.host, error.message)
+        replica.counters["client_requests_refused"] += 1
+
+        replica.replies.add_error(envelope, raw_request[REQUEST_ID], replica.machine.revision, error)
+        if raw_request[OP] == "watch_cancel":
+            watch_id = raw_request[-1]
+            if isinstance(watch_id, int):
+                # A watch can outlive the token in its envelope, and the etcd port's watches never time out.
+                self.watches.drop_watch((envelope, watch_id))
 
     def _check_large(self, raw_request: Any) -> Request:
         """Validate a request that may be a transaction of many steps."""
@@ -385,6 +432,7 @@ class KvServer(Handler):
                 self.admission.check_can_write()
                 self.writes.propose_rejection(request, rejection)
                 return
+
             if request.size >= MIN_LARGE_TXN_BYTES:
                 self._report_progress()
             self.admission.check_space(request)
@@ -396,9 +444,12 @@ class KvServer(Handler):
     # ---------------------------------------------------------------- consensus
 
     def _apply_committed(self, message: local.Committed, now: int) -> None:
-        started_ns = self._progress_reported_at = self._stopwatch()
-        replica, applied_bytes = self.replica, 0
+        replica = self.replica
+        started_ns = self._stopwatch()
+        self._progress_reported_at = started_ns
         self.writes.batches.window.disk_latency_ms = message.disk_latency_ms
+
+        applied_bytes = 0
         # A garbage collection in the middle of a large delete would be slow.
         with gc_paused():
             for entry in message.entries:
@@ -417,17 +468,20 @@ class KvServer(Handler):
                     raise
                 applied_bytes += entry_bytes(entry)
                 self._report_progress()
+
         replica.applied_bytes += applied_bytes
         self._applied_index_reporter.record_applied(applied_bytes, now)
         if replica.applied_bytes >= self.snapshots.wakeup_applied_bytes_threshold:
             self.snapshots.wake()
         if replica.applied_bytes >= self._memory.wakeup_applied_bytes_threshold:
             self._memory.wake()
+
         duration_ns = self._stopwatch() - started_ns
+        duration_ms = duration_ns // 1_000_000
         self._unreported_apply_times_ns.append(duration_ns)
-        replica.apply_ms += duration_ns // 1_000_000
+        replica.apply_ms += duration_ms
         self._applied_entry_count += len(message.entries)
-        self.writes.record_latencies(message.at_ms or now, now + duration_ns // 1_000_000)
+        self.writes.record_latencies(message.at_ms or now, now + duration_ms)
 
     def _report_progress(self) -> None:
         """Report progress if due. Called after each entry, and periodically while a large entry is applied."""
@@ -452,10 +506,13 @@ class KvServer(Handler):
         self.snapshots.files.on_state_loaded()
 
     def _on_faults(self, message: local.Faults, now: int) -> None:
-        replica, could_read = self.replica, self.replica.condition.can_read
-        replica.condition, replica.is_draining = Condition(message), message.is_draining
+        replica = self.replica
+        could_read = replica.condition.can_read
+        replica.condition = Condition(message)
+        replica.is_draining = message.is_draining
         if message.is_draining:
             replica.condition.set_fault(BLOCKED_BY_DISK, is_active=False)
+
         if replica.condition.can_read != could_read:
             self._on_role_changed(replica.role, now)
         for service in self._services:
@@ -477,11 +534,13 @@ class KvServer(Handler):
         return self.replica.store_condition.message
 
     def report(self, now: int) -> KvStatus:
-        replica, machine = self.replica, self.replica.machine
+        replica = self.replica
+        machine = self.replica.machine
         self._status_service.record_sample(self.writes.batches.durations, now)
         for duration_ns in self._unreported_apply_times_ns:
             self._apply_durations.observe(duration_ns)
         self._unreported_apply_times_ns.clear()
+
         status: KvStatus = {
             "applied_index": machine.applied_index,
             "revision": machine.revision,
@@ -513,6 +572,7 @@ class KvServer(Handler):
             "client_sent_bytes": replica.replies.sent_bytes,
             "counters": dict(replica.counters),
         }
+
         for service in self._services:
             status.update(service.report())
         replica.store_condition.set_fault(FULL_STORE, is_active=machine.is_full)
@@ -544,9 +604,12 @@ class AppliedIndexReporter:
 
         `can_piggyback` is true if another message is being sent anyway, usually to consensus.
         """
-        if self.deadline == NEVER or not (
-            can_piggyback or self._unreported_bytes >= self._max_unreported_bytes or now >= self.deadline
-        ):
+        if self.deadline == NEVER:
             return False
-        self._unreported_bytes, self.deadline = 0, NEVER
+        is_due = self._unreported_bytes >= self._max_unreported_bytes or now >= self.deadline
+        if not (is_due or can_piggyback):
+            return False
+
+        self._unreported_bytes = 0
+        self.deadline = NEVER
         return True

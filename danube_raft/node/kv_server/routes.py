@@ -159,6 +159,7 @@ def build_routes(replica: Replica, services: Sequence[Service]) -> tuple[Route, 
         Route("usage", pace_reads(usage.serve_usage)),
         Route("member_report", member_reports.request_report),
     )
+
     log_outcome = find(RequestLog).track_all
     return tuple(
         route._replace(handler=log_outcome(route.handler)) if route.operation in ADMIN_CHANGES else route

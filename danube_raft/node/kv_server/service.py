@@ -108,7 +108,7 @@ class Replica:
         self.counters = counters
         self.machine = Machine()
         """An installed snapshot replaces it: never keep a reference to it or to its parts."""
-        self.role = local.Role("starting", 0, 0, 0, 0, 0)
+        self.role = local.Role("starting", term=0, leader_id=0, time_base_ms=0, time_at_ms=0, commit_index=0)
         """The last role that consensus has reported."""
         self.space = local.SpaceStatus()
         self.condition = Condition()
@@ -131,8 +131,10 @@ class Replica:
         self.apply_ms = 0
         """The time spent on applying entries in this event-loop iteration."""
         self.iterations = 0
-        self.requests = self.received_bytes = 0
-        """Totals over all clients since the process started."""
+        self.requests = 0
+        """The number of requests from all clients since the process started."""
+        self.received_bytes = 0
+        """The bytes from all clients since the process started."""
         self.timers: dict[Service, int] = {}
         """Time of each service's next `tick`, in monotonic ms. Services run in the order of this dict."""
         self.listeners: dict[Service, None] = {}

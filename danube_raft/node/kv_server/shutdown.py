@@ -32,9 +32,11 @@ class Shutdown(Service):
         if now >= self.deadline:
             return True
         self.wake(self.deadline)
+
         if self._transfer_reply is None or waiting_writes:
             return False
-        return not self._transfer_reply.started or self._replica.leader_id not in (0, self._replica.identity.node_id)
+        has_other_leader = self._replica.leader_id not in (0, self._replica.identity.node_id)
+        return has_other_leader or not self._transfer_reply.started
 
     def _on_transfer_reply(self, reply: TransferLeadershipReply, now: int) -> None:  # noqa: ARG002
         self._transfer_reply = reply

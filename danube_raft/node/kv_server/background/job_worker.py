@@ -41,7 +41,8 @@ class Worker:
         self._steps = steps
         self._chunks: SimpleQueue[bytes | None] = SimpleQueue()
         """None only wakes an aborted worker. It differs from `END_OF_INPUT`, which would complete a partial file."""
-        self._has_input_ended = self._is_aborted = False
+        self._has_input_ended = False
+        self._is_aborted = False
         self._outcome: Outcome | None = None
 
     @property

@@ -94,7 +94,8 @@ class Job:
         if self._state is not None:
             self.has_pinned_much = self._state.dropped_bytes >= MIN_SHRINK_BYTES_FOR_RELEASE
             self._state.close()
-        self._state, self._has_more_input = None, False
+        self._state = None
+        self._has_more_input = False
 
 
 CreateJob: TypeAlias = Callable[[JobSteps, Machine | None], Job]
@@ -114,7 +115,8 @@ class JobService(Service):
         self._jobs: dict[Job, tuple[OnJobDone, int, int]] = {}
         """Each job that has not ended, with its callback, the time of its creation and its timeout."""
         self._run_queue: list[Job] = []
-        self._next_slice_at = self._last_step_at = 0
+        self._next_slice_at = 0
+        self._last_step_at = 0
         self._slice_ended_ns = 0
         self._activity_at_last_slice = 0
 
@@ -138,7 +140,8 @@ class JobService(Service):
         if first_input:
             job.worker.put(first_input)
         if not self._run_queue:
-            self._next_slice_at, self._last_step_at = now + job.min_pause_ms, now
+            self._next_slice_at = now + job.min_pause_ms
+            self._last_step_at = now
             self._slice_ended_ns = self._stopwatch()
         self._run_queue.append(job)
         self.wake(self._next_slice_at)
@@ -159,14 +162,20 @@ class JobService(Service):
             if job.abort_reason is None and now >= created_at + timeout_ms:
                 log.warning("aborting a background job after %d ms: check the disk and the load", now - created_at)
                 job.abort(JobFailure(f"timed out after {now - created_at} ms"))
+
         if self._run_queue and now >= self._next_slice_at:
             self._run_slice(self._run_queue[0], now)
+
         for job in [job for job in self._jobs if job.abort_reason is not None]:
             if job in self._run_queue:
                 self._run_queue.remove(job)
             self._finish_if_ended(job, now)
+
         for job, (_, created_at, timeout_ms) in self._jobs.items():
-            self.wake(created_at + timeout_ms if job.abort_reason is None else now + MAX_WORKER_POLL_INTERVAL_MS)
+            if job.abort_reason is None:
+                self.wake(created_at + timeout_ms)
+            else:
+                self.wake(now + MAX_WORKER_POLL_INTERVAL_MS)
         self.wake(self._next_slice_at if self._run_queue else NEVER)
 
     def _run_slice(self, job: Job, now: int) -> None:
@@ -178,6 +187,7 @@ class JobService(Service):
                 break
         self._slice_ended_ns = self._stopwatch()
         slice_ms = (self._slice_ended_ns - started_ns) / _NS_PER_MS
+
         activity = self._replica.requests + self._replica.applied_bytes
         load_pause_ms = slice_ms if activity != self._activity_at_last_slice else 0
         worker_pause_ms = min((now - self._last_step_at) // 8, MAX_WORKER_POLL_INTERVAL_MS)

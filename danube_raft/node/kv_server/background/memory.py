@@ -39,7 +39,8 @@ class ShrinkDetector:
 
     def reset(self) -> None:
         """Forget the peak."""
-        self._peak_bytes, self.has_shrunk = 0, False
+        self._peak_bytes = 0
+        self.has_shrunk = False
 
     def observe(self, before_bytes: int, after_bytes: int) -> None:
         """Record a decrease of the size. Every peak precedes a decrease."""

@@ -46,7 +46,8 @@ class MemorySnapshot(Service):
         """Set while the file is complete."""
         self._job: Job | None = None
         self._job_index = 0
-        self._expires_at = self._failure_backoff_until = 0
+        self._expires_at = 0
+        self._failure_backoff_until = 0
 
     def find_covering(self, index: int, now: int) -> SnapshotMeta | None:
         """Return the snapshot if it includes the entry `index`."""
@@ -68,6 +69,7 @@ class MemorySnapshot(Service):
             raise NoSpace(NO_SPACE_FOR_SNAPSHOT_MESSAGE)
         if self._job is not None:
             return
+
         self.close()
         machine = self._replica.machine
         try:
@@ -75,6 +77,7 @@ class MemorySnapshot(Service):
         except OSError as error:
             self._record_failure(str(error), now)
             return
+
         log.info(
             "taking a client's snapshot at index %d in memory, because it cannot be written to disk",
             machine.applied_index,
@@ -82,7 +85,8 @@ class MemorySnapshot(Service):
         steps = write_snapshot(
             SnapshotFiles(self._store(), self._replica.counters), machine.applied_index, machine.applied_term
         )
-        self._job, self._job_index = self._jobs.create(steps, machine, self._on_done, now), machine.applied_index
+        self._job = self._jobs.create(steps, machine, self._on_done, now)
+        self._job_index = machine.applied_index
         self._replica.send(GetChain(self._job_index))
 
     def _store(self) -> SnapshotDir:
@@ -104,7 +108,8 @@ class MemorySnapshot(Service):
             if outcome is not ABANDONED:
                 self._record_failure(outcome.reason, now)
         else:
-            self._meta, self._expires_at = decode_snapshot_meta(outcome), now + IDLE_TIMEOUT_MS
+            self._meta = decode_snapshot_meta(outcome)
+            self._expires_at = now + IDLE_TIMEOUT_MS
             self.wake(self._expires_at)
 
     def _record_failure(self, reason: str, now: int) -> None:
@@ -122,7 +127,10 @@ class MemorySnapshot(Service):
         """Free the snapshot. At exit, `JobService.close` has already ended its job."""
         if self._file is not None:
             self._file.close()
-        self._file = self._meta = None
+        self._file = None
+        self._meta = None
 
     def report(self) -> KvStatus:
-        return {} if self._file is None or self._meta is None else {"memory_snapshot_path": str(self._file.path)}
+        if self._file is None or self._meta is None:
+            return {}
+        return {"memory_snapshot_path": str(self._file.path)}

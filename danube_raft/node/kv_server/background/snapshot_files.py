@@ -109,6 +109,7 @@ class SnapshotFiles:
         if index == 0:
             self._log_rejected_snapshots(self._candidate_snapshots)
             return Machine()
+
         candidate_position = self.describe_candidates().points.index((index, term))
         meta = self._candidate_snapshots[candidate_position]
         try:
@@ -117,6 +118,7 @@ class SnapshotFiles:
             del self._candidate_snapshots[candidate_position]
             self._record_skipped_snapshot(meta.name, error)
             return None
+
         self._log_rejected_snapshots(self._candidate_snapshots[:candidate_position])
         self._retained_snapshots = (meta,)
         return machine

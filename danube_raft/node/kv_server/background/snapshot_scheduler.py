@@ -135,11 +135,15 @@ class SnapshotService(Service):
         self._discard_state = discard_state
         self._jobs = jobs
         self._memory_snapshot = memory_snapshot
+
         self._state_bytes_at_last_snapshot = 0
         self._job: Job | None = None
         self._job_created_at = 0
-        self._snapshot_in_progress = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
+        self._snapshot_in_progress = SnapshotDone(
+            index=0, term=0, chain=b"", size_bytes=0, sha256=b"", stamp_ms=0, configuration=b""
+        )
         """The snapshot in progress, without the fields that are available only on completion."""
+
         self.wakeup_applied_bytes_threshold = NEVER
         """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
         self._applied_bytes_at_last_snapshot = 0
@@ -150,8 +154,10 @@ class SnapshotService(Service):
         self._failure_backoff_until = 0
         """End of the backoff after a failure."""
         self._snapshot_due_at = NEVER
+
         self._duration_histogram = Histogram()
-        self._taken_snapshot_count = self._failed_snapshot_count = 0
+        self._taken_snapshot_count = 0
+        self._failed_snapshot_count = 0
 
     def start(self, now: int) -> None:  # noqa: ARG002
         """Send consensus the snapshots from which it may choose."""
@@ -185,10 +191,12 @@ class SnapshotService(Service):
         """Reset the schedule after a load, and report the snapshot and the applied index to consensus."""
         machine = self._replica.machine
         self._jobs.abandon(self._job)
-        self._applied_bytes_at_last_snapshot, self._snapshot_due_at = self._replica.applied_bytes, NEVER
+        self._applied_bytes_at_last_snapshot = self._replica.applied_bytes
+        self._snapshot_due_at = NEVER
         self._state_bytes_at_last_snapshot = machine.state_bytes
         self._last_snapshot_due_at = now
         self._set_backoff(estimate_duration_ms(machine.state_bytes))
+
         meta = self.files.newest
         if meta is not None:
             self._replica.send(_build_snapshot_done_message(meta, snapshot.cluster_ms, snapshot.configuration))
@@ -219,7 +227,10 @@ class SnapshotService(Service):
             self._replace_removed_snapshots(now)
 
     def _replace_removed_snapshots(self, now: int) -> None:
-        while not self.is_busy and (meta := self.files.newest) is not None and self.files.store.is_missing(meta):
+        while not self.is_busy:
+            meta = self.files.newest
+            if meta is None or not self.files.store.is_missing(meta):
+                break
             log.warning("snapshot %s was removed, but a restart may need it: taking a new snapshot", meta.name)
             self._discard_snapshot(meta)
             self.request_snapshot(now)
@@ -238,20 +249,25 @@ class SnapshotService(Service):
         """Whether a snapshot is expected to fit on the disk, and to leave enough space for the log."""
         if self.files.read_only or now < self._failure_backoff_until:
             return False
-        state_bytes, newest = self._replica.machine.state_bytes, self.files.newest
+        state_bytes = self._replica.machine.state_bytes
+        newest = self.files.newest
         growth_bytes = max(0, state_bytes - self._state_bytes_at_last_snapshot)
         estimated_bytes = state_bytes if newest is None else min(state_bytes, newest.size + growth_bytes)
-        return not 0 <= self._replica.space.free_bytes < estimated_bytes + LOG_HEADROOM_BYTES
+        free_bytes = self._replica.space.free_bytes
+        is_free_space_unknown = free_bytes < 0
+        return is_free_space_unknown or free_bytes >= estimated_bytes + LOG_HEADROOM_BYTES
 
     def _should_reclaim_space(self, now: int) -> bool:
         """Whether disk space is short, and a snapshot would free some."""
         status = self._replica.space
         if status.free_bytes < 0 or not self._can_write_snapshot(now):
             return False
+
         usual_log_bytes = self._applied_bytes_threshold - self._applied_bytes_at_last_snapshot
         new_log_bytes = self._replica.applied_bytes - self._applied_bytes_at_last_snapshot
         if new_log_bytes >= max(status.spare_bytes // SPARE_SPACE_DIVISOR, usual_log_bytes // MIN_RECLAIM_DIVISOR):
             return True
+
         freed_bytes = self._state_bytes_at_last_snapshot - self._replica.machine.state_bytes
         is_low = self._replica.condition.has(LOW_SPACE)
         return is_low and freed_bytes > max(self._state_bytes_at_last_snapshot // MIN_RECLAIM_DIVISOR, MIB)
@@ -320,14 +336,18 @@ class SnapshotService(Service):
             self._last_snapshot_due_at = now
             self._snapshot_due_at = min(self._snapshot_due_at, now + self._stagger_delay_ms(machine))
         if self._should_reclaim_space(now):
-            self._applied_bytes_at_last_snapshot, self._snapshot_due_at = self._replica.applied_bytes, now
+            self._applied_bytes_at_last_snapshot = self._replica.applied_bytes
+            self._snapshot_due_at = now
             self._shrink_detector.reset()
+
         if now < self._snapshot_due_at:
             return
         self._snapshot_due_at = NEVER
-        index, term = machine.applied_index, machine.applied_term
+        index = machine.applied_index
+        term = machine.applied_term
         if self.files.read_only or index < self.files.min_next_snapshot_index:
             return
+
         self._snapshot_in_progress = _build_snapshot_done_message(
             SnapshotMeta(index, term, 0), machine.cluster_ms, machine.configuration
         )
@@ -366,12 +386,14 @@ class SnapshotService(Service):
     # ---------------------------------------------------------------- results
 
     def _on_snapshot_done(self, outcome: Outcome, now: int) -> None:
-        snapshot, self._job = self._snapshot_in_progress, None
+        snapshot = self._snapshot_in_progress
+        self._job = None
         self.wake()
         if isinstance(outcome, JobFailure):
             if outcome is not ABANDONED:
                 self._failed_snapshot_count += 1
-                self._snapshot_due_at = self._failure_backoff_until = now + self._replica.config.snapshot_backoff_max_ms
+                self._failure_backoff_until = now + self._replica.config.snapshot_backoff_max_ms
+                self._snapshot_due_at = self._failure_backoff_until
                 log.warning("failed to take a snapshot at index %d: %s", snapshot.index, outcome.reason)
         else:
             duration_ms = now - self._job_created_at
@@ -426,6 +448,7 @@ class SnapshotService(Service):
         applied_index = self._replica.machine.applied_index
         if not applied_index:
             raise NoLeader("this node has not applied any entry yet; try another node")
+
         index = request.parse(SnapshotTakeOp).index or applied_index
         self._replace_removed_snapshots(now)
         meta = self.files.newest
@@ -435,6 +458,7 @@ class SnapshotService(Service):
             snapshot_info = SnapshotRow(meta.index, meta.term, meta.size, meta.sha256)
             self._replica.respond(request, SnapshotTakeResult(index, snapshot_info))
             return
+
         # If the snapshot in progress turns out to be too old, the client's next poll triggers another.
         if applied_index >= index and not self.is_busy:
             if self._can_write_snapshot(now):

@@ -69,7 +69,9 @@ class ClientCompactions:
     @property
     def deadline(self) -> int:
         """When to call `expire` next."""
-        return min(self._unanswered.deadline, self._queue[0].abandon_at) if self._queue else self._unanswered.deadline
+        if not self._queue:
+            return self._unanswered.deadline
+        return min(self._unanswered.deadline, self._queue[0].abandon_at)
 
     def add(self, request: ClientRequest, now: int) -> None:
         """Queue a request, or propose it at once if it is a single step. Raises Overloaded."""
@@ -82,7 +84,8 @@ class ClientCompactions:
 
     def _next_step(self, compaction: ClientCompaction) -> int | None:
         """Return the revision of the next step, or None if only the request itself remains."""
-        machine, serial = self._replica.machine, compaction.command[SERIAL]
+        machine = self._replica.machine
+        serial = compaction.command[SERIAL]
         if serial and machine.sessions.may_have_applied_request(compaction.command[SESSION], serial):
             return None
         if machine.is_behind_horizon(compaction.command):
@@ -95,6 +98,7 @@ class ClientCompactions:
         compaction = self._queue[0]
         if compaction.is_command_in_flight or not self._replica.leader_id:
             return False
+
         step_revision = self._next_step(compaction)
         is_future = compaction.revision > self._replica.machine.revision
         is_last = False
@@ -102,13 +106,16 @@ class ClientCompactions:
             compaction.has_caught_up = True
             command = build_command(ExpireOp(leases=()))
         elif is_future or step_revision is None:
-            compaction.has_started = is_last = True
+            compaction.has_started = True
+            is_last = True
             command = compaction.command
         else:
-            compaction.has_started = compaction.has_steps = True
+            compaction.has_started = True
+            compaction.has_steps = True
             sender = compaction.command[SESSION]
             session = (sender[SESSION_PUBLIC_KEY], NO_SESSION) if isinstance(sender, tuple) else NO_SESSION
             command = build_command(CompactOp(step_revision), session=session)
+
         compaction.is_command_in_flight = True
         self._write_service.propose_command(command, ResultWaiter(partial(self._on_result, compaction, is_last)))
         return True
@@ -116,11 +123,16 @@ class ClientCompactions:
     def _on_result(self, compaction: ClientCompaction, is_last: bool, result: Result) -> None:
         compaction.is_command_in_flight = False
         self._on_applied()
+
         status, revision, fields = result
         # A step is Compacted if another compaction is ahead, and Uncertain if an installed snapshot contains it.
         is_expected = status in (STATUS_OK, Compacted.code, Uncertain.code)
-        if (is_expected and not is_last) or not self._remove(compaction):
+        if is_expected and not is_last:
             return
+        needs_response = self._remove(compaction)
+        if not needs_response:
+            return
+
         request = compaction.request
         if status != STATUS_OK:
             message = error_message(status, *fields)

@@ -69,7 +69,8 @@ class DeleteChunks:
         `fallback_request_id` identifies a request that has no serial. Such a request is never retried on another node.
         """
         self.command = command
-        sender, serial = command[SESSION], command[SERIAL]
+        sender = command[SESSION]
+        serial = command[SERIAL]
         access_key, client_id = sender if isinstance(sender, tuple) else ("", sender)
         unique_request_id = b"%d %d" % (client_id, serial) if serial else fallback_request_id
         session_id = 1 + int.from_bytes(blake2b(unique_request_id, digest_size=6).digest())
@@ -90,7 +91,8 @@ class DeleteChunks:
         while (result := machine.sessions.cached_result(self.owner, self.next_serial)) is not None:
             if not self.deleted_keys and _count_deleted_keys(result):
                 _, revision, _ = result
-                self._first_time_ms = record.time_ms if (record := machine.audit.find(revision)) else 0
+                record = machine.audit.find(revision)
+                self._first_time_ms = record.time_ms if record else 0
             self.next_serial += 1
             self.deleted_keys += _count_deleted_keys(result)
             self.is_last_chunk_rejected = result[RESULT_STATUS_INDEX] != STATUS_OK
@@ -160,7 +162,8 @@ class DeletePacer(Service):
 
     def _write_or_queue(self, write: RequestHandler, request: ClientRequest, now: int) -> None:
         op = parse_operation(request.fields)
-        key_count, chunks = self._count_affected_keys(op), None
+        key_count = self._count_affected_keys(op)
+        chunks = None
         request = self._request_log.track_if_large_delete(request, op, key_count)
         if request.fields[OP] == DELETE_PREFIX_OP:
             chunks = self._create_chunk_tracker(request)
@@ -168,6 +171,7 @@ class DeletePacer(Service):
             request = request._replace(on_success=partial(self._respond_to_unchunked_delete, chunks))
             if key_count <= self._max_unchunked_keys and not chunks.deleted_keys:
                 chunks = None
+
         if key_count <= MAX_QUEUE_BYPASS_KEYS and chunks is None:
             write(request, now)
             return
@@ -179,7 +183,8 @@ class DeletePacer(Service):
     def _count_affected_keys(self, op: Operation[Any]) -> int:
         machine = self._replica.machine
         if isinstance(op, TxnOp):
-            history, reserved = machine.history, machine.reserved
+            history = machine.history
+            reserved = machine.reserved
             return max(max_deleted_keys(history, reserved, op.then), max_deleted_keys(history, reserved, op.else_))
         if isinstance(op, DeletePrefixOp):
             return machine.reserved.count_unreserved(machine.history, *prefix_range(op.prefix))
@@ -223,14 +228,15 @@ class DeletePacer(Service):
 
     def _propose_unchunked_deletes(self, delete: LargeDelete, now: int) -> None:
         """Propose a request together with the following requests that fit into the same entry."""
-        batched_deletes, key_count = [delete], delete.key_count
-        while (
-            self._delete_queue
-            and self._delete_queue[0].chunks is None
-            and key_count + self._delete_queue[0].key_count <= self._max_keys_per_chunk
-        ):
+        batched_deletes = [delete]
+        key_count = delete.key_count
+        while self._delete_queue:
+            next_delete = self._delete_queue[0]
+            if next_delete.chunks is not None or key_count + next_delete.key_count > self._max_keys_per_chunk:
+                break
             batched_deletes.append(self._delete_queue.popleft())
-            key_count += batched_deletes[-1].key_count
+            key_count += next_delete.key_count
+
         for queued_delete in batched_deletes:
             if not queued_delete.is_finished:
                 self._remove_pending(queued_delete)
@@ -238,19 +244,29 @@ class DeletePacer(Service):
                     queued_delete.write(queued_delete.request, now)
                 except DanubeRaftError as error:
                     self._replica.reject(queued_delete.request, error)
+
         # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
         self._propose(build_command(ExpireOp(leases=())), NO_SENDER, now)
 
     def _advance_chunked_delete(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
         """Perform the next step of a chunked delete."""
-        machine, prefix = self._replica.machine, delete.request.parse(DeletePrefixOp).prefix
-        sender, serial = chunks.command[SESSION], chunks.command[SERIAL]
+        machine = self._replica.machine
+        prefix = delete.request.parse(DeletePrefixOp).prefix
+        sender = chunks.command[SESSION]
+        serial = chunks.command[SERIAL]
         chunks.count_applied_chunks(machine)
         result = machine.sessions.cached_result(sender, serial) if serial else None
         is_applied = bool(serial) and machine.sessions.may_have_applied_request(sender, serial)
-        remaining_key_count = (
-            0 if is_applied else machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
-        )
+        if is_applied:
+            remaining_key_count = 0
+        else:
+            remaining_key_count = machine.reserved.count_unreserved(machine.history, *prefix_range(prefix))
+
+        # With a serial, the request itself deletes the last keys. Without one, the chunks delete all of them.
+        max_final_key_count = self._max_keys_per_chunk if serial else 0
+        needs_chunk = remaining_key_count > max_final_key_count
+        can_add_chunk = not chunks.is_last_chunk_rejected and chunks.next_serial < SESSION_SERIAL_WINDOW
+
         if result is not None or (not serial and not remaining_key_count):
             self._respond(delete, chunks, result or (STATUS_OK, machine.revision, RemovedResult(0)))
         elif machine.is_behind_horizon(chunks.command):
@@ -267,11 +283,7 @@ class DeletePacer(Service):
             # The chunks' session could not be created because the session limit is reached.
             delete.chunks = None
             self._delete_queue.appendleft(delete)
-        elif (
-            remaining_key_count > (self._max_keys_per_chunk if serial else 0)
-            and not chunks.is_last_chunk_rejected
-            and chunks.next_serial < SESSION_SERIAL_WINDOW
-        ):
+        elif needs_chunk and can_add_chunk:
             self._propose_chunk(delete, chunks, now)
         else:
             # Propose the request itself. Its result is final, even if the sender's permissions have changed.
@@ -280,16 +292,19 @@ class DeletePacer(Service):
             self._propose(chunks.command, delete.request.sender, now)
 
     def _propose_chunk(self, delete: LargeDelete, chunks: DeleteChunks, now: int) -> None:
-        history, config = self._replica.machine.history, self._replica.config
+        history = self._replica.machine.history
+        config = self._replica.config
         max_events = effective_max_events(config)
         is_history_overflowing = len(history.events) > HISTORY_BACKPRESSURE_FACTOR * max_events
-        if (
+        awaits_compaction = (
             is_history_overflowing
             and history.next_compaction_revision(max_events, config.history_max_bytes) is not None
-        ):
+        )
+        if awaits_compaction:
             self._delete_queue.appendleft(delete)
             self._proposal_pacer.ready_at = now + COMPACTION_CHECK_INTERVAL_MS
             return
+
         self._delete_queue.append(delete)
         prefix = delete.request.parse(DeletePrefixOp).prefix
         condition, steps = next_delete_chunk(history, self._replica.machine.reserved, prefix, self._max_keys_per_chunk)
@@ -313,7 +328,8 @@ class DeletePacer(Service):
     ) -> None:
         """Respond to a request that was proposed as a single command."""
         chunks.count_applied_chunks(self._replica.machine)
-        request, fields = chunks.date_request(request), chunks.add_deleted_count_to_result(result)
+        request = chunks.date_request(request)
+        fields = chunks.add_deleted_count_to_result(result)
         self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields, request)
 
     def _respond(self, delete: LargeDelete, chunks: DeleteChunks, result: Result) -> None:
@@ -334,14 +350,16 @@ class DeletePacer(Service):
         """Fail the request with `error` if it is given and no chunk was proposed, and with Uncertain otherwise."""
         delete.is_finished = True
         chunks = delete.chunks
-        if error is None or (chunks is not None and chunks.proposed_serial):
+        has_proposed_chunk = chunks is not None and chunks.proposed_serial > 0
+        if error is None or has_proposed_chunk:
             deleted_keys = 0 if chunks is None else chunks.deleted_keys
             message = (
                 f"the delete was interrupted after at least {deleted_keys} keys because {reason}: "
                 "retry it to delete the remaining keys"
             )
             error = Uncertain(message, deleted_keys)
-        self._replica.reject(chunks.date_request(delete.request) if chunks else delete.request, error)
+        request = chunks.date_request(delete.request) if chunks else delete.request
+        self._replica.reject(request, error)
 
     def _remove_pending(self, delete: LargeDelete) -> None:
         """Remove the request from the pending set."""

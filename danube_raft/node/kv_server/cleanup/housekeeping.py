@@ -78,7 +78,8 @@ class Housekeeping(Service):
         return self._replica.role.role == "leader"
 
     def state_replaced(self, now: int) -> None:
-        self._last_seen_cluster_time_ms, self._cluster_time_seen_at = self._replica.machine.cluster_ms, now
+        self._last_seen_cluster_time_ms = self._replica.machine.cluster_ms
+        self._cluster_time_seen_at = now
         # The state of a diverged node may have numbered its revisions differently.
         self._retention = HistoryRetention(self._replica.config)
         self._delete_grace = DeleteGrace(self._replica.machine.history)
@@ -91,8 +92,10 @@ class Housekeeping(Service):
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         role = self._replica.role
-        self._last_seen_cluster_time_ms, self._cluster_time_seen_at = role.time_base_ms, role.time_at_ms
-        self._expiry_proposal_deadline = self._next_expiry_check_at = 0
+        self._last_seen_cluster_time_ms = role.time_base_ms
+        self._cluster_time_seen_at = role.time_at_ms
+        self._expiry_proposal_deadline = 0
+        self._next_expiry_check_at = 0
         self._compaction_pacer = ProposalPacer()
         if not self._is_leader:
             self._delete_grace = DeleteGrace(self._replica.machine.history)
@@ -101,9 +104,11 @@ class Housekeeping(Service):
 
     def entry_applied(self, entry: Entry, now: int) -> None:
         """Correct the cluster time estimate with the entry's timestamp, and schedule a check for due work."""
-        self._last_seen_cluster_time_ms, self._cluster_time_seen_at = entry.stamp_ms, now
+        self._last_seen_cluster_time_ms = entry.stamp_ms
+        self._cluster_time_seen_at = now
         # Only this iteration knows how long a large delete took.
-        self.wake(now if self._delete_grace.is_due(self._replica.machine.history) else now + HOUSEKEEPING_DELAY_MS)
+        is_grace_due = self._delete_grace.is_due(self._replica.machine.history)
+        self.wake(now if is_grace_due else now + HOUSEKEEPING_DELAY_MS)
 
     def tick(self, now: int) -> None:
         if now >= self._memory_release_at:
@@ -111,12 +116,15 @@ class Housekeeping(Service):
             self._memory_releaser.release(self._replica.machine)
             self._compaction_pacer.ready_at = max(self._compaction_pacer.ready_at, now + HOUSEKEEPING_DELAY_MS)
         self.wake(self._memory_release_at)
+
         self._retention.maybe_check(self._replica.machine.revision, self._replica.caught_up, now)
         self.wake(self._retention.next_check_at)
+
         self.client_compactions.expire(now)
         self.wake(self.client_compactions.deadline)
         if self.client_compactions or self._is_leader:
             self._maybe_compact(now)
+
         if not self._is_leader:
             return
         if now >= self._expiry_proposal_deadline:
@@ -148,6 +156,7 @@ class Housekeeping(Service):
         self._delete_grace.observe(history, now, self._replica.apply_ms)
         if self._memory_release_at != NEVER:
             return
+
         if now >= pacer.ready_at and self.client_compactions:
             if not self.client_compactions.propose_next():
                 return
@@ -165,22 +174,27 @@ class Housekeeping(Service):
 
     def _find_revision_that_frees_memory(self, now: int) -> int | None:
         """Return the next revision to compact to while memory is short, or None if that would not help."""
-        machine, capacity_bytes = self._replica.machine, self._memory.capacity_bytes
-        history, excess_bytes = machine.history, machine.memory_bytes - capacity_bytes
+        machine = self._replica.machine
+        capacity_bytes = self._memory.capacity_bytes
+        history = machine.history
+        excess_bytes = machine.memory_bytes - capacity_bytes
         margin_bytes = capacity_bytes // MEMORY_MARGIN_DIVISOR
         if excess_bytes < -margin_bytes:
             self._next_memory_check_at = NEVER
             return None
+
         if self._next_memory_check_at == NEVER:
             self._next_memory_check_at = now + MEMORY_CHECK_INTERVAL_MS
         if now < self._next_memory_check_at:
             self.wake(self._next_memory_check_at)
             return None
+
         worthwhile_bytes = excess_bytes if excess_bytes >= 0 else margin_bytes
         is_worthwhile = history.reclaimable_bytes > worthwhile_bytes and not self._memory.is_capacity_lowered_by_jobs
         if not history.events or not is_worthwhile:
             self._next_memory_check_at = now + MEMORY_CHECK_INTERVAL_MS
             return None
+
         if self._memory_warning_limiter.should_log(now):
             log.warning(
                 "compacting the history regardless of its retention, because the store uses %d MiB of the %d MiB that "
@@ -188,7 +202,8 @@ class Housekeeping(Service):
                 machine.memory_bytes // MIB, capacity_bytes // MIB,
             )  # fmt: skip
         # Each step drops at most the older half of the events.
-        return history.next_compaction_step(history.events[len(history.events) // 2][MOD_REVISION])
+        middle_event = history.events[len(history.events) // 2]
+        return history.next_compaction_step(middle_event[MOD_REVISION])
 
     def _on_compaction_applied(self) -> None:
         """Check again, because a single command may not have compacted everything that is due."""
@@ -196,7 +211,8 @@ class Housekeeping(Service):
         self.wake()
 
     def _maybe_expire_leases(self, now: int) -> None:
-        config, leases = self._replica.config, self._replica.machine.leases
+        config = self._replica.config
+        leases = self._replica.machine.leases
         estimated_cluster_time_ms = self._last_seen_cluster_time_ms + now - self._cluster_time_seen_at
         expired_leases = leases.find_expired(
             estimated_cluster_time_ms, config.expire_max_leases, config.delete_max_keys

@@ -79,7 +79,7 @@ class MemoryMonitor(Service):
         self._next_trim_at = 0
         self._own_capacity_bytes = UNLIMITED_BYTES
         self._limiting_node_id = 0
-        self._last_report = MemoryCapacity(0, 0)
+        self._last_report = MemoryCapacity(capacity_bytes=0, state_bytes=0)
         self._logged_quota_finding: str | None = None
         self._log_recovery_at = NEVER
 
@@ -129,19 +129,25 @@ class MemoryMonitor(Service):
     def tick(self, now: int) -> None:
         if now >= self._measured_at + MIN_MEASURE_INTERVAL_MS:
             self._measure(now)
-        replica, status = self._replica, self._replica.space
-        self.capacity_bytes, self._limiting_node_id = self._own_capacity_bytes, replica.identity.node_id
+
+        replica = self._replica
+        status = self._replica.space
+        self.capacity_bytes = self._own_capacity_bytes
+        self._limiting_node_id = replica.identity.node_id
         if 0 < status.memory_capacity_bytes <= self.capacity_bytes:
-            self.capacity_bytes, self._limiting_node_id = status.memory_capacity_bytes, status.memory_node_id
+            self.capacity_bytes = status.memory_capacity_bytes
+            self._limiting_node_id = status.memory_node_id
         if self.capacity_bytes == UNLIMITED_BYTES:
             self.write_window_bytes = UNLIMITED_BYTES
             replica.store_condition.set_fault(LOW_MEMORY, is_active=False)
             return
+
         remaining_bytes = 0 if status.is_memory_full else max(0, self.capacity_bytes - replica.machine.memory_bytes)
         self.write_window_bytes = remaining_bytes // WRITE_WINDOW_DIVISOR
         self.wakeup_applied_bytes_threshold = replica.applied_bytes + remaining_bytes // UPDATE_DIVISOR
         details = self._limiting_node_id, self._reported_capacity_bytes / MIB
         replica.store_condition.set_fault(LOW_MEMORY, *details, is_active=not remaining_bytes)
+
         if self._replica.caught_up:
             self._report_to_consensus()
             self._log_changes(now)
@@ -151,14 +157,17 @@ class MemoryMonitor(Service):
 
     def _measure(self, now: int) -> None:
         self._measured_at = now
-        limit = self._limit = apply_limit_setting(self._replica.config, self._read_limit())
+        limit = apply_limit_setting(self._replica.config, self._read_limit())
+        self._limit = limit
         if limit is None:
             return
+
         machine = self._replica.machine
         store_bytes = machine.memory_bytes
         self._own_capacity_bytes = memory_capacity_bytes(
             limit, store_bytes, self._jobs.pinned_bytes, machine.delete_reserve_bytes
         )
+
         is_free_memory_exhausted = self._own_capacity_bytes <= store_bytes < largest_store_bytes(limit.limit_bytes)
         if is_free_memory_exhausted and now >= self._next_trim_at:
             self._next_trim_at = now + MEASURE_INTERVAL_MS
@@ -166,10 +175,10 @@ class MemoryMonitor(Service):
 
     def _report_to_consensus(self) -> None:
         """Report a new capacity, or that the store has crossed the cluster's capacity."""
-        report = MemoryCapacity(
-            0 if self._limit is None else self._own_capacity_bytes, self._replica.machine.memory_bytes
-        )
-        is_full, was_full = (each.state_bytes >= self.capacity_bytes for each in (report, self._last_report))
+        own_capacity_bytes = 0 if self._limit is None else self._own_capacity_bytes
+        report = MemoryCapacity(own_capacity_bytes, self._replica.machine.memory_bytes)
+        is_full = report.state_bytes >= self.capacity_bytes
+        was_full = self._last_report.state_bytes >= self.capacity_bytes
         if report.capacity_bytes != self._last_report.capacity_bytes or is_full != was_full:
             self._last_report = report
             self._replica.send(report)
@@ -183,12 +192,14 @@ class MemoryMonitor(Service):
     def _log_changes(self, now: int) -> None:
         if self._limit is not None and self._is_quota_known():
             machine = self._replica.machine
-            finding, remedy = describe_oversized_quota(
+            oversized_quota = describe_oversized_quota(
                 machine.quota_bytes, machine.memory_bytes, self._limit.limit_bytes, self._limit.source
-            ) or (None, None)
+            )
+            finding, remedy = oversized_quota or (None, None)
             if finding is not None and finding != self._logged_quota_finding:
                 log.warning("%s; %s", finding, remedy)
             self._logged_quota_finding = finding
+
         if self._replica.store_condition.has(LOW_MEMORY):
             if self._log_recovery_at == NEVER:
                 log.warning("%s", self._replica.store_condition.reason(LOW_MEMORY).text)
@@ -203,5 +214,6 @@ class MemoryMonitor(Service):
             status["memory_capacity_bytes"] = self._reported_capacity_bytes
             status["memory_node_id"] = self._limiting_node_id
         if self._limit is not None:
-            status["memory_limit_bytes"], status["memory_limit_source"] = self._limit.limit_bytes, self._limit.source
+            status["memory_limit_bytes"] = self._limit.limit_bytes
+            status["memory_limit_source"] = self._limit.source
         return status

@@ -22,7 +22,8 @@ class ProposalPacer:
 
     def record_proposal(self, now: int) -> None:
         """Record a proposal. It is considered lost if it is not applied within `MAX_REQUEST_DURATION_MS`."""
-        self._proposed_at, self.ready_at = now, now + MAX_REQUEST_DURATION_MS
+        self._proposed_at = now
+        self.ready_at = now + MAX_REQUEST_DURATION_MS
 
     def record_applied(self) -> None:
         """Record that the command was applied."""

@@ -63,16 +63,20 @@ def effective_max_events(config: Config) -> int:
 
 def check_interval_ms(config: Config) -> int:
     """The time between two checks of the retentions."""
-    interval_ms, age_ms = config.history_check_ms, config.history_retention_ms
-    return max(min(interval_ms, age_ms // MIN_CHECKS_PER_RETENTION), age_ms // MAX_SAMPLES) if age_ms else interval_ms
+    interval_ms = config.history_check_ms
+    age_ms = config.history_retention_ms
+    if not age_ms:
+        return interval_ms
+    return max(min(interval_ms, age_ms // MIN_CHECKS_PER_RETENTION), age_ms // MAX_SAMPLES)
 
 
 def _has_large_revision(history: History, last_revision: int) -> bool:
     """Whether a retained revision up to `last_revision` is large."""
     puts = [event for event in history.events[: history.event_position(last_revision + 1)] if event[VALUE] is not None]
-    return total_state_bytes(puts) >= LARGE_REVISION_BYTES and any(
-        total_state_bytes(list(events)) >= LARGE_REVISION_BYTES for _, events in groupby(puts, itemgetter(MOD_REVISION))
-    )
+    if total_state_bytes(puts) < LARGE_REVISION_BYTES:
+        return False
+    puts_by_revision = groupby(puts, itemgetter(MOD_REVISION))
+    return any(total_state_bytes(list(events)) >= LARGE_REVISION_BYTES for _, events in puts_by_revision)
 
 
 class Grace:
@@ -110,7 +114,8 @@ class DeleteGrace(Grace):
     """
 
     def __init__(self, history: History) -> None:
-        self._revision, self._reclaimable_bytes = history.revision, history.reclaimable_bytes
+        self._revision = history.revision
+        self._reclaimable_bytes = history.reclaimable_bytes
         super().__init__()
 
     def is_due(self, history: History) -> bool:
@@ -125,7 +130,8 @@ class DeleteGrace(Grace):
             grace_ms = min(1 + deleted_bytes // DELETED_BYTES_PER_GRACE_MS, LARGE_REVISION_GRACE_MS)
             grace_ms = min(max(grace_ms, GRACE_PER_APPLY_MS * apply_ms), MAX_DELETE_GRACE_MS)
             self.start(now + apply_ms + grace_ms, self._revision)
-        self._revision, self._reclaimable_bytes = history.revision, history.reclaimable_bytes
+        self._revision = history.revision
+        self._reclaimable_bytes = history.reclaimable_bytes
 
 
 class HistoryRetention:
@@ -161,6 +167,7 @@ class HistoryRetention:
             # Old entries that are applied after a sample would look new to `_is_certainly_covered`.
             self.next_check_at = now + min(CATCH_UP_POLL_MS, check_interval_ms(config))
             return
+
         self.next_check_at = now + check_interval_ms(config)
         self._young_samples.append(RevisionSample(now, revision))
         self._age_samples(now)
@@ -175,9 +182,12 @@ class HistoryRetention:
         revision = history.next_compaction_step(self._expired_revision)
         if revision is not None:
             return revision
+
         revision = history.next_compaction_revision(self._max_events, self._config.history_max_bytes)
         revision = self.grace.limit_compaction(history, revision)
-        revision = revision and self._wait_for_watches(history, revision, now)
+        if revision:
+            revision = self._wait_for_watches(history, revision, now)
+
         self._age_samples(now)
         if revision is not None and self._is_certainly_covered(revision, history.revision):
             if not self.is_cut_short:
@@ -209,7 +219,8 @@ class HistoryRetention:
 
         History from before a restart has an unknown age, and does not count.
         """
-        revision_count, samples = self._config.history_retention_revisions, self._young_samples
+        revision_count = self._config.history_retention_revisions
+        samples = self._young_samples
         if revision_count and revision >= current_revision - revision_count:
             return True
         return bool(samples) and revision > samples[0].revision

@@ -102,18 +102,23 @@ class Access(Service):
         The etcd process connects with this node's key and forwards its client's credentials in the envelope.
         """
         is_trusted_proxy = not self.has_cluster_key or key == self._replica.identity.key
-        packed_caller, _ = unpack_caller(envelope) if is_trusted_proxy else (b"", b"")
+        if not is_trusted_proxy:
+            return key
+        packed_caller, _ = unpack_caller(envelope)
         if not packed_caller:
             return key
         if packed_caller == SUPERUSER:
             return next(iter(self._admin_keys), key)
+
         allows_anonymous, token, certificate_name, watch_kind = Credentials.unpack(packed_caller)
         users = self._replica.machine.users
         is_auth_enabled = users.accounts.is_enabled
         if allows_anonymous and not is_auth_enabled:
             return ANONYMOUS
         if token and (is_auth_enabled or not certificate_name):
-            return self.tokens.verify_ignoring_expiry(token, users) if watch_kind else self.tokens.verify(token, users)
+            if watch_kind:
+                return self.tokens.verify_ignoring_expiry(token, users)
+            return self.tokens.verify(token, users)
         if certificate_name:
             return key_of_user(certificate_name.decode(errors="replace"))
         return NO_CREDENTIALS_PLACEHOLDER_KEY
@@ -125,14 +130,21 @@ class Access(Service):
         """
         if self._replica.machine.feature_level < features.AUDIT:
             return NO_SENDER
-        envelope, host = message.envelope, message.host
+
+        envelope = message.envelope
+        host = message.host
         if len(envelope) > 2 and envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
-            host = unpack_caller(envelope)[1].decode(errors="replace") or UNIX_PEER_HOST
+            _, caller_host = unpack_caller(envelope)
+            host = caller_host.decode(errors="replace") or UNIX_PEER_HOST
         else:
             key = message.public_key
+
         name = self.display_name(key)
-        if name in ("admin", "node") and (key_owner := self.find_key_owner(key)) and not key_owner.user:
-            name = f"({name})"
+        if name in ("admin", "node"):
+            # The parentheses distinguish the cluster's admin and members from users with these names.
+            key_owner = self.find_key_owner(key)
+            if key_owner and not key_owner.user:
+                name = f"({name})"
         elif name.startswith(("(", "\\")):
             # The etcd API allows any text as a user name.
             name = f"\\{name}"
@@ -141,23 +153,26 @@ class Access(Service):
     def check_token_of_new_watch(self, request: ClientRequest) -> None:
         """Raise Unauthenticated if the token has expired, which `resolve_sender` ignores for watches."""
         if request.key.startswith(LOGIN_CREDENTIAL_PREFIX):
-            credentials = Credentials.unpack(unpack_caller(request.envelope)[0])
+            packed_caller, _ = unpack_caller(request.envelope)
+            credentials = Credentials.unpack(packed_caller)
             if credentials.watch_kind == NEW_WATCH:
                 self.authenticate(self.tokens.verify(credentials.token, self._replica.machine.users))
 
     def identify_sender(self, envelope: Envelope, key: str, peer_host: str, peer_port: int = 0) -> Sender:
         """Name the sender of a message, even if it failed to authenticate. `key` is the result of `resolve_sender`."""
         if not envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
-            return Sender(peer_host, peer_port, self.display_name(key), False)
+            return Sender(peer_host, peer_port, self.display_name(key), is_etcd=False)
         packed_caller, host = unpack_caller(envelope)
         if not host and packed_caller in (b"", SUPERUSER):
             return THIS_NODE
+
         credentials = Credentials.unpack(packed_caller)
         if key == LOGIN_CREDENTIAL_PREFIX:
             user = self.display_name(parse_login_key(credentials.token))
         else:
             user = self.display_name(key) or credentials.name[:MAX_TEXT_CHARS].decode(errors="replace")
-        return Sender(host[:MAX_TEXT_CHARS].decode(errors="replace") or UNIX_PEER_HOST, 0, user, True)
+        client_host = host[:MAX_TEXT_CHARS].decode(errors="replace") or UNIX_PEER_HOST
+        return Sender(client_host, port=0, user=user, is_etcd=True)
 
     def display_name(self, key: str) -> str:
         """Return the name of the current or former owner of `key`, or "" if it is unknown or needs no credentials."""
@@ -167,7 +182,8 @@ class Access(Service):
         if credential is None:
             user, key_owner = self._replica.machine.users.former_owners.get(key, ("", ""))
         elif credential.user:
-            user, key_owner = credential.user, credential.key_owner
+            user = credential.user
+            key_owner = credential.key_owner
         else:
             return "admin" if credential.permissions.admin else "node"
         return user if key_owner in ("", user) else f"{user} ({key_owner})"
@@ -184,7 +200,9 @@ class Access(Service):
         """Return the owner of a public key, or None if the key is unknown to this node."""
         if key in self._admin_keys or not (key or self.has_cluster_key):
             return ADMIN_CREDENTIAL
-        return self._replica.machine.users.by_key.get(key) or (MEMBER_CREDENTIAL if self._is_member(key) else None)
+        if key_owner := self._replica.machine.users.by_key.get(key):
+            return key_owner
+        return MEMBER_CREDENTIAL if self._is_member(key) else None
 
     def _is_member(self, key: str) -> bool:
         configuration = self._replica.machine.configuration
@@ -246,26 +264,30 @@ class Access(Service):
 
     def check(self, request: ClientRequest) -> None:
         """Raise Unauthenticated or PermissionDenied unless the current state permits the request."""
-        key_owner, fields = self.authenticate(request.key), request.fields
-        op, op_name = parse_operation(fields), fields[OP]
+        key_owner = self.authenticate(request.key)
+        fields = request.fields
+        op = parse_operation(fields)
+        op_name = fields[OP]
         missing_permission = key_owner.find_missing_permission(op)
         if missing_permission is None:
             if op_name in _LEASE_OPERATIONS and self._replica.machine.feature_level < features.LEASE_KEY_PERMISSIONS:
                 self._check_lease_keys(op, request, key_owner)
             return
+
         # The retry of a write that was applied before the permissions changed gets its cached result from the state
         # machine. Only deduplicated writes qualify: any other request can carry a serial too, and would be served.
-        session, serial = (request.key, fields[CLIENT_ID] or 0), fields[SERIAL]
-        if (
+        session = (request.key, fields[CLIENT_ID] or 0)
+        serial = fields[SERIAL]
+        may_be_applied = (
             needs_deduplication_serial(op_name)
             and serial is not None
             and self._replica.machine.sessions.may_have_applied_request(session, serial)
-        ):
-            return
-        raise self._record_denial(
-            "permission_denied",
-            PermissionDenied(_format_denial(key_owner, self._user_record(key_owner), op_name, missing_permission)),
         )
+        if may_be_applied:
+            return
+
+        message = _format_denial(key_owner, self._user_record(key_owner), op_name, missing_permission)
+        raise self._record_denial("permission_denied", PermissionDenied(message))
 
     def _check_lease_keys(self, op: Operation[Any], request: ClientRequest, key_owner: UserCredential) -> None:
         """Check a lease's keys on arrival, because replicas lack `features.LEASE_KEY_PERMISSIONS`."""
@@ -278,7 +300,8 @@ class Access(Service):
 
     def find_lease(self, request: ClientRequest, lease_id: int) -> LeaseState | None:
         """Return a lease of the current state, if it is visible to the sender."""
-        machine, key_owner = self._replica.machine, self.authenticate(request.key)
+        machine = self._replica.machine
+        key_owner = self.authenticate(request.key)
         if key_owner.permissions.admin:
             return machine.leases.get(lease_id)
         if key_owner is MEMBER_CREDENTIAL:
@@ -315,25 +338,34 @@ def _format_denial(key_owner: UserCredential, user: User, op: str, missing_permi
     subject = f"user {key_owner.user}" if key_owner.user else "a node"
     permission, raw_key, is_prefix, key_range = missing_permission
     key = raw_key if isinstance(raw_key, str) else repr(bytes(raw_key))
+
     if permission == permissions.ANY_WRITE:
         return f"{subject} may not use {op}: it has no write permission"
     if permission == permissions.SNAPSHOT:
         return f"{subject} may not use {op}: admin permission is required, or the snapshot permission"
     if permission not in (permissions.READ, permissions.WRITE):
         return f"{subject} may not use {op}: admin permission is required"
+
     if key_owner.permissions.roles:
         target = f"the prefix {key}" if is_prefix else key
         if key_range:
             target = f"the key range [{key_range[0]!r}, {key_range[1]!r})"
         roles = _format_paths(tuple(key_owner.permissions.roles))
         return f"{subject} may not {permission} {target}; its roles are {roles}"
+
     subtree = RequiredPermission(permission, key), RequiredPermission(permission, key + "/", is_prefix=True)
     if is_prefix and key_owner.permissions.find_missing(subtree) is None:
         return (
             f"{subject} may {permission} {key} and the keys below it, but the prefix {key} also matches {key}2: "
             f"use {key}/"
         )
-    target = (f"the prefix {key}" if key else "all keys") if is_prefix else key
+
+    if not is_prefix:
+        target = key
+    elif key:
+        target = f"the prefix {key}"
+    else:
+        target = "all keys"
     grants = [f"{name} {_format_paths(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths]
     return f"{subject} may not {permission} {target}; it may {' and '.join(grants) or 'not access any key'}"
 

@@ -63,11 +63,13 @@ class BodySplitter:
         requests: list[SizedRequest] = []
         body_offset = unpacker.tell()
         request_end = 0
+
         try:
             unpacker.feed(body)
             while request_end < len(body):
                 request = unpacker.unpack()
-                request_start, request_end = request_end, unpacker.tell() - body_offset
+                request_start = request_end
+                request_end = unpacker.tell() - body_offset
                 if not is_request(request) or len(requests) == self._max_requests:
                     return []
                 requests.append((request, request_end - request_start))
@@ -79,6 +81,7 @@ class BodySplitter:
         """Find the end of each item, which creates no objects, before decoding the item."""
         if not body:
             return [], [Undecodable(0, "is empty")]
+
         requests: list[SizedRequest] = []
         undecodable: list[Undecodable] = []
         scanner = _new_unpacker(self._max_bytes, self._max_bytes)
@@ -88,6 +91,7 @@ class BodySplitter:
                 if len(requests) + len(undecodable) == self._max_requests:
                     undecodable.append(Undecodable(0, f"is over the limit of {self._max_requests} requests per body"))
                     break
+
                 scanner.skip()
                 item = body[item_start : scanner.tell()]
                 request = _decode_request(item)

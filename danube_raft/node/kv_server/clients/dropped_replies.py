@@ -42,6 +42,7 @@ class DroppedReplies(Service):
         error = Uncertain("the response was dropped because the connection's send queue was full; retry")
         for request in self._unreported:
             self._replica.replies.add_error(*request, self._replica.machine.revision, error)
-        self._last_reported, self._unreported = self._unreported, {}
+        self._last_reported = self._unreported
+        self._unreported = {}
         if self._last_reported:
             self.wake(now + REPORT_INTERVAL_MS)

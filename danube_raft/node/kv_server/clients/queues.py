@@ -62,24 +62,31 @@ class QueueLimit:
         """Raise Overloaded unless the request may be queued. `reserve` means that the caller queues it immediately."""
         if request.is_exempt:
             return
-        pending_count, total_bytes = 0, request.size
+        pending_count = 0
+        total_bytes = request.size
         for queue in self.queues:
             pending_count += queue.waiting_commands
             total_bytes += queue.waiting_bytes
+
         if self.usage_by_owner is None:
             if self._fits_owner_limit(pending_count, total_bytes):
                 return
             self.usage_by_owner = {}
             for pending_request in itertools.chain.from_iterable(queue.waiters() for queue in self.queues):
                 self._add_to_owner_usage(self.usage_by_owner, pending_request)
+
         owner_request_count, owner_bytes = self.usage_by_owner.get(request.owner, (0, 0))
         # A few owners can exhaust the limit together, so an owner's first request is still admitted if it is small.
         is_full = pending_count >= self._max_commands or total_bytes > self._max_bytes
-        if is_full and ((owner_request_count and request.key != ANONYMOUS) or request.size > MAX_EXEMPT_REQUEST_BYTES):
+        may_exceed_limit = request.size <= MAX_EXEMPT_REQUEST_BYTES and (
+            not owner_request_count or request.key == ANONYMOUS
+        )
+        if is_full and not may_exceed_limit:
             raise Overloaded(self._overloaded_message.format(pending_count))
         # The per-owner limit does not apply to an owner's first request, however large it is.
         if owner_request_count and not self._fits_owner_limit(owner_request_count, owner_bytes + request.size):
             raise Overloaded(self._overloaded_message.format(f"{owner_request_count} of your"))
+
         if reserve:
             self._add_to_owner_usage(self.usage_by_owner, request)
 
@@ -124,7 +131,8 @@ class PendingRequests(Generic[K]):
     def __init__(self, limit: QueueLimit) -> None:
         self._limit = limit
         limit.queues.append(self)
-        self.waiting_commands = self.waiting_bytes = 0
+        self.waiting_commands = 0
+        self.waiting_bytes = 0
         self._requests: dict[int, tuple[K, ClientRequest]] = {}
         """Requests by waiter ID, in arrival order."""
         self._deadline_heap: list[tuple[int, int]] = []
@@ -143,6 +151,7 @@ class PendingRequests(Generic[K]):
         if not request.is_exempt:
             self.waiting_commands += 1
             self.waiting_bytes += request.size
+
         self._last_waiter_id += 1
         self._requests[self._last_waiter_id] = (key, request)
         if len(self._deadline_heap) > 2 * len(self._requests) + DEADLINE_HEAP_REBUILD_MARGIN:

@@ -86,7 +86,9 @@ class RequestLog(Service):
 
     def track_if_large_delete(self, request: ClientRequest, op: Operation[Any], bulk_key_count: int) -> ClientRequest:
         """`bulk_key_count` is what the request would now delete by range, prefix or lease."""
-        key_count = bulk_key_count + (_count_single_deletes(op) if isinstance(op, TxnOp) else 0)
+        key_count = bulk_key_count
+        if isinstance(op, TxnOp):
+            key_count += _count_single_deletes(op)
         is_candidate = key_count > MAX_UNLOGGED_DELETE_KEYS or isinstance(op, DeletePrefixOp)
         return self._track(request) if is_candidate else request
 
@@ -95,7 +97,8 @@ class RequestLog(Service):
         return lambda request, now: handler(self._track(request), now)
 
     def record_denial(self, envelope: Envelope, key: str, host: str, reason: str) -> None:
-        if len(envelope) > 2 and envelope[0].startswith(INTERNAL_IDENTITY_PREFIX) and envelope[1][:1] == EXTRA_ATTEMPT:
+        is_internal = len(envelope) > 2 and envelope[0].startswith(INTERNAL_IDENTITY_PREFIX)
+        if is_internal and envelope[1][:1] == EXTRA_ATTEMPT:
             return
         self._denial_count += 1
         if len(self._denials) < MAX_LINES_PER_WINDOW:
@@ -107,12 +110,15 @@ class RequestLog(Service):
             reason = as_named_tuple(ErrorResult, result).message
             self.record_denial(request.envelope, request.key, request.host, reason)
         elif request.logged_sender is not None and (status == STATUS_OK or status in _UNCERTAIN_CODES):
-            op, known_result = parse_operation(request.fields), result if status == STATUS_OK else None
+            op = parse_operation(request.fields)
+            known_result = result if status == STATUS_OK else None
             if op.declaration.name in ADMIN_CHANGES:
                 self._log_admin_change(request.logged_sender, op, known_result)
             elif details := _describe_large_delete(op, revision, known_result):
                 record = self._replica.machine.audit.find(revision) if status == STATUS_OK else None
-                time_ms = request.first_chunk_time_ms or (record.time_ms if record else 0)
+                time_ms = request.first_chunk_time_ms
+                if record and not time_ms:
+                    time_ms = record.time_ms
                 self._deletes.append((request.logged_sender, details, time_ms))
                 self.wake()
 
@@ -136,6 +142,7 @@ class RequestLog(Service):
         self._denial_limiter.add_suppressed(self._denial_count - len(self._denials), now)
         self._denials.clear()
         self._denial_count = 0
+
         for sender, details, time_ms in self._deletes:
             if self._delete_limiter.should_log(now):
                 sender.log_event(log, logging.INFO, "large delete", details, time_ms)
@@ -171,6 +178,7 @@ def _describe_large_delete(op: Operation[Any], revision: int, result: WireArray 
         steps = walk_steps(op.then, op.else_) if isinstance(op, TxnOp) else iter(())
         first_delete = next((step for step in steps if isinstance(step, _DELETES)), op)
         return {**_describe_operation(first_delete), "outcome": "unknown"}
+
     deletes = list(_find_executed_deletes(op, result))
     key_count = sum(count for count, _ in deletes)
     if key_count <= MAX_UNLOGGED_DELETE_KEYS:

@@ -73,7 +73,8 @@ class ClientRequest(NamedTuple):
     @property
     def client_connection(self) -> tuple[bytes, int | None]:
         """The identity of the client's connection. The etcd port names its connections in the client ID of a read."""
-        return self.envelope[0], self.fields[CLIENT_ID] if self.key else None
+        client_id = self.fields[CLIENT_ID] if self.key else None
+        return self.envelope[0], client_id
 
     @property
     def is_from_etcd_port(self) -> bool:
@@ -115,8 +116,11 @@ class Replies:
         self._cluster_id = cluster_id
         self._node_id = node_id
         self.term = 0
-        self.count = self.frames = self.sent_bytes = 0
-        """Totals since the process started: responses (including errors and watch frames), watch frames, and bytes."""
+        self.count = 0
+        """The responses since the process started, including errors and watch frames."""
+        self.frames = 0
+        """The watch frames among them."""
+        self.sent_bytes = 0
         self.errors: Counter[str] = Counter()
         """Error responses by error name."""
         self.usage: Usage | None = None
@@ -145,14 +149,16 @@ class Replies:
             self.errors[code_name(BY_CODE.get(status, DanubeRaftError))] += 1
         if request is not None and (is_error or request.logged_sender is not None):
             self.observe(request, status, revision, result)
+
         usage = self.usage
-        if usage is not None and (
-            (sample_weight := next(usage.response_weights)) or is_error or len(reply) >= LARGE_MESSAGE_BYTES
-        ):
-            if request is None:
-                usage.count_frame(envelope, request_id, len(reply), sample_weight, is_error)
-            else:
-                usage.count_response(request.origin, request.arrived_at, len(reply), sample_weight, is_error)
+        if usage is not None:
+            sample_weight = next(usage.response_weights)
+            if sample_weight or is_error or len(reply) >= LARGE_MESSAGE_BYTES:
+                if request is None:
+                    usage.count_frame(envelope, request_id, len(reply), sample_weight, is_error)
+                else:
+                    usage.count_response(request.origin, request.arrived_at, len(reply), sample_weight, is_error)
+
         unsent_replies = self._unsent_replies_by_envelope.get(envelope)
         if unsent_replies is None:
             self._unsent_replies_by_envelope[envelope] = [reply]
@@ -164,9 +170,13 @@ class Replies:
         reply_header = (VERSION, request_id, STATUS_OK, self._cluster_id, self._node_id, self.term, revision)
         self.frames += 1
         reply = _FRAME_REPLY_HEADER + self._pack(reply_header)[1:] + frame
+
         usage = self.usage
-        if usage is not None and ((sample_weight := next(usage.response_weights)) or len(reply) >= LARGE_MESSAGE_BYTES):
-            usage.count_frame(envelope, request_id, len(reply), sample_weight, False)
+        if usage is not None:
+            sample_weight = next(usage.response_weights)
+            if sample_weight or len(reply) >= LARGE_MESSAGE_BYTES:
+                usage.count_frame(envelope, request_id, len(reply), sample_weight, is_error=False)
+
         self._unsent_replies_by_envelope.setdefault(envelope, []).append(reply)
 
     def add_error(
@@ -184,13 +194,15 @@ class Replies:
         for envelope, replies in self._unsent_replies_by_envelope.items():
             self.count += len(replies)
             edge = INTERNAL_CLIENTS if envelope[0].startswith(INTERNAL_IDENTITY_PREFIX) else CLIENTS
+
             body_parts: list[bytes] = []
             size = 0
             for reply in replies:
                 if size + len(reply) > BODY_FLUSH_THRESHOLD_BYTES and body_parts:
                     outbox.append((edge, (envelope, b"".join(body_parts))))
                     self.sent_bytes += size
-                    body_parts, size = [], 0
+                    body_parts = []
+                    size = 0
                 body_parts.append(reply)
                 size += len(reply)
             if body_parts:
@@ -228,11 +240,13 @@ class SlowRequestLog:
         self.total += 1
         if not self.log_rate_limiter.should_log(now):
             return
+
         duration_ms_by_stage: dict[str, int] = {}
         stage_start = arrived_at
         for stage, stage_end in stages:
             duration_ms_by_stage[stage] = max(stage_end - stage_start, 0)
             stage_start = max(stage_end, stage_start)
+
         stage, stage_ms = max(duration_ms_by_stage.items(), key=itemgetter(1))
         fields = {"op": op, "took_ms": now - arrived_at, "stage_ms": stage_ms, "stage": stage}
         log.warning("slow request: %s took %d ms, %d ms of it %s", *fields.values(), extra={"fields": fields})

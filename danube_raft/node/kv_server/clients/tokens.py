@@ -86,7 +86,8 @@ class Tokens:
 
     def verify_ignoring_expiry(self, token: bytes, users: Users) -> str:
         """Like `verify`, but accepts an expired token, and does not count as a use."""
-        return (self._verified_tokens.get(token) or self._verify_signature(token, users))[0]
+        login_key, _ = self._verified_tokens.get(token) or self._verify_signature(token, users)
+        return login_key
 
     def _renew(self, token: bytes, now_ns: int) -> None:
         expiries_ns = self._renewed_expiries_ns
@@ -102,12 +103,17 @@ class Tokens:
         key_owner = users.by_key.get(login_key)
         if key_owner is None:
             return LOGIN_CREDENTIAL_PREFIX, 0
+
         account = users.accounts.by_name[key_owner.user]
-        if (separator and not expiry.isdigit()) or not any(
+        if separator and not expiry.isdigit():
+            return LOGIN_CREDENTIAL_PREFIX, 0
+        is_signed = any(
             hmac.compare_digest(token, self._sign_token(key_owner.user, account, signing_key, separator + expiry))
             for signing_key in self._signing_keys
-        ):
+        )
+        if not is_signed:
             return LOGIN_CREDENTIAL_PREFIX, 0
+
         if len(self._verified_tokens) >= MAX_CACHED_TOKENS:
             self._verified_tokens.clear()
         self._verified_tokens[token] = login_key, int(expiry or 0)

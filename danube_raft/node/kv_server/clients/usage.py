@@ -51,11 +51,15 @@ MAX_KEY_CHARS = 200
 OTHERS_ROW: Final = "(others)"
 NO_KEY_ROW: Final = "(no key)"
 ALL_KEYS_ROW: Final = "(all keys)"
+_OTHER_CLIENTS: Final = Sender(OTHERS_ROW, port=0, user="", is_etcd=False)
 
 COLUMN_COUNT: Final = 6
-REQUESTS_COLUMN, WRITES_COLUMN, ERRORS_COLUMN, RECEIVED_BYTES_COLUMN, SENT_BYTES_COLUMN, WATCHES_COLUMN = range(
-    COLUMN_COUNT
-)
+REQUESTS_COLUMN: Final = 0
+WRITES_COLUMN: Final = 1
+ERRORS_COLUMN: Final = 2
+RECEIVED_BYTES_COLUMN: Final = 3
+SENT_BYTES_COLUMN: Final = 4
+WATCHES_COLUMN: Final = 5
 
 _WRITE_OPERATIONS: Final = frozenset(op for op, declaration in OPERATIONS.items() if declaration.kind == WRITE)
 _KEY_ARGUMENTS: Final = ("key", "prefix", "path", "start", "counter")
@@ -108,9 +112,12 @@ def request_key(request: Request) -> str:
     key: str | bytes | None
     match op:
         case RangeOp():
-            key = op.prefix or op.start or ("" if op.end == "" else ALL_KEYS_ROW)
+            key = op.prefix or op.start
+            if not key:
+                key = "" if op.end == "" else ALL_KEYS_ROW
         case WatchOp() | WatchPollOp():
-            key = (next(iter(op.prefixes), "") if isinstance(op.prefixes, tuple) else op.prefixes) or ALL_KEYS_ROW
+            first_prefix = next(iter(op.prefixes), "") if isinstance(op.prefixes, tuple) else op.prefixes
+            key = first_prefix or ALL_KEYS_ROW
         case LockOp():
             key = op.name
         case AllocateIdOp() | AdvanceCounterOp():
@@ -120,8 +127,14 @@ def request_key(request: Request) -> str:
             key = next((step_key for step_key in step_keys if step_key is not None), "")
         case _:
             key = _first_key(op)
-            key = "" if key is None else key or ALL_KEYS_ROW
-    return key[:MAX_KEY_CHARS] if isinstance(key, str) else bytes(key)[:MAX_KEY_CHARS].decode(errors="backslashreplace")
+            if key is None:
+                key = ""
+            elif not key:
+                key = ALL_KEYS_ROW
+
+    if isinstance(key, str):
+        return key[:MAX_KEY_CHARS]
+    return bytes(key)[:MAX_KEY_CHARS].decode(errors="backslashreplace")
 
 
 class _Window:
@@ -140,7 +153,7 @@ class _Window:
             if len(self.clients) >= MAX_TABLE_ROWS:
                 sender = sender._replace(port=0)
                 if len(self.clients) >= 2 * MAX_TABLE_ROWS and sender not in self.clients:
-                    sender = Sender(OTHERS_ROW, 0, "", False)
+                    sender = _OTHER_CLIENTS
             row = self.clients.setdefault(sender, [0] * COLUMN_COUNT)
         return row
 
@@ -178,7 +191,8 @@ class Usage:
         self._peer_address = peer_address
         self._identify_new_sender = identify_sender
         self._find_watch = find_watch
-        self._window, self._previous_window = _Window(now), _Window(now)
+        self._window = _Window(now)
+        self._previous_window = _Window(now)
         self._senders: dict[int, Sender] = {}
         self._slowest_candidates: list[tuple[int, str, str, Sender]] = []
         """The arrival time, operation, key and sender of each request whose response was counted in this iteration."""
@@ -202,9 +216,11 @@ class Usage:
         sender = self._identify_sender(envelope, key, socket_fd)
         if sender is THIS_NODE and op == RangeOp.declaration.name:
             return
+
         for row in (self._window.client_row(sender), self._window.prefix_row(request_key(request))):
             row[REQUESTS_COLUMN] += sample_weight
-            row[WRITES_COLUMN] += sample_weight * (op in _WRITE_OPERATIONS)
+            if op in _WRITE_OPERATIONS:
+                row[WRITES_COLUMN] += sample_weight
             row[RECEIVED_BYTES_COLUMN] += sample_weight * size
 
     def count_unparsed_request(self, envelope: Envelope, key: str, socket_fd: int, size: int) -> None:
@@ -222,9 +238,9 @@ class Usage:
             return cached_sender
         if len(self._senders) >= MAX_CACHED_SENDERS:
             self._senders.clear()
-        sender = self._senders[hash(envelope)] = self._identify_new_sender(
-            envelope, key, *self._peer_address(socket_fd)
-        )
+        host, port = self._peer_address(socket_fd)
+        sender = self._identify_new_sender(envelope, key, host, port)
+        self._senders[hash(envelope)] = sender
         return sender
 
     def count_response(
@@ -237,12 +253,15 @@ class Usage:
             return
         if is_error or size >= LARGE_MESSAGE_BYTES:
             sample_weight = 1
-        sender, target_key = self._identify_sender(envelope, key, socket_fd), request_key(request)
+        sender = self._identify_sender(envelope, key, socket_fd)
+        target_key = request_key(request)
         if sender is THIS_NODE and op == RangeOp.declaration.name:
             return
+
         for row in (self._window.client_row(sender), self._window.prefix_row(target_key)):
             row[SENT_BYTES_COLUMN] += sample_weight * size
-            row[ERRORS_COLUMN] += is_error
+            if is_error:
+                row[ERRORS_COLUMN] += 1
         if op not in _BLOCKING_OPERATIONS:
             self._slowest_candidates.append((arrived_at, op, target_key, sender))
 
@@ -261,7 +280,8 @@ class Usage:
         if now >= self._period_ends_at:
             self._start_sampling_period(now)
         if now - self._window.started_at >= WINDOW_MS:
-            self._previous_window, self._window = self._window, _Window(now)
+            self._previous_window = self._window
+            self._window = _Window(now)
         if self._slowest_candidates:
             self._rank_slowest(now)
 
@@ -282,13 +302,15 @@ class Usage:
                 _add_row(merged_window.client_row(sender), row)
             for prefix, row in window.prefixes.items():
                 _add_row(merged_window.prefixes.setdefault(prefix, [0] * COLUMN_COUNT), row)
+
         for envelope, key, socket_fd, request in watches:
             merged_window.client_row(self._identify_sender(envelope, key, socket_fd))[WATCHES_COLUMN] += 1
             merged_window.prefix_row(request_key(request))[WATCHES_COLUMN] += 1
+
         slowest = heapq.nlargest(
             MAX_SLOWEST_REQUESTS, self._previous_window.slowest_requests + self._window.slowest_requests
         )
-        clients = _top_rows(merged_window.clients, Sender(OTHERS_ROW, 0, "", False))
+        clients = _top_rows(merged_window.clients, _OTHER_CLIENTS)
         return {
             "window_ms": now - merged_window.started_at,
             "clients": [{**_to_client_identity(sender), **_to_usage_counts(row)} for sender, row in clients.items()],
@@ -331,5 +353,6 @@ def _top_rows(rows: dict[Any, Row], others_row_label: Any) -> dict[Any, Row]:
         top_names.update(heapq.nlargest(REPORTED_ROWS, column_totals, key=column_totals.__getitem__))
     top_rows: dict[Any, Row] = {}
     for name, row in rows.items():
-        _add_row(top_rows.setdefault(name if name in top_names else others_row_label, [0] * COLUMN_COUNT), row)
+        label = name if name in top_names else others_row_label
+        _add_row(top_rows.setdefault(label, [0] * COLUMN_COUNT), row)
     return top_rows

@@ -97,7 +97,8 @@ class DigestService(Service):
         """Time at which this node last proposed or applied a digest request."""
         self._last_comparison = _DigestComparison(0, NO_VERDICT)
         self._mismatch_description = ""
-        self._computed_digest_count = self._failed_digest_count = 0
+        self._computed_digest_count = 0
+        self._failed_digest_count = 0
         self._has_requested_digest = False
 
     def start(self, now: int) -> None:
@@ -117,19 +118,23 @@ class DigestService(Service):
         self.wake()
 
     def entry_applied(self, entry: Entry, now: int) -> None:
-        machine, index = self._replica.machine, entry.index
+        machine = self._replica.machine
+        index = entry.index
         self.subscribe_to_applied_entries(False)
         self.wake()
         if machine.digests.requested_index != index:
             return
+
         self._last_digest_request_at = now
         if not self._replica.caught_up:
             # A new cluster's readiness waits for this digest, so request another immediately.
             self._has_requested_digest = False
             return
+
         if self._last_comparison.verdict.is_majority_possible:
             self._compare_digest_reports(self._last_comparison.entry_index, wait_for_reports=False)
         self._comparable_digest_indexes.append(index)
+
         if self._hash_job is not None:
             log.info(
                 "skipped the digest at index %d: the digest at index %d is still in progress",
@@ -149,7 +154,8 @@ class DigestService(Service):
             self._level_raiser.record_reports(index)
             self._level_confirmation.record_reports(index)
         if now >= self._next_digest_request_at:
-            self._last_digest_request_at, self._has_requested_digest = now, True
+            self._last_digest_request_at = now
+            self._has_requested_digest = True
             self._write_service.propose(DigestOp())
         self.wake(min(self._next_digest_request_at, self._waiting_requests.deadline))
 
@@ -162,6 +168,7 @@ class DigestService(Service):
             self._failed_digest_count += 1
             log.warning("failed to compute the digest at index %d: %s", index, outcome.reason)
             return
+
         self._computed_digest_count += 1
         if not self._replica.machine.digests.accepts_reports_for_index(index):
             log.warning(
@@ -176,9 +183,11 @@ class DigestService(Service):
             )
 
     def _compare_digest_reports(self, index: int, *, wait_for_reports: bool = True) -> None:
-        machine, node_id = self._replica.machine, self._replica.identity.node_id
+        machine = self._replica.machine
+        node_id = self._replica.identity.node_id
         if index not in self._comparable_digest_indexes or not machine.configuration:
             return
+
         reports = machine.digests.reports_at(index)
         verdict = compare_reports(reports, unpack_configuration(machine.configuration).voters)
         hashes = ", ".join(
@@ -190,12 +199,14 @@ class DigestService(Service):
             self._discard_diverged_state(
                 index, f"its digest at index {index} differs from the majority of voters ({hashes})"
             )
+
         previous_comparison = self._last_comparison
         if index < previous_comparison.entry_index:
             return
         self._last_comparison = _DigestComparison(index, verdict)
         if wait_for_reports and (verdict.is_majority_possible or self._last_comparison == previous_comparison):
             return
+
         if verdict.has_mismatch:
             self._log_mismatch(index, verdict, hashes)
         elif verdict.has_majority:
@@ -238,9 +249,9 @@ class DigestService(Service):
         node can report.
         """
         interval_ms = self._level_raiser.digest_interval_ms(is_first_request=not self._has_requested_digest)
-        return (
-            NEVER if interval_ms is None or self._hash_job is not None else self._last_digest_request_at + interval_ms
-        )
+        if interval_ms is None or self._hash_job is not None:
+            return NEVER
+        return self._last_digest_request_at + interval_ms
 
     # ---------------------------------------------------------------- clients
 

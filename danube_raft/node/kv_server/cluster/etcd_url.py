@@ -32,11 +32,15 @@ class EtcdUrlAnnouncer(Service):
 
     def tick(self, now: int) -> None:
         """Propose an announcement if the state differs from the configuration."""
-        machine, role = self._replica.machine, self._replica.role
-        node_id, is_reachable_without_key = self._replica.identity.node_id, self._replica.config.is_exposed
+        machine = self._replica.machine
+        role = self._replica.role
+        node_id = self._replica.identity.node_id
+        is_reachable_without_key = self._replica.config.is_exposed
         is_url_announced = machine.etcd_urls.get(node_id, "") == self._etcd_url
-        if is_url_announced and (node_id in machine.users.accounts.exposed_members) == is_reachable_without_key:
+        is_announced_as_exposed = node_id in machine.users.accounts.exposed_members
+        if is_url_announced and is_announced_as_exposed == is_reachable_without_key:
             return
+
         if role.is_member and self._replica.leader_id:
             if machine.feature_level >= features.ACCOUNTS:
                 self._write_service.propose_command(

@@ -50,7 +50,8 @@ class LevelConfirmation(Service):
         """The batches that were not applied at that time."""
         self._digest_reporter_ids: set[int] = set()
         """The nodes that have reported a digest after that index."""
-        self._next_confirmation_at = self._next_digest_request_at = 0
+        self._next_confirmation_at = 0
+        self._next_digest_request_at = 0
 
     def start(self, now: int) -> None:  # noqa: ARG002
         self.subscribe_to_applied_entries()
@@ -114,6 +115,7 @@ class LevelConfirmation(Service):
         if not unconfirmed_member_ids or machine.users.accounts.is_enabled:
             write(request, now)
             return
+
         if needs_digest and now >= self._next_digest_request_at:
             self._next_digest_request_at = now + MIN_DIGEST_INTERVAL_MS
             self._write_service.propose(DigestOp())

@@ -105,13 +105,18 @@ class LevelRaiser(Service):
 
     def digest_interval_ms(self, is_first_request: bool) -> int | None:
         """Return the time between the last digest and this node's next request, or None if it requests none."""
-        machine, role, interval_ms = self._replica.machine, self._replica.role, self._replica.config.digest_ms
+        machine = self._replica.machine
+        role = self._replica.role
+        interval_ms = self._replica.config.digest_ms
         if role.role != "leader":
             should_request = self._replica.leader_id and role.is_member and self._is_bootstrapping()
             return FOLLOWER_DIGEST_INTERVAL_MS if should_request else None
+
         is_new_cluster = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < MAX_NEW_CLUSTER_AGE_MS
         if is_new_cluster and (interval_ms or self._is_bootstrapping()):
-            return 0 if is_first_request else min(interval_ms or LEADER_DIGEST_INTERVAL_MS, LEADER_DIGEST_INTERVAL_MS)
+            if is_first_request:
+                return 0
+            return min(interval_ms or LEADER_DIGEST_INTERVAL_MS, LEADER_DIGEST_INTERVAL_MS)
         return interval_ms or None
 
     def record_reports(self, index: int) -> None:
@@ -135,6 +140,7 @@ class LevelRaiser(Service):
                 HOLD_FEATURE_LEVEL_KEY,
             )
             return False
+
         has_reserved_keys = machine.feature_level >= features.RESERVED_KEYS
         upgrade_blocking_key_count = 0 if has_reserved_keys else count_reserved_prefix_keys(machine.history)
         if upgrade_blocking_key_count and upgrade_blocking_key_count != self._upgrade_blocking_key_count:

@@ -45,9 +45,10 @@ class MemberService(Service):
 
     def queue_request(self, request: ClientRequest, now: int) -> None:
         op_and_args = (request.fields[OP], *request.fields[ARGS:])
-        leader_request = self._unsent_leader_requests.get(op_and_args) or LeaderRequest(
-            next(self._request_ids), op_and_args
-        )
+        leader_request = self._unsent_leader_requests.get(op_and_args)
+        if leader_request is None:
+            leader_request = LeaderRequest(next(self._request_ids), op_and_args)
+
         if request.fields[OP] in MEMBER_CHANGE_OPS:
             request = request._replace(deadline=min(request.deadline, now + MEMBER_CHANGE_TIMEOUT_MS))
         # A request that `add` rejects as Overloaded must not be sent.
@@ -73,11 +74,12 @@ class MemberService(Service):
 
     def tick(self, now: int) -> None:
         for _, request in self._pending_requests.pop_overdue(now):
-            error = Uncertain if request.fields[OP] in MEMBER_CHANGE_OPS else Timeout
-            self._replica.reject(request, error("timed out waiting for the leader to respond; retry the request"))
+            error_type = Uncertain if request.fields[OP] in MEMBER_CHANGE_OPS else Timeout
+            self._replica.reject(request, error_type("timed out waiting for the leader to respond; retry the request"))
         if not len(self._pending_requests):
             self._unsent_leader_requests.clear()
             return
+
         requests_to_send = list(self._unsent_leader_requests.values())
         if now >= self._next_query_retry_at:
             for pending_request in self._backoff.start_round(self._pending_requests.keys()):
@@ -85,6 +87,7 @@ class MemberService(Service):
                 if op_name not in MEMBER_CHANGE_OPS and pending_request not in requests_to_send:
                     requests_to_send.append(pending_request)
             self._next_query_retry_at = now + MEMBER_QUERY_RETRY_MS
+
         self._replica.send(*requests_to_send)
         self._unsent_leader_requests.clear()
         self.wake(min(self._next_query_retry_at, self._pending_requests.deadline))

@@ -82,10 +82,14 @@ class QuotaService(Service):
         # A node that still replays its log sees quotas that have since been replaced.
         if not self._replica.caught_up or not self._replica.role.is_member:
             return
+
         config = self._replica.config
         if (quota_bytes := clamp_quota(config.quota_bytes, machine.feature_level)) != self._configured_quota_bytes:
-            self._configured_quota_bytes, self._must_set_quota = quota_bytes, config.set_quota_at_start
-        self._must_set_quota &= machine.stored_quota_bytes != self._configured_quota_bytes
+            self._configured_quota_bytes = quota_bytes
+            self._must_set_quota = config.set_quota_at_start
+        if machine.stored_quota_bytes == self._configured_quota_bytes:
+            self._must_set_quota = False
+
         if should_init_quota(machine, self._configured_quota_bytes):
             self._propose(QuotaInitOp(self._configured_quota_bytes), now)
         elif self._must_set_quota and machine.stored_quota_bytes:

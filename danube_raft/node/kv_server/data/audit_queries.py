@@ -30,5 +30,6 @@ class AuditQueries:
         return AuditResult(tuple(rows)), AUDIT_BLOCK_RUNS + WORK_UNITS_PER_REVISION * len(revisions)
 
     def find_revisions_before(self, request: ClientRequest) -> tuple[RevisionsBeforeResult, int]:
-        audit, time_ms = self._replica.machine.audit, request.parse(RevisionsBeforeOp).time_ms
+        audit = self._replica.machine.audit
+        time_ms = request.parse(RevisionsBeforeOp).time_ms
         return audit.find_revisions_before(time_ms), AUDIT_BLOCK_RUNS + audit.block_count

@@ -109,8 +109,10 @@ class Batch:
         """Arrival time of the requests, taken at the end of the event-loop iteration that closed the batch."""
         self.proposed_at = NEVER
         """NEVER while the batch is queued."""
-        self.timeout_ms = self.load_bytes = 0
-        """The shortest timeout of its requests, and the bytes in flight, when it was proposed."""
+        self.timeout_ms = 0
+        """The shortest timeout of its requests, when it was proposed."""
+        self.load_bytes = 0
+        """The bytes in flight when it was proposed, including its own."""
         self.may_be_duplicate = True
 
     def pack(self) -> bytes:
@@ -146,6 +148,7 @@ class BatchQueue:
         self._config = config
         self._slow_log = slow_log
         self._reject = reject
+
         self._open_batch = Batch(0)
         self._open_renewals = Batch(RENEWALS_NUMBER)
         self._closed_batches: list[Batch] = []
@@ -153,6 +156,7 @@ class BatchQueue:
         self._in_flight: dict[int, Batch] = {}
         """By seq, in ascending order."""
         self.window = ProposalWindow(config.batch_max_bytes)
+
         self._shedding_until = 0
         """Only a failed request proves an overload. A burst, a short stall or an election rejects nothing."""
         self.last_seq = 0
@@ -163,12 +167,15 @@ class BatchQueue:
         self._loss_check_at = NEVER
         self._term = 0
         self._has_leader = False
+
         self._expiries: list[tuple[int, int, Batch]] = []
         """Each batch that is queued or in flight, sorted by its `expiry`."""
         self._expiry_numbers = count()
+
         self.waiting_commands = 0
         self.waiting_bytes = 0
         self._limit = QueueLimit(config, "commands", self)
+
         self._latency_histogram = Histogram()
         self._command_count_by_latency_ms: dict[int, int] = {}
         """Command counts by latency in ms, not yet added to `_latency_histogram`."""
@@ -178,7 +185,8 @@ class BatchQueue:
     @property
     def next_tick_at(self) -> int:
         """When to call `tick`, unless a command is added or the state of a batch changes before."""
-        return min(self._loss_check_at, self._open_batch.held_until, self._expiries[0][0] if self._expiries else NEVER)
+        next_expiry_at = self._expiries[0][0] if self._expiries else NEVER
+        return min(self._loss_check_at, self._open_batch.held_until, next_expiry_at)
 
     @property
     def durations(self) -> Histogram:
@@ -211,24 +219,29 @@ class BatchQueue:
 
         `size` is the size of its request in bytes. `sender` applies if the waiter is no request.
         """
-        config, batch = self._config, self._open_batch
         deadline = NEVER
         if isinstance(waiter, ClientRequest):
-            deadline, sender = waiter.deadline, waiter.sender
+            deadline = waiter.deadline
+            sender = waiter.sender
             # Fast path: most puts need only these comparisons.
             limit = self._limit
-            if (
+            needs_limit_check = (
                 self.waiting_commands >= limit.max_commands_per_owner
                 or self.waiting_bytes + size > limit.max_bytes_per_owner
                 or limit.usage_by_owner is not None
-            ):
+            )
+            if needs_limit_check:
                 limit.check(waiter)
-        is_passing = self.queued and command[NAME] == LeaseKeepAliveOp.declaration.name
-        if is_passing and self._open_renewals.size + size <= config.batch_max_bytes:
+
+        batch = self._open_batch
+        passes_backlog = self.queued and command[NAME] == LeaseKeepAliveOp.declaration.name
+        if passes_backlog and self._open_renewals.size + size <= self._config.batch_max_bytes:
             batch = self._open_renewals
         elif batch.size and batch.size + size > self.window.max_batch_bytes:
             self._close_batch()
             batch = self._open_batch
+
+        # `Batch.pack` writes a sender only where it differs from its predecessor.
         if sender and (not batch.senders or sender != batch.senders[-1]):
             size += len(sender)
         batch.commands.append(command)
@@ -238,6 +251,7 @@ class BatchQueue:
         batch.size += size
         if deadline < batch.deadline:  # noqa: PLR1730 -- avoids the cost of calling min()
             batch.deadline = deadline
+
         self.waiting_commands += 1
         self.waiting_bytes += size
 
@@ -259,7 +273,8 @@ class BatchQueue:
 
     def tick(self, now: int) -> list[Propose]:
         """Queue this iteration's batches, fail overdue requests, and return the proposals to send."""
-        if len(self._open_batch.commands) > self._open_batch.held_count or now >= self._open_batch.held_until:
+        has_urgent_command = len(self._open_batch.commands) > self._open_batch.held_count
+        if has_urgent_command or now >= self._open_batch.held_until:
             self._close_batch()
             for batch in self._closed_batches:
                 self._start_timers(batch, now)
@@ -269,9 +284,12 @@ class BatchQueue:
             self._start_timers(self._open_renewals, now)
             self.queued.appendleft(self._open_renewals)
             self._open_renewals = Batch(RENEWALS_NUMBER)
+
         while self._expiries and now >= self._expiries[0][0]:
-            self._expire(self._expiries[0][-1], now)
+            _, _, expired_batch = self._expiries[0]
+            self._expire(expired_batch, now)
         proposals = self._check_if_overdue(now) if now >= self._loss_check_at else []
+
         queued = self.queued
         while queued and self._has_leader and not self._awaited_seq:
             batch = queued[0]
@@ -296,39 +314,52 @@ class BatchQueue:
         self.last_seq += 1
         self._in_flight[self.last_seq] = batch
         self.window.used_bytes += batch.size
-        batch.proposed_at, batch.load_bytes = now, self.window.used_bytes
+        batch.proposed_at = now
+        batch.load_bytes = self.window.used_bytes
         batch.timeout_ms = batch.deadline - batch.arrived_at
+
         payload = batch.pack()
         has_large_writes = len(payload) >= MIN_IDENTIFIED_WRITE_BYTES * len(batch.commands)
-        return Propose(self.last_seq, payload, batch.list_write_ids() if has_large_writes else ())
+        write_ids = batch.list_write_ids() if has_large_writes else ()
+        return Propose(self.last_seq, payload, write_ids)
 
     def _check_if_overdue(self, now: int) -> list[Propose]:
+        """Return a loss check if the oldest batch in flight is overdue, or if a seq is awaited."""
         interval_ms = self._config.propose_retry_ms
         if not self._has_leader or not self.waiting_commands:
             # Without a pending batch there is no order to keep, and the next batch tests the leader just as well.
-            self._loss_check_at, self._awaited_seq = NEVER, 0
+            self._loss_check_at = NEVER
+            self._awaited_seq = 0
             return []
+
         oldest_proposed_at = next((batch.proposed_at for batch in self._in_flight.values()), now)
         if not self._awaited_seq and now < oldest_proposed_at + interval_ms:
             self._loss_check_at = oldest_proposed_at + interval_ms
             return []
+
         self._loss_check_at = now + interval_ms
         if self._loss_check_seq != self.last_seq:
-            self._loss_check_seq = self.last_seq = self.last_seq + 1
+            self.last_seq += 1
+            self._loss_check_seq = self.last_seq
         return [Propose(self._loss_check_seq, EMPTY_BATCH)]
 
     def leader_changed(self, term: int, has_leader: bool, now: int) -> None:
         """Record the current role. The leader of a new term may lack the batches that are in flight."""
         if has_leader and (term != self._term or not self._has_leader):
-            self._term, self._loss_check_at = term, now
+            self._term = term
+            self._loss_check_at = now
             self._awaited_seq = max(self._in_flight, default=0)
         self._has_leader = has_leader
 
     def on_received(self, seq: int, now: int) -> None:
         """Handle `local.Received`. The links have carried the batch's load since the oldest batch was proposed."""
-        if (batch := self._in_flight.get(seq)) and batch.timeout_ms <= MAX_REQUEST_DURATION_MS:
-            since = next(iter(self._in_flight.values())).proposed_at
-            self.window.adapt(batch.load_bytes, since, now, batch.timeout_ms, is_applied=False)
+        batch = self._in_flight.get(seq)
+        if batch is None:
+            return
+        has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
+        if has_deadline:
+            oldest_batch = next(iter(self._in_flight.values()))
+            self.window.adapt(batch.load_bytes, oldest_batch.proposed_at, now, batch.timeout_ms, is_applied=False)
 
     def on_rejected(self, seq: int, by_other_node: bool, now: int) -> None:
         """Handle a rejected proposal. Another node's rejection proves no loss if the network repeats messages."""
@@ -345,10 +376,14 @@ class BatchQueue:
         if seq >= self._awaited_seq:
             self._awaited_seq = 0
         in_flight = self._in_flight
-        while in_flight and (oldest_seq := next(iter(in_flight))) < seq:
+        while in_flight:
+            oldest_seq = next(iter(in_flight))
+            if oldest_seq >= seq:
+                break
             self._requeue(self._pop_in_flight(oldest_seq))
         if seq not in in_flight:
             return None
+
         batch = self._pop_in_flight(seq)
         self._release_batch(batch)
         has_deadline = batch.timeout_ms <= MAX_REQUEST_DURATION_MS
@@ -379,8 +414,9 @@ class BatchQueue:
         return batch
 
     def _requeue(self, batch: Batch) -> None:
+        batch.proposed_at = NEVER
         # Consensus would take the batch for a duplicate of its own lost proposal.
-        batch.proposed_at, batch.may_be_duplicate = NEVER, False
+        batch.may_be_duplicate = False
         self._remove_finished_commands(batch)
         if batch.commands:
             insort(self.queued, batch, key=attrgetter("number"))
@@ -402,17 +438,18 @@ class BatchQueue:
     def _release_queue_space(self, command_count: int, size: int) -> None:
         self.waiting_commands -= command_count
         self.waiting_bytes -= size
-        assert self.waiting_commands >= 0 <= self.waiting_bytes, "each command is counted once"
+        assert self.waiting_commands >= 0, "each command is counted once"
+        assert self.waiting_bytes >= 0, "each command is counted once"
 
     def record_latencies(self, batches: list[Batch], committed_at: int, now: int) -> None:
         """Record the latency of completed batches, and log their slow requests."""
         for batch in batches:
             duration_ms = now - batch.arrived_at
-            self._command_count_by_latency_ms[duration_ms] = self._command_count_by_latency_ms.get(
-                duration_ms, 0
-            ) + len(batch.commands)
+            previous_count = self._command_count_by_latency_ms.get(duration_ms, 0)
+            self._command_count_by_latency_ms[duration_ms] = previous_count + len(batch.commands)
             if duration_ms < self._slow_log.threshold_ms:
                 continue
+
             stages = (
                 (STAGE_WAITING_FOR_LEADER, batch.proposed_at),
                 (STAGE_COMMIT, committed_at),
@@ -429,13 +466,15 @@ class BatchQueue:
         for batch in self.unapplied():
             for position, request in batch.list_requests():
                 batch.waiters[position] = request._replace(deadline=now)
-                batch.deadline = batch.held_until = now
+                batch.deadline = now
+                batch.held_until = now
         self._expiries.clear()
         for batch in (*self._in_flight.values(), *self.queued):
             self._schedule_expiry(batch)
 
     def _schedule_expiry(self, batch: Batch) -> None:
-        batch.expiry = min(batch.deadline, batch.arrived_at + MAX_REQUEST_DURATION_MS), next(self._expiry_numbers)
+        expires_at = min(batch.deadline, batch.arrived_at + MAX_REQUEST_DURATION_MS)
+        batch.expiry = (expires_at, next(self._expiry_numbers))
         insort(self._expiries, (*batch.expiry, batch))
 
     def _cancel_expiry(self, batch: Batch) -> None:
@@ -449,6 +488,7 @@ class BatchQueue:
             self._cancel_expiry(batch)
             self._schedule_expiry(batch)
             return
+
         # Both searches start at the oldest batch.
         if batch.proposed_at == NEVER:
             self.queued.remove(batch)
@@ -496,6 +536,7 @@ class BatchQueue:
             self._reject(request, error)
             if self._slow_log.is_slow(now - batch.arrived_at):
                 self._slow_log.record(batch.commands[position][NAME], batch.arrived_at, now, stages)
+
         if batch.proposed_at == NEVER:
             self._remove_finished_commands(batch)
 

@@ -48,20 +48,20 @@ class KeyWaiters(PendingRequests[K]):
 
         Advances `scanned_revision`.
         """
-        scanned_revision, self.scanned_revision = self.scanned_revision, history.revision
+        scanned_revision = self.scanned_revision
+        self.scanned_revision = history.revision
         if scanned_revision == history.revision or not self:
             return []
+
         first_event_position = history.event_position(scanned_revision + 1)
-        if (
-            scanned_revision < history.compaction_revision
-            or len(history.events) - first_event_position > MAX_EVENT_LOOKUPS
-        ):
+        has_compacted_events = scanned_revision < history.compaction_revision
+        if has_compacted_events or len(history.events) - first_event_position > MAX_EVENT_LOOKUPS:
             return self.pop_matching(lambda _: True)
+
         matched_waiters: list[tuple[int, tuple[K, ClientRequest]]] = []
         for event in history.events[first_event_position:]:
-            matched_waiters += [
-                (waiter_id, self._pop(waiter_id)) for waiter_id in set(self._waiter_ids_by_prefix.find(event[KEY]))
-            ]
+            waiter_ids = set(self._waiter_ids_by_prefix.find(event[KEY]))
+            matched_waiters += [(waiter_id, self._pop(waiter_id)) for waiter_id in waiter_ids]
         return [waiter for _, waiter in sorted(matched_waiters)]
 
     def _pop(self, waiter_id: int) -> tuple[K, ClientRequest]:

@@ -62,17 +62,20 @@ class LockService(Service):
 
     def find_waiter(self, request: ClientRequest) -> tuple[LockWaiterResult, int]:
         """Return the result of `lock_waiter`, and the number of keys visited. Raises RequestTooLarge."""
-        op, history = request.parse(LockWaiterOp), self._replica.machine.history
+        op = request.parse(LockWaiterOp)
+        history = self._replica.machine.history
         sorted_key_count = self._index.sorted_key_count
         queue = self._index.read_etcd_queue(history, op.prefix)
         work_units = self._index.sorted_key_count - sorted_key_count
         self._keep_index_current()
+
         queue_position = 0 if op.key is None else queue.find_position(op.key)
         if queue_position is None or not queue:
             return LockWaiterResult(None, None), work_units
         record = client_view(history, history.records[queue[queue_position]])
         self._read_queue.spend_budget(0, wire_bytes(record))
-        return LockWaiterResult(record, queue[queue_position - 1] if queue_position else None), work_units
+        predecessor_key = queue[queue_position - 1] if queue_position else None
+        return LockWaiterResult(record, predecessor_key), work_units
 
     def _keep_index_current(self) -> None:
         """Schedule `tick` after each applied entry if any queue is indexed."""
@@ -84,23 +87,27 @@ class LockService(Service):
         machine = self._replica.machine
         prefix = request.parse(LockListOp).prefix
         held_locks, read_budget_cost = list_held_locks(machine.history, machine.leases, prefix, machine.cluster_ms)
-        page_bytes = listed_lock_count = 0
+
+        page_bytes = 0
+        listed_lock_count = 0
         while listed_lock_count < len(held_locks) and page_bytes < self._replica.config.page_max_bytes:
-            page_bytes += len(held_locks[listed_lock_count].name) + wire_bytes(held_locks[listed_lock_count].holder)
+            lock = held_locks[listed_lock_count]
+            page_bytes += len(lock.name) + wire_bytes(lock.holder)
             listed_lock_count += 1
+
         self._read_queue.spend_budget(read_budget_cost, page_bytes)
         is_complete = listed_lock_count == len(held_locks) and read_budget_cost <= MAX_LOCK_LIST_WORK_UNITS
         self._replica.respond(request, LockListResult(held_locks[:listed_lock_count], is_complete))
 
     def acquire(self, request: ClientRequest, now: int) -> None:
         op = request.parse(LockOp)
-        fields, min_revision = request.fields, request.fields[MIN_REVISION]
+        fields = request.fields
+        min_revision = request.fields[MIN_REVISION]
         wait_until = now + min(op.wait_ms, MAX_REQUEST_DURATION_MS)
         if min_revision is not None:
             fields = replace_operation(fields, op._replace(seen=min_revision[MIN_REVISION_NUMBER]))
-        self._write_service.write(
-            request._replace(fields=fields, on_success=partial(self._on_lock_waiter_enqueued, wait_until)), now
-        )
+        on_success = partial(self._on_lock_waiter_enqueued, wait_until)
+        self._write_service.write(request._replace(fields=fields, on_success=on_success), now)
 
     def _on_lock_waiter_enqueued(self, wait_until: int, request: ClientRequest, _: int, result: WireArray) -> None:
         self._respond_or_wait(LockOp.read_result(result).fencing_token, request._replace(deadline=wait_until))
@@ -108,7 +115,8 @@ class LockService(Service):
     def _respond_or_wait(self, fencing_token: int, request: ClientRequest, can_wait: bool = True) -> None:
         """Respond if the request holds the lock, has left the queue or may not wait any longer. Otherwise wait."""
         op = request.parse(LockOp)
-        history, key = self._replica.machine.history, waiter_key(op.name, op.lease)
+        history = self._replica.machine.history
+        key = waiter_key(op.name, op.lease)
         try:
             queue = self._index.read_native_queue(history, op.name)
             self._keep_index_current()
@@ -116,7 +124,8 @@ class LockService(Service):
             if queue_position is None or history.records[key][CREATE_REVISION] != fencing_token:
                 raise LeaseNotFound("the waiter is no longer in the lock's queue: retry the request", op.lease)
             if queue_position and can_wait:
-                self._wait_for_key_change(fencing_token, request, (key, queue[queue_position - 1]))
+                predecessor_key = queue[queue_position - 1]
+                self._wait_for_key_change(fencing_token, request, (key, predecessor_key))
             else:
                 self._replica.respond(request, LockResult(fencing_token, queue_position))
         except Overloaded as error:
@@ -151,10 +160,12 @@ class LockService(Service):
             self._respond_or_wait(fencing_token, request)
         for fencing_token, request in self._waiting_requests.pop_overdue(now):
             self._respond_or_wait(fencing_token, request, can_wait=False)
+
         self._index.follow(self._replica.machine.history)
         if now >= self._next_index_sweep_at:
             self._index.drop_unused()
             self._next_index_sweep_at = now + INDEX_SWEEP_INTERVAL_MS
+
         self.subscribe_to_applied_entries(len(self._waiting_requests) > 0)
         self._keep_index_current()
         self.wake(min(self._waiting_requests.deadline, self._next_index_sweep_at))

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from danube_raft.config import NEVER
 from danube_raft.errors import NoLeader
@@ -44,6 +45,8 @@ LAG_MESSAGE = "this node has lost its leader or lags, so its events may be late;
 
 _Wait = tuple[int, int, int]
 """The revision after which a poll waits, its arrival time if it has `current` or else NEVER, and its own revision."""
+_ARRIVED_AT: Final = 1
+_OWN_REVISION: Final = 2
 
 
 class LongPollService(Service):
@@ -72,11 +75,15 @@ class LongPollService(Service):
     def serve_poll(self, request: ClientRequest, now: int) -> None:
         op = request.parse(WatchPollOp)
         config = self._replica.config
-        if (excess_count := self._exempt_total - config.waiting_max_commands) < 0:
+        excess_count = self._exempt_total - config.waiting_max_commands
+        if excess_count < 0:
             max_count = config.watches_per_connection_max
+        elif excess_count < 2 * self._replica.counters[CLIENT_CONNECTIONS]:
+            max_count = 1
         else:
-            max_count = 1 if excess_count < 2 * self._replica.counters[CLIENT_CONNECTIONS] else 0
+            max_count = 0
         is_exempt = request.size <= MAX_EXEMPT_REQUEST_BYTES and self._exempt_counts[request.envelope[0]] < max_count
+
         request = request._replace(deadline=now + min(op.wait_ms, MAX_REQUEST_DURATION_MS), is_exempt=is_exempt)
         self._count(request, 1)
         self._read_queue.serve(request, partial(self._complete_or_park, op.after_revision), now)
@@ -86,27 +93,36 @@ class LongPollService(Service):
         self._count(request, -1)
         if request.envelope[0] in self._read_queue.closed_connections:
             return
-        replica, op = self._replica, request.parse(WatchPollOp)
+        replica = self._replica
+        op = request.parse(WatchPollOp)
         if not replica.condition.can_read and request.fields[CONSISTENCY] != STALE:
             raise replica.condition.error(Ability.READ)
+
         selection = Selection(*select_events(op))
         events, after_revision, has_more, work_units = poll(
             self._watches.index, selection, after_revision, replica.config.watch_frame_max_bytes, self._spare_bytes
         )
         is_complete = bool(events) or has_more or now >= request.deadline
-        self._read_queue.spend_budget(work_units + RESPONSE_WORK_UNITS * is_complete, sum(map(event_bytes, events)))
+        if is_complete:
+            work_units += RESPONSE_WORK_UNITS
+        self._read_queue.spend_budget(work_units, sum(map(event_bytes, events)))
+
         if is_complete:
             # A poll that is shorter than an election ends before `_reject_if_lagging` would reject it.
             is_unconfirmed = self._reads.heartbeats.confirmed_at < request.arrived_at and op.wait_ms >= LAG_MARGIN_MS
             if op.current and is_unconfirmed and not (events or has_more):
                 raise NoLeader(LAG_MESSAGE)
-            count = replica.counters[CLIENT_CONNECTIONS]
-            spread_ms = max(1, count, 3 * count - 2 * FLEET_CONNECTIONS) * (CURVE_CONNECTION_MS if request.key else 1)
+
+            connection_count = replica.counters[CLIENT_CONNECTIONS]
+            weighted_count = max(1, connection_count, 3 * connection_count - 2 * FLEET_CONNECTIONS)
+            spread_ms = weighted_count * CURVE_CONNECTION_MS if request.key else weighted_count
             result = WatchPollResult(events, after_revision, has_more, spread_ms)
             replica.respond(request, result if op.current else result[:-1])
             return
+
         replica.authorize(request)
-        wait = after_revision, request.arrived_at if op.current else NEVER, op.after_revision
+        arrived_at = request.arrived_at if op.current else NEVER
+        wait = (after_revision, arrived_at, op.after_revision)
         self.parked.wait(wait, request, selection.prefixes, replica.machine.revision)
         self._count(request, 1)
         if op.current:
@@ -118,7 +134,8 @@ class LongPollService(Service):
     def _count(self, request: ClientRequest, change: int) -> None:
         if request.is_exempt:
             self._exempt_total += change
-            if count := self._exempt_counts.pop(request.envelope[0], 0) + change:
+            count = self._exempt_counts.pop(request.envelope[0], 0) + change
+            if count:
                 self._exempt_counts[request.envelope[0]] = count
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
@@ -130,17 +147,21 @@ class LongPollService(Service):
 
     def tick(self, now: int) -> None:
         """Retry the polls whose keys or permissions may have changed, or that have reached their deadline."""
-        machine, parked = self._replica.machine, self.parked
+        machine = self._replica.machine
+        parked = self.parked
         if machine.users.change_count != self._users_change_count:
             self._users_change_count = machine.users.change_count
             self._retry_all()
+
         scanned_revision = parked.scanned_revision
         if scanned_revision != machine.revision:
             self._retry(parked.pop_waiters_of_changed_keys(machine.history), scanned_revision)
         self._retry(parked.pop_overdue(now), parked.scanned_revision)
+
         if now >= self._check_lag_at:
             self._reject_if_lagging(now)
             self._complete_before_compaction(now)
+
         self.subscribe_to_applied_entries(len(parked) > 0)
         self.wake(min(parked.deadline, self._check_lag_at))
 
@@ -154,20 +175,24 @@ class LongPollService(Service):
 
     def _reject_if_lagging(self, now: int) -> None:
         """A new poll first waits for an election too, so that clients reconnect slowly while no node has a leader."""
-        heartbeats, election_ms = self._reads.heartbeats, self._replica.config.election_max_ms
+        heartbeats = self._reads.heartbeats
+        election_ms = self._replica.config.election_max_ms
         self._check_lag_at = heartbeats.confirmed_at + election_ms + LAG_MARGIN_MS
         if now >= self._check_lag_at:
             self._check_lag_at = now + HEARTBEAT_INTERVAL_MS if now < heartbeats.needed_until else NEVER
-            for _, request in self.parked.pop_matching(lambda wait: wait[1] + election_ms <= now):
+            for _, request in self.parked.pop_matching(lambda wait: wait[_ARRIVED_AT] + election_ms <= now):
                 self._count(request, -1)
                 self._replica.reject(request, NoLeader(LAG_MESSAGE))
 
     def _complete_before_compaction(self, now: int) -> None:
         """End the polls from the older half of the history, because a failover would retry them at that revision."""
-        history, confirmed_at = self._replica.machine.history, self._reads.heartbeats.confirmed_at
+        history = self._replica.machine.history
+        confirmed_at = self._reads.heartbeats.confirmed_at
         if history.compaction_revision:
             middle = (history.compaction_revision + history.revision) // 2
-            polls = self.parked.pop_matching(lambda wait: wait[2] < middle and wait[1] <= confirmed_at)
+            polls = self.parked.pop_matching(
+                lambda wait: wait[_OWN_REVISION] < middle and wait[_ARRIVED_AT] <= confirmed_at
+            )
             self._retry([(wait, each._replace(deadline=now)) for wait, each in polls], self.parked.scanned_revision)
 
     def report(self) -> KvStatus:

@@ -58,13 +58,16 @@ class ProposalWindow:
         """Adapt to `load_bytes` that were applied, or only received, between these times."""
         if load_bytes < LIGHT_LOAD_BYTES:
             return
+
         latency_ms = now - since
         target_ms = min(max(timeout_ms // 3, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
         target_ms += min(2 * self.disk_latency_ms, timeout_ms * 2 // 5)
         if is_applied:
-            self._measured_at, self.peak_latency_ms = now, max(latency_ms, self.peak_latency_ms * 15 // 16)
+            self._measured_at = now
+            self.peak_latency_ms = max(latency_ms, self.peak_latency_ms * 15 // 16)
         elif self._measured_at > since or latency_ms > target_ms:
             return
+
         capacity_bytes = load_bytes * target_ms // max(latency_ms, 1)
         if latency_ms <= target_ms:
             self.limit_bytes = max(self.limit_bytes, min(capacity_bytes, MAX_GROWTH_FACTOR * load_bytes))

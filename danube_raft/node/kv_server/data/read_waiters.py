@@ -57,5 +57,6 @@ class ReadWaiters(PendingRequests[ReadBarrier]):
         waiter_ids.remove(waiter_id)
         if not waiter_ids:
             barriers = self._barriers_like(barrier)
-            del self._waiter_ids_by_barrier[barrier], barriers[bisect_left(barriers, barrier)]
+            del self._waiter_ids_by_barrier[barrier]
+            del barriers[bisect_left(barriers, barrier)]
         return barrier, request

@@ -95,14 +95,17 @@ class ReadQueue(Service):
         self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
         """The remaining budget. The last request of an iteration may exceed it."""
         self._scan_cost = min(1.0, MAX_VISITED_KEYS_PER_ITERATION / self._work_budget_left)
-        self._visited_key_count = self._last_budget_reset_iteration = 0
+        self._visited_key_count = 0
+        self._last_budget_reset_iteration = 0
+
         self._requests_by_user: dict[Hashable, FairQueue[tuple[ClientRequest, ReadHandler]]] = {}
         """The queued requests of each user, by connection."""
         self._users: FairQueue[Hashable] = FairQueue()
         """The user of each queued request."""
         self.closed_connections: set[bytes] = set()
         """Identities of closed connections that may still have queued requests."""
-        self.waiting_commands = self.waiting_bytes = 0
+        self.waiting_commands = 0
+        self.waiting_bytes = 0
         self.limit = QueueLimit(config, "reads", self)
         """Shared by all pending reads, whatever they wait for."""
 
@@ -120,11 +123,12 @@ class ReadQueue(Service):
             self._last_budget_reset_iteration = self._replica.iterations
             self._work_budget_left, self._response_budget_bytes = self._budget_per_iteration
             self._visited_key_count = 0
+
+        max_visited_keys = MAX_VISITED_KEYS_PER_ITERATION + WORK_UNITS_PER_REQUEST * self._replica.iteration_requests
         return (
             self._work_budget_left <= 0
             or self._response_budget_bytes <= 0
-            or self._visited_key_count
-            >= MAX_VISITED_KEYS_PER_ITERATION + WORK_UNITS_PER_REQUEST * self._replica.iteration_requests
+            or self._visited_key_count >= max_visited_keys
         )
 
     def pace(self, read_handler: ReadHandler) -> ReadHandler:
@@ -159,6 +163,7 @@ class ReadQueue(Service):
         first_cost = 0.0 if request.fields[OP] in _SINGLE_KEY_OPERATIONS else self._scan_cost
         self._requests_by_user[user].push(connection, (request, read_handler), first_cost)
         self._users.push(user, user, first_cost)
+
         if not request.is_exempt:
             self.waiting_commands += 1
             self.waiting_bytes += request.size
@@ -186,16 +191,20 @@ class ReadQueue(Service):
             self.waiting_commands -= 1
             self.waiting_bytes -= request.size
         self.limit.release(request)
-        work_units_before, bytes_before = self._work_budget_left, self._response_budget_bytes
+
+        work_units_before = self._work_budget_left
+        bytes_before = self._response_budget_bytes
         if request.is_exempt or request.envelope[0] not in self.closed_connections:
             try:
                 read_handler(request, now)
             except DanubeRaftError as error:
                 self._replica.reject(request, error)
+
         # The cost is the fraction of an iteration's budget, by whichever limit the request has used more of.
         max_work_units, max_bytes = self._budget_per_iteration
         work_units = max(work_units_before - self._work_budget_left, WORK_UNITS_PER_REQUEST)
-        cost = max(work_units / max_work_units, (bytes_before - self._response_budget_bytes) / max_bytes)
+        response_bytes = bytes_before - self._response_budget_bytes
+        cost = max(work_units / max_work_units, response_bytes / max_bytes)
         requests.charge(cost)
         self._users.charge(cost)
         if not requests.items_by_client:
@@ -213,12 +222,15 @@ class ReadService(Service):
         self.heartbeats = WatchHeartbeats(replica)
         self.leader_time_ms = UNKNOWN_TIME
         """The leader's cluster time in the latest confirmed round. It is newer than every read of a confirmed round."""
+
         self._replica = replica
         self._read_queue = read_queue
         self._page_limits = pages.PageLimits(config.page_max_records, config.page_max_bytes)
         self._pending_reads = ReadWaiters(read_queue.limit)
-        self._checked_index = self._first_unchecked_round_id = 0
+        self._checked_index = 0
+        self._first_unchecked_round_id = 0
         """Earlier rounds have no ready reads while `_checked_index` is the applied index."""
+
         self._next_read_index_id = 1
         """ID of the unsent round, which new reads join."""
         self._is_next_round_needed = False
@@ -235,16 +247,19 @@ class ReadService(Service):
         if consistency_level == LINEARIZABLE:
             self._join_next_round(request, skips_offers=False)
             return
+
         min_revision = request.fields[MIN_REVISION]
         client_seen_revision = 0 if min_revision is None else min_revision[MIN_REVISION_NUMBER]
-        if (
+        waits_for_revision = (
             client_seen_revision
             and consistency_level != STALE
             and client_seen_revision > self._replica.machine.revision
-        ):
+        )
+        if waits_for_revision:
             self._pending_reads.add((client_seen_revision, 0, False), request)
             self.wake()
             return
+
         self._read_queue.serve(request, self._serve_read, now)
 
     def read_with_leader_time(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
@@ -288,7 +303,8 @@ class ReadService(Service):
         """
         if self._replica.leader_id:
             self._confirmed_rounds.clear()
-            self._first_open_round_id, self._retry_at = self._next_read_index_id, now
+            self._first_open_round_id = self._next_read_index_id
+            self._retry_at = now
             self.wake()
 
     def _is_confirmed(self, round_id: int) -> bool:
@@ -313,14 +329,17 @@ class ReadService(Service):
                 self._fail_timed_out_read(barrier, request, now)
             self._drop_rounds_without_reads()
         self._serve_ready_reads(now)
+
         heartbeats = self.heartbeats
         if now >= heartbeats.next_round_at:
-            self._is_next_round_needed |= heartbeats.try_start_round(self._next_read_index_id, now)
+            if heartbeats.try_start_round(self._next_read_index_id, now):
+                self._is_next_round_needed = True
             self._drop_rounds_without_reads()
         if self._is_next_round_needed or (now >= self._retry_at and self._has_unconfirmed_reads()):
             self._send_read_index(now)
         elif now >= self._retry_at:
             self._retry_at = NEVER
+
         self.subscribe_to_applied_entries(len(self._pending_reads) > 0 or heartbeats.round_id > 0)
         self.wake(min(self._pending_reads.deadline, self._retry_at, heartbeats.next_round_at))
 
@@ -334,22 +353,30 @@ class ReadService(Service):
         return bisect_left(self._confirmed_rounds, (round_id,))
 
     def _serve_ready_reads(self, now: int) -> None:
-        machine, confirmed_rounds = self._replica.machine, self._confirmed_rounds
-        applied_round_id = committed_round_id = 0
+        machine = self._replica.machine
+        confirmed_rounds = self._confirmed_rounds
+
+        applied_round_id = 0
+        committed_round_id = 0
         first_round_id = self._first_unchecked_round_id if machine.applied_index == self._checked_index else 0
-        self._checked_index, self._first_unchecked_round_id = machine.applied_index, self._first_open_round_id
+        self._checked_index = machine.applied_index
+        self._first_unchecked_round_id = self._first_open_round_id
         for confirmed_round in confirmed_rounds[self._count_rounds_before(first_round_id) :]:
             if confirmed_round.read_index <= machine.applied_index:
-                applied_round_id = committed_round_id = confirmed_round.round_id
+                applied_round_id = confirmed_round.round_id
+                committed_round_id = confirmed_round.round_id
             elif confirmed_round.commit_index <= machine.applied_index:
                 committed_round_id = confirmed_round.round_id
-        revision, slow_log = machine.revision, self._replica.slow_log
+
+        revision = machine.revision
+        slow_log = self._replica.slow_log
         for (_, round_id, _), request in self._pending_reads.pop_ready(revision, applied_round_id, committed_round_id):
             if now - request.arrived_at >= slow_log.threshold_ms:
                 slow_log.record(request.fields[OP], request.arrived_at, now, self._list_stages(round_id, now))
             self._read_queue.resume(request, self._serve_read, now)
         if 0 < self.heartbeats.round_id <= applied_round_id:
             self.heartbeats.complete_rounds(applied_round_id, now)
+
         if applied_round_id:
             del confirmed_rounds[: self._count_rounds_before(applied_round_id + 1)]
         if committed_round_id > applied_round_id:
@@ -377,6 +404,7 @@ class ReadService(Service):
             error = NoLeader(
                 "timed out waiting for a leader to confirm the read; check that a majority of the nodes are running"
             )
+
         if self._replica.slow_log.is_slow(now - request.arrived_at):
             self._replica.slow_log.record(request.fields[OP], request.arrived_at, now, ((stage, now),))
         self._replica.reject(request, error)
@@ -388,11 +416,13 @@ class ReadService(Service):
             deadline -= min((deadline - request.arrived_at) // 10, MAX_DEADLINE_MARGIN_MS)
         if now >= deadline:
             raise Timeout("the read timed out in the queue behind other reads; retry shortly")
+
         if request.fields[OP] in self.query_handlers:
             fields, work_units = self.query_handlers[request.fields[OP]](request)
             self._read_queue.spend_budget(work_units, 0)
             self._replica.respond(request, fields)
             return
+
         try:
             fields, visited_key_count, response_bytes, continue_token = pages.execute_read(
                 self._replica.machine.history, request.fields, self._page_limits, self._replica.machine.lock_index
@@ -402,6 +432,7 @@ class ReadService(Service):
                 # Its last step may have failed after the others did all the permitted work.
                 self._read_queue.spend_budget(MAX_READ_RECORDS, 0)
             raise
+
         self._read_queue.spend_budget(visited_key_count, response_bytes)
         if continue_token is None:
             self._replica.respond(request, fields)

@@ -17,7 +17,9 @@ from danube_raft.wire.lease_operations import LeaseKeepAliveOp
 
 MAX_DELAY_MS = 25
 """Half of the time after which a native client may send its renewal to a second node."""
-MAX_REQ_DELAY_MS, MIN_REQ_TIMEOUT_MS = 200, 20_000
+MAX_REQ_DELAY_MS = 200
+"""The limit for a plain REQ socket with a timeout of at least `MIN_REQ_TIMEOUT_MS`."""
+MIN_REQ_TIMEOUT_MS = 20_000
 """A plain REQ socket with such a timeout waits longer. It also counts as idle on the new connection of a failover."""
 SENDERS_PER_DELAY_MS = 10
 MAX_SENDERS = 50_000
@@ -33,10 +35,13 @@ class RenewalPacer:
 
     def choose_delay_ms(self, request: ClientRequest, machine: Machine, cluster_time_ms: int, now: int) -> int:
         """Record a `lease_keep_alive` request, and return how long it may wait."""
-        idle_ms = self._record_sender(hash(request.envelope if request.is_from_etcd_port else request.envelope[0]), now)
+        sender = request.envelope if request.is_from_etcd_port else request.envelope[0]
+        idle_ms = self._record_sender(hash(sender), now)
+
         max_delay_ms = MAX_DELAY_MS
         if len(request.envelope) == 2 and request.deadline - request.arrived_at >= MIN_REQ_TIMEOUT_MS:
-            max_delay_ms, idle_ms = MAX_REQ_DELAY_MS, idle_ms or MAX_SENDER_IDLE_MS
+            max_delay_ms = MAX_REQ_DELAY_MS
+            idle_ms = idle_ms or MAX_SENDER_IDLE_MS
         delay_ms = min(
             max_delay_ms,
             len(self._renewed_at_by_sender) // SENDERS_PER_DELAY_MS,
@@ -44,6 +49,7 @@ class RenewalPacer:
         )
         if not delay_ms:
             return 0
+
         leases = map(machine.leases.get, request.parse(LeaseKeepAliveOp).leases)
         due_ms = min((0 if lease is None else lease.deadline_ms - lease.ttl_ms // 2 for lease in leases), default=0)
         return min(delay_ms, choose_renewal_delay_ms(idle_ms, due_ms - cluster_time_ms))

@@ -34,12 +34,15 @@ class UserQueries:
         self._access = access
 
     def list_users(self, request: ClientRequest) -> tuple[UserListResult, int]:
-        users, requested_name = self._replica.machine.users, request.parse(UserListOp).name
+        users = self._replica.machine.users
+        requested_name = request.parse(UserListOp).name
         key_owner = self._access.authenticate(request.key)
         if not key_owner.permissions.admin and requested_name != key_owner.user:
             raise PermissionDenied("reading other users requires admin permission")
+
         listing = {}
-        for name in (requested_name,) if requested_name else users.names():
+        names = (requested_name,) if requested_name else users.names()
+        for name in names:
             if name in users.by_name or name in users.accounts.by_name:
                 account = users.accounts.by_name.get(name, Account())
                 listing[name] = {
@@ -50,19 +53,21 @@ class UserQueries:
         return UserListResult(listing), WORK_UNITS_PER_USER * len(listing)
 
     def list_roles(self, request: ClientRequest) -> tuple[RoleListResult, int]:
-        roles, requested_name = self._replica.machine.users.accounts.roles, request.parse(RoleListOp).name
+        roles = self._replica.machine.users.accounts.roles
+        requested_name = request.parse(RoleListOp).name
         permissions = self._access.authenticate(request.key).permissions
         if not permissions.admin and requested_name not in (permissions.roles or ()):
             raise PermissionDenied("reading the roles of other users requires admin permission")
-        listing = {
-            name: roles[name] for name in ((requested_name,) if requested_name else sorted(roles)) if name in roles
-        }
+        names = (requested_name,) if requested_name else sorted(roles)
+        listing = {name: roles[name] for name in names if name in roles}
         return RoleListResult(listing), len(listing) + sum(map(len, listing.values()))
 
     def login(self, request: ClientRequest) -> tuple[UserLoginResult, int]:
         if not is_from_superuser(request.envelope):
             raise PermissionDenied("user_login is only for the node's etcd port")
-        accounts, name = self._replica.machine.users.accounts, request.parse(UserLoginOp).name
+        accounts = self._replica.machine.users.accounts
+        name = request.parse(UserLoginOp).name
+
         account = accounts.by_name.get(name)
         if account is None or not account.password_hash:
             return UserLoginResult(accounts.is_enabled, None, None), 1

@@ -64,7 +64,8 @@ class WatchHeartbeats:
         self.next_round_at = min(self.next_round_at, now + HEARTBEAT_INTERVAL_MS)
 
     def _schedule(self, request: ClientRequest, due_at: int) -> None:
-        identity, slot = request.envelope[0], due_at // HEARTBEAT_INTERVAL_MS
+        identity = request.envelope[0]
+        slot = due_at // HEARTBEAT_INTERVAL_MS
         self._slot_by_connection[identity] = slot
         self._requests_by_slot.setdefault(slot, {})[identity] = request
 
@@ -87,12 +88,15 @@ class WatchHeartbeats:
             if now < self._requests_by_slot[slot][identity].arrived_at + HEARTBEAT_STREAM_MS:
                 break
             self.connection_closed(identity)
+
         if self._slot_by_connection or now < self.needed_until:
             self._rounds.append((round_id, now))
-            self.round_id, self.next_round_at = self._rounds[0][0], now + HEARTBEAT_INTERVAL_MS
+            self.round_id = self._rounds[0][0]
+            self.next_round_at = now + HEARTBEAT_INTERVAL_MS
             return True
         self._rounds.clear()
-        self.round_id, self.next_round_at = 0, NEVER
+        self.round_id = 0
+        self.next_round_at = NEVER
         return False
 
     def complete_rounds(self, applied_round_id: int, now: int) -> None:
@@ -101,16 +105,17 @@ class WatchHeartbeats:
             _, started_at = self._rounds.popleft()
             self.round_id = self._rounds[0][0] if self._rounds else 0
         self.confirmed_at = started_at
+
         due_slots = [slot for slot in self._requests_by_slot if slot <= started_at // HEARTBEAT_INTERVAL_MS]
-        for request in [request for slot in due_slots for request in self._requests_by_slot.pop(slot).values()]:
+        due_requests = [request for slot in due_slots for request in self._requests_by_slot.pop(slot).values()]
+        for request in due_requests:
             interval_ms = _select_interval_ms(request, len(self._slot_by_connection))
             if request.arrived_at <= started_at and now <= started_at + interval_ms:
                 self._schedule(request, started_at + interval_ms)
                 result = WatchHeartbeatResult(started_at - request.arrived_at, interval_ms)
+                fields = result if interval_ms > HEARTBEAT_INTERVAL_MS else result[:-1]
                 # The age of the stream must not count as latency in the usage statistics.
-                self._replica.respond(
-                    request._replace(arrived_at=now), result if interval_ms > HEARTBEAT_INTERVAL_MS else result[:-1]
-                )
+                self._replica.respond(request._replace(arrived_at=now), fields)
             else:
                 self._schedule(request, started_at)
 

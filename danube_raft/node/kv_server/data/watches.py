@@ -139,7 +139,8 @@ class WatchService(Service):
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         """Resume every watch from its cursor in the new state. A watch that cannot resume fails."""
         self._watches.attach(self._replica.machine.history)
-        self._delivered_revision = self._last_seen_users_change_count = NO_REVISION
+        self._delivered_revision = NO_REVISION
+        self._last_seen_users_change_count = NO_REVISION
         self._has_unsent_events = bool(self._open_watches)
         self.wake()
 
@@ -183,24 +184,28 @@ class WatchService(Service):
         key = (request.envelope, request.fields[REQUEST_ID])
         connection_watches = self._watch_keys_by_connection.get(connection, set())
         is_from_etcd_port = request.is_from_etcd_port
-        # The etcd port has its own limit. A client can forge the envelope, but not the Unix socket.
-        if len(connection_watches) >= self._config.watches_per_connection_max and not (
-            is_from_etcd_port and self._host.peer_address(request.descriptor) == UNIX_PEER
-        ):
-            raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
+
+        if len(connection_watches) >= self._config.watches_per_connection_max:
+            # The etcd port has its own limit. A client can forge the envelope, but not the Unix socket.
+            is_exempt = is_from_etcd_port and self._host.peer_address(request.descriptor) == UNIX_PEER
+            if not is_exempt:
+                raise Overloaded(f"this connection has reached the limit of {len(connection_watches)} watches")
+
         initial_credit_bytes = min(op.credit_bytes, self._config.watch_credit_max_bytes)
         if from_revision is not None and not is_from_etcd_port:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
             check_events_retained(self._replica.machine.history, event_options, from_revision - 1)
         first_revision = self._watches.add(key, prefixes, from_revision, initial_credit_bytes, event_options)
-        watch = self._open_watches[key] = _OpenWatch(
-            request, now, min(first_revision - 1, self._revision), is_from_etcd_port
-        )
+        progress_revision = min(first_revision - 1, self._revision)
+        watch = _OpenWatch(request, now, progress_revision, is_from_etcd_port)
+        self._open_watches[key] = watch
+
         if is_from_etcd_port and first_revision <= self._revision:
             self._replaying_watches[key] = self._revision
         self._watch_keys_by_connection.setdefault(connection, connection_watches).add(key)
         self._opened_watch_count += 1
         self._has_unsent_events = True
+
         self.subscribe_to_applied_entries()
         self._next_progress_check_at = min(self._next_progress_check_at, now + self._config.watch_progress_ms)
         self.wake()
@@ -234,7 +239,8 @@ class WatchService(Service):
         self.wake()
 
     def _respond_with_watch_revisions(self) -> None:
-        requests, self._watch_position_requests = self._watch_position_requests, []
+        requests = self._watch_position_requests
+        self._watch_position_requests = []
         for request in requests:
             watch_ids = request.parse(WatchPositionsOp).watches
             progress_revisions = [
@@ -288,7 +294,8 @@ class WatchService(Service):
             for key in self._overflowed_watches:
                 self._replies.add_error(*key, self._revision, error)
             self._watches_notified_of_overflow = list(self._overflowed_watches)
-            self._overflowed_watches, self._notify_overflow_at = {}, NEVER
+            self._overflowed_watches = {}
+            self._notify_overflow_at = NEVER
 
     # ---------------------------------------------------------------- sending
 
@@ -296,12 +303,18 @@ class WatchService(Service):
         """Send new events as credit allows, and send progress marks."""
         self._deliver_events(now)
         self._respond_with_watch_revisions()
+
         if not self._open_watches:
             # Timers of closed watches must not wake the process.
-            self._next_progress_check_at, self._has_unsent_events = NEVER, False
+            self._next_progress_check_at = NEVER
+            self._has_unsent_events = False
+
         self.subscribe_to_applied_entries(self.count > 0)
         self._replica.timers[self] = NEVER
-        self.wake(0 if self._has_unsent_events else min(self._next_progress_check_at, self._notify_overflow_at))
+        if self._has_unsent_events:
+            self.wake()
+        else:
+            self.wake(min(self._next_progress_check_at, self._notify_overflow_at))
         self.wake(self._expire_large_events_at)
         if self._watches_notified_of_overflow:
             # The next iteration shows whether the errors were sent.
@@ -312,11 +325,14 @@ class WatchService(Service):
             self._check_permissions()
         has_new_revision = self._revision != self._delivered_revision
         self._delivered_revision = self._revision
+
         if self._overflowed_watches or self._watches_notified_of_overflow:
             self._send_overflow_errors(now)
         if now >= self._expire_large_events_at:
-            self._expire_large_events_at, self._has_unsent_events = NEVER, True
+            self._expire_large_events_at = NEVER
+            self._has_unsent_events = True
             self._watches.expire_large_events()
+
         if not self._open_watches:
             return
         if has_new_revision or self._has_unsent_events:
@@ -342,6 +358,7 @@ class WatchService(Service):
         collected_frames = self._watches.collect(
             config.watch_frame_max_bytes, config.turn_reply_max_bytes // 2, config.turn_work_max // 2
         )
+
         revision = self._revision
         for keys, frame in collected_frames.frames:
             for key in keys:
@@ -349,6 +366,7 @@ class WatchService(Service):
         for key in collected_frames.compacted:
             self._replies.add_error(*_as_watch_key(key), revision, compacted_error(self._replica.machine.history))
             self.drop_watch(_as_watch_key(key))
+
         for watch_key in map(_as_watch_key, self._watches.progressed_watch_ids):
             replay_end = self._replaying_watches.get(watch_key)
             if replay_end is not None and (self._watches.progress_revision(watch_key) or 0) >= replay_end:
@@ -375,6 +393,7 @@ class WatchService(Service):
                 self.drop_watch(key)
             elif (self._watches.progress_revision(key) or 0) > watch.last_progress_revision:
                 self._send_progress_notification(key, watch)
+
         self._next_progress_check_at = now + self._config.watch_progress_ms if self._open_watches else NEVER
 
     def _send_progress_notification(self, key: WatchKey, watch: _OpenWatch) -> None:

@@ -77,7 +77,8 @@ class WriteService(Service):
         self._replica = replica
         self._access = access
         self._read_queue = read_queue
-        self._node_id, self._boot_epoch = replica.identity.node_id, replica.identity.boot_epoch
+        self._node_id = replica.identity.node_id
+        self._boot_epoch = replica.identity.boot_epoch
         self._completed_batches: list[Batch] = []
         self._renewal_pacer = RenewalPacer()
         self._hold_backoff = HoldBackoff()
@@ -118,8 +119,11 @@ class WriteService(Service):
         Raises Overloaded, including when the read queue is full, because the response may have to be queued there.
         """
         self._read_queue.limit.check(request, reserve=False)
-        op, mvcc_history = request.fields[OP], self._replica.machine.history
-        estimated_visited_records = estimate_visited_records(mvcc_history, request.parse(TxnOp)) if op == TXN else None
+        op = request.fields[OP]
+        mvcc_history = self._replica.machine.history
+        estimated_visited_records = None
+        if op == TXN:
+            estimated_visited_records = estimate_visited_records(mvcc_history, request.parse(TxnOp))
         if estimated_visited_records is not None or op == "lease_list":
             record_count = max(estimated_visited_records or 0, MIN_VISITED_RECORDS_ESTIMATE)
             request = request._replace(size=request.size + BYTES_CHARGED_PER_VISITED_RECORD * record_count)
@@ -196,6 +200,7 @@ class WriteService(Service):
             if node_id == self._node_id:
                 self._check_boot_epoch()
             return
+
         batch = self.batches.pop_applied(seq, now)
         if batch is None:
             machine.apply(entry)
@@ -208,6 +213,7 @@ class WriteService(Service):
             assert results is not None, "a batch in flight has not been applied before"
             self._respond_to_batch(batch, results)
             self._completed_batches.append(batch)
+
         if self.batches.queued:
             self.wake()
 

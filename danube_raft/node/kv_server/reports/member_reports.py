@@ -74,6 +74,7 @@ class MemberReportService(Service):
             report = self._usage_service.build_report(now)
         else:
             return  # a newer version has more reports
+
         packed_report = codec.pack(report)
         # A frame over the peer's limit would close the connection that carries the heartbeats.
         if len(packed_report) <= DEFAULT_MAX_REQUEST_BYTES:

@@ -89,14 +89,17 @@ class StatusService(Service):
         """StatusRequest IDs to send in this iteration: the next ID for `status`, that ID plus 1 for `diagnostics`."""
 
     def queue_request(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        status_request_id = self._next_status_request_id + (request.fields[OP] == DIAGNOSTICS_OP)
+        status_request_id = self._next_status_request_id
+        if request.fields[OP] == DIAGNOSTICS_OP:
+            status_request_id += 1
         self._pending_requests.add(status_request_id, request)
         self._unsent_request_ids.add(status_request_id)
         self.wake()
 
     def tick(self, now: int) -> None:  # noqa: ARG002
         for status_id in sorted(self._unsent_request_ids):
-            self._replica.send(StatusRequest(status_id, status_id > self._next_status_request_id))
+            is_for_diagnostics = status_id > self._next_status_request_id
+            self._replica.send(StatusRequest(status_id, is_for_diagnostics))
         self._unsent_request_ids.clear()
         self._next_status_request_id += 2
 
@@ -109,9 +112,8 @@ class StatusService(Service):
             self._totals_at_last_sample = totals
 
     def _on_status_reply(self, message: StatusReply, now: int) -> None:
-        requests = [
-            request for _, request in self._pending_requests.pop_matching(lambda status_id: status_id == message.id)
-        ]
+        answered = self._pending_requests.pop_matching(lambda status_id: status_id == message.id)
+        requests = [request for _, request in answered]
         if requests and requests[0].fields[OP] == DIAGNOSTICS_OP:
             diagnostics = self.build_diagnostics(cast("ConsensusDiagnostics", message.status), now)
             for request in requests:
@@ -136,9 +138,9 @@ class StatusService(Service):
         machine = self._replica.machine
         if machine.feature_level < features.RESERVED_KEYS:
             return {}
-        copied_user_record_count = (
-            len(find_user_record_copies(machine.history, machine.users.by_name)) if machine.has_user_copies else 0
-        )
+        copied_user_record_count = 0
+        if machine.has_user_copies:
+            copied_user_record_count = len(find_user_record_copies(machine.history, machine.users.by_name))
         return {
             "user_copies": copied_user_record_count,
             "other_users_keys": machine.history.count(*prefix_range(LEGACY_USERS_PREFIX)) - copied_user_record_count,
@@ -146,7 +148,8 @@ class StatusService(Service):
 
     def build_status(self, consensus_status: ConsensusStatus, now: int) -> NodeStatus:
         """Return the result of `status` for an admin."""
-        kv_status, identity = self._get_kv_status(now), self._replica.identity
+        kv_status = self._get_kv_status(now)
+        identity = self._replica.identity
         return {
             "node_id": identity.node_id,
             "cluster_id": identity.cluster_id,
@@ -165,12 +168,12 @@ class StatusService(Service):
         if "etcd_members" not in consensus_status:
             return {}
         urls = self._replica.machine.etcd_urls
-        members: list[EtcdMemberStatus] = [
-            member
-            if member["client_urls"] or member["node_id"] not in urls
-            else {**member, "client_urls": (urls[member["node_id"]],)}
-            for member in consensus_status["etcd_members"]
-        ]
+        members: list[EtcdMemberStatus] = []
+        for member in consensus_status["etcd_members"]:
+            if member["client_urls"] or member["node_id"] not in urls:
+                members.append(member)
+            else:
+                members.append({**member, "client_urls": (urls[member["node_id"]],)})
         return {"etcd_members": members}
 
     def _respond_with_status(self, requests: list[ClientRequest], consensus_status: ConsensusStatus, now: int) -> None:
@@ -180,4 +183,5 @@ class StatusService(Service):
             "NodeStatus", {name: result[name] for name in NON_ADMIN_STATUS_FIELDS if name in result}
         )
         for request in requests:
-            self._replica.respond(request, StatusResult(result if self._access.is_admin(request) else non_admin_status))
+            visible_status = result if self._access.is_admin(request) else non_admin_status
+            self._replica.respond(request, StatusResult(visible_status))

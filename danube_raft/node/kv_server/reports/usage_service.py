@@ -34,7 +34,8 @@ class UsageService(Service):
     ) -> None:
         self._replica = replica
         self._read_queue = read_queue
-        self._watches, self._polls = watches, polls
+        self._watches = watches
+        self._polls = polls
         self._create_usage_collector = partial(Usage, host.peer_address, access.identify_sender, watches.find_origin)
         self._collection_ends_at = 0
 
@@ -44,8 +45,11 @@ class UsageService(Service):
     def build_report(self, now: int) -> NodeUsage:
         """Return the result of `usage`, and keep counting."""
         replies = self._replica.replies
-        usage = replies.usage = replies.usage or self._create_usage_collector(now)
+        if replies.usage is None:
+            replies.usage = self._create_usage_collector(now)
+        usage = replies.usage
         self._collection_ends_at = now + USAGE_IDLE_TIMEOUT_MS
+
         watches = [request.origin for request in self._watches.requests() + self._polls.parked.waiters()]
         self._read_queue.spend_budget(len(watches) + USAGE_REPORT_READ_BUDGET_COST, 0)
         return usage.report(watches, now)
