@@ -14,7 +14,9 @@ from danube_raft.wire.status import CoreStatus
 def to_member_id(status: CoreStatus, node_id: int) -> int:
     """The ID under which etcd's clients see a node; 0 for no node."""
     members = status.get("etcd_members", ())
-    return next((member["member_id"] for member in members if member["node_id"] == node_id != 0), node_id)
+    if node_id == 0:
+        return 0
+    return next((member["member_id"] for member in members if member["node_id"] == node_id), node_id)
 
 
 def find_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
@@ -31,10 +33,10 @@ def find_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:
         full_node_ids.append(min((member["node_id"] for member in status.get("members", ())), default=node_id))
     if condition.has(LOW_MEMORY):
         full_node_ids.append(status.get("memory_node_id", node_id))
-    return sorted(
-        {(member_id, kind) for member_id, kind in status.get("alarms", ())}
-        | {(to_member_id(status, full_node_id), NO_SPACE_ALARM) for full_node_id in full_node_ids}
-    )
+
+    activated_alarms = {(member_id, kind) for member_id, kind in status.get("alarms", ())}
+    derived_alarms = {(to_member_id(status, full_node_id), NO_SPACE_ALARM) for full_node_id in full_node_ids}
+    return sorted(activated_alarms | derived_alarms)
 
 
 def find_blocking_alarms(status: CoreStatus, node_id: int) -> list[tuple[int, str]]:

@@ -66,7 +66,8 @@ class Boot(NamedTuple):
         if keys is not None:
             cluster_keys, secret_key = keys
             keys = NodeKeys(tuple(ClusterKey(*key) for key in cluster_keys), secret_key)
-        bootstrap_record = bootstrap_record and BootstrapRecord(*bootstrap_record)
+        if bootstrap_record is not None:
+            bootstrap_record = BootstrapRecord(*bootstrap_record)
         return cls(
             Config(**config), Identity(*identity), bootstrap_record, pid, read_only, replaces, keys, *plain_fields
         )
@@ -81,8 +82,9 @@ def pack_bootstrap_configuration(
     """
     member_rows = [row for row in rows if row.node_id]
     payload = pack_configuration(Configuration(members, etcd_members=(*member_rows, *reservations)))
-    is_too_large = len(payload) > MAX_BOOTSTRAP_RECORD_BYTES
-    return pack_configuration(Configuration(members, etcd_members=reservations)) if is_too_large else payload
+    if len(payload) > MAX_BOOTSTRAP_RECORD_BYTES:
+        return pack_configuration(Configuration(members, etcd_members=reservations))
+    return payload
 
 
 def requested_bootstrap_record(header: peer.Header, message: peer.PrepareInit) -> BootstrapRecord:
@@ -131,6 +133,8 @@ def next_boot(
         raise DiskFailed(f"the data directory {data_dir.path} was emptied while the node was running; restart the node")
     assert cluster_keys or not config.has_key_delivery, "the processes start once the node has the cluster key"
     assert stored.cluster_id, "the processes start once the node belongs to a cluster"
+
     identity = Identity(stored.node_id, stored.cluster_id, data_dir.next_boot_epoch(), stored.key)
-    record, keys = data_dir.read_bootstrap_record(), read_node_keys(cluster_keys, data_dir)
+    record = data_dir.read_bootstrap_record()
+    keys = read_node_keys(cluster_keys, data_dir)
     return Boot(config, identity, record, os.getpid(), read_only, stored.replaces, keys)

@@ -103,8 +103,12 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
     owner = build_peer_context(config, is_listener=is_listener)
     # Each role is reported separately.
     owner.verify_mode = ssl.CERT_NONE
+
     try:
-        client, server = _shake_hands(*((verifier, owner) if is_listener else (owner, verifier)))
+        if is_listener:
+            client, server = _shake_hands(verifier, owner)
+        else:
+            client, server = _shake_hands(owner, verifier)
     except ssl.SSLCertVerificationError as error:
         is_foreign = error.verify_code in UNKNOWN_ISSUER_CODES and not names_trusted_issuer(
             x509.parse_certificates(chain), verifier.cas
@@ -113,7 +117,8 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
         is_certain = not is_foreign and error.verify_code != NOT_YET_VALID_CODE
         # Hosts normally trust the same system CAs, and Go may find an issuer among them where OpenSSL does not.
         is_likely = is_foreign and not config.raft_ca_file
-        yield CertificateObstacle(f": {error.verify_message}", is_certain, error.verify_code == EXPIRED_CODE, is_likely)
+        is_expired = error.verify_code == EXPIRED_CODE
+        yield CertificateObstacle(f": {error.verify_message}", is_certain, is_expired, is_likely)
         if is_foreign and config.raft_ca_file != path:
             # The peers may trust a CA that this node does not. The other faults would remain.
             yield from _list_peer_faults(replace(config, raft_ca_file=path), path, is_listener)
@@ -121,12 +126,14 @@ def _list_peer_faults(config: Config, path: str, is_listener: bool) -> Iterator[
     except ssl.SSLError as error:
         yield CertificateObstacle(f": {_describe_handshake_error(error)}")
         return
+
     session = client if is_listener else server
     addresses = list_dial_addresses(config.raft_address, [configured_etcd_member(config, 0).peer_urls])
-    if is_listener and all(
-        mismatches := [describe_host_mismatch(session, certificate_name(each)) for each in addresses]
-    ):
-        yield CertificateObstacle(f", {mismatches[0]}")
+    if is_listener:
+        mismatches = [describe_host_mismatch(session, certificate_name(each)) for each in addresses]
+        if all(mismatches):
+            yield CertificateObstacle(f", {mismatches[0]}")
+
     if rejection := describe_rejection(config, session):
         yield CertificateObstacle(f", {rejection}", is_certain=False)
     elif config.raft_client_cert_file and not is_listener:
@@ -138,7 +145,8 @@ def _list_address_faults(
 ) -> Iterator[CertificateObstacle]:
     """A peer matches a waiting node's client certificate against the address that it has dialed."""
     routes = [(certificate_name(ip), certificate_name(address)) for address in addresses for ip in lookup(address)]
-    if routes and all(rejections := [describe_rejection(config, session, ip, host) for ip, host in routes]):
+    rejections = [describe_rejection(config, session, ip, host) for ip, host in routes]
+    if rejections and all(rejections):
         # A host often resolves its own name to a loopback address, unlike its peers.
         is_likely = all(is_loopback(host) or not is_loopback(ip) for ip, host in routes)
         yield CertificateObstacle(f", {rejections[0]}", is_certain=False, is_likely=is_likely)
@@ -155,6 +163,7 @@ def _check_port(config: Config, client_cert_file: str) -> Iterator[CertificateOb
                 f"etcd_client_ca_file, because its key is too weak; {SMALL_CA_KEY_REMEDY}",
                 is_certain=False,
             )
+
     if not config.etcd_cert_file:
         return
     server.verify_mode = ssl.CERT_NONE
@@ -171,15 +180,18 @@ def _check_port(config: Config, client_cert_file: str) -> Iterator[CertificateOb
             yield CertificateObstacle(message, is_certain)
             if is_certain:
                 return
+
     if client_cert_file and (cause := _describe_client_fault(config, client_cert_file)):
         yield CertificateObstacle(f"the etcd port rejects the client certificate {client_cert_file!r}: {cause}")
 
 
 def _describe_client_fault(config: Config, certificate_file: str) -> str:
-    if not (chain := x509.split_pem(Path(certificate_file).read_bytes())):
+    chain = x509.split_pem(Path(certificate_file).read_bytes())
+    if not chain:
         return "the file holds no certificate in PEM format"
     if not config.etcd_client_ca_file:
         return ""
+
     server = server_context(config)
     try:
         # `present_chain` uses TLS 1.2, for which the settings may leave no suite.
@@ -195,7 +207,8 @@ def _describe_client_fault(config: Config, certificate_file: str) -> str:
 
 def _shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Return the sessions of the client and the server. Raises the SSLError of the end that fails first."""
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     sessions = client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)
     for session in sessions * MAX_HANDSHAKE_ROUND_TRIPS:
         with suppress(ssl.SSLWantReadError):
@@ -206,7 +219,8 @@ def _shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> tuple[ssl.SS
 def _describe_handshake_error(error: ssl.SSLError) -> str:
     if "KEY_TOO_SMALL" in str(error) or "MD_TOO_WEAK" in str(error):
         return describe_load_error(error)
+    cause = (error.reason or str(error)).lower().replace("_", " ")
     return (
-        f"no handshake is possible ({(error.reason or str(error)).lower().replace('_', ' ')}); use an RSA, ECDSA or "
+        f"no handshake is possible ({cause}); use an RSA, ECDSA or "
         "Ed25519 key with the keyUsage digitalSignature, and tls_cipher_suites that match the key"
     )

@@ -66,7 +66,8 @@ class Fault:
         """Whether the node serves no current reads, or accepts writes that it cannot persist."""
         if self.is_masked:
             return False
-        return Ability.READ in self.prevents or self.prevents & (Ability.PERSIST | Ability.WRITE) == Ability.PERSIST
+        accepts_unpersisted_writes = Ability.PERSIST in self.prevents and Ability.WRITE not in self.prevents
+        return Ability.READ in self.prevents or accepts_unpersisted_writes
 
 
 FAULTS: Final = (
@@ -185,7 +186,8 @@ class Condition:
             self._details[fault] = details
         if self._details.get(fault) != previous_details:
             self._refresh()
-        return is_active == (previous_details is None)
+        was_active = previous_details is not None
+        return is_active != was_active
 
     def _refresh(self) -> None:
         active = [fault for fault in FAULTS if fault in self._details]

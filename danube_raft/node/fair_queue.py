@@ -91,7 +91,8 @@ class FairQueue(Generic[ItemT]):
     def charge(self, cost: float) -> None:
         """Record the cost of the item that `pop` has returned."""
         assert self._uncharged is not None
-        (client, start_tag), self._uncharged = self._uncharged, None
+        client, start_tag = self._uncharged
+        self._uncharged = None
         self._clock.charge(client, start_tag, cost, len(self.items_by_client))
         if self.items_by_client[client]:
             self._schedule(client)
@@ -99,6 +100,9 @@ class FairQueue(Generic[ItemT]):
             del self.items_by_client[client]
 
     def _schedule(self, client: Hashable, first_cost: float = 0.0, overtakes: bool = False) -> None:
-        number = self._sequence_number = self._sequence_number + 1
+        self._sequence_number += 1
+        number = self._sequence_number
         finish_tag, start_tag = self._clock.assign_tags(client, first_cost)
-        heappush(self._heap, (-number if overtakes else finish_tag, start_tag, number, client))
+        # No finish tag is negative, so an item that overtakes goes before all others.
+        priority = -number if overtakes else finish_tag
+        heappush(self._heap, (priority, start_tag, number, client))

@@ -108,8 +108,10 @@ EXTRA_ATTEMPT = b"!"
 _CALLER_SEPARATOR = b"\0for "
 
 
-NEW_WATCH, RESUMED_WATCH = b"n", b"r"
-"""Values of `Credentials.watch_kind`."""
+NEW_WATCH = b"n"
+"""The `Credentials.watch_kind` of a watch that a client has just opened."""
+RESUMED_WATCH = b"r"
+"""The `Credentials.watch_kind` of a watch that is resumed."""
 
 
 class Credentials(NamedTuple):
@@ -145,8 +147,12 @@ def pack_caller(user: bytes, host: bytes = b"") -> bytes:
 
 def unpack_caller(envelope: Envelope) -> tuple[bytes, bytes]:
     """Return the user and host named in an envelope, or two empty values. Any client can forge them."""
-    user, separator, host = envelope[1].rpartition(_CALLER_SEPARATOR) if len(envelope) > 2 else (b"", b"", b"")
-    return (user.removeprefix(EXTRA_ATTEMPT), host) if separator else (b"", b"")
+    if len(envelope) <= 2:
+        return b"", b""
+    user, separator, host = envelope[1].rpartition(_CALLER_SEPARATOR)
+    if not separator:
+        return b"", b""
+    return user.removeprefix(EXTRA_ATTEMPT), host
 
 
 def is_from_superuser(envelope: Envelope) -> bool:

@@ -51,9 +51,13 @@ class Histogram:
     def summarize_recent(self) -> Durations:
         """Summarise the durations recorded since the last call."""
         total_count = sum(self._bucket_counts)
-        (count, sum_ns), self._totals_at_last_summary = self._totals_at_last_summary, (total_count, self._sum_ns)
-        max_ns, self._max_ns = self._max_ns, 0
-        return total_count - count, round((self._sum_ns - sum_ns) / 1e6, 2), round(max_ns / 1e6, 2)
+        previous_count, previous_sum_ns = self._totals_at_last_summary
+        recent_sum_ns = self._sum_ns - previous_sum_ns
+        recent_max_ns = self._max_ns
+
+        self._totals_at_last_summary = (total_count, self._sum_ns)
+        self._max_ns = 0
+        return total_count - previous_count, round(recent_sum_ns / 1e6, 2), round(recent_max_ns / 1e6, 2)
 
     def report(self) -> HistogramCounts:
         """For the status report: the count of each bucket (one more than there are bounds) and the sum in seconds."""

@@ -52,7 +52,8 @@ def apply_limit_setting(config: Config, system_limit: MemoryLimit | None) -> Mem
     """Return the node's memory limit: the setting `memory_limit_bytes` if it is specified, or else the system's."""
     if not config.memory_limit_bytes:
         return system_limit
-    return MemoryLimit(config.memory_limit_bytes, "memory_limit_bytes", system_limit and system_limit.free_bytes)
+    free_bytes = None if system_limit is None else system_limit.free_bytes
+    return MemoryLimit(config.memory_limit_bytes, "memory_limit_bytes", free_bytes)
 
 
 def largest_store_bytes(limit_bytes: int) -> int:
@@ -83,8 +84,9 @@ def memory_capacity_bytes(
 
     `delete_reserve_bytes` is the part of the store's size that is not allocated yet, and must stay free.
     """
-    capacity_bytes = largest_store_bytes(limit.limit_bytes)
-    capacity_bytes = max(1, capacity_bytes - max(0, pinned_bytes - capacity_bytes // PINNED_DIVISOR))
+    largest_bytes = largest_store_bytes(limit.limit_bytes)
+    excess_pinned_bytes = max(0, pinned_bytes - largest_bytes // PINNED_DIVISOR)
+    capacity_bytes = max(1, largest_bytes - excess_pinned_bytes)
     if limit.free_bytes is None:
         return capacity_bytes
     growth_bytes = limit.free_bytes - delete_reserve_bytes - _store_reserve_bytes(limit)
@@ -125,6 +127,7 @@ def describe_oversized_quota(
     store_mib = largest_store_bytes(limit_bytes) // MIB
     if quota_bytes <= store_mib * MIB or quota_bytes == MAX_QUOTA_BYTES:
         return None
+
     finding = (
         f"the quota of {quota_bytes // MIB} MiB does not fit in the memory limit of {limit_bytes // MIB} MiB "
         f"({limit_source}), so the cluster rejects growth at {store_mib} MiB, or earlier with small keys"

@@ -72,6 +72,7 @@ def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> N
             "has other members, start this node with their addresses as seed_nodes. Otherwise, "
             f"`{format_recover_command(config, data_dir.path)}` creates a new cluster from the remaining data"
         )
+
     if old_identity is None:
         data_dir.set_aside()
         new_identity = data_dir.load_or_create_identity(secrets.randbelow)
@@ -83,6 +84,7 @@ def assign_new_id(config: Config, data_dir: DataDir, data_loss_reason: str) -> N
             new_identity.node_id,
         )
         return
+
     new_identity = data_dir.assign_new_id(old_identity, configuration, secrets.randbelow, time.time_ns() // 1_000_000)
     fields = {"lost": data_loss_reason, "old_node_id": old_identity.node_id, "new_node_id": new_identity.node_id}
     message = "%s. Because node %d may have lost votes or acknowledged entries, it rejoins its cluster as node %d"

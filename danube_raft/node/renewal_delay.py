@@ -42,7 +42,8 @@ class HoldBackoff:
     def try_hold(self, delay: float, now: float, *, joins_hold: bool) -> bool:
         """Record a renewal, and return whether it may wait for `delay`, which is in the unit of `now`."""
         if joins_hold:
-            self._lone_hold_count, self._paused_until = 0, 0.0
+            self._lone_hold_count = 0
+            self._paused_until = 0.0
             return True
         if not delay or now < self._paused_until:
             return False

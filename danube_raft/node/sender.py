@@ -32,10 +32,12 @@ class Sender(NamedTuple):
         fields = {name: _shorten(value) for name, value in {**details, "user": self.user, "host": self.host}.items()}
         fields["api"] = "etcd" if self.is_etcd else "native"
         text = " ".join(f"{name}={json.dumps(value)}" for name, value in fields.items())
-        record = logger.makeRecord(logger.name, level, __file__, 0, "%s: %s", (event, text), None)
+
+        record = logger.makeRecord(logger.name, level, __file__, lno=0, msg="%s: %s", args=(event, text), exc_info=None)
         record.fields = fields
         if time_ms:
-            record.created, record.msecs = time_ms / 1_000, time_ms % 1_000
+            record.created = time_ms / 1_000
+            record.msecs = time_ms % 1_000
         if logger.isEnabledFor(level):
             logger.handle(record)
 
@@ -43,7 +45,7 @@ class Sender(NamedTuple):
         self.log_event(logger, logging.WARNING, "access denied", {"reason": reason})
 
 
-THIS_NODE: Final = Sender("local", 0, "node", False)
+THIS_NODE: Final = Sender("local", port=0, user="node", is_etcd=False)
 """The sender of the requests that the node's processes make on their own behalf."""
 
 
@@ -54,5 +56,8 @@ def _shorten(value: object) -> object:
     if isinstance(value, str) and len(value) > MAX_TEXT_CHARS:
         return value[:MAX_TEXT_CHARS] + "..."
     if isinstance(value, tuple):
-        return [*map(_shorten, value[:MAX_LIST_ITEMS]), *["..."] * (len(value) > MAX_LIST_ITEMS)]
+        items = [_shorten(item) for item in value[:MAX_LIST_ITEMS]]
+        if len(value) > MAX_LIST_ITEMS:
+            items.append("...")
+        return items
     return value

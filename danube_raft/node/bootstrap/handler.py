@@ -78,13 +78,18 @@ class Bootstrap(Handler):
         self._should_join = config.join and not config.has_cluster_key
         self._may_bootstrap = config.may_bootstrap
         self._own_etcd_member = configured_etcd_member(config, identity.node_id)
+
         self._record: BootstrapRecord | None = None
         self._members: tuple[Member, ...] = ()
         self._prepare_init_acked_ids: set[int] = set()
         self._rejection_reason_by_node: dict[int, str] = {}
+
         # Random, so that a reply to a request of an earlier start is detected as stale.
         self._nonce = 1 + random_below(1 << 61)
-        self._prepare_init_due_at = self._next_log_at = self._wait_reason_log_count = self._now = 0
+        self._prepare_init_due_at = 0
+        self._next_log_at = 0
+        self._wait_reason_log_count = 0
+        self._now = 0
         record = data_dir.read_bootstrap_record()
         if record is not None:
             self._adopt_bootstrap_record(record)
@@ -122,13 +127,14 @@ class Bootstrap(Handler):
     def next_timer(self) -> int:
         """When the next request, retry or log line is due. The last `tick` has handled all earlier deadlines."""
         deadlines = [seed.next_request_at for seed in self._seeds.others]
-        deadlines += self._prepare_init_due_at, self._next_log_at
+        deadlines += [self._prepare_init_due_at, self._next_log_at]
         return min(deadline for deadline in deadlines if deadline > self._now)
 
     # ---------------------------------------------------------------- requests of other nodes
 
     def _handle_request(self, incoming: FromPeer) -> None:
-        header, message = incoming.header, incoming.message
+        header = incoming.header
+        message = incoming.message
         reply: peer.Message
         if isinstance(message, peer.GetNodeInfo):
             reply = self._node_info(message.nonce)
@@ -138,22 +144,25 @@ class Bootstrap(Handler):
             reply = self._handle_invite(header, message)
         else:
             return
+
         # Any agreement is already on disk, so the reply reports nothing that a crash could undo.
-        packed_reply = peer.pack(peer.Header(0, self._node_id, header.sender, 0, 0), reply)
+        packed_reply = peer.pack(self._build_header(header.sender), reply)
         self.outbox.append((PEERS, (incoming.envelope, packed_reply)))
 
     def _node_info(self, nonce: int) -> peer.NodeInfo:
-        record, own_member = self._record, self._own_member
-        cluster_id, initialiser = (record.cluster_id, record.initialiser) if record else (0, 0)
+        record = self._record
+        own_member = self._own_member
+        cluster_id = record.cluster_id if record else 0
+        initialiser = record.initialiser if record else 0
         return peer.NodeInfo(
             own_member.node_id,
             cluster_id,
             own_member.raft_addr,
             own_member.client_addr,
             self._seeds.addresses,
-            False,
-            initialiser,
-            nonce,
+            initialised=False,
+            leader_id=initialiser,
+            nonce=nonce,
             key=own_member.key,
             feature_level=limits.FEATURE_LEVEL,
             name=self._own_etcd_member.name,
@@ -173,7 +182,8 @@ class Bootstrap(Handler):
 
     def _handle_invite(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:
         """Process an invitation from the leader of a running cluster. The node joins after a seed's next reply."""
-        wall_ms, is_learner = self._wall_clock_ms(), message.kind == LEARNER
+        wall_ms = self._wall_clock_ms()
+        is_learner = message.kind == LEARNER
         record = BootstrapRecord(message.cluster_id, header.sender, message.configuration, wall_ms, is_learner)
         reason = self._validate_invitation(header.receiver, record) or ""
         if not reason and self._record is None:
@@ -196,25 +206,21 @@ class Bootstrap(Handler):
 
     def _validate_bootstrap_record(self, requested: BootstrapRecord) -> str | None:
         """Return why this node cannot agree to join such a cluster, or None if it can."""
-        if (
-            len(requested.configuration) > MAX_BOOTSTRAP_RECORD_BYTES
-            or requested.cluster_id == 0
-            or requested.initialiser == 0
-        ):
+        is_too_large = len(requested.configuration) > MAX_BOOTSTRAP_RECORD_BYTES
+        if is_too_large or requested.cluster_id == 0 or requested.initialiser == 0:
             return "the bootstrap request is invalid"
+
         try:
             configuration = unpack_configuration(requested.configuration)
         except Malformed as error:
             return f"the configuration cannot be read: {error}"
         members = configuration.members
         member_ids = [member.node_id for member in members]
-        if (
-            configuration.outgoing
-            or len(set(member_ids)) != len(member_ids)
-            or len(member_ids) > MAX_SEEDS
-            or configuration.voters != tuple(member_ids)
-        ):
+        has_duplicates = len(set(member_ids)) != len(member_ids)
+        has_only_voters = not configuration.outgoing and configuration.voters == tuple(member_ids)
+        if has_duplicates or not has_only_voters or len(member_ids) > MAX_SEEDS:
             return f"the initial configuration must contain only voters, and at most {MAX_SEEDS}"
+
         for member in members:
             if not are_member_addresses(member.raft_addr, member.client_addr):
                 return f"{_describe_member(member)} has an address that other nodes cannot connect to"
@@ -233,7 +239,7 @@ class Bootstrap(Handler):
             return "it was started with may_bootstrap = False, which is etcd's cluster state `existing`"
         if record is None or record == requested:
             return None
-        if record.initialiser == self._node_id > requested.initialiser:
+        if record.initialiser == self._node_id and requested.initialiser < self._node_id:
             # Of two competing plans, the lower node ID's wins. This node has not completed its own, and never will.
             return None
         return (
@@ -256,7 +262,8 @@ class Bootstrap(Handler):
                 info.node_id,
                 record.cluster_id,
             )
-            self._record, self._members = None, ()
+            self._record = None
+            self._members = ()
 
     def _handle_prepare_reply(self, node_id: int, reply: peer.PrepareInitReply) -> None:
         record = self._record
@@ -299,6 +306,7 @@ class Bootstrap(Handler):
                 "waiting for all seed nodes to belong to one cluster"
             )
             return [reason]
+
         if not newest_info.configuration_index:
             return [f"waiting for {newest_info.raft_addr} (node {newest_info.node_id}) to elect a leader"]
         configuration = unpack_configuration(newest_info.configuration)
@@ -306,23 +314,14 @@ class Bootstrap(Handler):
             is_same_address(member.raft_addr, self._own_member.raft_addr) for member in configuration.members
         )
         reservation = find_reservation(configuration, self._own_member.raft_addr)
-        if not (self._should_join or has_member_address or reservation):
-            connection_option = (
-                f"--endpoints {newest_info.client_addr}"
-                if newest_info.client_addr
-                else "--data-dir DIR, on a member's host and with that member's data directory"
-            )
-            reason = (
-                f"cluster {newest_info.cluster_id} is already running at {newest_info.raft_addr}, "
-                "and this node is not a member. "
-                f"To add it: danube-raft members add {self._own_member.raft_addr} {connection_option}"
-            )
-            if self._own_etcd_member.peer_urls:
-                name, urls = self._own_etcd_member.name or "NAME", ",".join(self._own_etcd_member.peer_urls)
-                reason += f", or etcdctl member add {name} --peer-urls {urls}"
-            return [reason]
+        may_join = self._should_join or has_member_address or reservation
+        if not may_join:
+            return [self._describe_how_to_add(newest_info)]
+
         # The record names the reservation, because the node must not join if an admin removes it in the meantime.
-        reservations = (EtcdMember(reservation.member_id),) if reservation and not has_member_address else ()
+        reservations: tuple[EtcdMember, ...] = ()
+        if reservation and not has_member_address:
+            reservations = (EtcdMember(reservation.member_id),)
         packed_configuration = pack_bootstrap_configuration(
             configuration.members, rows_with_several_urls(configuration), reservations
         )
@@ -346,13 +345,15 @@ class Bootstrap(Handler):
         initialiser_id = next(initialiser_ids, members[0].node_id)
         if initialiser_id != self._node_id:
             names = {member.node_id: _describe_member(member) for member in members}
-            return [f"waiting for {names.get(initialiser_id, f'node {initialiser_id}')} to bootstrap the cluster"]
+            name = names.get(initialiser_id, f"node {initialiser_id}")
+            return [f"waiting for {name} to bootstrap the cluster"]
         self._create_bootstrap_record(now)
         return self._collect_prepare_init_acks(now)
 
     def _create_bootstrap_record(self, now: int) -> None:
         cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
-        members, etcd_members = self._seeds.members(), self._seeds.etcd_members(self._own_etcd_member)
+        members = self._seeds.members()
+        etcd_members = self._seeds.etcd_members(self._own_etcd_member)
         packed_configuration = pack_bootstrap_configuration(members, etcd_members)
         self._persist_bootstrap_record(
             BootstrapRecord(cluster_id, self._node_id, packed_configuration, self._wall_clock_ms())
@@ -372,6 +373,7 @@ class Bootstrap(Handler):
         if not pending_members:
             self._join_cluster(record)
             return []
+
         if now >= self._prepare_init_due_at:
             self._prepare_init_due_at = now + PREPARE_INIT_RETRY_MS
             for member in pending_members:
@@ -401,7 +403,10 @@ class Bootstrap(Handler):
         )
 
     def _send(self, edge: str, receiver: int, message: peer.Message) -> None:
-        self.outbox.append((edge, ToPeer(peer.Header(0, self._node_id, receiver, 0, 0), message)))
+        self.outbox.append((edge, ToPeer(self._build_header(receiver), message)))
+
+    def _build_header(self, receiver: int) -> peer.Header:
+        return peer.Header(cluster_id=0, sender=self._node_id, receiver=receiver, term=0, boot_epoch=0)
 
     # ---------------------------------------------------------------- reasons for waiting
 
@@ -409,12 +414,29 @@ class Bootstrap(Handler):
         addresses = " or ".join(seed.address for seed in self._seeds.others)
         return f"waiting for a member of a running cluster to respond at {addresses}, because may_bootstrap is false"
 
+    def _describe_how_to_add(self, info: peer.NodeInfo) -> str:
+        """Give the command that adds this node to the running cluster of the seed that has sent `info`."""
+        if info.client_addr:
+            connection_option = f"--endpoints {info.client_addr}"
+        else:
+            connection_option = "--data-dir DIR, on a member's host and with that member's data directory"
+        reason = (
+            f"cluster {info.cluster_id} is already running at {info.raft_addr}, and this node is not a member. "
+            f"To add it: danube-raft members add {self._own_member.raft_addr} {connection_option}"
+        )
+        if self._own_etcd_member.peer_urls:
+            name = self._own_etcd_member.name or "NAME"
+            urls = ",".join(self._own_etcd_member.peer_urls)
+            reason += f", or etcdctl member add {name} --peer-urls {urls}"
+        return reason
+
     def _describe_pending_member(self, member: Member, now: int) -> str:
         seed = self._seeds.find_by_node_id(member.node_id)
         if seed is None or not seed.has_recent_reply(now):
             return f"waiting for {_describe_member(member)} to respond"
         rejection = self._rejection_reason_by_node.get(member.node_id)
-        return f"waiting for {_describe_member(member)} to agree to join" + (f" ({rejection})" if rejection else "")
+        reason = f"waiting for {_describe_member(member)} to agree to join"
+        return f"{reason} ({rejection})" if rejection else reason
 
     def _describe_initialiser_wait(self, record: BootstrapRecord, now: int) -> str:
         member = next(member for member in self._members if member.node_id == record.initialiser)
@@ -433,13 +455,14 @@ class Bootstrap(Handler):
 
     def _log_wait_reason(self, reason: str, now: int) -> None:
         if reason != self.wait_reason:
-            self.wait_reason, self._wait_reason_log_count = reason, 0
+            self.wait_reason = reason
+            self._wait_reason_log_count = 0
         elif now < self._next_log_at:
             return
         self._wait_reason_log_count += 1
-        self._next_log_at = now + (
-            LOG_INTERVAL_MS if self._wait_reason_log_count <= LOG_REPEATS_BEFORE_BACKOFF else BACKOFF_LOG_INTERVAL_MS
-        )
+        is_backing_off = self._wait_reason_log_count > LOG_REPEATS_BEFORE_BACKOFF
+        interval_ms = BACKOFF_LOG_INTERVAL_MS if is_backing_off else LOG_INTERVAL_MS
+        self._next_log_at = now + interval_ms
         log.info("%s", reason)
 
 

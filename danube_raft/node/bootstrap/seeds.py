@@ -67,7 +67,8 @@ class Seed:
         """Record that a request with this nonce is being sent."""
         if self._is_unanswered:
             self.dial_addresses.rotate(-1)
-        self._nonce, self._is_unanswered = nonce, True
+        self._nonce = nonce
+        self._is_unanswered = True
         self.next_request_at = now + REPLY_TIMEOUT_MS
 
     def cancel_request(self, now: int) -> None:
@@ -80,7 +81,9 @@ class Seed:
         if not self._nonce or info.nonce != self._nonce:
             return False
         self.cancel_request(now)
-        self.info, self._reply_received_at, self._is_unanswered = info, now, False
+        self.info = info
+        self._reply_received_at = now
+        self._is_unanswered = False
         return True
 
     def has_recent_reply(self, now: int) -> bool:
@@ -181,15 +184,14 @@ class Seeds:
         silent_addresses = [seed.address for seed in self.others if not seed.has_recent_reply(now)]
         if silent_addresses:
             cause = self._describe_family_mismatch(silent_addresses) or describe_dns_failures(silent_addresses)
-            reasons.append(
-                f"waiting for {_join_with_and(silent_addresses)} to "
-                f"respond{f': {cause}' if cause else self._cluster_key_hint}"
-            )
+            hint = f": {cause}" if cause else self._cluster_key_hint
+            reasons.append(f"waiting for {_join_with_and(silent_addresses)} to respond{hint}")
         elif len(self.others) == len(self._seeds):
             reasons.append(
                 f"this node, {self._own_member.raft_addr}, is not among its own seed nodes "
                 f"{_join_with_commas(self.addresses)}"
             )
+
         reasons += [
             f"{seed.address} (node {info.node_id}) has the seed nodes {_join_with_commas(info.seed_nodes)}, "
             f"but this node has {_join_with_commas(self.addresses)}: waiting for all nodes to have the same list"
@@ -229,6 +231,7 @@ class Seeds:
             for node_id, addresses in addresses_by_node.items()
             if len(addresses) > 1
         ]
+
         node_ids_by_address: dict[tuple[str, str], list[str]] = {}
         for member in self.members():
             for setting, address in (("raft_advertise", member.raft_addr), ("client_advertise", member.client_addr)):

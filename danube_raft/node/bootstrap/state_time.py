@@ -35,7 +35,9 @@ class StateTime(NamedTuple):
 
     def advanced_by_entry(self, entry_wall_ms: int) -> StateTime:
         """The time after one more entry is applied."""
-        return StateTime(entry_wall_ms, True) if entry_wall_ms else StateTime(self.wall_ms)
+        if entry_wall_ms:
+            return StateTime(entry_wall_ms, is_exact=True)
+        return StateTime(self.wall_ms)
 
     def describe(self) -> str:
         """The time as text for an operator."""
@@ -61,7 +63,7 @@ class StateTime(NamedTuple):
 def derive_state_time(machine: Machine, configuration: Configuration) -> StateTime:
     """The time of a state that danube-raft wrote. `configuration` is the state's membership."""
     if machine.wall_ms:
-        return StateTime(machine.wall_ms, True)
+        return StateTime(machine.wall_ms, is_exact=True)
     record_versions = chain(machine.history.records.values(), machine.history.events)
     # Reserved keys do not count, because the reader of etcd's format may have created them just now.
     key_creation_times = (

@@ -81,13 +81,17 @@ class SurvivingState(NamedTuple):
         elif wall_ms < self.time.wall_ms - MAX_CLOCK_SKEW_MS:
             cause = "which is before the time of this state"
         elif names := list_numbers_ahead(self.machine, jump):
-            listed_names = ", ".join(names[:MAX_LISTED_NUMBERS]) + (" and more" if names[MAX_LISTED_NUMBERS:] else "")
+            listed_names = ", ".join(names[:MAX_LISTED_NUMBERS])
+            if len(names) > MAX_LISTED_NUMBERS:
+                listed_names += " and more"
             cause = f"but the state is ahead of that time in {listed_names}"
         else:
             return []
+
         warning = (
-            f"this host's clock shows {StateTime(wall_ms, True).describe()}, {cause}. Revisions and IDs may repeat "
-            "those of an earlier recovery. If the clock is wrong, set it and recover again before clients connect"
+            f"this host's clock shows {StateTime(wall_ms, is_exact=True).describe()}, {cause}. "
+            "Revisions and IDs may repeat those of an earlier recovery. "
+            "If the clock is wrong, set it and recover again before clients connect"
         )
         return [warning]
 
@@ -109,17 +113,21 @@ def _describe_users_and_roles(users: Users) -> list[str]:
     A recovery undoes every later revocation. The list is complete because the state cannot show what was revoked after
     it.
     """
-    accounts, names = users.accounts, users.names()
+    accounts = users.accounts
+    names = users.names()
     lines = [f"users: {len(names)}"]
     for name in names:
         details = _describe_user(users.by_name.get(name, User()), accounts.by_name.get(name, Account()))
         lines.append(f"  {name}: {details}")
+
     if accounts.roles:
         lines.append(f"roles: {len(accounts.roles)}")
     for role, permissions in sorted(accounts.roles.items()):
         lines.append(f"  {role}: {'; '.join(map(_describe_permission, permissions)) or 'no permissions'}")
     lines.append(f"etcd auth enabled: {'yes' if accounts.is_enabled else 'no'}")
-    return [*lines, _RESTORED_CREDENTIALS_WARNING] if names or accounts.roles else lines
+    if names or accounts.roles:
+        lines.append(_RESTORED_CREDENTIALS_WARNING)
+    return lines
 
 
 def _describe_user(user: User, account: Account) -> str:
@@ -138,7 +146,9 @@ def _describe_permission(permission: Permission) -> str:
     key, range_end, access = permission
     if not range_end:
         return f"{access} {quote_name(key)}"
-    return f"{access} from {quote_name(key)}" + ("" if range_end == UNBOUNDED_END else f" to {quote_name(range_end)}")
+    if range_end == UNBOUNDED_END:
+        return f"{access} from {quote_name(key)}"
+    return f"{access} from {quote_name(key)} to {quote_name(range_end)}"
 
 
 def write_store(path: Path, state: SurvivingState, identity: SavedIdentity, configuration: bytes, wall_ms: int) -> None:

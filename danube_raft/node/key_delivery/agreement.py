@@ -61,6 +61,7 @@ class KeyAgreement:
         self._absent_addresses: set[str] = set()
         self._unchanged_attempt_count = 0
         self._member_urls = [urls for urls in member_urls if len(urls) > 1]
+
         addresses = tuple(sorted({*addresses}))
         other_addresses = (address for address in (*addresses, *seeds) if not is_same_address(address, own_address))
         dial_addresses = {each for address in other_addresses for each in list_dial_addresses(address, member_urls)}
@@ -100,6 +101,7 @@ class KeyAgreement:
                 tickets[address] = greeting.ticket
                 # The spelling affects the order, and each node may have its own.
                 lowest_address = min((lowest_address, *greeting.addresses))
+
         obstacles = [f"{', '.join(addresses)}: {obstacle}" for obstacle, addresses in addresses_by_obstacle.items()]
         if not own_greeting.may_generate:
             return "; ".join(["this node joins an existing cluster, which must have added its address", *obstacles])
@@ -107,15 +109,20 @@ class KeyAgreement:
             lowest_address = min(tickets)
         elif obstacles:
             return "; ".join(obstacles)
+
         # The list may contain this node under another name than the advertised one, so the ticket identifies it.
         own_addresses = normalize_addresses(address for address in tickets if tickets[address] == own_greeting.ticket)
         if normalize_address(lowest_address) not in own_addresses:
             return f"{lowest_address} has the lowest address and generates the key"
-        for ticket, address in {ticket: address for address, ticket in tickets.items()}.items():
-            if ticket != own_greeting.ticket and (yield dialed_addresses[address], ConfirmNoKey(ticket)) != TicketReply(
-                True
-            ):
+
+        address_by_ticket = {ticket: address for address, ticket in tickets.items()}
+        for ticket, address in address_by_ticket.items():
+            if ticket == own_greeting.ticket:
+                continue
+            reply = yield dialed_addresses[address], ConfirmNoKey(ticket)
+            if reply != TicketReply(accepted=True):
                 return f"{address} has not confirmed that it has no key"
+
         if self._is_valid(own_greeting.ticket):
             # No secret key is known for this admin key. `danube-raft key admin` replaces it if necessary.
             self.keys = (ClusterKey(self._random_bytes(KEY_BYTES), self._random_bytes(KEY_BYTES)),)
@@ -124,7 +131,8 @@ class KeyAgreement:
     def _should_skip(self, absent_addresses: set[str]) -> bool:
         """Count an attempt in which these nodes have issued no ticket, and return whether to go on without them."""
         if absent_addresses != self._absent_addresses:
-            self._absent_addresses, self._unchanged_attempt_count = absent_addresses, 0
+            self._absent_addresses = absent_addresses
+            self._unchanged_attempt_count = 0
         self._unchanged_attempt_count += 1
         is_minority = 0 < len(absent_addresses) <= self._optional_node_count
         return is_minority and self._unchanged_attempt_count > ATTEMPTS_BEFORE_SKIPPING_NODES

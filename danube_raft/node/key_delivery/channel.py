@@ -91,7 +91,8 @@ class PeerChannel:
 
     def receive(self, *expected_types: type[ExpectedMessage]) -> ExpectedMessage:
         """Receive one message. Raises ConnectionError if the other end has closed the connection."""
-        message = key_delivery.unpack(self._read(int.from_bytes(self._read(key_delivery.LENGTH_BYTES))))
+        size = int.from_bytes(self._read(key_delivery.LENGTH_BYTES))
+        message = key_delivery.unpack(self._read(size))
         if isinstance(message, CertificateRejected):
             raise OwnCertificateRejected(f"it rejects this node's certificate, {_make_printable(message.reason)}")
         if not isinstance(message, expected_types):
@@ -108,7 +109,8 @@ class PeerChannel:
 def connect(address: str, source_host: str = "") -> socket.socket:
     """Open a TCP connection to a Raft address. By default, the kernel selects the source. Raises NotListening."""
     try:
-        host, port = parse_host(address), int(split_host_port(address).port)
+        host = parse_host(address)
+        port = int(split_host_port(address).port)
         source = (resolvable_host(source_host), 0) if source_host else None
         connection = socket.create_connection((resolvable_host(host), port), CONNECT_TIMEOUT_S, source)
     except (OSError, ValueError) as error:
@@ -142,12 +144,13 @@ def run_exchange(config: Config, address: str, exchange: Callable[[PeerChannel],
 def dial(config: Config, address: str, source_host: str = "") -> Iterator[PeerChannel]:
     """Connect to a node without a key. Every failure, including those in the `with` block, raises ChannelFailed."""
     with _convert_errors(), connect(address, source_host) as tcp_connection:
-        host, listener_ip = certificate_name(address), tcp_connection.getpeername()[0]
+        host = certificate_name(address)
+        listener_ip = tcp_connection.getpeername()[0]
         is_local = is_local_connection(tcp_connection)
-        connection = outer = TlsStream(
-            tcp_connection, build_peer_context(config, is_listener=False), host, IO_TIMEOUT_S
-        )
+        outer = TlsStream(tcp_connection, build_peer_context(config, is_listener=False), host, IO_TIMEOUT_S)
+        connection = outer
         has_inner_session = _negotiated_protocol(outer) == ALPN_PROTOCOL
+
         if config.raft_cert_file:
             if has_inner_session:
                 connection = TlsStream(outer, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
@@ -164,7 +167,8 @@ def dial(config: Config, address: str, source_host: str = "") -> Iterator[PeerCh
 def accept(config: Config, tcp_connection: socket.socket, source_ip: str) -> Iterator[PeerChannel]:
     """Serve TLS on an accepted connection. Every failure, including those in the `with` block, raises ChannelFailed."""
     with _convert_errors():
-        connection = outer = TlsStream(tcp_connection, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
+        outer = TlsStream(tcp_connection, build_peer_context(config, is_listener=True), None, IO_TIMEOUT_S)
+        connection = outer
         has_inner_session = _negotiated_protocol(outer) == ALPN_PROTOCOL
         if config.raft_cert_file:
             if has_inner_session:
@@ -246,7 +250,9 @@ def describe_rejection(config: Config, session: ssl.SSLObject, source_ip: str = 
     """
     certificate = session.getpeercert()
     assert certificate, "the handshake requires a verified certificate"
-    common_name, (names, ips) = read_common_name(certificate), list_hosts(certificate)
+    common_name = read_common_name(certificate)
+    (names, ips) = list_hosts(certificate)
+
     if revoked_serials := _chain_serials(session) & read_revoked_serials(config, "raft_crl_file"):
         return (
             f"which is revoked in raft_crl_file (common name {common_name!r}, serial number "
@@ -254,10 +260,11 @@ def describe_rejection(config: Config, session: ssl.SSLObject, source_ip: str = 
         )
     if config.raft_allowed_cns and common_name not in split_names(config.raft_allowed_cns):
         return f"whose common name {common_name!r} is not in raft_allowed_cns; add the name, or reissue the certificate"
-    if config.raft_allowed_hostnames and not any(
-        is_valid_for_host(names, ips, host) for host in split_names(config.raft_allowed_hostnames)
-    ):
-        return f"{_describe_hosts(certificate)}, but for none of raft_allowed_hostnames; reissue it for one of them"
+    if config.raft_allowed_hostnames:
+        allowed_hosts = split_names(config.raft_allowed_hostnames)
+        if not any(is_valid_for_host(names, ips, host) for host in allowed_hosts):
+            return f"{_describe_hosts(certificate)}, but for none of raft_allowed_hostnames; reissue it for one of them"
+
     if config.raft_skip_client_san or (dialed_host and is_valid_for_host(names, ips, dialed_host)):
         return ""
     if source_ip and (names or ips) and not _is_valid_for_source(names, ips, source_ip):
@@ -298,6 +305,7 @@ def _is_valid_for_source(names: list[str], ips: list[str], source_ip: str) -> bo
             address_infos = () if name.startswith("*.") else socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
             if any(parse_ip(str(sockaddr[0])) == parse_ip(source_ip) for *_, sockaddr in address_infos):
                 return True
+
     if names:
         with suppress(OSError, UnicodeError):
             host, aliases, _ = socket.gethostbyaddr(str(parse_ip(source_ip)))

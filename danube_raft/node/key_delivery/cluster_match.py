@@ -40,6 +40,7 @@ def describe_cluster_mismatch(
     if greeting.cluster_id and cluster_id:
         is_same = greeting.cluster_id == cluster_id
         return "" if is_same else f"the recipient belongs to cluster {greeting.cluster_id}, not to cluster {cluster_id}"
+
     addresses = [
         address
         for address in dict.fromkeys((*greeting.addresses, *greeting.extra_addresses))
@@ -47,6 +48,7 @@ def describe_cluster_mismatch(
     ]
     if is_sender and normalize_address(config.raft_address) in normalize_addresses(addresses):
         return ""
+
     config = replace(config, seed_nodes=tuple(addresses[:MAX_CONNECTED_ADDRESSES]))
     try:
         if query_seeds(config, keys, REPLY_TIMEOUT_MS, needs_all=False):

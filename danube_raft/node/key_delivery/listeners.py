@@ -85,7 +85,8 @@ def fetch_etcd_cluster(config: Config, address: str) -> EtcdCluster | None:
 def _list_etcd_contexts(config: Config) -> tuple[ssl.SSLContext | None, ...]:
     """Return the ways to connect to a peer port of etcd, the likely one first. None stands for plaintext."""
     context = TlsContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols([HTTP_ALPN_PROTOCOL])
     if config.raft_cert_file:
         with suppress(ConfigInvalid):
@@ -103,7 +104,10 @@ def _fetch(
         host = certificate_name(address)
         connection = TlsStream(tcp_connection, context, host, CONNECT_TIMEOUT_S) if context else tcp_connection
         connection.sendall(request)
-        while len(response) < max_bytes and (chunk := connection.recv(max_bytes - len(response))):
+        while len(response) < max_bytes:
+            chunk = connection.recv(max_bytes - len(response))
+            if not chunk:
+                break
             response += chunk
             # etcd may keep the connection open after its response.
             if _ETCD_VERSION_MARKER in response:

@@ -12,7 +12,7 @@ join delivers nothing until then, because the cluster may not have added its oth
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -43,7 +43,8 @@ def start_key_delivery(
     `list_recipients` returns None until consensus has named the recipients. Raises Fatal.
     """
     _warn_about_weak_authentication(config)
-    directory, identity = Path(config.data_dir), data_dir.read_identity()
+    directory = Path(config.data_dir)
+    identity = data_dir.read_identity()
     assert identity is not None, "a locked data directory has an identity"
     if not identity.cluster_id:
         check_can_start_empty(config)
@@ -54,10 +55,12 @@ def start_key_delivery(
         configuration = read_newest_configuration(data_dir)
         addresses = _list_member_addresses(config, configuration.members, identity)
         member_urls = [row.peer_urls for row in configuration.etcd_members]
+
     may_generate = bool(identity.cluster_id) or config.may_bootstrap
     # A node that has the key or is alone needs no handshake. A seed list may name this node by an unknown alias.
     is_dialed = not may_generate or (config.raft_address in addresses and len(set(addresses)) > 1)
     check_certificates(config, needs_peers=is_dialed and not has_delivered_keys(directory))
+
     keys = await_cluster_keys(
         config,
         directory,
@@ -71,14 +74,15 @@ def start_key_delivery(
     )
     if not keys:
         return None
+
     other_addresses = [address for address in addresses if may_generate and address != config.raft_address]
     first_recipients = [each for address in other_addresses for each in list_dial_addresses(address, member_urls)]
-    return KeySender(
-        config,
-        keys,
-        lambda: first_recipients if (recipients := list_recipients()) is None else recipients,
-        lambda: identity.cluster_id or _read_cluster_id(data_dir),
-    )
+
+    def list_current_recipients() -> Iterable[str]:
+        recipients = list_recipients()
+        return first_recipients if recipients is None else recipients
+
+    return KeySender(config, keys, list_current_recipients, lambda: identity.cluster_id or _read_cluster_id(data_dir))
 
 
 def _read_cluster_id(data_dir: DataDir) -> int:

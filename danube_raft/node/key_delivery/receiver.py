@@ -67,6 +67,7 @@ def await_cluster_keys(
     """
     if keys := read_delivered_keys(directory):
         return keys
+
     addresses = tuple(addresses) or (config.raft_address,)
     agreement = KeyAgreement(
         config.raft_address,
@@ -80,6 +81,7 @@ def await_cluster_keys(
     )
     receiver = _KeyReceiver(config, agreement)
     wait_log = new_limited_log()
+
     with ExitStack() as exit_stack:
         selector = exit_stack.enter_context(selectors.PollSelector())
         for descriptor in stop_descriptors:
@@ -89,6 +91,7 @@ def await_cluster_keys(
             selector.register(listener, selectors.EVENT_READ, listener)
         exit_stack.callback(receiver.close)
         threading.Thread(target=receiver.run_attempts, name="key-generator", daemon=True).start()
+
         while not (keys := receiver.agreement.keys):
             for selector_key, _ in selector.select(POLL_INTERVAL_S):
                 if selector_key.data is None:
@@ -97,6 +100,7 @@ def await_cluster_keys(
             if wait_reason := receiver.wait_reason:
                 on_wait(wait_reason)
                 wait_log.log_once(logging.INFO, wait_reason, monotonic_ms())
+
     save_delivered_keys(directory, keys)
     log.info("%s", receiver.key_origin)
     return keys
@@ -195,7 +199,8 @@ class _KeyReceiver:
             channel.send(reply)
 
     def _is_awaited(self, delivery: DeliverKey, source_ip: str) -> bool:
-        keys, greeting = parse_keys(delivery.key_file, ClusterKey, "the delivered text"), self.agreement.greeting
+        keys = parse_keys(delivery.key_file, ClusterKey, "the delivered text")
+        greeting = self.agreement.greeting
         if mismatch := describe_cluster_mismatch(self._config, greeting, keys, delivery.cluster_id, is_sender=False):
             failure = f"rejected a cluster key from {source_ip}: {mismatch}"
             self._failure_log.log_once(logging.WARNING, failure, monotonic_ms())
@@ -206,7 +211,7 @@ class _KeyReceiver:
     def run_attempts(self) -> None:
         while not self._is_closed.is_set():
             reason = self._attempt_generation()
-            self.wait_reason = reason and f"waiting for the cluster key: {reason}"
+            self.wait_reason = f"waiting for the cluster key: {reason}" if reason else ""
             self._is_closed.wait(ATTEMPT_INTERVAL_S)
 
     def _attempt_generation(self) -> str:

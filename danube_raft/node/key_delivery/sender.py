@@ -72,15 +72,18 @@ class KeySender:
         deliveries: dict[str, threading.Thread] = {}
         next_expiry_check_at = 0.0
         while not self._is_closed.is_set():
-            if (now := time.monotonic()) >= next_expiry_check_at:
+            now = time.monotonic()
+            if now >= next_expiry_check_at:
                 next_expiry_check_at = now + EXPIRY_CHECK_INTERVAL_S
                 self._read_certificate_expiry()
+
             own_address = self._config.raft_address
             recipients = {address for address in self._list_recipients() if not is_same_address(address, own_address)}
             deliveries = {address: thread for address, thread in deliveries.items() if thread.is_alive()}
             for address in self._failure_by_address.copy().keys() - recipients:
                 del self._failure_by_address[address]
                 self._last_cause_by_address.pop(address, None)
+
             for address in recipients - deliveries.keys():
                 deliveries[address] = threading.Thread(target=self._serve_recipient, args=(address,), daemon=True)
                 # If no thread can be started, the next iteration retries.
@@ -122,10 +125,12 @@ class KeySender:
 
     def _offer_key(self, channel: PeerChannel) -> bool:
         """Return whether the recipient has accepted the key. Raises ChannelFailed if it waits for another key."""
-        greeting, cluster_id = channel.receive(KeyWanted), self._read_cluster_id()
-        if mismatch := describe_cluster_mismatch(
+        greeting = channel.receive(KeyWanted)
+        cluster_id = self._read_cluster_id()
+        mismatch = describe_cluster_mismatch(
             self._config, greeting, self.keys, cluster_id, is_sender=True, is_local=channel.is_local
-        ):
+        )
+        if mismatch:
             raise ChannelFailed(mismatch)
         channel.send(DeliverKey(greeting.ticket, self._key_file, cluster_id))
         return channel.receive(TicketReply).accepted

@@ -26,8 +26,9 @@ class TlsStream:
     ) -> None:
         self._connection = connection
         self._deadline = time.monotonic() + timeout_s
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self.session = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self.session = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
         self._complete(self.session.do_handshake)
 
     def sendall(self, data: bytes) -> None:
@@ -35,7 +36,8 @@ class TlsStream:
 
     def recv(self, max_bytes: int) -> bytes:
         """Receive at least one byte. Raises ConnectionError if the other end has closed the connection."""
-        if not (data := self._complete(lambda: self.session.read(max_bytes))):
+        data = self._complete(lambda: self.session.read(max_bytes))
+        if not data:
             raise ConnectionAbortedError
         return data
 
@@ -50,10 +52,13 @@ class TlsStream:
                 with suppress(ConnectionError):
                     if self._outgoing.pending:
                         self._connection.sendall(self._outgoing.read())
-            if (remaining_s := self._deadline - time.monotonic()) <= 0:
+
+            remaining_s = self._deadline - time.monotonic()
+            if remaining_s <= 0:
                 raise TimeoutError
             if not isinstance(self._connection, TlsStream):
                 self._connection.settimeout(remaining_s)
-            if not (data := self._connection.recv(RECEIVE_BYTES)):
+            data = self._connection.recv(RECEIVE_BYTES)
+            if not data:
                 raise ConnectionAbortedError
             self._incoming.write(data)

@@ -49,13 +49,16 @@ class BackupWorker:
 
     def close(self) -> None:
         """Stop the process, if it is running. The next request starts another process."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return
+
         for pipe in filter(None, (process.stdin, process.stdout)):
             # Closing flushes a request that a terminated process has not read.
             with suppress(OSError):
                 pipe.close()
+
         with suppress(subprocess.TimeoutExpired):
             process.wait(EXIT_WAIT_S)
         process.kill()
@@ -65,7 +68,8 @@ class BackupWorker:
 
 
 def _await_result(process: subprocess.Popen[bytes], on_poll: Callable[[bool], None]) -> Any:
-    reader, progress_at = MessageReader(process), time.monotonic()
+    reader = MessageReader(process)
+    progress_at = time.monotonic()
     while True:
         try:
             messages = dict(reader.read(POLL_INTERVAL_S))
@@ -73,6 +77,7 @@ def _await_result(process: subprocess.Popen[bytes], on_poll: Callable[[bool], No
             code = process.wait()
             cause = f"killed by signal {-code}" if code < 0 else f"exit code {code}"
             raise DanubeRaftError(f"the backup process terminated: {cause}") from None
+
         if messages:
             progress_at = time.monotonic()
         elif time.monotonic() - progress_at > STALL_TIMEOUT_S:

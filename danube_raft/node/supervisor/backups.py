@@ -116,17 +116,20 @@ class BackupScheduler:
     def _back_up_if_due(self) -> float:
         """Take a backup if one is due. Returns the delay in seconds until the next check."""
         try:
-            if not (delay_s := self._seconds_until_due()):
+            delay_s = self._seconds_until_due()
+            if not delay_s:
                 with self._hold_lease():
                     started_at = time.time()
                     # Another node may have just taken the backup.
-                    if not (delay_s := self._seconds_until_due()):
+                    delay_s = self._seconds_until_due()
+                    if not delay_s:
                         self._take_backup(started_at)
         except errors.LeaseExists:
             return min(LEASE_RETRY_DELAY_S, self._interval_s / 4)
         except errors.DanubeRaftError as error:
             log.warning("backup failed: %s", error.message)
             return self._record_failure(error.message)
+
         try:
             self._apply_pending_retention()
         except errors.DanubeRaftError as error:
@@ -160,7 +163,9 @@ class BackupScheduler:
             backup_bytes=latest.size_bytes if latest else 0,
             backups_future_dated=sum(backup.is_future_dated for backup in backups),
         )
-        return max(0.0, latest_backup_at + self._interval_s - time.time(), self._earliest_backup_at - time.monotonic())
+        until_due_s = latest_backup_at + self._interval_s - time.time()
+        until_allowed_s = self._earliest_backup_at - time.monotonic()
+        return max(0.0, until_due_s, until_allowed_s)
 
     # ---------------------------------------------------------------- the node
 
@@ -232,6 +237,7 @@ class BackupScheduler:
         meta = self._take_snapshot()
         snapshot_dir = locate_store(self._config.data_dir) / SNAPSHOTS_DIR
         snapshot_path = locate_snapshot(snapshot_dir, meta, self._request(StatusOp()).status)
+
         self._unverified_start_times.add(int(started_at))
         name, address, size_bytes, sha256 = self._call_worker(
             "store_backup", self._view.identity.node_id, started_at, str(snapshot_path), meta.sha256.hex()
@@ -239,6 +245,7 @@ class BackupScheduler:
         self._unverified_start_times.remove(int(started_at))
         # The time in a name is rounded down, so the next backup can be due up to a second early.
         self._earliest_backup_at = started_at_monotonic + self._interval_s - started_at % 1
+
         log.info(
             "backup %s written and verified: %d bytes in %.1f s, file SHA-256 %s",
             address, size_bytes, time.monotonic() - started_at_monotonic, sha256,

@@ -99,14 +99,17 @@ class Child:
             return "stuck"
         if self.error is not None:
             return code_name(type(self.error))
-        return signal.Signals(-exit_code).name if exit_code < 0 else "crash" if exit_code else "exit"
+        if exit_code < 0:
+            return signal.Signals(-exit_code).name
+        return "crash" if exit_code else "exit"
 
     def restart_code(self) -> str:
         """Return `Restart.code` for a process that has exited or is stuck."""
         if isinstance(self.error, OutOfMemory):
             return OUT_OF_MEMORY
         # The supervisor itself kills a process that has an error.
-        return KILLED if self.process.returncode == -signal.SIGKILL and self.error is None else OTHER_CAUSE
+        is_killed_by_other = self.process.returncode == -signal.SIGKILL and self.error is None
+        return KILLED if is_killed_by_other else OTHER_CAUSE
 
     def stop(self) -> None:
         """Request a graceful shutdown."""

@@ -86,12 +86,14 @@ class EtcdProcess:
             if now >= self._next_start_at:
                 self._child = start_child(ETCD, self.boot, WATCHDOG_TIMEOUT_MS)
             return None
+
         has_exited = child.describe_exit() is not None
         self._receive(child, now)
         # The exit can be visible before the error report arrives.
         if has_exited and (child.process.returncode or 0) > 0 and child.error is None:
             child.edge.socket.poll(ERROR_REPORT_WAIT_MS)
             self._receive(child, now)
+
         reason = child.describe_exit() if has_exited else None
         if reason is None and child.view.is_stuck(now):
             reason = f"{ETCD} (pid {child.process.pid}) made no progress for {now - child.view.last_progress_at} ms"
@@ -105,8 +107,10 @@ class EtcdProcess:
         if self._ready_at and now - self._ready_at > MAX_RESTART_DELAY_MS:
             self._restart_delay_ms = RESTART_DELAY_MIN_MS
         log.warning("%s; restarting it in %d ms", reason, self._restart_delay_ms)
-        self.failure, self.error = reason, child.error
-        self._next_start_at, self._ready_at = now + self._restart_delay_ms, 0
+        self.failure = reason
+        self.error = child.error
+        self._next_start_at = now + self._restart_delay_ms
+        self._ready_at = 0
         self._restart_delay_ms = min(2 * self._restart_delay_ms, MAX_RESTART_DELAY_MS)
         self.kill()
 
@@ -117,7 +121,8 @@ class EtcdProcess:
             elif isinstance(message, StatusReport):
                 child.view.report = cast("ProcessStatus", message.status)
             elif isinstance(message, Ready):
-                self._ready_at, child.view.ready = now, True
+                self._ready_at = now
+                child.view.ready = True
                 self.failure = ""
                 log.info("serving the etcd API at %s", self._url)
             elif isinstance(message, MetricsRequest):

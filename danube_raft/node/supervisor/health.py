@@ -53,6 +53,7 @@ def unhealthy_reasons(view: NodeView, now: int) -> list[str]:
         return []
     if view.phase == DOWN or not view.processes:
         return [f"{view.exit_reason}; the node is about to restart its core processes"]
+
     is_restarting = view.exit_reason and not any(
         process.ready or process.is_waiting_for_disk for process in view.processes
     )
@@ -73,6 +74,7 @@ def unready_reasons(view: NodeView, now: int, *, excludes_no_space: bool = False
     if view.is_supervisor_waiting_for_disk:
         return ["the supervisor is waiting for the disk; check the disk"]
     reasons = unhealthy_reasons(view, now) or _startup_unready_reasons(view) or _failed_read_reasons(view.loopback)
+
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
     condition = view.condition
@@ -83,6 +85,7 @@ def unready_reasons(view: NodeView, now: int, *, excludes_no_space: bool = False
         and not fault.is_masked
         and (fault is not LOW_MEMORY or status.get("memory_node_id") == view.identity.node_id)
     ]
+
     if reasons:
         reasons += [reason.text for reason in missing_member_reasons(status)]
     elif etcd_unready_reason := view.etcd_unready_reason.text:
@@ -112,7 +115,12 @@ def _failed_read_reasons(loopback_client: LoopbackClient) -> list[str]:
 def check_health(view: NodeView, now: int) -> dict[str, Any]:
     """The body of /health; its status is "ok", "forming" or "failing"."""
     reasons = unhealthy_reasons(view, now)
-    status = "failing" if reasons else "forming" if view.phase == BOOTSTRAPPING else "ok"
+    if reasons:
+        status = "failing"
+    elif view.phase == BOOTSTRAPPING:
+        status = "forming"
+    else:
+        status = "ok"
     return {"status": status, "reasons": reasons}
 
 

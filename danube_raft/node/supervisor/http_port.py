@@ -98,7 +98,8 @@ class HealthPort(ThreadingMixIn, TCPServer):
         """Acquire a slot for a new connection, evicting the oldest idle connection if none is free."""
         if not self._connection_slots.acquire(blocking=False):
             with contextlib.suppress(KeyError, OSError):
-                self._idle_connections.popitem(last=False)[0].shutdown(socket.SHUT_RDWR)
+                oldest_connection, _ = self._idle_connections.popitem(last=False)
+                oldest_connection.shutdown(socket.SHUT_RDWR)
             if not self._connection_slots.acquire(timeout=CONNECTION_SLOT_WAIT_S):
                 return False
         self._idle_connections[request] = None
@@ -165,6 +166,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
             if not chunk:
                 break
             request_head += chunk
+
         self.server.protect_from_eviction(self.connection)
         self.connection.settimeout(IO_TIMEOUT_S)
         return request_head

@@ -189,6 +189,7 @@ class NodeCollector(Collector):
         alarms = {alarm for _, alarm in kv_report.get("alarms", ())}
         help_text = "1 if the alarm is active, otherwise 0. Writes fail until the alarm is disarmed."
         yield _gauge("alarm_active", help_text, alarm=[(alarm, alarm in alarms) for alarm in ("nospace", "corrupt")])
+
         supervisor_report = {**self._backup_report(), **self._view.dropped_log_lines()}
         reports_by_process: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: supervisor_report}
         for metric_factory, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
@@ -197,6 +198,7 @@ class NodeCollector(Collector):
                 for name, help_text in help_texts.items():
                     if report.get(name) is not None:
                         yield metric_factory(name, help_text, report[name])
+
         yield from _counter_metrics(reports)
         help_text = "Number of client requests that failed, by error class."
         yield _counter("request_errors", help_text, error=kv_report.get("request_errors", {}).items())
@@ -234,8 +236,10 @@ class NodeCollector(Collector):
         names = (*PROCESSES, ETCD) if view.has_etcd_port else PROCESSES
         readiness = [(name, name in processes and processes[name].ready) for name in names]
         yield _gauge("process_up", "1 if the process is running and ready, otherwise 0.", process=readiness)
+
         pids = {SUPERVISOR: self._supervisor_pid, **{name: process.pid for name, process in processes.items()}}
-        cpu_seconds, resident_bytes = [], []
+        cpu_seconds = []
+        resident_bytes = []
         for name, pid in pids.items():
             with suppress(OSError):
                 cpu_seconds.append((name, read_process_stat(pid).cpu_ms / 1_000))
@@ -282,7 +286,8 @@ def _histogram(name: str, help_text: str, histogram: HistogramCounts) -> Metric:
 
 def _counter_metrics(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
     counts = [pair for report in reports.values() for pair in report.get("counters", {}).items()]
-    if (connection_count := dict(counts).get(CLIENT_CONNECTIONS)) is not None:
+    connection_count = dict(counts).get(CLIENT_CONNECTIONS)
+    if connection_count is not None:
         yield _gauge(CLIENT_CONNECTIONS, "Number of open connections to this node's client port.", connection_count)
     help_text = (
         "Number of messages that this node rejected or dropped, by kind. "

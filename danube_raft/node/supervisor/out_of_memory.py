@@ -33,7 +33,8 @@ class OutOfMemoryDetector:
         """Read the kernel's count of OOM kills. Call this regularly, so that old kills do not explain new exits."""
         oom_kill_count = self._system_memory.count_oom_kills()
         if oom_kill_count > self._oom_kill_count:
-            self._oom_kill_count, self._last_oom_kill_at = oom_kill_count, now
+            self._oom_kill_count = oom_kill_count
+            self._last_oom_kill_at = now
 
     def diagnose_exit(self, exit_code: int, now: int) -> OutOfMemory | None:
         """Return the error for a process that has just exited with `exit_code`, if it ran out of memory."""

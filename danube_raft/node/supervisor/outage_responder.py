@@ -46,7 +46,8 @@ class _OutageResponder(Handler):
     def __init__(self, boot: Boot, error: NoLeader, deadline: int, on_tick: Callable[[int], None]) -> None:
         super().__init__()
         self._max_requests = boot.config.body_max_requests
-        term = revision = 0
+        term = 0
+        revision = 0
         header = error.code, boot.identity.cluster_id, boot.identity.node_id, term, revision
         self._reply_fields = *header, error.message, error.details
         self._deadline = deadline

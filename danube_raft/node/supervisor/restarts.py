@@ -114,11 +114,13 @@ class FullDisk:
             return NO_SPACE_RETRY_MS
         self.read_only = True
         self._ballast.release()
+
         backoff_ms = min(max(2 * self._min_read_only_ms, READ_ONLY_BACKOFF_INITIAL_MS), MAX_READ_ONLY_BACKOFF_MS)
         is_full_again = now - self._read_only_ended_at < DISK_FULL_AGAIN_WINDOW_MS
         self._min_read_only_ms = backoff_ms if is_full_again else 0
         self._read_only_until = now + self._min_read_only_ms
         duration_note = f" (for at least {self._min_read_only_ms // 1_000} s)" if self._min_read_only_ms else ""
+
         log.warning(
             "the disk that holds %s is full; the node is read-only%s until you free up space",
             self._data_dir_path,
@@ -159,21 +161,29 @@ class RestartPolicy:
             return self._full_disk.enter_read_only(outcome.ended_at)
         if error is not None and _is_permanent_error(error, outcome):
             raise error
+
         if isinstance(error, errors.RaftStateLost):
-            self.failures = self._startup_failure_count = 0
+            self.failures = 0
+            self._startup_failure_count = 0
             return 0
         if isinstance(error, errors.DiskFailed):
             self._record_disk_failure(error, outcome.ended_at)
         if outcome.was_stable:
-            self.failures = self._startup_failure_count = self._out_of_memory_delay_ms = 0
+            self.failures = 0
+            self._startup_failure_count = 0
+            self._out_of_memory_delay_ms = 0
+
         if isinstance(error, errors.OutOfMemory):
             delay_ms = self._out_of_memory_delay_ms
             self._out_of_memory_delay_ms = min(delay_ms + OUT_OF_MEMORY_DELAY_STEP_MS, MAX_OUT_OF_MEMORY_DELAY_MS)
             return delay_ms
+
         self.failures += 1
         self._startup_failure_count = 0 if outcome.ready_at else self._startup_failure_count + 1
         self._check_crash_loop(outcome.reason)
-        return 0 if self.failures == 1 else min(RESTART_DELAY_MS << (self.failures - 2), MAX_RESTART_DELAY_MS)
+        if self.failures == 1:
+            return 0
+        return min(RESTART_DELAY_MS << (self.failures - 2), MAX_RESTART_DELAY_MS)
 
     def _check_crash_loop(self, reason: str) -> None:
         if self._startup_failure_count > MAX_STARTUP_FAILURES:
@@ -185,7 +195,8 @@ class RestartPolicy:
         raise errors.CrashLoop(f"{reason}; the node failed {detail}, giving up")
 
     def _record_disk_failure(self, error: errors.DiskFailed, now: int) -> None:
-        gap_ms, self._disk_failed_at = now - self._disk_failed_at, now
+        gap_ms = now - self._disk_failed_at
+        self._disk_failed_at = now
         if gap_ms < self._repeat_disk_failure_window_ms:
             cause = f"the disk also failed {gap_ms // 1_000} s earlier"
             raise type(error)(f"{error.message}; {cause}, so the node stays down")

@@ -123,7 +123,8 @@ class Supervisor:
         """The process that ended this boot epoch, the cause and its code, as in `Restart`."""
         self._data_loss_reason = ""
         """Describes the vote or entries that the disk has lost. If set, the next start assigns a new node ID."""
-        self._has_printed_ready_line = self._has_notified_systemd_ready = False
+        self._has_printed_ready_line = False
+        self._has_notified_systemd_ready = False
         self._ready_at = 0
         self._next_progress_log_at = 0
         self._etcd_process = EtcdProcess(config.etcd_url, self._render_metrics)
@@ -157,6 +158,7 @@ class Supervisor:
                         f"the data directory {self._data_dir.path} was emptied or replaced while the node was running; "
                         "check that its volume is mounted, and restart the node"
                     )
+
                 if isinstance(outcome.error, errors.RaftStateLost):
                     self._data_loss_reason = outcome.error.message
                 self._data_dir.write_exit_marker(outcome.error)
@@ -170,6 +172,7 @@ class Supervisor:
                 )
                 if self._await_restart(outcome, delay_ms):
                     return 0
+
             self._view.phase = STOPPING
             self._systemd.notify_stopping()
             self._etcd_process.stop(self._config.stop_timeout_ms)
@@ -190,7 +193,8 @@ class Supervisor:
     def _await_restart(self, outcome: BootOutcome, delay_ms: int) -> bool:
         """Wait until the next start is due. Returns True on a shutdown request."""
         if delay_ms and isinstance(outcome.error, errors.OutOfMemory):
-            boot, error = self._etcd_process.boot, errors.NoLeader(outcome.reason, OUT_OF_MEMORY)
+            boot = self._etcd_process.boot
+            error = errors.NoLeader(outcome.reason, OUT_OF_MEMORY)
             assert boot is not None, "only a started process runs out of memory"
             with contextlib.suppress(errors.PortInUse):
                 reject_requests(boot, error, delay_ms, self._stop_descriptors, self._self_watch.record_progress)
@@ -202,11 +206,13 @@ class Supervisor:
 
     def _start_and_monitor_processes(self) -> BootOutcome | None:
         """Start and monitor the processes. Returns how the boot failed, or None on a shutdown request."""
-        started_at, has_spawned = monotonic_ms(), False
+        started_at = monotonic_ms()
+        has_spawned = False
         self._error = None
         self._failure = ("", "", OTHER_CAUSE)
         self._ready_at = 0
         self._sent_diagnostics = {}
+
         try:
             with self._explain_disk_wait():
                 boot = self._prepare_boot()
@@ -217,6 +223,7 @@ class Supervisor:
             self._error = error
             self._failure = (SUPERVISOR, errors.code_name(type(error)), OTHER_CAUSE)
             reason = error.message
+
         if reason is None:
             return None
         has_served = self._view.has_served if self._config.has_client_port else self._has_notified_systemd_ready
@@ -248,7 +255,8 @@ class Supervisor:
         # The etcd process restarts alone, possibly after the directory was removed.
         with contextlib.suppress(OSError):
             Path(RUN_DIR).mkdir(mode=0o700, exist_ok=True)
-        edge = LocalEdge(self._context, ipc_address(boot.socket_dir, boot_epoch)(SUPERVISOR, name), True, boot_epoch)
+        address = ipc_address(boot.socket_dir, boot_epoch)(SUPERVISOR, name)
+        edge = LocalEdge(self._context, address, True, boot_epoch)
         try:
             process = self._spawn(name)
         except OSError as error:
@@ -260,13 +268,16 @@ class Supervisor:
 
     def _spawn(self, name: str) -> ChildProcess:
         log_relay = self._view.log_relay
+        inherited_fds: tuple[int, ...] = (self._data_dir.lock_fd,)
+        if log_relay is not None:
+            inherited_fds += (log_relay.drop_counter_fd,)
         return self._fork_server.start_child(
             CHILD_MODULE,
             name,
             self._config.data_dir,
             stderr=child_stderr_fd(),
             cwd=self._config.data_dir,
-            pass_fds=(self._data_dir.lock_fd, *(() if log_relay is None else (log_relay.drop_counter_fd,))),
+            pass_fds=inherited_fds,
         )
 
     # ---------------------------------------------------------------- watch
@@ -284,11 +295,13 @@ class Supervisor:
             self._log_long_operations(now)
             self._out_of_memory_detector.poll(now)
             self._publish_status()
+
             if is_stop_requested:
                 return None
             watchdog.check((*(child.view for child in self._children), *self._etcd_process.view), now)
             self._monitor_etcd_process(now)
             self._announce_ready()
+
             exited_child = next((child for child in self._children if child.describe_exit()), None)
             if exited_child is not None:
                 with self._explain_disk_wait():
@@ -329,13 +342,19 @@ class Supervisor:
 
         Waits briefly, because the error report of that process determines the restart policy and may arrive last.
         """
-        children, deadline = self._children, monotonic_ms() + ERROR_REPORT_WAIT_MS
+        children = self._children
+        deadline = monotonic_ms() + ERROR_REPORT_WAIT_MS
         while True:
             for child in children:
                 self._receive(child, monotonic_ms())
-            if (root_cause := find_root_cause(children)) or (remaining_ms := deadline - monotonic_ms()) <= 0:
+            root_cause = find_root_cause(children)
+            if root_cause:
+                break
+            remaining_ms = deadline - monotonic_ms()
+            if remaining_ms <= 0:
                 break
             self._await_event(remaining_ms)
+
         failed_child = root_cause or kill_failed_child(children) or find_crashed_child(children) or exited_child
         if is_lost_connection_the_only_failure(children):
             failed_child.error = self._out_of_memory_detector.diagnose_lost_connection() or failed_child.error
@@ -354,12 +373,14 @@ class Supervisor:
             poller.register(child.edge.socket, zmq.POLLIN)
         for pollable in (*stop_descriptors, *(edge.socket for edge in edges)):
             poller.register(pollable, zmq.POLLIN)
+
         # Do not call `describe_exit()`, which would reap a process whose exit the caller has not seen yet.
         children_by_descriptor = {
             child.stdin.fileno(): child for child in self._children if child.process.returncode is None
         }
         for descriptor in children_by_descriptor:
             poller.register(descriptor, zmq.POLLERR)
+
         events = dict(poller.poll(wait_ms))
         for descriptor in children_by_descriptor.keys() & events.keys():
             children_by_descriptor[descriptor].await_exit_code()
@@ -382,7 +403,8 @@ class Supervisor:
                 self._view.key_recipients = message.addresses
             elif isinstance(message, FailureReport):
                 child.error = errors.from_wire(message.code, message.message)
-                self._error = self._error if is_root_cause(self._error) else child.error
+                if not is_root_cause(self._error):
+                    self._error = child.error
 
     def _publish_status(self) -> None:
         """Send status changes to systemd and the kv-server."""
@@ -394,8 +416,12 @@ class Supervisor:
         self._systemd.notify_status(
             "; ".join(status_messages) or view.etcd_unready_reason.text or status.get("role", "starting")
         )
+
         # This end of the edge can send only after it has received a message.
-        if view.report(KV) and self._sent_diagnostics != (diagnostics := view.diagnostics()):
+        if not view.report(KV):
+            return
+        diagnostics = view.diagnostics()
+        if diagnostics != self._sent_diagnostics:
             self._sent_diagnostics = diagnostics
             # If the process has exited, `_monitor` determines the cause.
             with contextlib.suppress(errors.Fatal):
@@ -433,11 +459,13 @@ class Supervisor:
             feature_level = max(feature_level, features.ETCD_PORT)
         self._view.etcd_unready_reason = self._etcd_process.unready_reason(feature_level)
         unready_reason = self._view.etcd_unready_reason.text
+
         if not self._ready_at:
             return
         if not unready_reason and not self._has_notified_systemd_ready:
             self._has_notified_systemd_ready = True
             self._systemd.notify_ready()
+
         # A script that waits for this line has no other way to learn that the port failed, and would wait forever.
         if (not unready_reason or self._etcd_process.failure) and not self._has_printed_ready_line:
             self._has_printed_ready_line = True
@@ -483,6 +511,7 @@ class Supervisor:
             child.await_exit_after_kill()
             child.close()
         self._children.clear()
+
         # The error that stopped the node is more important than a cleanup error. The next start clears the directory.
         with contextlib.suppress(errors.DiskFailed, OSError):
             run_dir = Path(self._config.data_dir, RUN_DIR)

@@ -108,7 +108,7 @@ class NodeView:
 
     def __init__(self) -> None:
         self.phase = BOOTSTRAPPING
-        self.identity = Identity(0, 0, 0)
+        self.identity = Identity(node_id=0, cluster_id=0, boot_epoch=0)
         self.loopback = LoopbackClient()
         """Connected while the core processes run."""
         self.processes: tuple[ProcessView, ...] = ()
@@ -161,7 +161,8 @@ class NodeView:
             self._last_job_failure_times = self._last_job_failure_times | {"snapshots_failed_at_ms": wall_ms}
         if report.get("digests_failed", 0) > process.report.get("digests_failed", 0):
             self._last_job_failure_times = self._last_job_failure_times | {"digests_failed_at_ms": wall_ms}
-        process.report, process.report_wall_ms = report, wall_ms
+        process.report = report
+        process.report_wall_ms = wall_ms
 
     def long_operations(self) -> dict[str, str]:
         """For each process, describe the long operation that keeps it from serving, with its progress."""

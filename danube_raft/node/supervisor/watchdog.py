@@ -33,8 +33,10 @@ starts at the first check after half of the timeout, and checks are at most a th
 MAX_SLOW_DISK_TESTS = 100
 """A process that shows neither progress nor disk sleep while this many slow tests complete is deadlocked. The limit is
 a count, so the time that it allows grows with the disk's latency, and is unlimited if the disk hangs."""
-RUNNABLE, STOPPED, DISK_SLEEP = "R", "T", "D"
-"""Thread states, as in proc_pid_stat(5)."""
+RUNNABLE = "R"
+"""This and the next two are thread states, as in proc_pid_stat(5)."""
+STOPPED = "T"
+DISK_SLEEP = "D"
 
 log = logging.getLogger("danube_raft.supervisor")
 
@@ -72,7 +74,8 @@ class DiskWaitDetector:
         if states.startswith((RUNNABLE, STOPPED)):
             return False
         if silent_since != self._silent_since or DISK_SLEEP in states:
-            self._silent_since, self._slow_disk_tests = silent_since, set()
+            self._silent_since = silent_since
+            self._slow_disk_tests = set()
         return DISK_SLEEP in states or self._is_excused_by_disk_test(timeout_ms, now)
 
     def _is_excused_by_disk_test(self, timeout_ms: int, now: int) -> bool:
@@ -96,14 +99,18 @@ class Watchdog:
 
     def check(self, processes: Sequence[ProcessView], now: int) -> None:
         """Bring `ProcessView.is_stuck` up to date. Call it every `progress_ms`, after recording the reports."""
-        was_paused, self._checked_at = now - self._checked_at > self._max_check_gap_ms, now
+        was_paused = now - self._checked_at > self._max_check_gap_ms
+        self._checked_at = now
         for process in processes:
             if was_paused:
                 process.last_progress_at = now
             if not process.ready:
                 process.record_cpu_time(now, self._inspector.read_cpu_ms(process.pid))
-            silence_ms, timeout_ms = now - process.last_progress_at, process.watchdog_timeout_ms
-            detector, silent_since = self._detectors_by_name[process.name], process.last_progress_at
+
+            silence_ms = now - process.last_progress_at
+            timeout_ms = process.watchdog_timeout_ms
+            detector = self._detectors_by_name[process.name]
+            silent_since = process.last_progress_at
             if silence_ms >= timeout_ms // 2 and detector.is_waiting(process.pid, silent_since, timeout_ms, now):
                 if not process.is_waiting_for_disk:
                     log.warning(

@@ -88,7 +88,9 @@ def set_credentials(
     If the secret key `secret_key` is None, they show only possession of the cluster key.
     """
     secret_key = secret_key or derive_secret(cluster_key.secret, JOINING_NODE_KEY_LABEL)
-    socket.curve_secretkey, socket.curve_publickey = secret_key, public_key(secret_key).encode()
+    own_public_key = public_key(secret_key)
+    socket.curve_secretkey = secret_key
+    socket.curve_publickey = own_public_key.encode()
     socket.curve_serverkey = public_key(derive_secret(cluster_key.secret, key_label)).encode()
 
 
@@ -103,7 +105,8 @@ def connect(
     """
     socket.ipv6 = address.startswith("[")
     host, port = split_host_port(address)
-    endpoints = [f"tcp://{host}:{'0' * key_index}{port}" for key_index in range(len(keys.cluster) if keys else 1)]
+    key_count = len(keys.cluster) if keys else 1
+    endpoints = [f"tcp://{host}:{'0' * key_index}{port}" for key_index in range(key_count)]
     for key_index, endpoint in enumerate(endpoints):
         if keys is not None:
             set_credentials(socket, keys.cluster[key_index], key_label, secret_key)
@@ -123,7 +126,8 @@ class ConnectionLimit:
 
     def __init__(self, connections_max: int) -> None:
         self._max_descriptors = max_client_port_descriptors(read_descriptor_limit(), connections_max)
-        self._free_slots = self._next_fd_recount_at = 0
+        self._free_slots = 0
+        self._next_fd_recount_at = 0
 
     def try_reserve(self, now: int) -> bool:
         """Reserve capacity for one more connection. Returns False if there is none."""

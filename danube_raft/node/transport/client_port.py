@@ -98,12 +98,15 @@ def read_frames(socket: zmq.Socket[bytes], max_frames: int, *, has_cluster_key: 
     except zmq.Again:
         return None
     public_key = str(frame.get("User-Id")) if has_cluster_key else ""
+
     envelope: list[bytes] = []
     while frame.more:
         if len(envelope) < max_frames:
             envelope.append(frame.bytes)
         frame = socket.recv(zmq.NOBLOCK, copy=False)
-    return (envelope if len(envelope) < max_frames else None), public_key, frame
+    if len(envelope) >= max_frames:
+        return None, public_key, frame
+    return envelope, public_key, frame
 
 
 def _is_from_req_socket(frame: zmq.Frame) -> bool:
@@ -135,7 +138,8 @@ def resolve_listen_address(address: str) -> str:
         return f"{resolve_wildcard(host)}:{port}"
     if is_ip_address(address):
         return address
-    return next(iter(sorted(lookup(address), key=lambda ip_address: ip_address[0] == "[")), address)
+    ipv4_first = sorted(lookup(address), key=lambda ip_address: ip_address[0] == "[")
+    return next(iter(ipv4_first), address)
 
 
 def _bind(socket: zmq.Socket[bytes], address: str) -> None:
@@ -224,10 +228,13 @@ class _RequestRouter(ABC):
         if received_frames is None:
             self._queue_drained_at = monotonic_ms()
             return None
+
         envelope, public_key, last_frame = received_frames
+        # An envelope of several frames must end with an empty frame, and no sender may choose an internal identity.
         if not envelope or (len(envelope) > 1 and envelope[-1]) or envelope[0].startswith(INTERNAL_IDENTITY_PREFIX):
             self._counters["client_frames_refused"] += 1
             return ()
+
         envelope[0] = self._identity_prefix + envelope[0]
         key = public_key or self._local_client_key
         is_req_socket = len(envelope) > 1 and _is_from_req_socket(last_frame)
@@ -248,6 +255,7 @@ class _RequestRouter(ABC):
             if isinstance(message, OpenPort):
                 self.start_listening()
                 continue
+
             envelope, body = message
             identity = envelope[0]
             if identity not in send_failures:
@@ -265,11 +273,13 @@ class _RequestRouter(ABC):
                     send_failures[identity] = ClientDisconnected(identity)
             dropped.setdefault(identity, []).append(message)
             self._counters["client_replies_dropped"] += 1
+
         return list(send_failures.values())
 
     def _is_still_missing(self, path: Path) -> bool:
         """Whether the file was missing at the previous call too. The delay lets a running `rm -r` finish."""
-        was_missing, self._was_file_missing = self._was_file_missing, not os.path.lexists(path)
+        was_missing = self._was_file_missing
+        self._was_file_missing = not os.path.lexists(path)
         return was_missing and self._was_file_missing
 
 
@@ -334,8 +344,10 @@ class InternalPort(_RequestRouter):
         """Merge adjacent replies for the hosts and users of one connection. Its process reads no envelope."""
         merged = messages[:1]
         for message in messages[1:]:
-            if not isinstance(message, OpenPort) and not isinstance(last := merged[-1], OpenPort):
-                (last_envelope, last_body), (envelope, body) = last, message
+            last = merged[-1]
+            if not isinstance(message, OpenPort) and not isinstance(last, OpenPort):
+                last_envelope, last_body = last
+                envelope, body = message
                 if last_envelope[0] == envelope[0] and len(last_body) + len(body) <= MAX_MERGED_REPLY_BYTES:
                     merged[-1] = last_envelope, last_body + body
                     continue
@@ -417,7 +429,10 @@ class ClientPort(_RequestRouter):
 
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all TCP connections, unless the handler drained the port during a long operation."""
-        if self._tcp_endpoint and min(pause_ms, monotonic_ms() - self._queue_drained_at) > REBIND_STALL_THRESHOLD_MS:
+        if not self._tcp_endpoint:
+            return
+        unread_ms = min(pause_ms, monotonic_ms() - self._queue_drained_at)
+        if unread_ms > REBIND_STALL_THRESHOLD_MS:
             rebind(self.socket, self._tcp_endpoint)
 
     def close(self) -> None:
@@ -438,7 +453,8 @@ class ConnectionCounter:
     def __init__(
         self, context: zmq.Context[Any], port: ClientPort, counters: Counter[str], *, closes_excess: bool
     ) -> None:
-        self._port, self._closes_excess = port, closes_excess
+        self._port = port
+        self._closes_excess = closes_excess
         self.socket: zmq.Socket[bytes] = context.socket(zmq.PULL)
         # Unbounded, because a full queue would block the I/O thread that serves the port.
         self.socket.rcvhwm = 0
@@ -455,6 +471,7 @@ class ConnectionCounter:
             event_frame, endpoint_frame = self.socket.recv_multipart(zmq.NOBLOCK)
         except zmq.Again:
             return None
+
         event, descriptor = self._MONITOR_EVENT_FORMAT.unpack(event_frame)
         if event == zmq.EVENT_ACCEPTED:
             if self._closes_excess and len(self._open_descriptors) >= self._port.max_connections:
@@ -484,7 +501,8 @@ def _shut_down_connection(descriptor: int, endpoint: str) -> None:
         connection = SocketType(fileno=descriptor)
         try:
             address = connection.getsockname()
-            if endpoint.endswith(f":{address[1]}" if isinstance(address, tuple) else f"//{address}"):
+            endpoint_suffix = f":{address[1]}" if isinstance(address, tuple) else f"//{address}"
+            if endpoint.endswith(endpoint_suffix):
                 connection.shutdown(SHUT_RDWR)
         finally:
             connection.detach()

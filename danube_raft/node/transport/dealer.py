@@ -62,11 +62,13 @@ class Dealer:
         self.socket.setsockopt(zmq.MAXMSGSIZE, frame_max_bytes)
         self.socket.setsockopt(zmq.IMMEDIATE, 1)
         configure_reconnect(self.socket)
+
         self._credentials = keys, PEER_PORT_LABEL, secret_key
         self._endpoints: list[str] = []
         self._unretried_count = 0
         """Ends without a retry. They are counted, because there are two connections during a cluster key rotation."""
         self._unretried_since = 0.0
+
         self.monitor_id = b"%s%d" % (MONITOR_ID_PREFIX, next(_monitor_id_counter))
         # ZeroMQ documents a PAIR socket for the events, but a PAIR could monitor only one socket.
         monitor_address = f"inproc://{self.monitor_id.decode()}"

@@ -117,7 +117,8 @@ class LocalEdge:
         self.socket.reconnect_ivl = LOCAL_RECONNECT_INTERVAL_MS
         self._boot_epoch = boot_epoch
         self._is_binding = bind
-        self._sent_frame_count = self._received_frame_count = 0
+        self._sent_frame_count = 0
+        self._received_frame_count = 0
         bind_or_connect(self.socket, address, bind)
 
     def receive(self) -> list[local.Message] | None:

@@ -138,6 +138,7 @@ class Loop:
         self._stopping = False
         self._can_exit = False
         self._has_send_failures = False
+
         self._descriptors = {edge: int(endpoint.socket.getsockopt(zmq.FD)) for edge, endpoint in endpoints.items()}
         self._sockets = {edge: [(endpoint.socket, zmq.POLLIN)] for edge, endpoint in endpoints.items()}
         """The `zmq_poll` argument for each edge."""
@@ -146,6 +147,7 @@ class Loop:
             self._descriptors[edge] = socket_group.fileno()
             self._sockets[edge] = socket_group.poll_items
         self._edge_by_descriptor = {descriptor: edge for edge, descriptor in self._descriptors.items()}
+
         self._muted_edge = ""
         """The edge that does not wake this process now."""
         self._edges_to_recheck = set(self._sockets)
@@ -163,23 +165,30 @@ class Loop:
         now = self._clock()
         self._handler.start(now)
         self._finish_iteration(now)
+
         while not self._can_exit and not self._handler.done:
-            wake_at, poll_started_at = min(self._handler.next_timer(), self._next_progress_report_at), self._clock()
+            wake_at = min(self._handler.next_timer(), self._next_progress_report_at)
+            poll_started_at = self._clock()
             if poll_started_at - now > PAUSE_THRESHOLD_MS:
                 # The handler ran a long operation, during which it may have used sockets.
                 self._edges_to_recheck.update(self._sockets)
                 self._resume_if_paused(poll_started_at - now)
+
             timeout_ms = 0 if self._has_send_failures else min(max(wake_at - poll_started_at, 0), MAX_POLL_TIMEOUT_MS)
             ready_edges = self._wait_for_ready_edges(poller, timeout_ms)
-            previous_now, now = now, self._clock()
+            previous_now = now
+            now = self._clock()
             was_process_paused = now - previous_now > timeout_ms + PAUSE_THRESHOLD_MS
             if was_process_paused:
                 self._resume_if_paused(now - poll_started_at - timeout_ms)
-            if self._drain(ready_edges, now) or was_process_paused:
+
+            had_further_frames = self._drain(ready_edges, now)
+            if had_further_frames or was_process_paused:
                 # Some messages may have been sent after `now`. A timestamp older than the message itself would make a
                 # TTL expire too early.
-                previous_now, now = now, self._clock()
-                if was_process_paused or now - previous_now > PAUSE_THRESHOLD_MS:
+                drain_started_at = now
+                now = self._clock()
+                if was_process_paused or now - drain_started_at > PAUSE_THRESHOLD_MS:
                     self._drain_backlog(poller)
                     now = self._clock()
             self._finish_iteration(now)
@@ -201,6 +210,7 @@ class Loop:
         muted_edge = self._handler.muted_edge
         if muted_edge != self._muted_edge:
             self._mute_edge(poller, muted_edge)
+
         ready_edges = []
         while self._edges_to_recheck:
             edge = self._edges_to_recheck.pop()
@@ -211,11 +221,16 @@ class Loop:
                 self._stopping = True
                 # It stays readable.
                 poller.unregister(descriptor)
-            elif (edge := self._edge_by_descriptor[descriptor]) not in ready_edges:
-                ready_edges.append(edge)
+            else:
+                edge = self._edge_by_descriptor[descriptor]
+                if edge not in ready_edges:
+                    ready_edges.append(edge)
+
         if muted_edge and zmq.zmq_poll(self._sockets[muted_edge], 0):
             ready_edges.append(muted_edge)
-        return [edge for edge in self._sockets if edge in ready_edges] if len(ready_edges) > 1 else ready_edges
+        if len(ready_edges) > 1:
+            return [edge for edge in self._sockets if edge in ready_edges]
+        return ready_edges
 
     def _mute_edge(self, poller: select.epoll, muted_edge: str) -> None:
         """Let all edges but this one wake the process."""
@@ -229,7 +244,10 @@ class Loop:
     def _drain_backlog(self, poller: select.epoll) -> None:
         """After a pause, receive until no more messages arrive or `MAX_BACKLOG_DRAIN_MS` has elapsed."""
         deadline = self._clock() + MAX_BACKLOG_DRAIN_MS
-        while not self._stopping and (ready_edges := self._wait_for_ready_edges(poller, BACKLOG_WAIT_MS)):
+        while not self._stopping:
+            ready_edges = self._wait_for_ready_edges(poller, BACKLOG_WAIT_MS)
+            if not ready_edges:
+                return
             now = self._clock()
             self._drain(ready_edges, now)
             if now >= deadline:
@@ -252,6 +270,7 @@ class Loop:
                 continue
             for message in messages:
                 receive(edge, message, now)
+
             # Receiving from an empty socket raises an exception, which costs three times as much as this check. Under
             # load many frames are pending, and a check before each of them would be wasted.
             if zmq.zmq_poll(self._sockets[edge], 0):
@@ -284,26 +303,35 @@ class Loop:
         self._handler.tick(now)
         self._can_exit = self._stopping and self._handler.can_exit(now)
         self.iterations += 1
+
         if self._ready_message is not None and self._handler.ready:
             self._handler.outbox.append((SUPERVISOR, self._ready_message))
             self._ready_message = None
             # The supervisor needs the current feature level to decide whether the etcd port must listen too.
             self._next_progress_report_at = now
+
         if now >= self._next_progress_report_at:
             self._next_progress_report_at = now + self._progress_interval_ms
-            self._handler.outbox.append((SUPERVISOR, ProgressReport(self.iterations)))
-            self._handler.outbox.append((SUPERVISOR, StatusReport(self._handler.report(now))))
-            if (faults := self._handler.faults()) != self._reported_faults:
-                self._reported_faults = faults
-                self._handler.outbox.append((SUPERVISOR, faults))
-            for edge, endpoint in self._keep_alive_edges.items():
-                self._edges_to_recheck.add(edge)
-                endpoint.send_keep_alive()
-            for socket_group in self._socket_groups.values():
-                socket_group.advance_time(self._progress_interval_ms)
+            self._report_to_supervisor(now)
+
         self._has_send_failures = False
         if self._handler.outbox:
             self._flush(now)
+
+    def _report_to_supervisor(self, now: int) -> None:
+        """Send the periodic reports, and do the work that is due with each of them."""
+        self._handler.outbox.append((SUPERVISOR, ProgressReport(self.iterations)))
+        self._handler.outbox.append((SUPERVISOR, StatusReport(self._handler.report(now))))
+        faults = self._handler.faults()
+        if faults != self._reported_faults:
+            self._reported_faults = faults
+            self._handler.outbox.append((SUPERVISOR, faults))
+
+        for edge, endpoint in self._keep_alive_edges.items():
+            self._edges_to_recheck.add(edge)
+            endpoint.send_keep_alive()
+        for socket_group in self._socket_groups.values():
+            socket_group.advance_time(self._progress_interval_ms)
 
     def _flush(self, now: int) -> None:
         handler = self._handler

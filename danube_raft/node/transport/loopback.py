@@ -44,7 +44,9 @@ class LoopbackClient:
         """Connect to the kv-server of a new boot epoch, as soon as it listens. Raises Fatal."""
         assert self._socket is None
         socket = context.socket(zmq.DEALER)
-        socket.linger, socket.immediate, socket.reconnect_ivl = 0, True, LOCAL_RECONNECT_INTERVAL_MS
+        socket.linger = 0
+        socket.immediate = True
+        socket.reconnect_ivl = LOCAL_RECONNECT_INTERVAL_MS
         if keys is not None:
             set_credentials(socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
         bind_or_connect(socket, address, bind=False)
@@ -56,18 +58,22 @@ class LoopbackClient:
     ) -> ResultT:
         """Send a request with `timeout_ms`, and wait up to `wait_ms` for its result. Raises DanubeRaftError."""
         with self._lock:
-            socket, request_id = self._socket, next(self._request_ids)
+            socket = self._socket
+            request_id = next(self._request_ids)
         body = client.pack_request(
             op.declaration.name, request_id, *op.to_wire(), timeout_ms=timeout_ms, consistency=consistency
         )
         frames = [pack_caller(SUPERUSER), b"", body] if as_admin else [body]
-        deadline, poller = monotonic_ms() + wait_ms, select.poll()
+        deadline = monotonic_ms() + wait_ms
+        poller = select.poll()
+
         try:
             while True:
                 with self._lock:
                     if socket is None or socket is not self._socket:
                         raise NoConnection("cannot send a request to the kv-server: it is not running")
-                    if (reply := self._send_and_receive(socket, request_id, frames)) is not None:
+                    reply = self._send_and_receive(socket, request_id, frames)
+                    if reply is not None:
                         break
                     poller.register(socket.fileno(), select.POLLIN)
                 if monotonic_ms() >= deadline:
@@ -76,6 +82,7 @@ class LoopbackClient:
         finally:
             with self._lock:
                 self._reply_by_id.pop(request_id, None)
+
         if reply[client.REPLY_STATUS] != client.STATUS_OK:
             raise from_wire(reply[client.REPLY_STATUS], client.read_error(reply).message)
         return op.read_result(reply[client.REPLY_RESULT :])

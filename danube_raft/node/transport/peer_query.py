@@ -102,7 +102,8 @@ class _Connection:
         if not envelope:
             return ()
         envelope[0] = address.encode()
-        return unpack_peer_message((envelope, public_key, last_frame), 1, self._counters) or (NotRaftPort(address),)
+        replies = unpack_peer_message((envelope, public_key, last_frame), 1, self._counters)
+        return replies or (NotRaftPort(address),)
 
 
 class QuerySocket:
@@ -257,7 +258,7 @@ def query_seeds(
         context = open_context()
         try:
             with closing(QuerySocket(context, config, Counter(), cluster_keys)) as query_socket:
-                header = peer.Header(0, 0, 0, 0, 0)
+                header = peer.Header(cluster_id=0, sender=0, receiver=0, term=0, boot_epoch=0)
                 query_socket.send([PeerQuery(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
                 return _collect_replies(query_socket, reply_count, wait_ms)
         finally:

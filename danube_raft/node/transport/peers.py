@@ -80,7 +80,8 @@ class _Link:
         self.io_thread = io_thread
         self.ip_address = ""
         """The resolved address; empty until there is one."""
-        self._create_dealer = partial(Dealer, event_socket, io_thread, keys, keys and keys.node_secret)
+        node_secret = None if keys is None else keys.node_secret
+        self._create_dealer = partial(Dealer, event_socket, io_thread, keys, node_secret)
         self.dealers = [self._create_dealer() for _ in peer.CONNECTIONS]
 
     @property
@@ -108,7 +109,8 @@ class _Link:
 
     def _replace_dealer(self, connection: int) -> None:
         # libzmq 4.3.5 aborts if a connection with a half-sent multipart message breaks after `disconnect`.
-        old_dealer, self.dealers[connection] = self.dealers[connection], self._create_dealer()
+        old_dealer = self.dealers[connection]
+        self.dealers[connection] = self._create_dealer()
         old_dealer.close()
 
     def close(self) -> None:
@@ -147,7 +149,8 @@ class PeerLinks:
         self._resolving_addresses: set[str] = set()
         self._logged_failure_addresses: set[str] = set()
         """Addresses whose connection failure has already been logged."""
-        self._next_resolve_at = self._next_reconnect_at = 0.0
+        self._next_resolve_at = 0.0
+        self._next_reconnect_at = 0.0
 
     def receive(self) -> Sequence[LinkDown] | None:
         """Receive one event. If a connection was lost or refused, return all peers without a connection.
@@ -157,14 +160,18 @@ class PeerLinks:
         event = _read_event(self.socket)
         if event is None:
             return None
+
         source_id, first_frame, last_frame = event
         if not source_id.startswith(MONITOR_ID_PREFIX):
             self._resolving_addresses.remove(first_frame.decode())
             return self._connect_links(first_frame.decode(), last_frame.decode())
+
         for link in self._links.values():
             for connection, dealer in enumerate(link.dealers):
-                if dealer.monitor_id == source_id and dealer.record_event(first_frame) and connection == peer.CONTROL:
-                    return self._report_down_links()
+                if dealer.monitor_id == source_id:
+                    is_retry = dealer.record_event(first_frame)
+                    if is_retry and connection == peer.CONTROL:
+                        return self._report_down_links()
         return ()
 
     def _report_down_links(self) -> list[LinkDown]:
@@ -175,7 +182,8 @@ class PeerLinks:
 
     def send(self, messages: list[SetPeers | SetUnchunkedPeers | ToPeer]) -> list[SendFailed]:
         """Send each message on its connection. Returns the messages that could not be sent."""
-        if (now := time.monotonic()) >= self._next_resolve_at:
+        now = time.monotonic()
+        if now >= self._next_resolve_at:
             self._next_resolve_at = now + RESOLVE_INTERVAL_S
             for link in self._links.values():
                 self._resolve(link.address)
@@ -183,6 +191,7 @@ class PeerLinks:
             self._next_reconnect_at = now + MAX_RECONNECT_MS / 1000
             for link in self._links.values():
                 link.reconnect_abandoned()
+
         send_failures = []
         for message in messages:
             if isinstance(message, ToPeer):
@@ -266,6 +275,7 @@ class PeerLinks:
                     address, f"{error.strerror}; check raft_advertise in the configuration of that node"
                 )
             return ()
+
         link_down_events = [LinkDown(node_id) for node_id, link in links.items() if link.is_down]
         if link_down_events:
             if dns_failure := describe_dns_failures([address]):
@@ -374,6 +384,7 @@ def unpack_peer_message(
             del envelope[1:]
         else:
             envelope = None
+
     counters[PEER_RECEIVED_BYTES] += len(packed)
     try:
         if envelope is not None and len(envelope) >= min_envelope_frames:
@@ -405,7 +416,9 @@ class SeedLink:
         self._is_resolving = not is_ip_address(address)
         self._ip_address = "" if self._is_resolving else address
         self._event_socket = _open_event_socket(context)
-        self._dealer = Dealer(self._event_socket, 0, keys, None, config.peer_frame_max_bytes)
+        self._dealer = Dealer(
+            self._event_socket, io_thread=0, keys=keys, secret_key=None, frame_max_bytes=config.peer_frame_max_bytes
+        )
         self.socket = self._dealer.socket
         try:
             if self._is_resolving:
@@ -430,10 +443,13 @@ class SeedLink:
             if source_id == self._dealer.monitor_id:
                 self._dealer.record_event(first_frame)
             else:
-                self._is_resolving, ip_address = False, last_frame.decode() or ip_address
+                self._is_resolving = False
+                ip_address = last_frame.decode() or ip_address
+
         if ip_address != self._ip_address or self._dealer.is_abandoned:
             self._ip_address = ip_address
             self._dealer.connect_to(ip_address)
+
         send_failures = [SendFailed(*message) for message in messages if not self._dealer.try_send(message)]
         if not self._is_resolving and not is_ip_address(self._address):
             preferred_address = "" if send_failures else self._ip_address
