@@ -358,8 +358,9 @@ class Keys(_Comparable):
     """
 
     def __init__(self, start: str | bytes, end: str | bytes | None) -> None:
-        self._span = start, "" if end is None else end
-        self._start, self._end = start, end
+        self._span = (start, "" if end is None else end)
+        self._start = start
+        self._end = end
 
     def take(self) -> Step[list[Record]]:
         """Return a step that deletes all keys in the range. Its result is the list of deleted records."""
@@ -508,18 +509,19 @@ class Txn(NamedTuple):
     def outcome(self, values: WireArray, codec: Codec) -> Outcome:
         """Decode the result of the wire operation. For internal use."""
         result = TxnOp.read_result(values)
-        succeeded, results = result.succeeded, result.step_results
+        succeeded = result.succeeded
+        results = result.step_results
         branch_steps = self.steps if succeeded else self.else_steps
         if results is None:
             raise Uncertain(
                 f"the transaction was applied, and its conditions {'held' if succeeded else 'did not hold'}, but its "
                 "results are unavailable: the first response was lost, and they were too large for the nodes to keep"
             )
-        return Outcome(
-            succeeded,
-            branch_steps,
-            [step.read(step_result, codec) for step, step_result in zip(branch_steps, results, strict=True)],
-        )
+
+        decoded_results = [
+            step.read(step_result, codec) for step, step_result in zip(branch_steps, results, strict=True)
+        ]
+        return Outcome(succeeded, branch_steps, decoded_results)
 
 
 class Outcome:

@@ -105,8 +105,10 @@ def are_equal(codec: Codec, left: bytes, right: bytes) -> bool:
     If an object has a duplicate name, the last value wins. Numbers are compared with Python's `==`, so 1, 1.0 and 1e0
     are equal, as are 0 and -0.0. Neither true nor "1" equals 1. All other values are compared as bytes.
     """
-    if left == right or not stores_json(codec):
-        return left == right
+    if left == right:
+        return True
+    if not stores_json(codec):
+        return False
     try:
         return _canonicalize(left) == _canonicalize(right)
     except (ValueError, RecursionError):

@@ -72,7 +72,8 @@ class _LinkPoller:
         self._multiplexer = multiplexer
         self._on_polled = on_polled
         self._on_lost = on_lost
-        self._is_poll_scheduled = self._closed = False
+        self._is_poll_scheduled = False
+        self._closed = False
         self._file_descriptors = link.descriptors()
         for descriptor in self._file_descriptors:
             loop.add_reader(descriptor, self.poll)
@@ -103,15 +104,20 @@ class _LinkPoller:
         self._is_poll_scheduled = False
         if self._closed:
             return
-        link, multiplexer = self.link, self._multiplexer
+
+        link = self.link
+        multiplexer = self._multiplexer
+        # Read this first, so that the replies that arrived before the loss are still received.
         is_lost = link.is_lost
         multiplexer.flush(link)
         self.is_drained = multiplexer.receive(link)
+
         if self.is_drained and is_lost:
-            # Everything that had arrived was received.
             self._on_lost(link)
-        elif link.is_ready(zmq.POLLIN | zmq.POLLOUT if multiplexer.has_unsent(link.endpoint) else zmq.POLLIN):
-            self.schedule_poll()
+        else:
+            flags = zmq.POLLIN | zmq.POLLOUT if multiplexer.has_unsent(link.endpoint) else zmq.POLLIN
+            if link.is_ready(flags):
+                self.schedule_poll()
         self._on_polled()
 
 
@@ -155,16 +161,19 @@ class AsyncChannel:
             completion.set_result(self._drained_at + POLL_INTERVAL_MS)
 
     def _ensure_link(self, endpoint: str, min_active_at: float) -> bool:
-        poller = old_poller = self._link_pollers.get(endpoint)
-        if poller is None or poller.link.needs_replacement(min_active_at):
-            assert self.loop is not None
-            poller = self._link_pollers[endpoint] = _LinkPoller(
-                self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._on_link_lost
-            )
-            if old_poller is not None:
-                old_poller.close()
+        """Schedule a poll of the link to an endpoint. Returns whether a new link had to be opened."""
+        old_poller = self._link_pollers.get(endpoint)
+        if old_poller is not None and not old_poller.link.needs_replacement(min_active_at):
+            old_poller.schedule_poll()
+            return False
+
+        assert self.loop is not None
+        poller = _LinkPoller(self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._on_link_lost)
+        self._link_pollers[endpoint] = poller
+        if old_poller is not None:
+            old_poller.close()
         poller.schedule_poll()
-        return poller is not old_poller
+        return True
 
     def set_timer(self) -> None:
         """Set the store's only timer, unless it already fires early enough."""
@@ -185,9 +194,11 @@ class AsyncChannel:
         if all(poller.is_drained for poller in self._link_pollers.values()):
             self._drained_at = now
         self.multiplexer.expire(now)
+
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_due_at = None, math.inf
+        self._timer = None
+        self._timer_due_at = math.inf
         self.set_timer()
 
     def _on_link_lost(self, link: Link) -> None:

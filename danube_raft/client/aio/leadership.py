@@ -59,7 +59,7 @@ class AsyncLeadershipHandle(LeaderView):
         state: Leadership | None = self.state
         while state is not None and not self._is_stopped:
             yield state
-            state = await self.wait(None, state)
+            state = await self.wait(known=state)
 
     async def aclose(self) -> None:
         """Close the handle. Pending calls to `wait` return None."""
@@ -102,16 +102,20 @@ async def _run_poll_task(handle_ref: ref[AsyncLeadershipHandle]) -> None:
 
 async def _poll_forever(handle_ref: ref[AsyncLeadershipHandle]) -> None:
     while (handle := handle_ref()) is not None:
-        pool, request = handle._pool, handle._build_poll_request()
+        pool = handle._pool
+        request = handle._build_poll_request()
         del handle
+
         poll_call = None
         with contextlib.suppress(DanubeRaftError):
             poll_call = await pool.run(*request, STATE_VALIDITY_MS, single_attempt=True)
+
         if (handle := handle_ref()) is None:
             return
         handle._apply_poll_result(poll_call)
         async with handle._state_changed:
             handle._state_changed.notify_all()
         del handle
+
         if poll_call is None:
             await asyncio.sleep(RETRY_DELAY_MS / 1000)

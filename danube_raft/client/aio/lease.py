@@ -71,8 +71,9 @@ TTL_MIN_MS = 100
 RENEWALS_PER_TTL = 5
 """Number of renewals per TTL."""
 SUSPENDED_TTL_FRACTION = 2 / 5
+"""A lease is SUSPENDED after this fraction of its TTL without a renewal."""
 LOST_TTL_FRACTION = 2 / 3
-"""Fractions of the TTL without a renewal after which a lease is SUSPENDED or LOST."""
+"""A lease is LOST after this fraction of its TTL without a renewal."""
 REVOKE_RETRY_DELAY_MS = 500
 """The pause before a failed revocation is retried."""
 CLOSE_TIMEOUT_MIN_MS = 500
@@ -106,6 +107,7 @@ class AsyncLease(AsyncManagedResource):
                 f"ttl_ms = {ttl_ms!r}: expected at least {TTL_MIN_MS} milliseconds, because a shorter lease cannot be "
                 "renewed in time"
             )
+
         self._ttl_ms = ttl_ms
         self._name = "the lease"
         self._id = 0
@@ -114,6 +116,7 @@ class AsyncLease(AsyncManagedResource):
         self._may_exist_in_cluster = False
         """Whether the nodes may still have the lease."""
         self._closed = False
+
         self._held_since = math.inf
         self._renewed_at = -math.inf
         """When the last successful renewal was started."""
@@ -123,6 +126,7 @@ class AsyncLease(AsyncManagedResource):
         """Why the lease is LOST. Empty while it is not."""
         self._last_error: Exception | None = None
         """The error that caused the loss, if any."""
+
         self._background_tasks: list[asyncio.Task[None]] = []
         """The background tasks of the lease."""
         self._revoke_task: asyncio.Task[None] | None = None
@@ -181,9 +185,8 @@ class AsyncLease(AsyncManagedResource):
         """Raise `LeaseNotFound` if the lease or lock is lost or not held."""
         self._check_granted()
         if self.state is State.LOST:
-            raise LeaseNotFound(
-                f"lost {self._name}: {self._loss_reason or self._explain_missed_renewals()}"
-            ) from self._last_error
+            reason = self._loss_reason or self._explain_missed_renewals()
+            raise LeaseNotFound(f"lost {self._name}: {reason}") from self._last_error
 
     async def open(self) -> Self:
         """Grant the lease without an `async with` block, and return it. Call `aclose` after use.
@@ -201,6 +204,7 @@ class AsyncLease(AsyncManagedResource):
         """
         if not self._can_close():
             return
+
         self._closed = True
         self._loss_reason = self._loss_reason or "it was closed"
         self._notified_state = State.LOST  # listeners are not notified of an explicit close
@@ -209,6 +213,7 @@ class AsyncLease(AsyncManagedResource):
             self._revoke_task.cancel()
             self._background_tasks.append(self._revoke_task)
             self._revoke_task = None
+
         try:
             if self._may_exist_in_cluster:
                 with suppress(TimeoutError):
@@ -217,6 +222,7 @@ class AsyncLease(AsyncManagedResource):
         finally:
             if self._revoke_task is None:
                 self._revoke_after(0)
+
         if self._background_tasks:
             await asyncio.wait(self._background_tasks)
             # Release the tasks in this thread. Their finalizers would discard an interrupt of a synchronous caller.
@@ -235,8 +241,10 @@ class AsyncLease(AsyncManagedResource):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._stop_callbacks_on_error(exc_type)
-        cancel_scope, self._cancel_scope = self._cancel_scope, None
+        cancel_scope = self._cancel_scope
+        self._cancel_scope = None
         assert cancel_scope is not None, "__aenter__ must have set the cancel scope"
+
         try:
             try:
                 await cancel_scope.__aexit__(exc_type, error, traceback)
@@ -264,14 +272,22 @@ class AsyncLease(AsyncManagedResource):
         request = lease_grant(self._ttl_ms)
         call = await self._store._call(request)  # noqa: SLF001
         assert call.result is not None
-        self._id, self._cluster_id = request.decode(call.result), call.cluster_id
-        self._may_exist_in_cluster, self._revoke_task = True, None
-        self._renewed_at, self._loss_reason, self._last_error = started_at, "", None
+
+        self._id = request.decode(call.result)
+        self._cluster_id = call.cluster_id
+        self._may_exist_in_cluster = True
+        self._revoke_task = None
+        self._renewed_at = started_at
+        self._loss_reason = ""
+        self._last_error = None
         self._valid_until = started_at + self._ttl_ms
-        self._timer_lag_ms, self._state_timer_due_at = 0.0, math.inf
+        self._timer_lag_ms = 0.0
+        self._state_timer_due_at = math.inf
+
         if self._closed:
             await self.aclose()
             raise Rejected(f"{self._name} was closed while it was opening")
+
         self._loop = asyncio.get_running_loop()
         self._background_tasks = [
             asyncio.create_task(self._run_background_task(self._keep_alive), name="danube-raft-lease")
@@ -300,8 +316,11 @@ class AsyncLease(AsyncManagedResource):
         started_at = self._renewed_at
         async with asyncio.TaskGroup() as renewals:
             while True:
-                await asyncio.sleep((started_at + self._ttl_ms / RENEWALS_PER_TTL - now_ms()) / 1_000)
-                if self._renewed_at < started_at:
+                next_renewal_at = started_at + self._ttl_ms / RENEWALS_PER_TTL
+                await asyncio.sleep((next_renewal_at - now_ms()) / 1_000)
+
+                is_last_renewal_missing = self._renewed_at < started_at
+                if is_last_renewal_missing:
                     renewals.create_task(self._run_background_task(self._confirm), name="danube-raft-confirmation")
                 started_at = now_ms()
                 renewals.create_task(self._run_background_task(self._renew_with_retries), name="danube-raft-renewal")
@@ -320,8 +339,12 @@ class AsyncLease(AsyncManagedResource):
                 # Retry quickly, because little time remains.
                 await asyncio.sleep(RETRY_BACKOFF_MIN_MS / 1_000)
                 continue
+
+            # LOST is final, so a late response must not extend the lease.
             if self.state is not State.LOST:
-                self._last_error, self._timer_lag_ms, self._state_timer_due_at = None, 0.0, math.inf
+                self._last_error = None
+                self._timer_lag_ms = 0.0
+                self._state_timer_due_at = math.inf
                 self._renewed_at = max(self._renewed_at, started_at)
                 self._valid_until = max(self._valid_until, started_at + self._ttl_ms)
             self._update_state()
@@ -362,7 +385,9 @@ class AsyncLease(AsyncManagedResource):
 
     def _revoke_after(self, delay_ms: int) -> None:
         """Start a task that revokes the current lease after a delay, and retries until a node responds."""
-        pool, lease = self._store._pool, (self._id, self._cluster_id)  # noqa: SLF001 -- internal to the client
+        pool = self._store._pool  # noqa: SLF001 -- internal to the client
+        # A waiter for a lock may be granted a new lease while the task runs.
+        lease = (self._id, self._cluster_id)
         if not self._may_exist_in_cluster or pool.owner.closed:
             return
 
@@ -382,11 +407,13 @@ class AsyncLease(AsyncManagedResource):
         if self._state_timer is not None:
             self._state_timer.cancel()
             self._timer_lag_ms = max(self._timer_lag_ms, now_ms() - self._state_timer_due_at)
+
         state = self.state
         if state is State.LOST:
             self._mark_lost(self._explain_missed_renewals())
             return
         self._notify_listeners(state)
+
         if state is State.CONNECTED:
             self._state_timer_due_at = self._suspended_at
         elif now_ms() < self._lost_at - LAST_TURN_MS:
@@ -401,15 +428,18 @@ class AsyncLease(AsyncManagedResource):
     def _explain_missed_renewals(self) -> str:
         if self._is_forked:
             return FORKED_MESSAGE
+
         reason = f"it was not renewed for {LOST_TTL_FRACTION * self._ttl_ms / 1_000:.3g} s"
         if isinstance(self._last_error, PermissionDenied | Unauthenticated):
             return f"{reason}, because the cluster rejected the renewal: {self._last_error.message}"
+
         callback_name, duration_ms = get_callback_timer(self._loop).find_slowest(self._renewed_at)
         if duration_ms >= self._ttl_ms / RENEWALS_PER_TTL:
             return (
                 f"{reason}, because {callback_name} ran for {duration_ms / 1_000:.3g} s: listeners and on_change block "
                 "lease renewals"
             )
+
         event_loop_lag_ms = max(self._timer_lag_ms, now_ms() - self._state_timer_due_at)
         if event_loop_lag_ms >= self._ttl_ms / RENEWALS_PER_TTL:
             return (
@@ -519,6 +549,7 @@ class AsyncLock(AsyncLease):
     async def _start(self) -> None:
         deadline = math.inf if self._wait_ms is None else now_ms() + self._wait_ms
         await self._grant()
+
         close_callbacks = self._store._pool.pending_lock_close_callbacks  # noqa: SLF001 -- the client closes waiting locks
         close_callbacks.add(self.aclose)
         try:
@@ -529,6 +560,7 @@ class AsyncLock(AsyncLease):
         finally:
             close_callbacks.discard(self.aclose)
             self._acquire_cancel_scope = None
+
         self._update_state()
         self._background_tasks.append(
             asyncio.create_task(self._run_background_task(self._watch_key), name="danube-raft-lock")
@@ -562,6 +594,7 @@ class AsyncLock(AsyncLease):
                         f"{self._last_error}"
                     ) from self._last_error
                 raise Timeout(f"{self._name} was not free within {self._wait_ms} ms{await self._explain_holder()}")
+
             # The lease is lost, and its queue position with it. Revoke it, and queue again with a new lease.
             self._mark_lost(self._explain_missed_renewals())
             await asyncio.sleep(RETRY_BACKOFF_MIN_MS / 1_000)
@@ -575,6 +608,7 @@ class AsyncLock(AsyncLease):
             locks, _ = await self._send(request, HOLDER_LOOKUP_TIMEOUT_MS)
         except DanubeRaftError:
             return ""
+
         holder = next((held_lock.holder for held_lock in locks if held_lock.name == self._name), None)
         if holder is None or holder.key == self._key:
             return ""
@@ -598,8 +632,10 @@ class AsyncLock(AsyncLease):
             else:
                 self._last_error = None
                 if queue_position and not self._loss_reason:
-                    self._token, self._held_since = queue_position.token, now_ms()
+                    self._held_since = now_ms()
+                    self._token = queue_position.token
                     return True
+
             if now_ms() >= deadline:
                 break
         return False

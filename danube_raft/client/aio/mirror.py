@@ -85,11 +85,11 @@ class AsyncConnection(AsyncManagedResource):
         if self._is_stopped or self._watch_task is None or self._is_forked:
             return State.LOST
         is_connected = self._watch is not None and self._watch.connected
-        return (
-            State.CONNECTED
-            if not self._is_lagging and (is_connected or now_ms() < self._last_connected_at + FAILOVER_GRACE_MS)
-            else State.SUSPENDED
-        )
+        if self._is_lagging:
+            return State.SUSPENDED
+        if is_connected or now_ms() < self._last_connected_at + FAILOVER_GRACE_MS:
+            return State.CONNECTED
+        return State.SUSPENDED
 
     async def open(self) -> Self:
         """Open the connection or mirror without an `async with` block, and return it. Call `aclose` after use."""
@@ -180,25 +180,29 @@ class AsyncConnection(AsyncManagedResource):
 
     async def _consume_watch(self, watch: AsyncWatch) -> None:
         """Process the events of the watch. Exits only by raising an error."""
-        iterations, next_member_discovery_at = 0, now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
+        iterations = 0
+        next_member_discovery_at = now_ms() + MEMBER_DISCOVERY_INTERVAL_MS
         while not watch.closed:
             events: list[Event] = []
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as self._poll_cancel_scope:
                     awaited_revision = min(self._revision_waiters.values(), default=None)
                     self._revision_waiters = {
-                        future: self._revision_waiters[future] for future in self._revision_waiters if not future.done()
+                        waiter: revision for waiter, revision in self._revision_waiters.items() if not waiter.done()
                     }
                     events = await watch.changes(STATE_CHECK_INTERVAL_MS, awaited_revision)
             self._poll_cancel_scope = None
+
             await self._apply_events(events, watch.revision)
             for waiter, revision in list(self._revision_waiters.items()):
                 if revision <= watch.revision:
                     del self._revision_waiters[waiter]
                     resolve_future(waiter)
+
             if watch.connected:
                 self._last_connected_at = now_ms()
             self._notify_listeners(self.state)
+
             iterations += 1
             if iterations % REVISIONS_PER_LOOP_YIELD == 0:
                 await asyncio.sleep(0)
@@ -219,12 +223,14 @@ class AsyncConnection(AsyncManagedResource):
         if self._watch_task is None and self._watch is not None and not self._watch.closed:
             # The first call of `on_change` is running.
             self._start_watch_task()
+
         waiter = loop.create_future()
         self._revision_waiters[waiter] = revision
         # If the task is not waiting for events, its next wait includes this revision.
         if self._poll_cancel_scope is not None:
             with suppress(RuntimeError):  # the timeout has already expired
                 self._poll_cancel_scope.reschedule(loop.time())
+
         try:
             async with asyncio.timeout(timeout_ms / 1_000):
                 await waiter
@@ -285,7 +291,8 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         """
         self._contents.raise_if_failed()
         if self._contents.revision < revision:
-            self._is_awaited_by_callback |= get_calling_subscriber() is not None
+            if get_calling_subscriber() is not None:
+                self._is_awaited_by_callback = True
             try:
                 await self._wait_for_revision(revision, timeout_ms)
             except Timeout as error:
@@ -313,7 +320,8 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
         async with AsyncExitStack() as exit_stack:
             exit_stack.push_async_exit(watch)
             changes = await contents.replace(records, revision)
-            if self._watch_task is None and self._on_change is not None and not self._is_stopped:
+            is_opening = self._watch_task is None and not self._is_stopped
+            if is_opening and self._on_change is not None:
                 self._set_watch(watch)
                 # If the first call fails, `open` raises its error. Later errors are only logged.
                 await self._on_change.call(changes)
@@ -328,26 +336,33 @@ class AsyncMirror(AsyncConnection, MirrorMapping):
                 self._is_lagging = False
             elif events:
                 await self._wait_for_capacity(self._on_change)
-        self._notify_on_change(await self._contents.apply((event.record for event in events), revision))
+        changes = await self._contents.apply((event.record for event in events), revision)
+        self._notify_on_change(changes)
 
     async def _wait_for_capacity(self, on_change: Subscriber[list[Event]]) -> None:
         while len(on_change.calls) >= MAX_PENDING_COROUTINES and on_change.close_deadline is None:
             self._is_lagging = True
             self._notify_listeners(self.state)
+
             is_awaited = any(not waiter.done() for waiter in self._revision_waiters)
             if is_awaited and self._is_awaited_by_callback and len(on_change.calls) < MAX_READ_AHEAD_CALLS:
                 return
+
             # The first call has no task of its own.
             call = on_change.task or asyncio.Future[None]()
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as self._poll_cancel_scope:
                     await asyncio.wait([call], timeout=STATE_CHECK_INTERVAL_MS / 1_000)
                     # A call that is stuck may depend on the task or thread that waits.
-                    self._is_awaited_by_callback |= is_awaited and not call.done()
+                    if is_awaited and not call.done():
+                        self._is_awaited_by_callback = True
             self._poll_cancel_scope = None
 
     def _notify_on_change(self, changes: list[Event]) -> None:
-        if self._on_change is not None and changes and not self._is_stopped and self._on_change.close_deadline is None:
+        if self._on_change is None or not changes:
+            return
+        is_closing = self._is_stopped or self._on_change.close_deadline is not None
+        if not is_closing:
             self._on_change.notify(changes)
 
     def _stop(self, error: DanubeRaftError) -> None:

@@ -31,19 +31,23 @@ class AsyncPermits:
         """Take permits. Returns False if they are not free in time."""
         if self.try_acquire(count):
             return True
+
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[bool] = loop.create_future()
         self._waiters[waiter] = count
         timer = loop.call_later(max(0.0, timeout_ms) / 1000, self._remove_waiter, waiter)
         self._suspended_count += 1
+
         try:
+            # `try_acquire` also fails if permits are free, but earlier tasks have yet to run.
             self.release(0)
             if waiter.done():
                 # The earlier tasks are ready to run.
                 await asyncio.sleep(0)
             return await waiter
         except asyncio.CancelledError:
-            if waiter.done() and not waiter.cancelled() and waiter.result():
+            has_permits = waiter.done() and not waiter.cancelled() and waiter.result()
+            if has_permits:
                 self.release(count)
             self._remove_waiter(waiter)
             raise
@@ -52,7 +56,7 @@ class AsyncPermits:
             timer.cancel()
 
     def release(self, count: int = 1) -> None:
-        """Return permits."""
+        """Return permits, and pass the free permits to the waiters. A `count` of 0 does only the latter."""
         self._available_count += count
         while self._waiters:
             waiter, needed_count = next(iter(self._waiters.items()))

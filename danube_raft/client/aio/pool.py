@@ -109,6 +109,7 @@ class AsyncPool:
         """Run `prepare`, or wait for an earlier write that is running it. Writes continue in the order of arrival."""
         self.check_usable()
         permits = self._preparation_permits
+
         self.preparing_write_count += 1
         try:
             if permits.try_acquire(sys.maxsize):
@@ -125,7 +126,8 @@ class AsyncPool:
 
     def reopen_after_fork(self) -> None:
         """See `ForkGuard`."""
-        inherited_channel, self.channel = self.channel, AsyncChannel(self.channel.keyring)
+        inherited_channel = self.channel
+        self.channel = AsyncChannel(inherited_channel.keyring)
         self.session = ClientSession()
         inherited_channel.abandon()
 
@@ -151,7 +153,7 @@ class AsyncPool:
             raise Rejected("the store belongs to the event loop that first used it: open a new store in this loop")
         return loop
 
-    async def run(
+    async def run(  # noqa: PLR0915 -- an extracted step would add a call to every request
         self,
         endpoints: Endpoints,
         op: str,
@@ -165,25 +167,36 @@ class AsyncPool:
         started_at = now_ms()
         loop = self.check_usable()
         is_write = needs_deduplication_serial(op)
+
         if is_write:
-            window, extra_count = self._write_permits, estimate_size(args) // BYTES_PER_WRITE_PERMIT
+            window = self._write_permits
+            extra_count = estimate_size(args) // BYTES_PER_WRITE_PERMIT
+            # A small write saves the call of `min`.
             permit_count = min(1 + extra_count, MAX_PERMITS_PER_WRITE) if extra_count else 1
         else:
-            window, permit_count = self._permits_by_op.get(op, self._other_request_permits), 1
+            window = self._permits_by_op.get(op, self._other_request_permits)
+            permit_count = 1
         if not window.try_acquire(permit_count) and not await window.acquire_in_time(timeout_ms, permit_count):
             raise Overloaded(f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight")
-        load, freed_serial_count = window.load, 0
+
+        load = window.load
+        can_window_change = load >= LIGHT_LOAD or window.limit < window.max_limit
         # A long poll or a wait for a lock says nothing about the node's latency.
-        is_timed = (load >= LIGHT_LOAD or window.limit < window.max_limit) and not single_attempt and op != "lock"
+        is_timed = can_window_change and not single_attempt and op != "lock"
+
+        freed_serial_count = 0
         try:
             if is_write:
-                if not self.serial_permits.try_acquire() and not await self.serial_permits.acquire(
-                    started_at + timeout_ms - now_ms()
-                ):
-                    raise Overloaded(SERIAL_WINDOW_FULL_MESSAGE)
+                if not self.serial_permits.try_acquire():
+                    remaining_ms = started_at + timeout_ms - now_ms()
+                    if not await self.serial_permits.acquire(remaining_ms):
+                        raise Overloaded(SERIAL_WINDOW_FULL_MESSAGE)
+                # The permit is returned if no call is created. Otherwise, `Call.close` determines the count.
                 freed_serial_count = 1
+            # The store may have been closed during the wait for a permit.
             if self.owner.closed:
                 self.check_usable()
+
             is_client_idle = not self._in_flight_count and not self._open_handles
             call = Call(
                 self.session,
@@ -199,16 +212,18 @@ class AsyncPool:
             )
             completion: asyncio.Future[float] = loop.create_future()
             pending_call = PendingCall(call, partial(self.channel.record_arrival, completion))
+
             self._in_flight_count += 1
             if is_timed:
                 self.channel.timed_call_count += 1
             try:
                 self.channel.start(pending_call)
                 latest_arrival_at = await completion
-                if is_timed and (sent_at := call.first_sent_at) is not None:
+                sent_at = call.first_sent_at if is_timed else None
+                if sent_at is not None:
                     now = now_ms()
                     arrived_at = now if now < latest_arrival_at else latest_arrival_at  # `min` is slower
-                    window.adapt(load, sent_at, arrived_at, timeout_ms, pending_call.error is not None)
+                    window.adapt(load, sent_at, arrived_at, timeout_ms, has_failed=pending_call.error is not None)
             finally:
                 if is_timed:
                     self.channel.timed_call_count -= 1
@@ -219,6 +234,7 @@ class AsyncPool:
             if freed_serial_count:
                 self.serial_permits.release(freed_serial_count)
             window.release(permit_count)
+
         if pending_call.error is not None:
             get_callback_timer().annotate_error(pending_call.error, started_at)
             raise pending_call.error
@@ -226,14 +242,18 @@ class AsyncPool:
 
     async def run_pipeline(self, pipeline: Pipeline[AsyncPermits]) -> None:
         """Drive a pipeline until it has results to report."""
-        loop, multiplexer = self.check_usable(), self.channel.multiplexer
+        loop = self.check_usable()
+        multiplexer = self.channel.multiplexer
+
         self._in_flight_count += 1
         try:
             while pipeline.is_running:
                 pipeline.advance(multiplexer)
                 if pipeline.is_waiting_for_permit:
-                    pipeline.resume_after_permit_wait(multiplexer, await pipeline.permits.acquire(pipeline.timeout_ms))
+                    has_permit = await pipeline.permits.acquire(pipeline.timeout_ms)
+                    pipeline.resume_after_permit_wait(multiplexer, has_permit)
                 self.channel.set_timer()
+
                 if pipeline.must_wait_for_reply:
                     completion: asyncio.Future[None] = loop.create_future()
                     pipeline.wake = partial(resolve_future, completion)
@@ -265,6 +285,7 @@ class AsyncPool:
         if self.owner.is_forked:
             return
         loop = self.check_loop()
+
         try:
             # Leaving a lock's queue and finishing callbacks need requests, so do both before new requests are rejected.
             await asyncio.gather(*[aclose() for aclose in self.pending_lock_close_callbacks])
@@ -275,6 +296,7 @@ class AsyncPool:
             raise
         finally:
             self.owner.closed = True
+
         await self._release_resources(loop, should_drain=True)
         if self.busy_subscribers:
             # The listeners of mirrors that were still open have received LOST.
@@ -282,8 +304,10 @@ class AsyncPool:
 
     async def _release_resources(self, loop: asyncio.AbstractEventLoop, should_drain: bool) -> None:
         self.owner.closed = True
-        for aclose in [*[handle.aclose for handle in self._open_handles], *self.pending_lock_close_callbacks]:
+        close_callbacks = [handle.aclose for handle in self._open_handles]
+        for aclose in [*close_callbacks, *self.pending_lock_close_callbacks]:
             await aclose()
+
         try:
             for task in self.revoke_tasks:
                 task.cancel()

@@ -55,9 +55,12 @@ class AsyncInputReader:
 
     async def __aexit__(self, _exc_type: object, cause: BaseException | None, _traceback: object) -> None:
         # The traceback of a failed job may keep this reader alive, so release the iterable.
-        self._is_closing, self._items = True, chain()
+        self._is_closing = True
+        self._items = chain()
+
         interrupt_error: BaseException | None = None
-        cancel_grace_s = INPUT_CANCEL_GRACE_MS / 1000 if cause is None or isinstance(cause, Exception) else 0
+        is_interrupted = cause is not None and not isinstance(cause, Exception)
+        cancel_grace_s = 0 if is_interrupted else INPUT_CANCEL_GRACE_MS / 1000
         self._items_needed_event.set()
         while self._task is not None and not self._task.done():
             if not cancel_grace_s:
@@ -67,6 +70,7 @@ class AsyncInputReader:
             except asyncio.CancelledError as error:
                 interrupt_error = error
             cancel_grace_s = 0
+
         if isinstance(self._backlog.input_error, KeyboardInterrupt | SystemExit):
             interrupt_error = self._backlog.input_error
         if interrupt_error is not None:
@@ -90,11 +94,14 @@ class AsyncInputReader:
             self._task = asyncio.create_task(self._run(items), name="danube-raft-bulk-input")
             _READER_TASKS.add(self._task)
             self._task.add_done_callback(self._on_task_done)
+
         self._items_needed_event.set()
         try:
             while backlog.needs_items and not backlog.items:
                 await self._wait_for_wakeup(None)
-            flush_deadline, last_item_count = now_ms() + BATCH_LINGER_MS, 0
+
+            flush_deadline = now_ms() + BATCH_LINGER_MS
+            last_item_count = 0
             while backlog.needs_items and last_item_count < len(backlog.items) and now_ms() < flush_deadline:
                 last_item_count = len(backlog.items)
                 await self._wait_for_wakeup(INPUT_IDLE_TIMEOUT_MS)
@@ -127,7 +134,8 @@ class AsyncInputReader:
             self._backlog.end_input(error)
 
     async def _read_items(self, items: AsyncIterator[Any]) -> None:
-        backlog, items_needed_event = self._backlog, self._items_needed_event
+        backlog = self._backlog
+        items_needed_event = self._items_needed_event
         for item_count in count(1):
             try:
                 if not item_count % ITEMS_PER_YIELD:
@@ -135,7 +143,9 @@ class AsyncInputReader:
                 while not items_needed_event.is_set():
                     await items_needed_event.wait()
             except asyncio.CancelledError as error:
-                if self._is_closing or not inspect.isasyncgen(items) or items.ag_frame is None:
+                if self._is_closing or not inspect.isasyncgen(items):
+                    raise
+                if items.ag_frame is None:  # the generator has finished
                     raise
                 # The cancellation may come from a timeout that the generator has opened, and handles.
                 item = await items.athrow(error)
@@ -143,10 +153,12 @@ class AsyncInputReader:
                 if self._is_closing:
                     return
                 item = await anext(items)
+
             backlog.items.append(item)
             if self._is_closing:
                 return
-            if backlog.add_job(item):
+            is_batch_full = backlog.add_job(item)
+            if is_batch_full:
                 items_needed_event.clear()
                 resolve_future(self._wakeup_future)
             elif len(backlog.items) == 1:

@@ -62,6 +62,7 @@ class AsyncStoreBase:
             raise InvalidArgument(f"timeout_ms must be an integer from 1 to {MAX_TIMEOUT_MS}")
         # Validate the consistency level now, rather than at the first read.
         validate_before_sending("status", (), timeout_ms, consistency)
+
         self._endpoints = Endpoints.parse(endpoints)
         self._timeout_ms = timeout_ms
         self._consistency = consistency
@@ -106,16 +107,17 @@ class AsyncStoreBase:
         consistency = self._consistency if consistency is None else consistency
         started_at = now_ms()
         deadline = started_at + timeout_ms
+
         is_write = needs_deduplication_serial(request.op)
-        if endpoint is None and (
-            endpoints.needs_preparation(is_write, started_at) or (is_write and self._pool.preparing_write_count)
-        ):
+        is_behind_earlier_write = is_write and self._pool.preparing_write_count > 0
+        if endpoint is None and (endpoints.needs_preparation(is_write, started_at) or is_behind_earlier_write):
             prepare = partial(self._prepare_request, is_write, started_at, deadline)
             if is_write:
                 await self._pool.prepare_write(prepare, timeout_ms)
             else:
                 await prepare()
             timeout_ms = max(1, round(deadline - now_ms()))
+
         while True:
             if not endpoints.is_cluster_selected:
                 await self._discover_cluster(started_at, deadline)
@@ -128,7 +130,8 @@ class AsyncStoreBase:
                 # The request was not applied. The client may now switch to another cluster or endpoint.
                 has_switched_cluster = cluster_id not in (0, self._pool.session.cluster_id)
                 # Retry only if there is time for a response, because a write would otherwise be Uncertain.
-                if has_switched_cluster or endpoint is not None or now_ms() + 2 * cluster.RETRY_DELAY_MS >= deadline:
+                has_time_for_retry = now_ms() + 2 * cluster.RETRY_DELAY_MS < deadline
+                if has_switched_cluster or endpoint is not None or not has_time_for_retry:
                     raise
             await sleep_ms(cluster.RETRY_DELAY_MS)
             started_at = now_ms()
@@ -161,11 +164,11 @@ class AsyncStoreBase:
         Discovery is necessary because all configured endpoints may eventually be replaced.
         """
         with suppress(DanubeRaftError):
-            members_call = await self._pool.run(
-                self._endpoints, "members", (), max(1, min(cluster.POLL_TIMEOUT_MS, round(remaining_ms)))
-            )
+            timeout_ms = max(1, min(cluster.POLL_TIMEOUT_MS, round(remaining_ms)))
+            members_call = await self._pool.run(self._endpoints, "members", (), timeout_ms)
             result = MembersOp.read_result(members_call.fields)
             self._endpoints.add_members([member["client_addr"] for member in result.members])
+
             leader_ids = [member["node_id"] for member in result.members if member["is_leader"]]
             self._endpoints.leader_index = self._endpoints.index_by_node_id.get(leader_ids[0]) if leader_ids else None
             if not result.is_leader_view:
@@ -186,13 +189,19 @@ class AsyncStoreBase:
                     await self._poll_and_select_cluster(deadline)
                 except ClusterIdMismatch as error:
                     conflict_message = error.message
-                self._cluster_conflict_message, self._cluster_discovered_at = conflict_message, now_ms()
+                # The time comes last, because a request that sees it skips the discovery and reads the message.
+                self._cluster_conflict_message = conflict_message
+                self._cluster_discovered_at = now_ms()
 
         if is_due() and not await self._pool.run_discovery(discover, deadline - now_ms()):
             cause = describe_dns_failures(self._endpoints.addresses)
-            raise NoConnection(f"timed out fetching the cluster ID; the request was not sent{cause and ': '}{cause}")
-        if not self._endpoints.is_cluster_selected and (message := self._cluster_conflict_message) is not None:
-            raise ClusterIdMismatch(message)
+            suffix = f": {cause}" if cause else ""
+            raise NoConnection(f"timed out fetching the cluster ID; the request was not sent{suffix}")
+
+        if not self._endpoints.is_cluster_selected:
+            message = self._cluster_conflict_message
+            if message is not None:
+                raise ClusterIdMismatch(message)
 
     async def _poll_and_select_cluster(self, deadline: float) -> None:
         poll_deadline = (now_ms() + deadline) / 2
@@ -212,6 +221,7 @@ class AsyncStoreBase:
             is_configured_endpoint = endpoint_index < self._endpoints.configured_endpoint_count
             if replies and not is_configured_endpoint:
                 break
+
             single_endpoint = Endpoints((address,))
             single_endpoint.connect_timeout_ms = connect_timeout_ms
             # Share the remaining time, so that an unresponsive endpoint cannot use all of it.
@@ -243,18 +253,22 @@ class AsyncStoreBase:
         self, request: Request[ResultPage[T]], consistency: Consistency = None
     ) -> AsyncGenerator[ResultPage[T], None]:
         next_request: Request[ResultPage[T]] | None = request
-        cluster_id, is_stale = 0, (consistency or self._consistency) == STALE
+        cluster_id = 0
+        is_stale = (consistency or self._consistency) == STALE
+
         while next_request is not None:
             try:
                 call = await self._call(next_request, consistency, cluster_id=cluster_id)
             except FutureRevision:
-                if not (is_stale and cluster_id):
+                is_first_page = not cluster_id
+                if not is_stale or is_first_page:
                     raise
                 # The listing has failed over to a node that lags behind its first page.
                 call = await self._call(next_request, SESSION, cluster_id=cluster_id)
             cluster_id = call.cluster_id
             page = next_request.decode(call.fields)._replace(cluster_id=cluster_id)
             yield page
+
             next_request = page.next_request
             # The session has seen the revision of the first page, so a lagging node waits until it has caught up.
             # A stale listing stays stale, because a node that has restarted without a quorum rejects session reads.
@@ -301,7 +315,7 @@ class AsyncStoreBase:
         options = WatchOptions.create(
             prefixes, from_revision, prev, keys_only, puts, deletes, latest, exact, consistency
         )
-        return self._open_watch(options, from_revision, 0)
+        return self._open_watch(options, from_revision, cluster_id=0)
 
     def _open_watch(self, options: WatchOptions, from_revision: int | None, cluster_id: int) -> AsyncWatch:
         """Open a watch. `cluster_id` is the cluster that the revision belongs to, or 0 for the current cluster."""
@@ -311,11 +325,14 @@ class AsyncStoreBase:
             if start_revision is None:
                 # Fix the start revision, or a disconnect before the first event could skip events.
                 call = await self._call(operation.empty_read(), options.consistency)
-                start_revision, watch_cluster_id = call.revision + 1, call.cluster_id
+                start_revision = call.revision + 1
+                watch_cluster_id = call.cluster_id
             elif not self._endpoints.is_cluster_selected:
                 await self._discover_cluster(now_ms(), now_ms() + self._timeout_ms)
+
             session = self._pool.session
-            watch_cluster_id, endpoint_count = watch_cluster_id or session.cluster_id, len(self._endpoints.addresses)
+            watch_cluster_id = watch_cluster_id or session.cluster_id
+            endpoint_count = len(self._endpoints.addresses)
             protocol = WatchProtocol(
                 session, self._codec, options, start_revision, watch_cluster_id, now_ms(), endpoint_count
             )
@@ -355,14 +372,19 @@ class AsyncStoreBase:
     ) -> Listing[AsyncWatch]:
         request = operation.list_records(self._codec, RangeOp(prefix=prefix, keys_only=keys_only))
         records: list[Record] = []
-        revision = cluster_id = memory_bytes = 0
+        revision = 0
+        cluster_id = 0
+        memory_bytes = 0
         # A watch consumer must never go back in time, so the listing cannot be a stale read.
         consistency = SESSION if self._consistency == STALE else None
+
         async for page in self._iter_pages(request, consistency):
             records += page.items
             memory_bytes += sum([record.memory_bytes for record in page.items])
             if max_bytes is not None and memory_bytes > max_bytes:
                 raise memory_limit_error(prefix, max_bytes)
-            revision, cluster_id = page.revision, page.cluster_id
+            revision = page.revision
+            cluster_id = page.cluster_id
+
         options = WatchOptions.create(prefix, revision + 1, prev, keys_only, puts=True, deletes=True)
         return Listing(records, revision, await self._open_watch(options, revision + 1, cluster_id))

@@ -338,7 +338,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         try:
             return await self._send(request, consistency)
         except ProtocolVersion:
-            return RevisionsBefore(None, None)
+            return RevisionsBefore(earliest=None, latest=None)
 
     # ---------------------------------------------------------------- writes
 
@@ -462,17 +462,19 @@ class AsyncMetadataStore(AsyncStoreBase):
         deadline = now_ms() + self._timeout_ms
         next_request: Callable[[], Request[Any]] = partial(next, request_sequence)
         cluster_id = 0
+
         while True:
             try:
                 request = next_request()
             except StopIteration as stop:
                 result: T = stop.value
                 return result
+
             remaining_ms = round(deadline - now_ms())
             if remaining_ms < 1:
                 raise comparison.contention_error(self._timeout_ms)
             try:
-                call = await self._call(request, SESSION, None, remaining_ms, cluster_id)
+                call = await self._call(request, SESSION, timeout_ms=remaining_ms, cluster_id=cluster_id)
             except Compacted as error:
                 next_request = partial(request_sequence.throw, error)
                 continue
@@ -583,7 +585,11 @@ class AsyncMetadataStore(AsyncStoreBase):
         try:
             with incomplete_reporter:
                 reader = self._create_input_reader(items, backlog)
-                async with reader, aclosing(self._run_pipelined(reader, SESSION, on_error is None, True)) as results:
+                stops_at_error = on_error is None
+                async with (
+                    reader,
+                    aclosing(self._run_pipelined(reader, SESSION, stops_at_error, is_write=True)) as results,
+                ):
                     cause = await _report_write_results(self, results, backlog, on_result, on_error)
                 if cause is not None:
                     raise incomplete_reporter.build_error(cause)
@@ -605,8 +611,10 @@ class AsyncMetadataStore(AsyncStoreBase):
 
         If the cluster is unavailable, yield that error last; errors of the input are raised.
         """
-        pool, cluster_id = self._pool, 0
-        session, serial_permits = pool.session, pool.serial_permits
+        pool = self._pool
+        session = pool.session
+        serial_permits = pool.serial_permits
+        cluster_id = 0
 
         def new_call(request: Request[Any], now: float, timeout_ms: int) -> Call:
             if pool.owner.closed:
@@ -629,6 +637,7 @@ class AsyncMetadataStore(AsyncStoreBase):
                 bulk_pipeline.queued_jobs.extend(await reader.read_batch())
             if not bulk_pipeline.queued_jobs:
                 return
+
             if is_write and self._endpoints.is_revision_old(now_ms()):
                 await self._refresh_revision(self._timeout_ms / 2)
             try:
@@ -636,7 +645,8 @@ class AsyncMetadataStore(AsyncStoreBase):
                 # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
                 read_consistency = LINEARIZABLE if bulk_pipeline.has_timed_out else consistency
                 read_call = await self._call(operation.empty_read(), read_consistency, cluster_id=cluster_id)
-                cluster_id, bulk_pipeline.has_timed_out = read_call.cluster_id, False
+                cluster_id = read_call.cluster_id
+                bulk_pipeline.has_timed_out = False
                 await pool.run_pipeline(bulk_pipeline)
             except DanubeRaftError as error:
                 if bulk_pipeline.has_started:
@@ -644,6 +654,7 @@ class AsyncMetadataStore(AsyncStoreBase):
                     raise
                 yield error
                 return
+
             finished_jobs = bulk_pipeline.pop_finished()
             for start_index in range(0, len(finished_jobs), ITEMS_PER_YIELD):
                 if start_index:
@@ -800,7 +811,7 @@ class AsyncMetadataStore(AsyncStoreBase):
 
     async def status(self, endpoint: str | None = None) -> NodeStatus:
         """Return the status report of the node at `endpoint` (`host:port`), or of any node by default."""
-        return await self._send(build_request(StatusOp(), lambda result: result.status), None, endpoint)
+        return await self._send(build_request(StatusOp(), lambda result: result.status), endpoint=endpoint)
 
     async def diagnostics(self, endpoint: str | None = None) -> NodeDiagnostics:
         """Return the diagnostics of the node at `endpoint` (`host:port`), or of any node by default.
@@ -808,7 +819,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         This is the data that `danube-raft doctor` analyzes: the last minutes of activity, elections, restarts and host
         information.
         """
-        return await self._send(build_request(DiagnosticsOp(), lambda result: result.diagnostics), None, endpoint)
+        return await self._send(build_request(DiagnosticsOp(), lambda result: result.diagnostics), endpoint=endpoint)
 
     async def usage(self, endpoint: str | None = None) -> NodeUsage:
         """Return the load on the node at `endpoint` (`host:port`), or on any node by default.
@@ -819,7 +830,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         Returns:
             A dict with `clients`, `prefixes` and `slowest`, which cover the last `window_ms` milliseconds.
         """
-        return await self._send(build_request(UsageOp(), lambda result: result.usage), None, endpoint)
+        return await self._send(build_request(UsageOp(), lambda result: result.usage), endpoint=endpoint)
 
     async def member_report(self, node_id: int, report: str, endpoint: str | None = None) -> dict[str, Any]:
         """Return a report of a member that this client cannot connect to. Another node fetches it over its peer link.
@@ -833,7 +844,7 @@ class AsyncMetadataStore(AsyncStoreBase):
             Timeout: The member did not respond. Members of release 0.3.0 and older never do.
         """
         request = build_request(MemberReportOp(node_id, report), lambda result: result.report)
-        return await self._send(request, None, endpoint)
+        return await self._send(request, endpoint=endpoint)
 
     async def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
         """List the locks and elections under `prefix`, from one node's local state.
@@ -902,7 +913,7 @@ class AsyncMetadataStore(AsyncStoreBase):
         Returns:
             The index, and one entry for each node that has reported its hash.
         """
-        return await self._send(operation.digest_reports(index), None, endpoint)
+        return await self._send(operation.digest_reports(index), endpoint=endpoint)
 
     async def members(self) -> list[MemberStatus]:
         """List the members of the cluster, as reported by the leader.
@@ -1003,33 +1014,40 @@ class AsyncMetadataStore(AsyncStoreBase):
         timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
         deadline = now_ms() + timeout_ms
         request = operation.change_members(op)
-        call = await self._call(request, None, None, min(timeout_ms, self._timeout_ms))
+        call = await self._call(request, timeout_ms=min(timeout_ms, self._timeout_ms))
         response = request.decode(call.fields)
         change_may_have_started = call.has_unanswered_attempt
+
         while not response["done"]:
-            change_may_have_started |= response["node_id"] != 0
+            if response["node_id"] != 0:
+                change_may_have_started = True
             if progress is not None:
                 result = progress(response)
                 if isinstance(result, CoroutineType):
                     await finish_callback(self, result)
+
             await sleep_ms(min(operation.MEMBER_CHANGE_POLL_INTERVAL_MS, deadline - now_ms()))
             remaining_ms = round(deadline - now_ms())
             if remaining_ms <= 0:
                 raise operation.member_change_timeout_error(response, timeout_ms)
+
             op = operation.next_member_change_op(op, response)
             request = operation.change_members(op)
+            request_timeout_ms = min(remaining_ms, self._timeout_ms)
             try:
-                call = await self._call(request, None, None, min(remaining_ms, self._timeout_ms), call.cluster_id)
+                call = await self._call(request, timeout_ms=request_timeout_ms, cluster_id=call.cluster_id)
             except (*RETRYABLE_ERRORS, NoConnection, ClusterIdMismatch) as error:
                 # The leader may change during the wait. A node that has started to join continues with the next leader.
-                change_may_have_started |= isinstance(error, Uncertain)
+                if isinstance(error, Uncertain):
+                    change_may_have_started = True
             except Rejected as error:
                 if not change_may_have_started:
                     raise
                 raise uncertain_member_change_error(error) from None
             else:
                 response = request.decode(call.fields)
-                change_may_have_started |= call.has_unanswered_attempt
+                if call.has_unanswered_attempt:
+                    change_may_have_started = True
         return response
 
     # ---------------------------------------------------------------- users
@@ -1048,8 +1066,9 @@ class AsyncMetadataStore(AsyncStoreBase):
         if operation.supports_roles(status):
             with suppress(PermissionDenied):
                 return await self._send(operation.user_list(name))
+
         prefix = operation.user_records_prefix(status)
-        records = await self._list_records(RangeOp(prefix=prefix), None)
+        records = await self._list_records(RangeOp(prefix=prefix), consistency=None)
         users = {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in records}
         return {user_name: user for user_name, user in users.items() if name in ("", user_name)}
 
@@ -1147,7 +1166,10 @@ class AsyncMetadataStore(AsyncStoreBase):
             The permissions of each role, by role name. A permission has `access`, `key` and `end`, in the form that
             `grant_permission` accepts.
         """
-        return await self._send(operation.role_list(role)) if operation.supports_roles(await self.status()) else {}
+        status = await self.status()
+        if not operation.supports_roles(status):
+            return {}
+        return await self._send(operation.role_list(role))
 
     async def add_role(self, role: str) -> None:
         """Create a role without permissions.
@@ -1220,7 +1242,8 @@ class AsyncMetadataStore(AsyncStoreBase):
         return ranking.result()
 
     async def _rank_prefixes(self, limit: int, consistency: Consistency) -> PrefixRanking:
-        ranking, request = PrefixRanking(limit), operation.key_sizes("", 0)
+        ranking = PrefixRanking(limit)
+        request = operation.key_sizes("", 0)
         while True:
             page = await self._send(request, consistency)
             ranking.add(page.rows)
@@ -1311,7 +1334,9 @@ async def _report_write_results(
             return jobs
         for job in jobs:
             if job.error is None:
-                backlog.success_count += bool(job.result)
+                # The result of a transaction is false if its conditions did not hold.
+                if job.result:
+                    backlog.success_count += 1
                 if on_result is not None:
                     await finish_callback(store, on_result(job.item, job.result))
             elif on_error is None:
@@ -1319,6 +1344,7 @@ async def _report_write_results(
             else:
                 await finish_callback(store, on_error(job.item, job.error))
             backlog.remove_oldest_item()
+
     if not backlog.failures:
         return None
     _, first_error = backlog.failures[min(backlog.failures)]

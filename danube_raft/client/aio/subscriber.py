@@ -71,7 +71,9 @@ class Subscriber(Generic[T]):
         self.is_closer = False
         """Whether the callback is waiting in `finish_calls`."""
         self.close_deadline: float | None = None
-        self._is_in_first_call = self._is_discarding = self._should_cancel_on_close = False
+        self._is_in_first_call = False
+        self._is_discarding = False
+        self._should_cancel_on_close = False
 
     async def call(self, value: T) -> None:
         """Deliver the first value, wait for the callback, and raise its exception."""
@@ -79,7 +81,8 @@ class Subscriber(Generic[T]):
         catcher = CoroutineCatcher(self._callback, self._can_start, coroutines.append)
         await get_callback_timer().run_and_wait(catcher, value)
         if coroutines:
-            self._is_async = self._is_in_first_call = True
+            self._is_async = True
+            self._is_in_first_call = True
             try:
                 await coroutines[0]
             finally:
@@ -108,10 +111,7 @@ class Subscriber(Generic[T]):
     def close(self) -> None:
         """Start no further coroutine, and cancel the running coroutine unless it is the caller."""
         self._is_discarding = True
-        if self.task is not None and (
-            get_calling_subscriber() is not self
-            or inspect.getcoroutinestate(self.calls[0].coroutine) == inspect.CORO_CREATED
-        ):
+        if self.task is not None and not self._is_running_call_the_caller():
             self.task.cancel()
 
     def cancel_on_close(self) -> None:
@@ -129,14 +129,23 @@ class Subscriber(Generic[T]):
     async def finish(self) -> None:
         """Wait for the unfinished calls until `close_deadline`."""
         assert self.close_deadline is not None
-        while self.task is not None and (timeout_s := self.close_deadline - self.task.get_loop().time()) > 0:
-            if not self._should_wait_on_close():
+        while self.task is not None:
+            timeout_s = self.close_deadline - self.task.get_loop().time()
+            if timeout_s <= 0 or not self._should_wait_on_close():
                 return
-            if not (await asyncio.wait([self.task], timeout=timeout_s))[0]:
+
+            finished_tasks, _ = await asyncio.wait([self.task], timeout=timeout_s)
+            if not finished_tasks:
                 logging.getLogger("asyncio").warning(
                     "callback %r did not finish within %d ms of the close", self._callback, CLOSE_TIMEOUT_MS
                 )
                 return
+
+    def _is_running_call_the_caller(self) -> bool:
+        if get_calling_subscriber() is not self:
+            return False
+        # If the current call has not started, the caller is a task or thread that an earlier call has left behind.
+        return inspect.getcoroutinestate(self.calls[0].coroutine) != inspect.CORO_CREATED
 
     def _is_close_urgent(self) -> bool:
         return any(gate.is_urgent for gate in self._gates)
@@ -186,6 +195,7 @@ class Subscriber(Generic[T]):
         self.task = None
         # Python warns about a coroutine that has neither started nor been closed.
         self.calls.popleft().coroutine.close()
+
         if task.cancelled():
             # A loop that shuts down cancels its tasks once, and would leave a new task unfinished.
             while task.cancelling() and self.calls:
@@ -210,12 +220,15 @@ def get_calling_subscriber() -> Subscriber[Any] | None:
 
 async def finish_calls(subscribers: Collection[Subscriber[Any]]) -> None:
     """Wait for the callbacks of an object or a client that is closing."""
-    loop, caller = asyncio.get_running_loop(), get_calling_subscriber()
+    loop = asyncio.get_running_loop()
+    caller = get_calling_subscriber()
     deadline = loop.time() + CLOSE_TIMEOUT_MS / 1_000
+
     # Calls that are only scheduled have not returned their coroutines yet.
     delivery: asyncio.Future[None] = loop.create_future()
     get_callback_timer().run_after_callbacks(partial(_resolve_from_any_thread, delivery))
     await asyncio.wait([delivery], timeout=CLOSE_TIMEOUT_MS / 1_000)
+
     if caller is not None:
         caller.is_closer = True
     try:

@@ -66,7 +66,7 @@ class AsyncWatch:
         return self
 
     async def __anext__(self) -> Event:
-        event = await self._run_io_generator(WatchConnection.next_event, None)
+        event = await self._run_io_generator(WatchConnection.next_event, result_if_closed=None)
         if event is None:
             raise StopAsyncIteration
         return event
@@ -81,7 +81,9 @@ class AsyncWatch:
         Returns:
             The events, or an empty list if the wait stopped or the watch is closed.
         """
-        return await self._run_io_generator(lambda connection: connection.changes(timeout_ms, up_to), [])
+        return await self._run_io_generator(
+            lambda connection: connection.changes(timeout_ms, up_to), result_if_closed=[]
+        )
 
     @property
     def revision(self) -> int:
@@ -127,7 +129,9 @@ class AsyncWatch:
         async with self._lock:
             try:
                 connection = await self._ensure_connection()
-                return result_if_closed if connection is None else await self._runner.run(make_io_generator(connection))
+                if connection is None:
+                    return result_if_closed
+                return await self._runner.run(make_io_generator(connection))
             finally:
                 if self._closed:
                     self._release_connection()
@@ -168,7 +172,8 @@ class _StepRunner:
     """
 
     def __init__(self) -> None:
-        self._is_interrupted = self._should_end_wait = False
+        self._is_interrupted = False
+        self._should_end_wait = False
         self._wakeup_future: asyncio.Future[None] | None = None
 
     def wake(self) -> None:
@@ -204,6 +209,7 @@ class _StepRunner:
         if wait_request is YIELD_TO_LOOP:
             await yield_control()
             return
+
         loop = asyncio.get_running_loop()
         while not self._is_interrupted:
             if wait_request.link is not None and wait_request.link.is_ready(wait_request.flags):
@@ -213,11 +219,14 @@ class _StepRunner:
                 # Yield, because the application may poll `changes` in a loop with a timeout of 0.
                 await asyncio.sleep(0)
                 return
-            future = self._wakeup_future = loop.create_future()
+
+            future = loop.create_future()
+            self._wakeup_future = future
             timer = loop.call_later(remaining_s, resolve_future, future)
             descriptors = () if wait_request.link is None else wait_request.link.descriptors()
             for descriptor in descriptors:
                 loop.add_reader(descriptor, resolve_future, future)
+
             try:
                 # Read the flag after publishing the future, because another thread may call `end_wait` in between.
                 if self._should_end_wait:

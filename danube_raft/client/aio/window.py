@@ -23,8 +23,11 @@ from danube_raft.client.core.link import now_ms
 MIN_LIMIT = 16
 LIGHT_LOAD = MIN_LIMIT // 2
 """A lower load says nothing about the capacity, and shows that an overload has ended."""
-TARGET_LATENCY_FRACTION, MIN_TARGET_LATENCY_MS, MAX_TARGET_LATENCY_MS = 0.4, 500, 3_000
-"""A part of the timeout, within bounds that keep one request's timeout from throttling or delaying the others."""
+TARGET_LATENCY_FRACTION = 0.4
+"""The target latency is this part of a request's timeout."""
+MIN_TARGET_LATENCY_MS = 500
+MAX_TARGET_LATENCY_MS = 3_000
+"""The bounds of the target latency, which keep one request's timeout from throttling or delaying the others."""
 MAX_GROWTH_FACTOR = 2
 MAX_MARGIN_FRACTION = 0.75
 """A request that has waited needs the latency plus half of its queueing delay, or this part of its timeout."""
@@ -35,9 +38,13 @@ class Window(AsyncPermits):
 
     def __init__(self, max_limit: int, min_limit: int = MIN_LIMIT) -> None:
         super().__init__(max_limit)
-        self.limit = self.max_limit = max_limit
+        self.limit = max_limit
+        self.max_limit = max_limit
         self._min_limit = min(min_limit, max_limit)
-        self._latency_ms = self._ended_at = 0.0
+        self._latency_ms = 0.0
+        """The latency of the last request that `adapt` has measured."""
+        self._ended_at = 0.0
+        """When that request ended."""
         self._base_latency_ms = math.inf
 
     @property
@@ -49,6 +56,7 @@ class Window(AsyncPermits):
         """Take permits, unless the request would take the capacity of later requests and still miss its deadline."""
         deadline = now_ms() + timeout_ms
         has_permits = await self.acquire(timeout_ms, count)
+
         queueing_ms = max(0, self._latency_ms - self._base_latency_ms)
         margin_ms = min(self._latency_ms + queueing_ms / 2, MAX_MARGIN_FRACTION * timeout_ms)
         if has_permits and now_ms() + margin_ms > deadline:
@@ -59,21 +67,38 @@ class Window(AsyncPermits):
     def adapt(self, load: int, sent_at: float, ended_at: float, timeout_ms: int, has_failed: bool = False) -> None:
         """Adapt to a request that has ended, and that had brought the permits in use to `load`."""
         # The end is an estimate, which can precede the start.
-        self._latency_ms = latency_ms = ended_at - sent_at if ended_at > sent_at else 0
-        pause_ms, self._ended_at = ended_at - self._ended_at, ended_at
+        latency_ms = ended_at - sent_at if ended_at > sent_at else 0
+        pause_ms = ended_at - self._ended_at
+        self._latency_ms = latency_ms
+        self._ended_at = ended_at
+
+        # A longer pause raises the base latency, and a lower latency caps it. The test saves calls of `min` and `max`.
         if not pause_ms <= self._base_latency_ms <= latency_ms:
             self._base_latency_ms = min(latency_ms, max(self._base_latency_ms, pause_ms))
+
+        # A fast response cannot change an open window, and a saturated client would pay for the rest on every request.
         if latency_ms <= MIN_TARGET_LATENCY_MS and self.limit == self.max_limit:
             return
+
         target_ms = min(max(TARGET_LATENCY_FRACTION * timeout_ms, MIN_TARGET_LATENCY_MS), MAX_TARGET_LATENCY_MS)
         if has_failed and latency_ms > target_ms:
+            # Requests fail, so the base latency must no longer raise the target.
             self._base_latency_ms = 0
+        tolerated_ms = 2 * self._base_latency_ms
+        raised_target_ms = max(target_ms, tolerated_ms)
+        growth_factor = min(raised_target_ms / max(latency_ms, 1), MAX_GROWTH_FACTOR)
+        measured_limit = int(load * growth_factor)
+
         # By the time a request misses the target, a spike has queued several times as much.
-        is_queueing = latency_ms > max(target_ms / 2, MIN_TARGET_LATENCY_MS, 2 * self._base_latency_ms)
-        target_ms = max(target_ms, 2 * self._base_latency_ms)
-        limit = int(load * min(target_ms / max(latency_ms, 1), MAX_GROWTH_FACTOR))
-        if not is_queueing or load < LIGHT_LOAD:
-            limit = self.max_limit if load < LIGHT_LOAD else max(limit, self.limit)
-        limit = min(max(limit, self._min_limit), self.max_limit)
+        is_queueing = latency_ms > max(target_ms / 2, MIN_TARGET_LATENCY_MS, tolerated_ms)
+        if load < LIGHT_LOAD:
+            wanted_limit = self.max_limit
+        elif is_queueing:
+            wanted_limit = measured_limit
+        else:
+            wanted_limit = max(measured_limit, self.limit)
+
+        limit = min(max(wanted_limit, self._min_limit), self.max_limit)
+        # The count becomes negative if more permits are in use than the new limit allows.
         self._available_count += limit - self.limit
         self.limit = limit

@@ -45,7 +45,8 @@ class Claim:
 def run_claimed(function: Callable[..., T], *args: Any) -> T:
     """Return `function(claim, *args)`, with a new claim that is active during the call."""
     claim = Claim()
-    claim.generator = generator = _call_in_generator(function, claim, args)
+    generator = _call_in_generator(function, claim, args)
+    claim.generator = generator
     (result,) = generator
     return result
 

@@ -44,18 +44,23 @@ class WaitQueue:
                 self._inboxes_by_claim[claim] = inbox
                 if condition():
                     return True
+
                 remaining_ms = deadline - now_ms()
                 if remaining_ms <= 0:
                     return False
+                recheck_interval_ms = RECHECK_INTERVAL_MS + len(self._inboxes_by_claim)
                 with suppress(queue.Empty):
-                    inbox.get(timeout=min(remaining_ms, RECHECK_INTERVAL_MS + len(self._inboxes_by_claim)) / 1000)
+                    inbox.get(timeout=min(remaining_ms, recheck_interval_ms) / 1000)
         finally:
             self._inboxes_by_claim.pop(claim, None)
             self.wake_first()
 
     def wake_first(self) -> None:
         """Make the first waiting thread recheck its condition."""
-        while self._inboxes_by_claim and (first_claims := list_first_claims(self._inboxes_by_claim, 1)):
+        while self._inboxes_by_claim:
+            first_claims = list_first_claims(self._inboxes_by_claim, 1)
+            if not first_claims:  # the last waiter has just left
+                return
             claim = first_claims[0]
             if claim.is_active:
                 if (inbox := self._inboxes_by_claim.get(claim)) is not None:
@@ -99,6 +104,7 @@ class ClaimLock:
         if holder is not None and holder.is_active:
             return False
         with self._atomic_section:
+            # A compare-and-swap. It is one line, because a trace function could switch threads between two lines.
             self._holder = claim if self._holder is holder or self._holder is None else self._holder
         return self._holder is claim
 
@@ -125,7 +131,10 @@ class ClaimLock:
         return bool(run_claimed(self._run, function, timeout_ms))
 
     def _run(self, claim: Claim, function: Callable[[], T], timeout_ms: float) -> list[T]:
+        """Return a list with the function's result, or an empty list on timeout."""
         try:
-            return [function()] if self.is_held_by_caller or self.acquire(claim, timeout_ms) else []
+            if self.is_held_by_caller or self.acquire(claim, timeout_ms):
+                return [function()]
+            return []
         finally:
             self.release(claim)

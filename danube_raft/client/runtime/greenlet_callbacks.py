@@ -40,10 +40,13 @@ PAUSE_POLL_S = 0.005
 
 def _find_application_hub() -> Any:
     """Return the caller's hub or, in a thread pool, the hub that owns the pool. An idle worker does not run its hub."""
-    hub = ancestor = gevent.get_hub()
-    while (ancestor := ancestor.parent) is not None:
+    hub = gevent.get_hub()
+    ancestor = hub.parent
+    while ancestor is not None:
         if type(ancestor).__module__ == "gevent.threadpool" and hasattr(ancestor, "_hub"):
-            hub = ancestor = ancestor._hub  # noqa: SLF001 -- gevent has no public link from a worker to its pool
+            hub = ancestor._hub  # noqa: SLF001 -- gevent has no public link from a worker to its pool
+            ancestor = hub
+        ancestor = ancestor.parent
     return hub
 
 
@@ -152,7 +155,11 @@ class GreenletCallbacks(CallbackTimer):
     def _run_calls(self, pid: int) -> None:
         self.greenlet = gevent.getcurrent()
         # A fork copies this greenlet, but the pending calls belong to the parent.
-        while os.getpid() == pid and (call := self._calls.get()) is not None:
+        while os.getpid() == pid:
+            call = self._calls.get()
+            if call is None:
+                return
+
             try:
                 call()
             except KeyboardInterrupt as interrupt:
@@ -162,6 +169,7 @@ class GreenletCallbacks(CallbackTimer):
                 pass
             except BaseException:
                 logging.getLogger("asyncio").exception("Exception in a listener or in on_change")
+
             self._finished_count += 1
             # The callback may refer to a client that the application has dropped.
             del call

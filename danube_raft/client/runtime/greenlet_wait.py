@@ -48,8 +48,13 @@ class GreenletPoller(zmq.Poller):
         """Wait at most `timeout` milliseconds, and return the sockets that are ready, with their flags."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout / 1000
         _park_if_forked(self._pid)
+
         # A ZeroMQ descriptor becomes readable on any change of its socket, and ZeroMQ's own poll re-arms it.
-        while not (ready_sockets := super().poll(0)) and (remaining_s := deadline - time.monotonic()) > 0:
+        while not (ready_sockets := super().poll(0)):
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                break
+
             # Unlike `select`, `poll` accepts descriptors above 1,023, which a busy server has.
             descriptors = gevent.select.poll() if _native_poll is None or self._should_yield() else _native_poll()
             for socket, _ in self.sockets:
@@ -91,7 +96,8 @@ class GreenletInbox(Generic[T]):
         return self._items.popleft()
 
     def _wait(self, timeout_s: float | None) -> None:
-        pid, wakeup = os.getpid(), gevent.event.Event()
+        pid = os.getpid()
+        wakeup = gevent.event.Event()
         watcher = gevent.get_hub().loop.async_()
         try:
             watcher.start(wakeup.set)

@@ -62,8 +62,11 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
         """Run the loop until `future` is done. For a callback, run the spare loop instead."""
         if not self.is_running():
             return super().run_until_complete(future)
-        spare_loop = self._spare_loop = self._spare_loop or asyncio.new_event_loop()
+
+        spare_loop = self._spare_loop or asyncio.new_event_loop()
+        self._spare_loop = spare_loop
         self._move_tasks(future, spare_loop)
+
         vars(self).update({name: partial(self._create_in_running_loop, name) for name in _FUTURE_FACTORIES})
         try:
             return spare_loop.run_until_complete(future)
@@ -101,11 +104,15 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
                 move(part)
             if not isinstance(item, asyncio.Future) or item.get_loop() is not self or item.done():
                 return
-            if isinstance(item, asyncio.Task) and (step := steps.get(id(item))) and _is_unstarted(item.get_coro()):
+
+            step = steps.get(id(item))
+            if isinstance(item, asyncio.Task) and step is not None and _is_unstarted(item.get_coro()):
                 spare_loop.call_soon(step._callback, context=step._context)
                 step.cancel()
             elif {child.get_loop() for child in getattr(item, "_children", ())} != {spare_loop}:
+                # Any other future moves only if it is a `gather` whose children have all moved.
                 return
+
             callbacks = list(item._callbacks or ())
             asyncio.Future.__init__(item, loop=spare_loop)
             for callback, context in callbacks:
@@ -117,18 +124,25 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
     async def shutdown_asyncgens(self) -> None:
         """Close the generators of the loop that runs this call, so that a callback cannot close the client's."""
         loop = asyncio.get_running_loop()
-        await (super().shutdown_asyncgens() if loop is self else loop.shutdown_asyncgens())
+        if loop is self:
+            await super().shutdown_asyncgens()
+        else:
+            await loop.shutdown_asyncgens()
 
     async def shutdown_default_executor(self, *args: Any, **kwargs: Any) -> None:
         """Shut down the executor of the loop that runs this call."""
         loop = asyncio.get_running_loop()
-        await (super().shutdown_default_executor if loop is self else loop.shutdown_default_executor)(*args, **kwargs)
+        if loop is self:
+            await super().shutdown_default_executor(*args, **kwargs)
+        else:
+            await loop.shutdown_default_executor(*args, **kwargs)
 
     def close(self) -> None:
         """Close both loops. A callback closes only the spare loop."""
         if self._spare_loop is not None:
             self._spare_loop.close()
-            self._spare_loop, self._moved_futures = None, ()
+            self._spare_loop = None
+            self._moved_futures = ()
         if not self.is_running():
             super().close()
 
@@ -150,7 +164,8 @@ class HiddenLoopCallbacks(CallbackTimer):
     """Runs callbacks in the thread of the loop, while no loop seems to run there."""
 
     def _invoke(self, callback: Callable[[Any], object], argument: Any) -> None:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
         # Since Python 3.14, a task that is still entered keeps the callback from running a loop of its own.
         if task is not None:
             asyncio._leave_task(loop, task)

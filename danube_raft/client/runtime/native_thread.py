@@ -99,9 +99,9 @@ class NativeThread:
     @property
     def is_current(self) -> bool:
         """Whether the caller is the thread or one of its callbacks."""
-        return _get_native_thread_id() == self._thread_id or (
-            isinstance(self.callbacks, GreenletCallbacks) and gevent.getcurrent() is self.callbacks.greenlet
-        )
+        if _get_native_thread_id() == self._thread_id:
+            return True
+        return isinstance(self.callbacks, GreenletCallbacks) and gevent.getcurrent() is self.callbacks.greenlet
 
     def park(self) -> None:
         """Stop the thread outside its hub, without releasing anything."""
@@ -123,9 +123,11 @@ class NativeThread:
         except Exception as error:  # noqa: BLE001 -- the constructor raises it
             outcome.put(error)
             return
+
         self._thread_id = _get_native_thread_id()
         _running_threads.add(self)
         outcome.put(loop)
+
         try:
             run_loop(loop)
         finally:

@@ -54,7 +54,8 @@ def should_yield(is_open_ended: bool) -> bool:
 
 def new_poller(is_open_ended: bool = False) -> zmq.Poller:
     """Create a poller that blocks only the calling thread or greenlet."""
-    if not has_greenlets() and not (is_open_ended and has_any_patch()):
+    may_yield = has_greenlets() or (is_open_ended and has_any_patch())
+    if not may_yield:
         return SignalSafePoller()
     from danube_raft.client.runtime.greenlet_wait import GreenletPoller  # noqa: PLC0415 -- it needs gevent
 

@@ -52,6 +52,7 @@ def run_shielded(function: Callable[..., T], *args: Any) -> T:
     """
     if threading.get_ident() in _shielded_thread_ids or not can_wait_for_thread():
         return function(*args)
+
     outcome_queue: Inbox[tuple[Any, BaseException | None]] = new_inbox()
     try:
         _thread.start_new_thread(
@@ -67,6 +68,8 @@ def run_shielded(function: Callable[..., T], *args: Any) -> T:
         if error is not None:
             raise error
         return result
+
+    # No thread could start.
     return function(*args)
 
 
@@ -112,7 +115,8 @@ def clean_up_without_thread(failure: RuntimeError, cleanup: Callable[[], object]
 
 def run_with_cleanup_on_error(function: Callable[[], T], cleanup: Callable[[], object]) -> T:
     """Return `function()`. If it raises any exception, start `cleanup` in a thread."""
-    start_cleanup, has_returned = prepare_cleanup(cleanup), False
+    start_cleanup = prepare_cleanup(cleanup)
+    has_returned = False
     try:
         result = function()
         has_returned = True

@@ -44,7 +44,8 @@ class WithBlock:
 
 def enter_block(context_manager: object, close: Callable[[], None]) -> WithBlock | None:
     """Call this first in `__enter__`. Returns the block, or None if no `with` statement has called `__enter__`."""
-    block: WithBlock | None = vars(context_manager).pop(_block_attribute_name(), lambda: None)()
+    block_ref = vars(context_manager).pop(_block_attribute_name(), None)
+    block: WithBlock | None = None if block_ref is None else block_ref()
     if block is None or block.finalizer is None or not block.finalizer.is_pending:
         return None
     block.close = close
@@ -74,6 +75,7 @@ class _GuardedExit:
             return self._method
         if not _is_at_with_statement(sys._getframe().f_back):  # noqa: SLF001 -- a documented function
             return MethodType(self._method, context_manager)
+
         block = WithBlock()
         # Python would release a bound method before calling it, but keeps a partial until the call returns.
         bound_exit = partial(self._exit, context_manager, block)

@@ -91,8 +91,8 @@ class _BackgroundJob(Generic[T]):
             self.reject()
             return
         error = task.exception()
-        outcome = (task.result() if error is None else None, error)
-        get_callback_timer().run_after_callbacks(partial(self.outcome.put, outcome))
+        result = task.result() if error is None else None
+        get_callback_timer().run_after_callbacks(partial(self.outcome.put, (result, error)))
 
     def cancel(self) -> None:
         """Cancel the job. Must be called in the background thread."""
@@ -151,7 +151,8 @@ def _start_loop_thread(run_loop: Callable[[asyncio.AbstractEventLoop], None]) ->
         return _StandardThread(run_loop)
     from danube_raft.client.runtime.native_thread import NativeThread  # noqa: PLC0415 -- it needs gevent
 
-    return NativeThread(run_loop, None if is_patched("_thread") else HiddenLoopCallbacks())
+    callbacks = None if is_patched("_thread") else HiddenLoopCallbacks()
+    return NativeThread(run_loop, callbacks)
 
 
 class BackgroundThread:
@@ -162,11 +163,13 @@ class BackgroundThread:
         async_store = AsyncMetadataStore(
             store._endpoints.addresses, store._timeout_ms, store._consistency, store._codec, key_file=""
         )
-        self._endpoints = async_store._endpoints = store._endpoints
+        async_store._endpoints = store._endpoints
         async_store._callback_gate = store._callback_gate
+        self._endpoints = store._endpoints
         self._pool = async_store._pool
         self._pool.channel.keyring = pool.keyring
         self._pool.session = ClientSession(revisions=pool.session.revisions)
+
         self.owner = pool.owner
         self._pending_jobs: set[_BackgroundJob[Any]] = set()
         """The unfinished jobs."""
@@ -174,6 +177,7 @@ class BackgroundThread:
         self._stopped = False
         self._shutdown_deadline = 0.0
         """The deadline of all revocations during interpreter shutdown."""
+
         try:
             self._thread = _start_loop_thread(self._run_loop)
         except RuntimeError as error:
@@ -182,7 +186,9 @@ class BackgroundThread:
         self._loop = self._thread.loop
         set_callback_timer(self._loop, self._thread.callbacks)
         self._loop.set_exception_handler(_log_error)
-        pool.background_store, self._async_store_ref = async_store, weakref.ref(async_store)
+
+        self._async_store_ref = weakref.ref(async_store)
+        pool.background_store = async_store
         self._finalizer = ThreadFinalizer(async_store, self.close)
 
     @staticmethod
@@ -234,8 +240,12 @@ class BackgroundThread:
                 "this call would deadlock, because listeners run in the background thread: make it from another thread"
             )
         self.check_usable()
-        job, started_at = _BackgroundJob(make_coroutine, self._pending_jobs, is_open_ended), now_ms()
-        timeout_s = None if timeout_ms is None else (min(timeout_ms, MAX_TIMEOUT_MS) + BUSY_THREAD_GRACE_MS) / 1_000
+
+        job = _BackgroundJob(make_coroutine, self._pending_jobs, is_open_ended)
+        started_at = now_ms()
+        timeout_s = None
+        if timeout_ms is not None:
+            timeout_s = (min(timeout_ms, MAX_TIMEOUT_MS) + BUSY_THREAD_GRACE_MS) / 1_000
 
         def submit_and_wait() -> tuple[T, BaseException | None]:
             run_shielded(self._submit, job)
@@ -272,6 +282,7 @@ class BackgroundThread:
         remaining_ms = int(self._shutdown_deadline - now_ms())
         if remaining_ms < 1:
             return
+
         pool = Pool(self._pool.channel.keyring)
         pool.session = self._pool.session
         # If a node does not respond, pyzmq may import a module to build its error, which fails during shutdown.
@@ -291,7 +302,9 @@ class BackgroundThread:
         if self.owner.is_forked or sys.is_finalizing():
             return
         run_shielded(self._signal_thread_to_stop)
-        if not self._thread.is_current and get_calling_subscriber() not in self._pool.busy_subscribers:
+        # The thread waits for its callbacks before it exits, so a callback cannot wait for the thread.
+        is_called_by_callback = self._thread.is_current or get_calling_subscriber() in self._pool.busy_subscribers
+        if not is_called_by_callback:
             wait_for_exit(self._thread.is_alive)
 
     def _signal_thread_to_stop(self) -> None:

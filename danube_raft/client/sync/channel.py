@@ -76,13 +76,15 @@ class Channel:
         for link in list(self._links.values()):
             if link.is_lost:
                 self._close_link(link.endpoint)
+
         multiplexer = Multiplexer(self.ensure_link)
         while pipeline.is_running:
             pipeline.advance(multiplexer)
             if pipeline.is_waiting_for_permit:
-                pipeline.resume_after_permit_wait(multiplexer, pipeline.permits.acquire(pipeline.timeout_ms))
+                has_permit = pipeline.permits.acquire(pipeline.timeout_ms)
+                pipeline.resume_after_permit_wait(multiplexer, has_permit)
             self.exchange(multiplexer, pipeline.must_wait_for_reply)
-        self._mark_idle_and_trim_links(1)
+        self._mark_idle_and_trim_links(max_links=1)
 
     def _mark_in_use(self) -> None:
         if self._needs_reset:
@@ -97,6 +99,7 @@ class Channel:
         """
         if len(self._links) > max_links:
             closable_links = [link for link in self._links.values() if not (has_failed and link.has_slow_lookup)]
+            # Bypass links sort first, and are therefore closed first.
             closable_links.sort(key=lambda link: not link.endpoint.startswith(BYPASS_LINK_PREFIX))
             for link in closable_links[:-max_links]:
                 self._close_link(link.endpoint)
@@ -104,7 +107,8 @@ class Channel:
 
     def ensure_link(self, endpoint: str, min_active_at: float = -math.inf) -> bool:
         """Open a link to an endpoint, unless there is one (see `Attempt`). Returns whether it did."""
-        if is_missing := endpoint not in self._links or self._links[endpoint].needs_replacement(min_active_at):
+        is_missing = endpoint not in self._links or self._links[endpoint].needs_replacement(min_active_at)
+        if is_missing:
             self._open_link(endpoint)
         return is_missing
 
@@ -123,15 +127,19 @@ class Channel:
                 is_wake_fd_readable = self._wake_fd in dict(poller.poll(remaining_ms))
             else:
                 sleep_ms(remaining_ms)
+
         now = now_ms()
         for endpoint in list(self._links):
             if (link := self._links.get(endpoint)) is None:
                 continue  # a retry has closed it
+            # Read this first, so that the replies that arrived before the loss are still received.
             is_lost = link.is_lost
             multiplexer.flush(link)
-            if multiplexer.receive(link) and is_lost:
+            is_drained = multiplexer.receive(link)
+            if is_drained and is_lost:
                 failure = self._close_lost_link(link)
                 multiplexer.resume(multiplexer.park(link.endpoint), failure)
+
         multiplexer.expire(now)
         return is_wake_fd_readable
 
@@ -150,9 +158,12 @@ class Channel:
                     call.on_sent(now, link)
                 else:
                     self._on_unreachable(attempt.endpoint, call)
-            elif now_ms() >= call.hedge_at and (hedge := call.start_hedge(now_ms())) is not None:
-                self._send_hedge(call, hedge)
-                continue
+            elif now_ms() >= call.hedge_at:
+                hedge = call.start_hedge(now_ms())
+                if hedge is not None:
+                    self._send_hedge(call, hedge)
+                    continue
+
             self._poll_replies(call)
 
     def _send_hedge(self, call: Call, hedge: Attempt) -> None:
@@ -161,7 +172,11 @@ class Channel:
             self.ensure_link(hedge.endpoint)
         except Rejected:
             return
-        while call.result is None and now_ms() < call.wait_until and (link := self._links.get(hedge.endpoint)):
+
+        while call.result is None and now_ms() < call.wait_until:
+            link = self._links.get(hedge.endpoint)
+            if link is None:
+                return
             if link.is_connected and link.send(hedge.body):
                 link.expect_response(call.response_due_at(now_ms()))
                 call.on_hedge_sent(now_ms())
@@ -197,14 +212,17 @@ class Channel:
         return run_shielded(diagnose_handshake) if diagnose_handshake else UNKNOWN_FAILURE
 
     def _set_links(self, links: dict[str, Link]) -> None:
-        self._links, self._poller = links, self._build_poller(links)
+        poller = self._build_poller(links)
+        # One statement without a call, so that no interrupt leaves a poller that belongs to other links.
+        self._links, self._poller = links, poller
 
     def _build_poller(self, links: dict[str, Link], sending_endpoints: Container[str] = ()) -> zmq.Poller:
         poller = new_poller()
         if self._wake_fd is not None:
             poller.register(self._wake_fd, zmq.POLLIN)
         for endpoint, link in links.items():
-            poller.register(link.socket, zmq.POLLIN | zmq.POLLOUT if endpoint in sending_endpoints else zmq.POLLIN)
+            flags = zmq.POLLIN | zmq.POLLOUT if endpoint in sending_endpoints else zmq.POLLIN
+            poller.register(link.socket, flags)
             poller.register(link.monitor, zmq.POLLIN)
         return poller
 
@@ -215,6 +233,7 @@ class Channel:
                 with suppress(Rejected):  # the process cannot open another socket
                     self.ensure_link(link_name)
                     self._unsent_canary_by_link[link_name] = body
+
         for link_name, body in list(self._unsent_canary_by_link.items()):
             link = self._links.get(link_name)
             if link is None:
@@ -225,10 +244,12 @@ class Channel:
 
     def _poll_replies(self, call: Call, hedge_endpoint: str = "") -> None:
         """Wait for replies, at most until the call has something else to do, and pass them to the call."""
-        poller, now = self._poller, now_ms()
+        poller = self._poller
+        now = now_ms()
         if hedge_endpoint or self._unsent_canary_by_link or now >= call.canary_at:
             self._send_canaries(call)
             poller = self._build_poller(self._links, [hedge_endpoint, *self._unsent_canary_by_link])
+
         remaining_ms = poll_timeout_ms(call.wake_at - now)
         if not poller.sockets:
             # Without sockets, the poller would return at once.
@@ -236,10 +257,11 @@ class Channel:
         ready_sockets = dict(poller.poll(remaining_ms))
         if self._wake_fd in ready_sockets:
             raise call.classify_local_error(Rejected("the request was interrupted"))
+
         for link in list(self._links.values()):
             # Replies that arrived before the connection was lost still count.
             if link.socket in ready_sockets or link.monitor in ready_sockets:
-                self._receive(link, call, ready_sockets.get(link.socket) == zmq.POLLIN)
+                self._receive(link, call, is_readable=ready_sockets.get(link.socket) == zmq.POLLIN)
             if link.monitor in ready_sockets and link.is_lost:
                 self._on_unreachable(link.endpoint, call)
 
@@ -250,8 +272,13 @@ class Channel:
         call.on_unreachable(endpoint, now_ms(), *failure)
 
     def _receive(self, link: Link, call: Call, is_readable: bool) -> None:
-        while call.result is None and (body := link.receive(is_readable)) is not None:
+        while call.result is None:
+            body = link.receive(is_readable)
+            if body is None:
+                return
+            # The poll has announced only the first message.
             is_readable = False
+
             link.record_response(now_ms())
             try:
                 for reply in unpack_replies(body):
@@ -260,6 +287,7 @@ class Channel:
                 # No node is at this endpoint. The attempt times out, and the next endpoint gets the request.
                 continue
             if call.result is not None:
+                # Move the link to the end, where `_mark_idle_and_trim_links` keeps it.
                 self._links[link.endpoint] = self._links.pop(link.endpoint)
 
     def close(self) -> None:

@@ -83,11 +83,13 @@ class LeadershipHandle(LeaderView):
         self._owner_process.check_process()
         known = known or self.state
         deadline = None if timeout_ms is None else now_ms() + timeout_ms
+
         wakeup_queue: Inbox[None] = new_inbox(is_open_ended=True)
         self._waiters.add(wakeup_queue)
         try:
             while not self._is_stopped and self.state == known:
-                wakeup_queue.get(timeout=None if deadline is None else max(0.0, deadline - now_ms()) / 1000)
+                timeout_s = None if deadline is None else max(0.0, deadline - now_ms()) / 1000
+                wakeup_queue.get(timeout=timeout_s)
         except queue.Empty:
             pass
         finally:
@@ -100,7 +102,7 @@ class LeadershipHandle(LeaderView):
         state: Leadership | None = self.state
         while state is not None and not self._is_stopped:
             yield state
-            state = self.wait(None, state)
+            state = self.wait(known=state)
 
     def close(self) -> None:
         """Close the handle, from any thread. Pending calls to `wait` return None."""
@@ -158,6 +160,7 @@ class _PollingThread:
             thread = self._thread
         self._close_handle()
         self._wake_pipe.wake()
+
         if thread is None:
             self._wake_pipe.close()
         elif thread.ident != caller_thread_id:
@@ -174,9 +177,11 @@ class _PollingThread:
 
     def _run(self) -> None:
         """Poll the node until the pipe is readable. An unexpected exception closes the handle, and Python prints it."""
-        wake_fd, context = self._wake_pipe.read_end, open_context()
+        wake_fd = self._wake_pipe.read_end
+        context = open_context()
         assert wake_fd is not None
         channel = Channel(Connector(context, self._keyring), wake_fd)
+
         try:
             _poll_forever(self._handle_ref, channel, wake_fd)
         finally:
@@ -195,10 +200,12 @@ def _poll_forever(handle_ref: ref[LeadershipHandle], channel: Channel, wake_fd: 
         del handle
         with contextlib.suppress(DanubeRaftError):
             channel.run(poll_call)
+
         if (handle := handle_ref()) is not None:
             handle._apply_poll_result(poll_call)
             handle._wake_waiters()
             del handle
+
         if poll_call.result is None:
             poller = new_poller()
             poller.register(wake_fd, zmq.POLLIN)

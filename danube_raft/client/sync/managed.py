@@ -79,6 +79,7 @@ class ManagedResource:
         abandon = partial(self._background_thread.run_cleanup, attempt.abandon, should_wait=False)
         with_block = enter_block(self, abandon)
         start_cleanup = prepare_cleanup(abandon)
+
         try:
             self._background_thread.run(attempt.open, is_open_ended=self._is_contended)
             return self  # noqa: TRY300 -- a debugger may still interrupt this line
@@ -121,7 +122,8 @@ class _OpenAttempt:
 
     def __init__(self, resource: AsyncManagedResource) -> None:
         self._resource = resource
-        self._is_owner = self._is_abandoned = False
+        self._is_owner = False
+        self._is_abandoned = False
 
     async def open(self) -> None:
         """Open the object, unless the caller has left."""
@@ -150,11 +152,9 @@ def finish_callback(store: StoreBase, result: object) -> None:
 def _get_background_thread(store: StoreBase) -> BackgroundThread:
     """Return the background thread of a client, starting it if necessary."""
     background_thread = store._pool.background  # noqa: SLF001 -- internal to the client
-    return (
-        run_shielded(_start_background_thread, store)
-        if background_thread is None
-        else cast("BackgroundThread", background_thread)
-    )
+    if background_thread is None:
+        return run_shielded(_start_background_thread, store)
+    return cast("BackgroundThread", background_thread)
 
 
 def _start_background_thread(store: StoreBase) -> BackgroundThread:

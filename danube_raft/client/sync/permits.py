@@ -32,9 +32,9 @@ class ClaimSemaphore:
         self.claims[claim] = None
         if len(self.claims) > 1 and not next(self._acquisition_counter) % PRUNE_EVERY_N_ACQUIRES:
             self.prune()
-        return len(self.claims) <= self._limit or self._waiters.wait(
-            claim, partial(self._has_permit, claim), timeout_ms
-        )
+        if len(self.claims) <= self._limit:
+            return True
+        return self._waiters.wait(claim, partial(self._has_permit, claim), timeout_ms)
 
     def release(self, claim: Claim) -> None:
         """Return the claim's permit, or leave the queue."""
@@ -43,9 +43,11 @@ class ClaimSemaphore:
 
     def prune(self) -> None:
         """Remove inactive claims until every holder of a permit is active."""
-        while inactive_claims := [
-            claim for claim in list_first_claims(self.claims, self._limit) if not claim.is_active
-        ]:
+        while True:
+            holders = list_first_claims(self.claims, self._limit)
+            inactive_claims = [claim for claim in holders if not claim.is_active]
+            if not inactive_claims:
+                return
             for claim in inactive_claims:
                 self.claims.pop(claim, None)
 
@@ -71,26 +73,32 @@ class WritePermits:
 
     def try_acquire(self) -> bool:
         """Reserve a serial if the window has a free one."""
-        return (self._session.has_free_serial or self._session.advance_low_water() > 0) and self.acquire(0)
+        has_free_serial = self._session.has_free_serial or self._session.advance_low_water() > 0
+        return has_free_serial and self.acquire(timeout_ms=0)
 
     def acquire(self, timeout_ms: float) -> bool:
         """Reserve the next serial, and wait until it is in the window. Returns False on timeout."""
-        session, claim = self._session, self.claim
+        session = self._session
+        claim = self.claim
         serial = session.allocate_serial(claim)
-        if session.is_in_serial_window(serial) or (
-            claim is not None and self._waiters.wait(claim, partial(session.is_in_serial_window, serial), timeout_ms)
-        ):
-            if claim is not None:
-                claim.serial = serial
-            return True
-        session.end_write(serial)
-        return False
+
+        is_in_window = session.is_in_serial_window(serial)
+        if not is_in_window and claim is not None:
+            is_in_window = self._waiters.wait(claim, partial(session.is_in_serial_window, serial), timeout_ms)
+        if not is_in_window:
+            session.end_write(serial)
+            return False
+
+        if claim is not None:
+            claim.serial = serial
+        return True
 
     def release(self, count: int = 1) -> None:
         """Release a serial that no write has used, and wake a waiting write if `count` permits have become free."""
         claim = self.claim
         if claim is not None and claim.serial:
-            serial, claim.serial = claim.serial, 0
+            serial = claim.serial
+            claim.serial = 0
             count = self._session.end_write(serial)
         if count:
             self._waiters.wake_first()

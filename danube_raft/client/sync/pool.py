@@ -70,6 +70,7 @@ class Pool:
         self.context = open_context()
         self.session = ClientSession()
         self.owner = ForkGuard(self)
+
         self.background: Background | None = None
         """The background thread (`background.py`), which starts on first use."""
         self.background_store: object = None
@@ -80,6 +81,7 @@ class Pool:
         self._discovery_lock = ClaimLock()
         self._open_handles: dict[Closeable, bool] = {}
         """The client's open watches and handles, and whether each uses the context."""
+
         self._channels: list[Channel] = []
         self._idle_channels: dict[Channel, None] = {}
         """The channels that are probably free, with the most recently used one last. Their locks decide."""
@@ -106,7 +108,9 @@ class Pool:
 
     def reopen_after_fork(self) -> None:
         """See `ForkGuard`."""
-        inherited_context, self.context, self.session = self.context, open_context(), ClientSession()
+        inherited_context = self.context
+        self.context = open_context()
+        self.session = ClientSession()
         # In a child process, this only marks the context as closed.
         inherited_context.term()
 
@@ -141,9 +145,12 @@ class Pool:
         cluster_id: int,
     ) -> Call:
         started_at = now_ms()
-        permits = WritePermits(self.session, self._serial_waiters, claim) if needs_deduplication_serial(op) else None
-        if permits is not None and not permits.acquire(timeout_ms):
-            raise Overloaded(SERIAL_WINDOW_FULL_MESSAGE)
+        permits = None
+        if needs_deduplication_serial(op):
+            permits = WritePermits(self.session, self._serial_waiters, claim)
+            if not permits.acquire(timeout_ms):
+                raise Overloaded(SERIAL_WINDOW_FULL_MESSAGE)
+
         call = None
         try:
             in_flight_count = self._admit_request(claim, started_at + timeout_ms - now_ms())
@@ -161,26 +168,26 @@ class Pool:
                 is_client_idle,
                 claim,
             )
-            if (
-                in_flight_count >= SHARED_CHANNEL_CONCURRENCY_MIN
-                and not single_attempt
-                and (shared_channel := self._get_shared_channel())
-            ):
-                shared_channel.run(claim, call)
-                return call
+
+            if in_flight_count >= SHARED_CHANNEL_CONCURRENCY_MIN and not single_attempt:
+                shared_channel = self._get_shared_channel()
+                if shared_channel is not None:
+                    shared_channel.run(claim, call)
+                    return call
+
             channel = self._acquire_channel(claim)
             try:
                 # A lightly loaded client sends a lone write to the leader and reads elsewhere, so it needs two
                 # connections.
-                channel.run(
-                    call, 1 if endpoints.leader_index is None or in_flight_count > MAX_TWO_LINK_CONCURRENCY else 2
-                )
+                needs_two_links = endpoints.leader_index is not None and in_flight_count <= MAX_TWO_LINK_CONCURRENCY
+                channel.run(call, 2 if needs_two_links else 1)
             finally:
                 self._release_channel(claim, channel)
             return call
         finally:
             if permits is not None:
-                permits.release(0 if call is None else call.close())
+                freed_serial_count = 0 if call is None else call.close()
+                permits.release(freed_serial_count)
             self._finish_request(claim)
 
     def run_pipeline(self, pipeline: Pipeline[WritePermits]) -> None:
@@ -189,7 +196,8 @@ class Pool:
         run_claimed(self._run_pipeline, pipeline)
 
     def _run_pipeline(self, claim: Claim, pipeline: Pipeline[WritePermits]) -> None:
-        pipeline.claim = pipeline.permits.claim = claim
+        pipeline.claim = claim
+        pipeline.permits.claim = claim
         try:
             self._admit_request(claim, pipeline.timeout_ms)
             channel = self._acquire_channel(claim)
@@ -234,7 +242,9 @@ class Pool:
         if threading.get_ident() == threading.main_thread().ident or has_greenlets():
             return None
         shared_channel = self._shared_channel or run_shielded(self._open_shared_channel)
-        return None if shared_channel is None or shared_channel.is_caller_the_io_thread else shared_channel
+        if shared_channel is None or shared_channel.is_caller_the_io_thread:
+            return None
+        return shared_channel
 
     def _open_shared_channel(self) -> SharedChannel | None:
         # The caller may have been interrupted, and the client closed since.

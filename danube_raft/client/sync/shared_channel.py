@@ -59,8 +59,10 @@ class SharedChannel:
 
     def run(self, claim: Claim, call: Call) -> None:
         """Wait until the call has a result, or raise its error."""
-        pending_call, io_thread_lock = PendingCall(call, self._on_call_done), self._channel.lock
+        pending_call = PendingCall(call, self._on_call_done)
+        io_thread_lock = self._channel.lock
         wakeup_queue: Inbox[None] = new_inbox()
+
         try:
             self._waiters[pending_call] = wakeup_queue
             self._unstarted_calls.append(pending_call)
@@ -77,9 +79,11 @@ class SharedChannel:
             self._waiters.pop(pending_call, None)
             io_thread_lock.release(claim)
             if not io_thread_lock.is_held:
+                # The thread that has waited longest becomes the next I/O thread.
                 for next_waiter_queue in self._waiters.copy().values():
                     next_waiter_queue.put(None)
                     break
+
         if pending_call.error is not None:
             raise pending_call.error
 
@@ -99,12 +103,13 @@ class SharedChannel:
             if pending_call in self._waiters:
                 self._multiplexer.start(pending_call, now)
             self._unstarted_calls.popleft()
+
         # A thread first adds its call and then reads the flag, so either it wakes the I/O thread or the I/O thread sees
         # its call.
         self._is_polling = True
-        if self._channel.exchange(
-            self._multiplexer, should_wait=not self._unstarted_calls and own_call in self._waiters
-        ):
+        should_wait = not self._unstarted_calls and own_call in self._waiters
+        is_wake_pipe_readable = self._channel.exchange(self._multiplexer, should_wait=should_wait)
+        if is_wake_pipe_readable:
             assert self._wake_pipe.read_end is not None
             os.read(self._wake_pipe.read_end, 4_096)
         self._is_polling = False
@@ -122,7 +127,8 @@ class SharedChannel:
 
     def _wake_io_thread(self) -> None:
         if self._is_polling:
-            self._is_polling = is_wakeup_sent = False
+            is_wakeup_sent = False
+            self._is_polling = False
             try:
                 self._wake_pipe.wake_without_lock()
                 is_wakeup_sent = True

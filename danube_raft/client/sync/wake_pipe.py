@@ -24,7 +24,9 @@ class WakePipe:
         """Create the descriptors, unless the pipe is open or has been closed."""
         with self._lock:
             if self.read_end is None and not self._is_closed:
-                read_end, self._write_end = os.pipe()
+                read_end, write_end = os.pipe()
+                # `read_end` comes last, because `wake_without_lock` writes as soon as it is set.
+                self._write_end = write_end
                 self.read_end = read_end
 
     def wake(self) -> None:
@@ -40,7 +42,9 @@ class WakePipe:
     def close(self) -> None:
         """Close the descriptors. No thread may be polling the pipe."""
         with self._lock:
-            read_end, self.read_end, self._is_closed = self.read_end, None, True
+            self._is_closed = True
+            read_end = self.read_end
+            self.read_end = None
         if read_end is not None:
             os.close(read_end)
             os.close(self._write_end)

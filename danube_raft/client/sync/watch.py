@@ -70,7 +70,7 @@ class Watch:
         return self
 
     def __next__(self) -> Event:
-        while (unread_events := self._receiver.next_unread(None, None)) is not None:
+        while (unread_events := self._receiver.next_unread(timeout_ms=None, up_to=None)) is not None:
             # Unlike a call of `next`, a `for` statement is not followed by a check for signals.
             for event in unread_events:
                 return event
@@ -142,7 +142,8 @@ class _EventBuffer:
         while index < len(self._unread_events_by_revision):
             if length_hint(self._unread_events_by_revision[index]):
                 return self._unread_events_by_revision[index]
-            index = self._first_unread_index = index + 1
+            index += 1
+            self._first_unread_index = index
         return None
 
     @property
@@ -182,6 +183,7 @@ class _WatchEventReceiver:
     @property
     def delivered_revision(self) -> int:
         """See `Watch.revision`."""
+        # One statement, because an old buffer with the revision of a newer one would report unread events as delivered.
         buffer, buffered_revision = self._buffer, self._buffered_revision
         last_read_revision = buffer.last_read_revision
         return buffered_revision if last_read_revision is None else last_read_revision
@@ -194,13 +196,18 @@ class _WatchEventReceiver:
             raise Rejected("a signal handler cannot read the watch that it has interrupted")
         if self._connection.closed:
             return None
-        unread_events = self._buffer.first_unread() if now_ms() < self._next_keep_alive_check_at else None
-        return unread_events or run_claimed(self._receive, timeout_ms, up_to)
+
+        if now_ms() < self._next_keep_alive_check_at:
+            unread_events = self._buffer.first_unread()
+            if unread_events is not None:
+                return unread_events
+        return run_claimed(self._receive, timeout_ms, up_to)
 
     def close(self) -> None:
         """See `Watch.close`."""
         if not self._pool.owner.is_forked:
-            run_shielded(run_claimed, self._close, not self._lock.is_held_by_caller and can_wait_for_thread())
+            should_wait = not self._lock.is_held_by_caller and can_wait_for_thread()
+            run_shielded(run_claimed, self._close, should_wait)
 
     def _close(self, claim: Claim, should_wait: bool) -> None:
         self._connection.closed = True
@@ -208,6 +215,7 @@ class _WatchEventReceiver:
         # If a signal handler has interrupted the reader, the reader closes the watch again when it continues.
         if not self._lock.acquire(claim, math.inf if should_wait else 0):
             return
+
         if not self._needs_resubscribe:
             self._needs_resubscribe = True
             self._connection.release()
@@ -224,6 +232,7 @@ class _WatchEventReceiver:
                 run_shielded(self._wake_pipe.open)
             if self._connection.closed:
                 return None
+
             if self._buffer.first_unread() is None:
                 self._refill_buffer(timeout_ms, up_to)
             elif not self._needs_resubscribe:
@@ -242,9 +251,13 @@ class _WatchEventReceiver:
         if self._needs_resubscribe:
             self._connector.close_links()
             connection.rewind(self._buffered_revision)
+
         self._needs_resubscribe = True
         events = self._run_io_generator(connection.changes(timeout_ms, up_to))
-        buffer = _EventBuffer([events, *connection.pop_ready_revisions()] if events else [], self._buffered_revision)
+        revisions = [events, *connection.pop_ready_revisions()] if events else []
+        buffer = _EventBuffer(revisions, self._buffered_revision)
+
+        # One statement, because an interrupt between these stores would repeat or skip the buffer's events.
         self._buffer, self._buffered_revision, self._needs_resubscribe = buffer, connection.revision, False
 
     def _run_io_generator(self, steps: Steps[list[Event]]) -> list[Event]:
@@ -254,10 +267,13 @@ class _WatchEventReceiver:
                 if not isinstance(io_request, Wait):
                     io_request = steps.send(run_shielded(io_request))
                     continue
+
                 # Threads are scheduled preemptively, so there is no need to pause.
                 if io_request is not YIELD_TO_LOOP:
                     # The steps may be abandoned at a yield, so an interrupt during the wait keeps the connection.
-                    self._buffered_revision, self._needs_resubscribe = self._connection.revision, False
+                    # The flag comes last, because subscribing again is safe at either revision.
+                    self._buffered_revision = self._connection.revision
+                    self._needs_resubscribe = False
                     self._wait(io_request)
                     self._needs_resubscribe = True
                 io_request = next(steps)
@@ -279,7 +295,9 @@ class _WatchEventReceiver:
             if wait_request.link is not None:
                 poller.register(wait_request.link.monitor, zmq.POLLIN)
                 poller.register(wait_request.link.socket, wait_request.flags)
-            cached_poller = self._poller = _CachedPoller(wait_request.link, wait_request.flags, poller)
+            cached_poller = _CachedPoller(wait_request.link, wait_request.flags, poller)
+            self._poller = cached_poller
+
         for source, _ in cached_poller.poller.poll(poll_timeout_ms(wait_request.deadline - now_ms())):
             # The steps read `closed` before each wait, so the pipe need not stay readable.
             if isinstance(source, int):
